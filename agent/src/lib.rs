@@ -81,6 +81,7 @@ use crate::standing::Standing;
 pub use config::{AGENT_PORT, AgentConfig, Join};
 pub use gantry_ingress::process::run as serve_ingress;
 pub use gantry_ingress::{Config as IngressConfig, Report as IngressReport};
+pub use gantry_network::carry as carry_tunnel;
 
 /// Runs an agent until shutdown, which leaves its containers running.
 ///
@@ -385,6 +386,7 @@ fn datapath(config: &AgentConfig) -> Result<NodeDatapath, Problem> {
         table: table_of(&config.bridge),
         run_dir: config.run_dir.join("netns"),
         underlay: None,
+        carrier: Some(["network", "carry"].map(String::from).into()),
     };
     NodeDatapath::new(config).map_err(|error| drivers::service_network::problem(&error))
 }

@@ -6,7 +6,7 @@
 //!
 //! All of it is stored, so another leader goes on where this one ended. A node without a lease is waited for as long as keys are in
 //! use; from then on it counts as lost.
-//! Deliberately not here: the keys, which only the kernels of the nodes know (`gantry-network`).
+//! Deliberately not here: the keys, which only the nodes know (`gantry-network`).
 
 use gantry_model::object::{ClusterRecord, Node, NodeStatus, TunnelRotation};
 use gantry_model::{Encryption, NodeId, Timestamp, TunnelTurn};

@@ -47,6 +47,9 @@ pub struct Config {
     pub run_dir: PathBuf,
     /// Link that leads to the other nodes, for its MTU; found from routes when absent.
     pub underlay: Option<String>,
+    /// Arguments with which this program calls [`carry`](crate::carry), to encrypt where the kernel has no WireGuard. Each such link
+    /// has a folder of its name beside `run_dir`.
+    pub carrier: Option<Vec<String>>,
 }
 
 impl Default for Config {
@@ -56,6 +59,7 @@ impl Default for Config {
             table: "gantry".to_string(),
             run_dir: PathBuf::from("/run/gantry/netns"),
             underlay: None,
+            carrier: None,
         }
     }
 }
@@ -121,7 +125,7 @@ impl NodeDatapath {
             base: ArcSwapOption::empty(),
             hearers: Hearers::default(),
             forgetting: Forgetting::default(),
-            tunnels: Tunnels::start(names.tunnel_links(), names.tunnel_table(), watch.link_news()),
+            tunnels: Tunnels::start(&names, watch.link_news()),
             watch,
             netfilter,
             news: Notify::new(),
@@ -130,7 +134,7 @@ impl NodeDatapath {
         })
     }
 
-    /// Makes this node able to encrypt what it sends to others, where the kernel has WireGuard. What they need to know of it:
+    /// Makes this node able to encrypt what it sends to others. What they need to know of it:
     /// [`tunnels`](Self::tunnels).
     pub async fn identify(&self) {
         if let Err(error) = self.tunnels.identify(&self.links).await {

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use arc_swap::ArcSwap;
-use gantry_env::{Env, System};
 use gantry_model::{TunnelKey, TunnelTurn};
 use gantry_netplan::{Plan, TunnelEnd};
 use rtnetlink::LinkWireguard;
@@ -15,8 +14,9 @@ use tokio::sync::Mutex;
 
 use crate::NetworkError;
 use crate::links::Links;
+use crate::node::Names;
 use crate::tunnel::{add, on_thread, ready_link};
-use crate::wireguard::{self, Peer};
+use crate::wireguard::{Carried, Device, Peer};
 
 /// Where the links end on every node: UDP, beside the port of wrapped packets (7602).
 const PORTS: [u16; 2] = [7603, 7604];
@@ -26,7 +26,7 @@ pub(crate) const ENCRYPTED_BYTES: u32 = 80;
 /// What other nodes, and the leader, are told of a node's encrypted links.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TunnelStanding {
-    /// Public keys; none where the kernel has no WireGuard.
+    /// Public keys; none where the kernel has neither WireGuard nor TUN.
     pub keys: [Option<TunnelKey>; 2],
     /// The turn in which the spare link got its key, once it reaches all other nodes by it.
     pub renewed_in: Option<u64>,
@@ -35,6 +35,8 @@ pub struct TunnelStanding {
 /// See the module.
 pub(crate) struct EncryptedLinks {
     names: [String; 2],
+    /// The links as they are where the kernel has no WireGuard.
+    carried: [Option<Carried>; 2],
     standing: ArcSwap<TunnelStanding>,
     made: Mutex<Made>,
 }
@@ -49,8 +51,18 @@ struct Made {
 }
 
 impl EncryptedLinks {
-    pub(crate) fn new(names: [String; 2]) -> Self {
+    pub(crate) fn new(node: &Names) -> Self {
+        let names = node.tunnel_links().encrypted;
+        let carried = [0, 1].map(|index| {
+            Some(Carried {
+                link: names[index].clone(),
+                port: PORTS[index],
+                folder: node.run_dir().with_file_name(&names[index]),
+                arguments: node.carrier.clone()?,
+            })
+        });
         Self {
+            carried,
             names,
             standing: ArcSwap::default(),
             made: Mutex::default(),
@@ -72,12 +84,34 @@ impl EncryptedLinks {
     async fn identify_link(&self, links: &Links, index: usize) -> Result<(), NetworkError> {
         let name = &self.names[index];
         if links.find(name).await?.is_none() {
-            add(links, LinkWireguard::new(name).build(), name).await?;
+            let added = add(links, LinkWireguard::new(name).build(), name).await;
+            match (added, self.carried[index].clone()) {
+                (Err(_), Some(carried)) => on_thread(name, move || carried.add()).await?,
+                (added, _) => added?,
+            }
         }
-        let (link, secret) = (name.clone(), secret());
-        let key = on_thread(name, move || wireguard::identify(&link, secret, PORTS[index])).await?;
+        let key = self.on_device(links, index, Device::identify).await?;
         self.note(|standing| standing.keys[index] = Some(key));
         Ok(())
+    }
+
+    /// A link stays of the kind that it was made as.
+    async fn on_device<T: Send + 'static>(
+        &self,
+        links: &Links,
+        index: usize,
+        work: impl FnOnce(&Device) -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T, NetworkError> {
+        let (name, port) = (&self.names[index], PORTS[index]);
+        let is_tun = links.find(name).await?.is_some_and(|link| link.is_tun);
+        let device = match &self.carried[index] {
+            Some(carried) if is_tun => Device::Carried(carried.clone()),
+            Some(_) | None => Device::Kernel {
+                link: name.clone(),
+                port,
+            },
+        };
+        on_thread(name, move || work(&device)).await
     }
 
     fn note(&self, change: impl FnOnce(&mut TunnelStanding)) {
@@ -108,22 +142,23 @@ impl EncryptedLinks {
         let mut made = self.made.lock().await;
         let turn = plan.tunnel_turn;
         if turn.is_settled && made.renewed_in != Some(turn.number) {
-            self.renew(links, turn, &mut made).await?;
+            put_off(self.renew(links, turn, &mut made).await);
         }
         for (index, name) in self.names.iter().enumerate() {
             if links.find(name).await?.is_none() {
-                // Somebody removed it, and its key with it.
+                // Somebody removed it; the kernel's takes its key with it.
                 self.identify_link(links, index).await?;
             }
             let link = ready_link(links, name, mtu.saturating_sub(ENCRYPTED_BYTES), plan.gateway.address).await?;
             let wanted = (link.index, peers(plan, index));
-            if made.links[index] != wanted || (is_doubtful && index == turn.active()) {
-                let (own, known) = (name.clone(), wanted.1.clone());
-                on_thread(name, move || wireguard::connect(&own, &known)).await?;
-                made.links[index] = wanted;
+            if made.links[index] != wanted || !link.has_carrier || (is_doubtful && index == turn.active()) {
+                let known = wanted.1.clone();
+                let connected = self.on_device(links, index, move |device| device.connect(&known)).await;
+                made.links[index] = (link.index, BTreeSet::new());
+                put_off(connected.map(|()| made.links[index] = wanted));
             }
         }
-        self.try_spare(plan, &made).await?;
+        put_off(self.try_spare(links, plan, &made).await);
         Ok(Some(made.links[turn.active()].0))
     }
 
@@ -133,8 +168,7 @@ impl EncryptedLinks {
         if links.find(name).await?.is_none() {
             self.identify_link(links, index).await?;
         }
-        let (link, secret) = (name.clone(), secret());
-        let key = on_thread(name, move || wireguard::renew(&link, secret)).await?;
+        let key = self.on_device(links, index, Device::renew).await?;
         self.note(|standing| standing.keys[index] = Some(key));
         made.links[index] = Default::default();
         made.renewed_in = Some(turn.number);
@@ -142,16 +176,14 @@ impl EncryptedLinks {
     }
 
     /// Notes when all other nodes have answered through the spare link.
-    async fn try_spare(&self, plan: &Plan, made: &Made) -> Result<(), NetworkError> {
+    async fn try_spare(&self, links: &Links, plan: &Plan, made: &Made) -> Result<(), NetworkError> {
         let turn = plan.tunnel_turn;
         let is_news = made.renewed_in == Some(turn.number) && self.standing().renewed_in != made.renewed_in;
         let (_, peers) = &made.links[turn.spare()];
         if !is_news || peers.len() < plan.keys.len() {
             return Ok(());
         }
-        let name = &self.names[turn.spare()];
-        let link = name.clone();
-        let heard = on_thread(name, move || wireguard::heard(&link)).await?;
+        let heard = self.on_device(links, turn.spare(), Device::heard).await?;
         if peers.iter().all(|peer| heard.contains(&peer.key)) {
             self.note(|standing| standing.renewed_in = made.renewed_in);
         }
@@ -161,17 +193,24 @@ impl EncryptedLinks {
     pub(crate) async fn teardown(&self, links: &Links) -> Result<(), NetworkError> {
         *self.made.lock().await = Made::default();
         self.standing.store(Default::default());
-        for name in &self.names {
+        for (name, carried) in self.names.iter().zip(self.carried.clone()) {
+            if let Some(carried) = carried {
+                on_thread(name, move || carried.remove()).await?;
+            }
             links.delete(name).await?;
         }
         Ok(())
     }
 }
 
-fn secret() -> [u8; 32] {
-    let mut secret = [0; 32];
-    System.fill_random(&mut secret);
-    secret
+/// What one link refuses is tried again with the next application, and closes no way that works meanwhile.
+fn put_off(done: Result<(), NetworkError>) {
+    if let Err(error) = done {
+        tracing::warn!(
+            error = &error as &dyn std::error::Error,
+            "an encrypted link is not as it should be"
+        );
+    }
 }
 
 /// The other nodes as one of the links knows them. Every node with a key may send, whatever way leads there from here.

@@ -65,7 +65,7 @@ pub enum NetworkError {
         /// What nft said.
         message: String,
     },
-    /// The kernel refused a change to an encrypted tunnel.
+    /// A change to an encrypted tunnel was refused.
     #[error("setting up the encrypted tunnel {link}")]
     Tunnel {
         /// Its link.

@@ -45,3 +45,4 @@ pub use error::NetworkError;
 pub use local::{LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
 pub use sockets::{Connections, Listening};
 pub use watch::Disturbance;
+pub use wireguard::carry;

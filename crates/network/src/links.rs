@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 use futures::TryStreamExt;
 use nix::errno::Errno;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags, LinkMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth};
 use tokio::task::JoinHandle;
@@ -36,6 +36,10 @@ pub(crate) struct Link {
     pub(crate) mtu: u32,
     /// Number of its other end, in whichever namespace that is; its own where the kernel does not tell.
     pub(crate) peer: u32,
+    /// A process reads and writes its packets.
+    pub(crate) is_tun: bool,
+    /// Something is at its other end: of a TUN link, that process.
+    pub(crate) has_carrier: bool,
     up: bool,
 }
 
@@ -209,6 +213,8 @@ impl From<&LinkMessage> for Link {
             name: String::new(),
             mtu: 0,
             peer: message.header.index,
+            is_tun: false,
+            has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
             up: message.header.flags.contains(LinkFlags::Up),
         };
         for attribute in &message.attributes {
@@ -216,6 +222,7 @@ impl From<&LinkMessage> for Link {
                 LinkAttribute::IfName(name) => link.name.clone_from(name),
                 LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
                 LinkAttribute::Link(peer) => link.peer = *peer,
+                LinkAttribute::LinkInfo(info) => link.is_tun = info.contains(&LinkInfo::Kind(InfoKind::Tun)),
                 _ => {}
             }
         }

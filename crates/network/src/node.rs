@@ -32,6 +32,7 @@ pub(crate) struct Names {
     pub(crate) table: String,
     run_dir: PathBuf,
     underlay: Option<String>,
+    pub(crate) carrier: Option<Vec<String>>,
     /// What the links of replicas begin with: two letters.
     stem: &'static str,
 }
@@ -45,12 +46,14 @@ impl Names {
             table,
             run_dir,
             underlay,
+            carrier,
         } = config;
         Ok(Self {
             link,
             table,
             run_dir,
             underlay,
+            carrier,
             stem,
         })
     }

@@ -1,4 +1,4 @@
-//! Tunnels to the other nodes: a VXLAN link that knows them all, and where the kernel has WireGuard links for what is to be
+//! Tunnels to the other nodes: a VXLAN link that knows them all, and WireGuard links for what is to be
 //! encrypted ([`EncryptedLinks`]). What leads there and why: `gantry_netplan::{TunnelEnd, Way}`.
 //!
 //! **Invariant:** no client's packet enters a tunnel before the other end has answered through it, so that a kernel without VXLAN,
@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use crate::encrypted::{ENCRYPTED_BYTES, EncryptedLinks, TunnelStanding};
 use crate::error::Act;
 use crate::links::{Link, Links, mac_of};
+use crate::node::Names;
 use crate::reach::{self, Asked, Reach};
 use crate::routes::Target;
 use crate::watch::{LinkNews, Watch};
@@ -76,14 +77,14 @@ struct Made {
 
 impl Tunnels {
     /// Starts asking; changes nothing in the kernel yet.
-    pub(crate) fn start(links: TunnelLinks, table: String, news: LinkNews) -> Self {
+    pub(crate) fn start(names: &Names, news: LinkNews) -> Self {
         let (asked, questions) = watch::channel(Asked::default());
         let reach = Arc::new(ArcSwapOption::empty());
         let task = tokio::spawn(reach::ask(questions, Arc::clone(&reach), news));
         Self {
-            encrypted: EncryptedLinks::new(links.encrypted.clone()),
-            links,
-            table,
+            encrypted: EncryptedLinks::new(names),
+            links: names.tunnel_links(),
+            table: names.tunnel_table(),
             made: Mutex::default(),
             asked,
             reach,

@@ -1,7 +1,10 @@
-//! Traffic between nodes is encrypted where it is to be. Needs root, and a kernel with WireGuard: `tests/vm/run` has one.
+//! Traffic between nodes is encrypted where it is to be. Needs root. Where the kernel has WireGuard, as that of `tests/vm/run`,
+//! some of these tests have it at one end and ours at the other.
 
 mod lab;
 
+use std::collections::BTreeMap;
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,6 +15,8 @@ use gantry_env::{Env, System};
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_model::{Encryption, TunnelTurn};
 use lab::{Lab, Node, OUTSIDE, ask_tcp, eventually, port, service, underlay_address};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -38,10 +43,7 @@ fn nothing_between_nodes_is_legible_where_it_is_to_be_encrypted() {
         for node in &mut lab.nodes {
             node.network.encryption = encryption;
         }
-        if !lab.exchange_keys() {
-            println!("SKIP: this kernel has no WireGuard");
-            return;
-        }
+        lab.exchange_keys();
         lab.tap();
         let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
         let mut web = service(1, "web", &[&two]);
@@ -74,23 +76,100 @@ fn a_node_that_cannot_encrypt_is_reached_by_nobody_who_has_to() {
     one.run(move || ask_tcp(to)).expect_err("nothing leaves as it is");
 }
 
-/// Two nodes between which everything is encrypted; none where the kernel has no WireGuard.
-fn encrypted() -> Option<Lab> {
-    let mut lab = Lab::start(2);
+/// It ends when the folder of its node goes, or the tests' process does.
+#[tokio::test]
+#[ignore = "no test: what the nodes of the others start this program for"]
+async fn carrier() {
+    let tests = gantry_sys::process::pidfd_open(nix::unistd::getppid()).expect("the tests run");
+    let tests = tokio::net::unix::pipe::Receiver::from_owned_fd_unchecked(tests).expect("a process can be waited for");
+    tokio::select! {
+        _ = gantry_network::carry() => {}
+        _ = tests.readable() => {}
+    }
+}
+
+/// Two nodes, of which the first encrypts in user space whatever its kernel has.
+fn mixed() -> Lab {
+    let lab = Lab::start(2);
+    for link in ["gantry0w", "gantry0x"] {
+        let made = lab.nodes[0]
+            .machine
+            .run(move || async move { gantry_sys::tun::open(link).map(drop) });
+        made.expect("the kernel has TUN");
+    }
+    lab
+}
+
+/// Everything is encrypted between its nodes.
+fn encrypted(mut lab: Lab) -> Lab {
     for node in &mut lab.nodes {
         node.network.encryption = Encryption::Always;
     }
-    if lab.exchange_keys() {
-        return Some(lab);
-    }
-    println!("SKIP: this kernel has no WireGuard");
-    None
+    lab.exchange_keys();
+    lab
+}
+
+/// The processes that have a TUN link of the node open, by its name.
+fn carriers(node: &Node) -> BTreeMap<String, Pid> {
+    let namespace = node
+        .machine
+        .run(|| async { fs::read_link("/proc/thread-self/ns/net").ok() });
+    let processes = fs::read_dir("/proc").expect("there are processes").flatten();
+    let here = processes.filter(|process| fs::read_link(process.path().join("ns/net")).ok() == namespace);
+    here.filter_map(|process| {
+        let mut open = fs::read_dir(process.path().join("fdinfo")).ok()?.flatten();
+        let link = open.find_map(|file| {
+            Some(
+                fs::read_to_string(file.path())
+                    .ok()?
+                    .split_once("iff:")?
+                    .1
+                    .trim()
+                    .to_string(),
+            )
+        })?;
+        Some((link, Pid::from_raw(process.file_name().to_str()?.parse().ok()?)))
+    })
+    .collect()
+}
+
+#[test]
+fn a_link_in_user_space_outlives_its_agent_and_comes_back_when_it_is_killed() {
+    let mut lab = encrypted(mixed());
+    lab.tap();
+    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let to = SocketAddr::from((two.address, 80));
+    let answers = |when| eventually(when, || one.run(move || ask_tcp(to)).is_ok());
+    answers("an answer");
+    let carrier = carriers(&lab.nodes[0])["gantry0w"];
+    lab.nodes[0].restart();
+    answers("an answer without an agent");
+    lab.exchange_keys();
+    let node = &lab.nodes[0];
+    assert_eq!(carriers(node)["gantry0w"], carrier, "the next agent goes on with it");
+    let heard = one.run(move || lab::exchange(to, 50_000));
+    heard.expect("large packets arrive");
+
+    kill(carrier, Signal::SIGKILL).expect("it runs");
+    eventually("its end", || !carriers(node).contains_key("gantry0w"));
+    let way = node.machine.ip(&format!("route get {}", two.address));
+    assert!(way.contains("gantry0w"), "nothing leaves as it is meanwhile: {way}");
+    // Nobody tells the other node of a key.
+    let kept = node.keep();
+    answers("an answer by the next carrier");
+    drop(kept);
+
+    let carrier = carriers(node)["gantry0w"];
+    node.machine.ip("link del gantry0w");
+    eventually("the end of a carrier without a link", || kill(carrier, None).is_err());
+    node.teardown();
+    assert_eq!(carriers(node), BTreeMap::new());
 }
 
 /// The steps are the leader's (`gantry_leader::rotate_tunnels`).
 #[test]
 fn no_packet_is_lost_while_keys_change() {
-    let Some(mut lab) = encrypted() else { return };
+    let mut lab = encrypted(mixed());
     lab.tap();
     let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
     let to = SocketAddr::from((two.address, 80));
@@ -186,7 +265,7 @@ async fn pour(to: SocketAddr) -> u64 {
 #[test]
 #[ignore = "prints figures: GANTRY_VM_ONLY=gantry_network GANTRY_VM_ARGS='--ignored --nocapture' tests/vm/run"]
 fn replicas_have_most_of_what_the_tunnel_gives() {
-    let Some(mut lab) = encrypted() else { return };
+    let mut lab = encrypted(Lab::start(2));
     let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
     let to = SocketAddr::from((two.address, 80));
     eventually("the replica of the other node answers", || {

@@ -15,6 +15,7 @@ pub mod schedule;
 pub mod seccomp;
 pub mod socket;
 pub mod terminal;
+pub mod tun;
 
 pub use nix::errno::Errno;
 

@@ -36,6 +36,9 @@ pub enum Command {
     Rm(NamesArgs),
     /// Remove all networks made for containers that none is on
     Prune(PruneArgs),
+    /// Encrypt for a kernel without WireGuard; agents start this
+    #[command(hide = true)]
+    Carry,
 }
 
 // Arguments of `gantry network ls`.
@@ -159,6 +162,7 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         Command::Inspect(args) => inspect(global, args).await,
         Command::Rm(args) => remove(global, args).await,
         Command::Prune(args) => prune(global, args).await,
+        Command::Carry => Ok(gantry_agent::carry_tunnel().await?),
     }
 }
 

@@ -62,7 +62,7 @@ pub struct NodeFacts {
     /// The machine also runs a server (`node.role == manager`).
     #[serde(default)]
     pub runs_server: bool,
-    /// Key of its first encrypted link to other nodes; none where the kernel has no WireGuard.
+    /// Key of its first encrypted link to other nodes; none where it cannot encrypt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel_key: Option<TunnelKey>,
     /// Key of its second one.

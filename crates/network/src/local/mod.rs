@@ -109,6 +109,7 @@ impl LocalNetwork {
             table: config.table,
             run_dir: config.run_dir,
             underlay: None,
+            carrier: None,
         };
         Ok(Self {
             names: Names::new(names, "gl")?,

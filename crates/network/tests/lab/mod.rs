@@ -357,6 +357,8 @@ impl Node {
         let run_dir = tempfile::tempdir().expect("a temporary folder");
         let config = Config {
             run_dir: run_dir.path().join("netns"),
+            // The tests of encryption have that one.
+            carrier: Some(["--exact", "carrier", "--ignored"].map(String::from).into()),
             ..Config::default()
         };
         let own = config.clone();
@@ -446,6 +448,13 @@ impl Node {
             .machine
             .run(move || async move { datapath.attach(id, address).await });
         attached.expect("the replica is attached")
+    }
+
+    /// Its agent ends, and another one begins that has done nothing yet.
+    pub fn restart(&mut self) {
+        let config = self.config.clone();
+        let datapath = self.machine.run(move || async move { NodeDatapath::new(config) });
+        self.datapath = Arc::new(datapath.expect("the data path opens"));
     }
 
     fn identify(&self) {
@@ -597,14 +606,14 @@ impl Lab {
         }
     }
 
-    /// Gives every node keys and tells them to the others; false when this kernel has no WireGuard.
-    pub fn exchange_keys(&mut self) -> bool {
+    /// Gives every node keys and tells them to the others.
+    pub fn exchange_keys(&mut self) {
         self.nodes.iter().for_each(Node::identify);
-        self.tell_keys()
+        self.tell_keys();
     }
 
     /// Tells every node the keys that the others have now.
-    pub fn tell_keys(&mut self) -> bool {
+    pub fn tell_keys(&mut self) {
         let keys: Vec<[Option<TunnelKey>; 2]> = self.nodes.iter().map(|node| node.datapath.tunnels().keys).collect();
         for node in &mut self.nodes {
             for (id, mut peer) in node.network.peers.clone() {
@@ -613,7 +622,7 @@ impl Lab {
             }
         }
         self.apply();
-        keys.iter().flatten().all(Option::is_some)
+        assert!(keys.iter().flatten().all(Option::is_some), "every node can encrypt");
     }
 
     /// The network between the nodes drops packets that do not bear the nodes' own addresses, as those of clouds do.

@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use gantry_model::TunnelKey;
-use gantry_model::net::Ipv4Net;
 use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
 use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
@@ -24,26 +23,14 @@ use rtnetlink::packet_core::{
 use rtnetlink::sys::protocols::NETLINK_GENERIC;
 use rtnetlink::sys::{Socket, SocketAddr as NetlinkAddress};
 
+use super::{KEEPALIVE_SECONDS, Peer};
+
 const FAMILY: &str = "wireguard";
 /// Peers per message: the kernel takes 64 KiB, a peer has some 120 bytes.
 const PEERS_MAX: usize = 256;
 
-/// A link that nobody sends through shows by these packets that it works. Shorter than any firewall forgets (`man wg`).
-const KEEPALIVE_SECONDS: u16 = 25;
-
-/// Another node at the other end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Peer {
-    /// Its public key.
-    pub(crate) key: TunnelKey,
-    /// Where it listens.
-    pub(crate) at: SocketAddr,
-    /// What it may send, and is sent.
-    pub(crate) subnet: Ipv4Net,
-}
-
 /// Gives the link a private key and a port, unless it has them; its public key.
-pub(crate) fn identify(link: &str, secret: [u8; 32], port: u16) -> io::Result<TunnelKey> {
+pub(super) fn identify(link: &str, secret: [u8; 32], port: u16) -> io::Result<TunnelKey> {
     if let Some(key) = key_of(link)? {
         return Ok(key);
     }
@@ -56,7 +43,7 @@ pub(crate) fn identify(link: &str, secret: [u8; 32], port: u16) -> io::Result<Tu
 }
 
 /// Gives the link another private key, and forgets its peers; its public key.
-pub(crate) fn renew(link: &str, secret: [u8; 32]) -> io::Result<TunnelKey> {
+pub(super) fn renew(link: &str, secret: [u8; 32]) -> io::Result<TunnelKey> {
     let attributes = vec![
         WireguardAttribute::PrivateKey(secret),
         WireguardAttribute::Flags(WireguardDeviceFlags::ReplacePeers),
@@ -66,14 +53,14 @@ pub(crate) fn renew(link: &str, secret: [u8; 32]) -> io::Result<TunnelKey> {
 }
 
 /// Keys of the peers that answered since they were entered.
-pub(crate) fn heard(link: &str) -> io::Result<BTreeSet<TunnelKey>> {
+pub(super) fn heard(link: &str) -> io::Result<BTreeSet<TunnelKey>> {
     let is_answer = |attribute: &WireguardPeerAttribute| matches!(attribute, WireguardPeerAttribute::LastHandshake(at) if (at.seconds, at.nano_seconds) != (0, 0));
     let heard = peers_of(link)?.into_iter().filter(|peer| peer.0.iter().any(is_answer));
     Ok(heard.filter_map(|peer| public_key(&peer)).collect())
 }
 
 /// Makes these the peers of the link. Those that stay keep their sessions.
-pub(crate) fn connect(link: &str, peers: &BTreeSet<Peer>) -> io::Result<()> {
+pub(super) fn connect(link: &str, peers: &BTreeSet<Peer>) -> io::Result<()> {
     let known = peers_of(link)?;
     let gone = known
         .iter()

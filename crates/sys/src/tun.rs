@@ -1,0 +1,31 @@
+//! Links whose packets a process reads and writes (`Documentation/networking/tuntap.rst`).
+
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use nix::fcntl::OFlag;
+use nix::sys::stat::Mode;
+
+use crate::{Errno, Result};
+
+/// Opens the link of that name for bare IP packets, without blocking. It is made when missing, and stays when it is closed.
+///
+/// # Errors
+/// `EBUSY` while somebody has it open, `EINVAL` when the link is of another kind or the name too long.
+pub fn open(name: &str) -> Result<OwnedFd> {
+    if name.len() >= libc::IFNAMSIZ {
+        return Err(Errno::EINVAL);
+    }
+    let flags = OFlag::O_RDWR | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
+    let link = nix::fcntl::open("/dev/net/tun", flags, Mode::empty())?;
+    // SAFETY: all-zero is a valid `ifreq`.
+    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+    for (slot, letter) in request.ifr_name.iter_mut().zip(name.bytes()) {
+        *slot = letter as libc::c_char;
+    }
+    request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
+    // SAFETY: the argument is a pointer to an ifreq that outlives the call, and may be written.
+    Errno::result(unsafe { libc::ioctl(link.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
+    // SAFETY: this request takes a number, and touches no memory.
+    Errno::result(unsafe { libc::ioctl(link.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(true)) })?;
+    Ok(link)
+}

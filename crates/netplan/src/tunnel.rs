@@ -20,7 +20,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_model::net::Ipv4Net;
 
-use crate::{NodeNetwork, Plan};
+use crate::{NodeNetwork, Plan, ipv6, twin};
 
 /// Where tunnels end on every node: UDP, beside the ports of servers (7600) and agents (7601).
 pub const WRAPPED_PORT: u16 = 7602;
@@ -187,6 +187,26 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reached: &B
         }
     }
     text
+}
+
+/// The same for IPv6.
+///
+/// Nodes do not know each other's addresses of that family, so the client may be the very node that the replica is on. Its routes would
+/// keep the answer there, whatever the mark: that one is copied into the tunnel past them.
+#[must_use]
+pub fn render_tunnels_ipv6(plan: &Plan, table: &str, links: &TunnelLinks, reached: &BTreeSet<Ipv4Net>) -> String {
+    // The last four bytes of a destination are its IPv4 address.
+    let text = ipv6::translate(&render_tunnels(plan, table, links, reached)).replace("@nh,128,32", "@nh,288,32");
+    let ends = plan.tunnel_ends().into_iter();
+    let gateways = join(ends.map(|end| format!("{:#010x} : {}", end.mark(), twin(end.gateway))));
+    if gateways.is_empty() {
+        return text;
+    }
+    let (mask, value) = marks(plan.replica_pool);
+    format!(
+        "{text}add rule ip6 {table} there ct direction reply ct status & dnat == 0 ct mark & {mask:#010x} == {value:#010x} \
+         fib daddr type local dup to ct mark map {{ {gateways} }} drop\n"
+    )
 }
 
 fn join(elements: impl Iterator<Item = String>) -> String {

@@ -4,12 +4,12 @@
 //!
 //! **Invariant:** every operation may be repeated: what is already so is left alone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::TryStreamExt;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{Gateway, Plan, TunnelEnd, twin, twin_net};
+use gantry_netplan::{Gateway, Plan, TunnelEnd, twin, twin_net, twin_of};
 use nix::errno::Errno;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
@@ -79,13 +79,17 @@ pub(crate) async fn ready_replica(
     inside.set_ipv6_route(everywhere.build()).await
 }
 
-/// The way to another node's replicas.
+/// The way to another node's replicas, and that of what bears its mark.
 pub(crate) async fn ready_end(links: &Links, link: &Link, end: &TunnelEnd) -> Result<(), NetworkError> {
     links.set_twin_neighbour(link, end.gateway).await?;
-    let way = route(end.subnet)
-        .output_interface(link.index)
-        .gateway(twin(end.gateway));
-    links.set_ipv6_route(way.onlink().build()).await
+    let marked = RouteMessageBuilder::<Ipv6Addr>::new()
+        .protocol(PROTOCOL)
+        .table_id(end.table());
+    for way in [route(end.subnet), marked] {
+        let way = way.output_interface(link.index).gateway(twin(end.gateway));
+        links.set_ipv6_route(way.onlink().build()).await?;
+    }
+    Ok(())
 }
 
 fn route(net: Ipv4Net) -> RouteMessageBuilder<Ipv6Addr> {
@@ -124,12 +128,10 @@ impl Links {
 
     /// The addresses that our routes lead to alone, each with its link.
     pub(crate) async fn routed_twins(&self) -> Result<BTreeMap<Ipv6Addr, u32>, NetworkError> {
-        let request = RouteMessageBuilder::<Ipv6Addr>::new().protocol(PROTOCOL).build();
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        let routes = routes.act(|| "reading routes for IPv6".to_string())?;
+        let routes = self.ipv6_routes().await?;
         let alone = routes
             .iter()
-            .filter(|route| route.header.protocol == PROTOCOL && route.header.destination_prefix_length == 128);
+            .filter(|route| route.header.destination_prefix_length == 128);
         let parse = |route: &RouteMessage| {
             let address = route.attributes.iter().find_map(|attribute| match attribute {
                 RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(*address),
@@ -138,6 +140,25 @@ impl Links {
             Some((address?, output_link(route)?))
         };
         Ok(alone.filter_map(parse).collect())
+    }
+
+    /// The gateways of the nodes that have both routes of [`ready_end`].
+    pub(crate) async fn routed_ends(&self) -> Result<BTreeSet<Ipv4Addr>, NetworkError> {
+        let attributes = self.ipv6_routes().await?.into_iter().flat_map(|route| route.attributes);
+        let gateways = attributes.filter_map(|attribute| match attribute {
+            RouteAttribute::Gateway(RouteAddress::Inet6(address)) => twin_of(address),
+            _ => None,
+        });
+        let mut once = BTreeSet::new();
+        Ok(gateways.filter(|gateway| !once.insert(*gateway)).collect())
+    }
+
+    async fn ipv6_routes(&self) -> Result<Vec<RouteMessage>, NetworkError> {
+        let request = RouteMessageBuilder::<Ipv6Addr>::new().protocol(PROTOCOL).build();
+        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
+        let mut routes = routes.act(|| "reading routes for IPv6".to_string())?;
+        routes.retain(|route| route.header.protocol == PROTOCOL);
+        Ok(routes)
     }
 
     async fn set_ipv6_route(&self, route: RouteMessage) -> Result<(), NetworkError> {

@@ -5,9 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use futures::TryStreamExt;
-use gantry_model::net::Ipv4Net;
-use gantry_netplan::TunnelEnd;
+use futures::{StreamExt, TryStreamExt};
+use gantry_netplan::{Plan, TunnelEnd, twin_net};
 use nix::errno::Errno;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
@@ -19,7 +18,7 @@ use crate::NetworkError;
 use crate::error::{Act, errno};
 use crate::links::{Link, Links, mac_of};
 
-/// They are not watched, but looked after: a tunnel that stops answering is made anew.
+/// The routes are not watched, but looked after: a tunnel that stops answering is made anew.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(105);
 
 /// Packets to replicas of this node go there, whatever they are marked with.
@@ -56,28 +55,15 @@ impl Links {
         added.act(|| format!("adding the route through the tunnel to {}", end.gateway))
     }
 
-    pub(crate) async fn set_tunnel_rules(
-        &self,
-        subnet: Ipv4Net,
-        ends: &BTreeSet<TunnelEnd>,
-    ) -> Result<(), NetworkError> {
-        let mut here = rule(PRIORITY_HERE, RuleAction::ToTable);
-        here.header.table = RouteHeader::RT_TABLE_MAIN;
-        here.header.dst_len = subnet.prefix();
-        here.attributes
-            .push(RuleAttribute::Destination(IpAddr::V4(subnet.base())));
-        let mut unmarked = rule(PRIORITY_UNMARKED, RuleAction::Goto);
-        unmarked.attributes.push(RuleAttribute::Goto(PRIORITY_END));
-        unmarked.attributes.extend(fits_mark(0));
-        let marked = ends.iter().map(|end| {
-            let mut marked = rule(PRIORITY_MARKED, RuleAction::ToTable);
-            marked.attributes.push(RuleAttribute::Table(end.table()));
-            marked.attributes.extend(fits_mark(end.mark()));
-            marked
-        });
-        // The one that others jump to is there first.
-        let rules = [rule(PRIORITY_END, RuleAction::Nop), here, unmarked];
-        self.reconcile_rules(rules.into_iter().chain(marked).collect()).await
+    /// Makes the mark of each other node lead to its table.
+    pub(crate) async fn set_tunnel_rules(&self, plan: &Plan) -> Result<(), NetworkError> {
+        let (subnet, ends) = (plan.gateway.subnet, plan.tunnel_ends());
+        let mut wanted = rules(subnet.base().into(), subnet.prefix(), &ends);
+        if plan.has_ipv6() {
+            let (base, prefix) = twin_net(subnet);
+            wanted.extend(rules(base.into(), prefix, &ends));
+        }
+        self.reconcile_rules(wanted).await
     }
 
     /// Removes all routing rules of tunnels.
@@ -88,6 +74,9 @@ impl Links {
     /// Makes these the only routing rules of tunnels.
     async fn reconcile_rules(&self, wanted: Vec<RuleMessage>) -> Result<(), NetworkError> {
         let present = self.handle.rule().get(IpVersion::V4).execute();
+        // A kernel without IPv6 refuses the question.
+        let ipv6 = self.handle.rule().get(IpVersion::V6).execute();
+        let present = present.chain(ipv6.filter(|rule| std::future::ready(rule.is_ok())));
         let present: Vec<RuleMessage> = present
             .try_collect()
             .await
@@ -117,9 +106,34 @@ impl Links {
     }
 }
 
-fn rule(priority: u32, action: RuleAction) -> RuleMessage {
+/// Those of one family, on a node whose replicas have addresses of that prefix.
+fn rules(base: IpAddr, prefix: u8, ends: &BTreeSet<TunnelEnd>) -> Vec<RuleMessage> {
+    let family = if base.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    };
+    let mut here = rule(family, PRIORITY_HERE, RuleAction::ToTable);
+    here.header.table = RouteHeader::RT_TABLE_MAIN;
+    here.header.dst_len = prefix;
+    here.attributes.push(RuleAttribute::Destination(base));
+    let mut unmarked = rule(family, PRIORITY_UNMARKED, RuleAction::Goto);
+    unmarked.attributes.push(RuleAttribute::Goto(PRIORITY_END));
+    unmarked.attributes.extend(fits_mark(0));
+    let marked = ends.iter().map(|end| {
+        let mut marked = rule(family, PRIORITY_MARKED, RuleAction::ToTable);
+        marked.attributes.push(RuleAttribute::Table(end.table()));
+        marked.attributes.extend(fits_mark(end.mark()));
+        marked
+    });
+    // The one that others jump to is there first.
+    let rules = [rule(family, PRIORITY_END, RuleAction::Nop), here, unmarked];
+    rules.into_iter().chain(marked).collect()
+}
+
+fn rule(family: AddressFamily, priority: u32, action: RuleAction) -> RuleMessage {
     let mut rule = RuleMessage::default();
-    rule.header.family = AddressFamily::Inet;
+    rule.header.family = family;
     rule.header.action = action;
     rule.attributes = vec![RuleAttribute::Priority(priority), RuleAttribute::Protocol(PROTOCOL)];
     rule
@@ -129,8 +143,8 @@ fn fits_mark(mark: u32) -> [RuleAttribute; 2] {
     [RuleAttribute::FwMark(mark), RuleAttribute::FwMask(u32::MAX)]
 }
 
-/// What tells our rules apart: priority, mark, and the subnet they are for.
-fn key(rule: &RuleMessage) -> (u32, u32, Option<IpAddr>, u8) {
+/// What tells our rules apart: family, priority, mark, and the subnet they are for.
+fn key(rule: &RuleMessage) -> (u8, u32, u32, Option<IpAddr>, u8) {
     let (mut priority, mut mark, mut destination) = (0, 0, None);
     for attribute in &rule.attributes {
         match attribute {
@@ -140,5 +154,11 @@ fn key(rule: &RuleMessage) -> (u32, u32, Option<IpAddr>, u8) {
             _ => {}
         }
     }
-    (priority, mark, destination, rule.header.dst_len)
+    (
+        rule.header.family.into(),
+        priority,
+        mark,
+        destination,
+        rule.header.dst_len,
+    )
 }

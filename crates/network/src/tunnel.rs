@@ -5,14 +5,14 @@
 //! a firewall in between or an agent of another release costs clients their address and nothing else.
 //! **Invariant:** what is to be encrypted never takes another way.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{Between, Plan, TunnelEnd, TunnelLinks, WRAPPED_PORT, Way, render_tunnels};
+use gantry_netplan::{Between, Plan, TunnelEnd, TunnelLinks, WRAPPED_PORT, Way, render_tunnels, render_tunnels_ipv6};
 use rtnetlink::packet_route::address::AddressFlags;
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::{LinkUnspec, LinkVxlan};
@@ -70,9 +70,8 @@ struct Made {
     /// Number of the link that the entries are on.
     link: u32,
     ways: BTreeMap<TunnelEnd, Way>,
-    /// Whether they have entries for IPv6.
-    ipv6: bool,
-    rules: String,
+    /// For IPv4, and for IPv6 where there is any.
+    rules: Vec<String>,
 }
 
 impl Tunnels {
@@ -174,9 +173,13 @@ impl Tunnels {
             ipv6::enable(name)?;
             links.add_twin(&link, plan.gateway.address).await?;
         }
-        let is_well = |end: &TunnelEnd| made.link == link.index && reach.by_tunnel.contains(&end.subnet);
+        let routed = if ipv6 { Some(links.routed_ends().await?) } else { None };
+        let is_well = |end: &TunnelEnd| {
+            let has_routes = routed.as_ref().is_none_or(|routed| routed.contains(&end.gateway));
+            made.link == link.index && reach.by_tunnel.contains(&end.subnet) && has_routes
+        };
         for (end, way) in ways {
-            if made.ways.get(end) == Some(way) && made.ipv6 == ipv6 && is_well(end) {
+            if made.ways.get(end) == Some(way) && is_well(end) {
                 continue;
             }
             let to = match (way, end.node) {
@@ -190,9 +193,8 @@ impl Tunnels {
                 ipv6::ready_end(links, &link, end).await?;
             }
         }
-        let ends: BTreeSet<TunnelEnd> = ways.keys().copied().collect();
-        links.set_tunnel_rules(plan.gateway.subnet, &ends).await?;
-        (made.link, made.ipv6, made.ways) = (link.index, ipv6, ways.clone());
+        links.set_tunnel_rules(plan).await?;
+        (made.link, made.ways) = (link.index, ways.clone());
         Ok(Numbers {
             wrapped: link.index,
             encrypted,
@@ -210,10 +212,14 @@ impl Tunnels {
         // What a former agent left stays until it is known who answers.
         if reach.is_some() || !nft::has_table(&self.table).await? {
             let reached = reach.map(|reach| reach.by_tunnel.clone()).unwrap_or_default();
-            let rules = render_tunnels(plan, &self.table, &self.links, &reached);
+            let mut rules = vec![render_tunnels(plan, &self.table, &self.links, &reached)];
+            rules.extend(
+                plan.has_ipv6()
+                    .then(|| render_tunnels_ipv6(plan, &self.table, &self.links, &reached)),
+            );
             if is_doubtful || made.rules != rules {
                 made.rules.clear();
-                let committed = watch.own(nft::commit(&self.table, &rules)).await;
+                let committed = self.commit(watch, &rules, plan).await;
                 if committed.is_ok() {
                     made.rules = rules;
                 }
@@ -230,6 +236,17 @@ impl Tunnels {
             *before = asked;
             is_new
         });
+        Ok(())
+    }
+
+    /// Each family by itself: what a kernel lacks for IPv6 costs IPv4 nothing.
+    async fn commit(&self, watch: &Watch, rules: &[String], plan: &Plan) -> Result<(), NetworkError> {
+        for text in rules {
+            watch.own(nft::commit(&self.table, text)).await?;
+        }
+        if !plan.has_ipv6() {
+            nft::remove_ipv6(watch, &self.table).await?;
+        }
         Ok(())
     }
 

@@ -24,8 +24,10 @@ use crate::netfilter::Netfilter;
 const GROUP_LINK: u32 = 1;
 const GROUP_IPV4_ADDRESS: u32 = 5;
 const GROUP_IPV4_ROUTE: u32 = 7;
+const GROUP_IPV4_RULE: u32 = 8;
 const GROUP_IPV6_ADDRESS: u32 = 9;
 const GROUP_IPV6_ROUTE: u32 = 11;
+const GROUP_IPV6_RULE: u32 = 19;
 const GROUP_NFTABLES: u32 = 7;
 const HEADER_LENGTH: usize = 16;
 /// `nfgenmsg`
@@ -100,10 +102,10 @@ impl Watch {
     pub(crate) fn start(tables: Vec<String>, protocol: u8, netfilter: Arc<Netfilter>) -> Result<Self, NetworkError> {
         let open = |family, groups: &[u32]| listen(family, groups).map_err(|source| NetworkError::Socket { source });
         let rules = open(NETLINK_NETFILTER, &[GROUP_NFTABLES])?;
-        let ipv4 = [GROUP_LINK, GROUP_IPV4_ADDRESS, GROUP_IPV4_ROUTE];
+        let ipv4 = [GROUP_LINK, GROUP_IPV4_ADDRESS, GROUP_IPV4_ROUTE, GROUP_IPV4_RULE];
         let links = open(
             NETLINK_ROUTE,
-            &[&ipv4[..], &[GROUP_IPV6_ADDRESS, GROUP_IPV6_ROUTE]].concat(),
+            &[&ipv4[..], &[GROUP_IPV6_ADDRESS, GROUP_IPV6_ROUTE, GROUP_IPV6_RULE]].concat(),
         )?;
         let (seen, own) = (Arc::new(Seen::default()), Arc::new(OwnChanges::default()));
         let tasks = [

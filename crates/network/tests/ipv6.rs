@@ -73,6 +73,43 @@ fn published_ports_answer_by_ipv6_and_the_way_out_is_open() {
 }
 
 #[test]
+fn the_replica_sees_the_client_by_whatever_node_it_came_in() {
+    let mut lab = Lab::start(3);
+    lab.enable_ipv6();
+    let (two, neighbour) = (lab.nodes[1].replica(21), lab.nodes[1].replica(22));
+    lab.publish(&web(&[&two]));
+    lab.connect_tunnels();
+    let _kept: Vec<_> = lab.nodes.iter().map(lab::Node::keep).collect();
+    let published = |node: &lab::Node| SocketAddr::from((underlay_ipv6(node.address), PUBLISHED));
+    let is_seen = |to| {
+        let answers = [
+            lab.outside.run(move || ask_tcp(to)),
+            lab.outside.run(move || ask_udp(to)),
+        ];
+        answers
+            .into_iter()
+            .all(|answer| answer.is_ok_and(|(_, seen)| seen == underlay_ipv6(OUTSIDE)))
+    };
+    for to in lab.nodes.iter().map(published) {
+        eventually("the client keeps its address", || is_seen(to));
+        let exchange = move || lab::exchange(to, 50_000);
+        lab.outside.run(exchange).expect("large packets arrive");
+        for node in &lab.nodes {
+            eventually("an answer to a node", || node.machine.run(move || ask_tcp(to)).is_ok());
+            node.machine.run(exchange).expect("nodes are clients, too");
+        }
+        neighbour.run(exchange).expect("and so are replicas");
+    }
+    for disturb in [
+        "-6 rule del priority 7602",
+        &format!("-6 route del default table {}", u32::from(lab.nodes[0].network.gateway)),
+    ] {
+        lab.nodes[1].machine.ip(disturb);
+        eventually(disturb, || lab.nodes.iter().map(published).all(is_seen));
+    }
+}
+
+#[test]
 fn a_port_and_a_service_have_the_ipv6_address_that_is_asked_for() {
     let chosen: Ipv6Addr = "fd00:28::10".parse().expect("an address");
     let mut lab = Lab::start(2);

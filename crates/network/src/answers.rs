@@ -1,13 +1,14 @@
 //! Asks other nodes whether they hear this one: an ICMP echo (RFC 792) to their gateway address, which their kernel answers. Through
 //! a tunnel only an answer that came back the same way counts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use gantry_env::{Env, System};
 use gantry_netplan::TunnelEnd;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockProtocol, SockType, SockaddrIn, bind, setsockopt, socket, sockopt,
@@ -23,6 +24,11 @@ const ECHO_REPLY: u8 = 0;
 const BY_TUNNEL: Identifier = *b"gt";
 /// And those that go straight: other nodes answer alike questions by one way.
 const STRAIGHT: Identifier = *b"gs";
+
+/// Of IPv4 without options, as the kernel puts it before a question.
+const HEADER_BYTES: u32 = 20;
+/// Room for all questions of one round of [`largest`], or their answers, with jumbo frames.
+const QUEUE_BYTES: usize = 2 << 20;
 
 type Identifier = [u8; 2];
 
@@ -42,6 +48,50 @@ pub(crate) async fn straight(own: Option<Ipv4Addr>, ends: &BTreeSet<TunnelEnd>) 
     let [a, b, c, d] = own.octets();
     bind(socket.as_raw_fd(), &SockaddrIn::new(a, b, c, d, 0))?;
     ask(socket, STRAIGHT, ends, |_| 0).await
+}
+
+/// Asks each gateway with packets of these sizes, by the way that replicas' packets take; the largest that each answered.
+pub(crate) async fn largest(
+    own: Ipv4Addr,
+    sizes: &BTreeMap<Ipv4Addr, BTreeSet<u32>>,
+) -> io::Result<BTreeMap<Ipv4Addr, u32>> {
+    let socket = open()?;
+    let [a, b, c, d] = own.octets();
+    bind(socket.as_raw_fd(), &SockaddrIn::new(a, b, c, d, 0))?;
+    gantry_sys::socket::probe_path(&socket)?;
+    // Refused in a user namespace, where the usual queues have to do.
+    let _ = setsockopt(&socket, sockopt::RcvBufForce, &QUEUE_BYTES);
+    let _ = setsockopt(&socket, sockopt::SndBufForce, &QUEUE_BYTES);
+    let socket = UdpSocket::from_std(std::net::UdpSocket::from(socket))?;
+    // Late answers to another round do not count.
+    let identifier = [b'm', System.random_u64() as u8];
+    let (mut largest, mut buffer) = (BTreeMap::new(), [0; 128]);
+    let all = async {
+        for (gateway, sizes) in sizes {
+            for size in sizes {
+                // Zeros leave the checksum as it is.
+                let mut message = question(identifier).to_vec();
+                message.resize(size.saturating_sub(HEADER_BYTES) as usize, 0);
+                let _ = socket.send_to(&message, SocketAddr::from((*gateway, 0))).await;
+            }
+        }
+        while sizes
+            .iter()
+            .any(|(gateway, sizes)| largest.get(gateway) != sizes.last())
+        {
+            let length = socket.recv(&mut buffer).await?;
+            let size = u32::from(u16::from_be_bytes([buffer[2], buffer[3]]));
+            if let Some(gateway) = answer(identifier, &buffer[..length])
+                && sizes.get(&gateway).is_some_and(|sizes| sizes.contains(&size))
+                && largest.get(&gateway) < Some(&size)
+            {
+                largest.insert(gateway, size);
+            }
+        }
+        io::Result::Ok(())
+    };
+    timeout(ANSWER_SECONDS_MAX, all).await.unwrap_or(Ok(()))?;
+    Ok(largest)
 }
 
 fn open() -> io::Result<OwnedFd> {

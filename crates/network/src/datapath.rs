@@ -227,13 +227,8 @@ impl NodeDatapath {
         let _whole = self.replicas.write().await;
         self.ready_links(plan).await?;
         self.ready_tunnels(plan, false).await?;
+        self.set_routes(plan, &plan.routes).await?;
         let present = self.links.own_routes().await?;
-        for (subnet, node) in &plan.routes {
-            let target = self.tunnels.target(*subnet, *node);
-            if present.get(subnet) != Some(&target) && self.links.set_route(*subnet, target).await? {
-                tracing::info!(%subnet, ?target, "the route to a node was gone, or leads another way now");
-            }
-        }
         let Some(base) = self.base.load_full() else {
             return Ok(());
         };
@@ -418,9 +413,15 @@ impl NodeDatapath {
             return Ok(unreachable);
         }
         let present = self.links.own_routes().await?;
+        let (present_limits, limits) = (self.links.own_limits().await?, self.tunnels.limits());
         for (subnet, node) in wanted {
-            let target = self.tunnels.target(*subnet, *node);
-            if present.get(subnet) != Some(&target) && !self.links.set_route(*subnet, target).await? {
+            let (target, mtu) = (self.tunnels.target(*subnet, *node), limits.get(subnet));
+            if (present.get(subnet), present_limits.get(subnet)) == (Some(&target), mtu) {
+                continue;
+            }
+            if self.links.set_limited_route(*subnet, target, mtu.copied()).await? {
+                tracing::info!(%subnet, ?target, mtu, "the route to a node is set");
+            } else {
                 unreachable.insert(*subnet, *node);
             }
         }

@@ -19,11 +19,14 @@ use rtnetlink::packet_route::route::{
 
 use crate::error::{Act, errno};
 use crate::links::{Link, Links, mac_of};
-use crate::routes::output_link;
+use crate::routes::{limited, output_link};
 use crate::{NetworkError, sysctl};
 
 /// Marks our routes for IPv6. Of these only the end is watched: they are set anew whenever links are looked at.
 pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(106);
+
+/// No sender goes below it (RFC 8200, 5).
+const MTU_MIN: u32 = 1280;
 
 /// Lets this machine forward IPv6. It goes on listening to its routers, which a machine that forwards does not by itself.
 pub(crate) fn forward() -> Result<(), NetworkError> {
@@ -80,14 +83,21 @@ pub(crate) async fn ready_replica(
 }
 
 /// The way to another node's replicas, and that of what bears its mark.
-pub(crate) async fn ready_end(links: &Links, link: &Link, end: &TunnelEnd) -> Result<(), NetworkError> {
+pub(crate) async fn ready_end(
+    links: &Links,
+    link: &Link,
+    end: &TunnelEnd,
+    mtu: Option<u32>,
+) -> Result<(), NetworkError> {
     links.set_twin_neighbour(link, end.gateway).await?;
     let marked = RouteMessageBuilder::<Ipv6Addr>::new()
         .protocol(PROTOCOL)
         .table_id(end.table());
     for way in [route(end.subnet), marked] {
         let way = way.output_interface(link.index).gateway(twin(end.gateway));
-        links.set_ipv6_route(way.onlink().build()).await?;
+        links
+            .set_ipv6_route(limited(way.onlink().build(), mtu.map(|mtu| mtu.max(MTU_MIN))))
+            .await?;
     }
     Ok(())
 }

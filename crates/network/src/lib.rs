@@ -25,6 +25,7 @@ mod hearers;
 mod ipv6;
 mod links;
 mod local;
+mod mtu;
 mod namespace;
 mod netfilter;
 mod nft;

@@ -17,6 +17,7 @@ use rtnetlink::{IpVersion, RouteMessageBuilder};
 use crate::NetworkError;
 use crate::error::{Act, errno};
 use crate::links::{Link, Links, mac_of};
+use crate::routes::limited;
 
 /// The routes are not watched, but looked after: a tunnel that stops answering is made anew.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(105);
@@ -35,8 +36,8 @@ impl Links {
         &self,
         link: &Link,
         end: &TunnelEnd,
-        to: Ipv4Addr,
-        source: Ipv4Addr,
+        (source, to): (Ipv4Addr, Ipv4Addr),
+        mtu: Option<u32>,
     ) -> Result<(), NetworkError> {
         let entry = self.handle.neighbours().add_bridge(link.index, &mac_of(end.gateway));
         let entry = entry.destination(IpAddr::V4(to)).flags(NeighbourFlags::Own);
@@ -51,7 +52,7 @@ impl Links {
             .pref_source(source)
             .onlink()
             .build();
-        let added = self.handle.route().add(route).replace().execute().await;
+        let added = self.handle.route().add(limited(route, mtu)).replace().execute().await;
         added.act(|| format!("adding the route through the tunnel to {}", end.gateway))
     }
 

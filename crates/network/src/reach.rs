@@ -31,6 +31,8 @@ pub(crate) struct Asked {
     pub(crate) gateway: Option<Ipv4Addr>,
     /// The other nodes, and the way that packets to their replicas take.
     pub(crate) ways: BTreeMap<TunnelEnd, Way>,
+    /// The MTU of the link that each way begins at.
+    pub(crate) ceilings: Vec<(TunnelEnd, u32)>,
 }
 
 /// What is known of the ways to the other nodes, by their subnets.

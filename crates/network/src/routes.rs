@@ -10,13 +10,15 @@ use gantry_model::net::Ipv4Net;
 use nix::errno::Errno;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType, RouteVia,
 };
 use rtnetlink::packet_route::rule::RuleAction;
 
 use crate::NetworkError;
 use crate::error::{Act, errno};
 use crate::links::{Link, Links};
+use crate::mtu::Limits;
 
 /// Marks the routes of the service network (`ip route` shows `proto 103`); not taken in iproute2's rt_protos.
 pub(crate) const SERVICE_PROTOCOL: RouteProtocol = RouteProtocol::Other(103);
@@ -43,18 +45,41 @@ pub(crate) enum Target {
 impl Links {
     /// Our routes as they are.
     pub(crate) async fn own_routes(&self) -> Result<BTreeMap<Ipv4Net, Target>, NetworkError> {
+        Ok(self.own_messages().await?.iter().filter_map(parse).collect())
+    }
+
+    /// The MTUs of those that have one.
+    pub(crate) async fn own_limits(&self) -> Result<Limits, NetworkError> {
+        let routes = self.own_messages().await?;
+        Ok(routes
+            .iter()
+            .filter_map(|route| Some((parse(route)?.0, limit_of(route)?)))
+            .collect())
+    }
+
+    async fn own_messages(&self) -> Result<Vec<RouteMessage>, NetworkError> {
         let request = RouteMessageBuilder::<Ipv4Addr>::new().protocol(self.protocol).build();
         let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
         let routes = routes.act(|| "reading routes".to_string())?;
-        let own = |route: &&RouteMessage| {
+        let own = |route: &RouteMessage| {
             route.header.protocol == self.protocol && route.header.table == RouteHeader::RT_TABLE_MAIN
         };
-        Ok(routes.iter().filter(own).filter_map(parse).collect())
+        Ok(routes.into_iter().filter(own).collect())
     }
 
     /// Adds or replaces one of our routes; false when there is no way to the next hop.
     pub(crate) async fn set_route(&self, subnet: Ipv4Net, target: Target) -> Result<bool, NetworkError> {
-        let route = self.build(subnet, target);
+        self.set_limited_route(subnet, target, None).await
+    }
+
+    /// The same, for packets of at most `mtu` bytes.
+    pub(crate) async fn set_limited_route(
+        &self,
+        subnet: Ipv4Net,
+        target: Target,
+        mtu: Option<u32>,
+    ) -> Result<bool, NetworkError> {
+        let route = limited(self.build(subnet, target), mtu);
         match self.handle.route().add(route).replace().execute().await {
             Err(error) if is_unreachable(&error) => Ok(false),
             result => result.act(|| format!("adding the route to {subnet}")).map(|()| true),
@@ -222,6 +247,21 @@ fn parse(route: &RouteMessage) -> Option<(Ipv4Net, Target)> {
         None => Target::Link(output_link(route)?, source.unwrap_or(Ipv4Addr::UNSPECIFIED)),
     };
     Some((subnet, target))
+}
+
+/// The route with an MTU of its own.
+pub(crate) fn limited(mut route: RouteMessage, mtu: Option<u32>) -> RouteMessage {
+    route
+        .attributes
+        .extend(mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+    route
+}
+
+fn limit_of(route: &RouteMessage) -> Option<u32> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Metrics(metrics) if let [RouteMetric::Mtu(mtu)] = metrics[..] => Some(mtu),
+        _ => None,
+    })
 }
 
 /// The link that a route leads out of.

@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use crate::encrypted::{ENCRYPTED_BYTES, EncryptedLinks, TunnelStanding};
 use crate::error::Act;
 use crate::links::{Link, Links, mac_of};
+use crate::mtu::{self, Limits};
 use crate::node::Names;
 use crate::reach::{self, Asked, Reach};
 use crate::routes::Target;
@@ -41,12 +42,14 @@ pub(crate) struct Tunnels {
     asked: watch::Sender<Asked>,
     /// None before the first round of questions is over.
     reach: Arc<ArcSwapOption<Reach>>,
+    /// None before those of a former agent are read from its routes.
+    limits: Arc<ArcSwapOption<Limits>>,
     /// Where the routes to other nodes' replicas lead, but for those that go straight.
     targets: ArcSwap<BTreeMap<Ipv4Net, Target>>,
     encrypted: EncryptedLinks,
     /// What keeps this node from having tunnels was reported.
     complained: AtomicBool,
-    task: JoinHandle<()>,
+    tasks: [JoinHandle<()>; 2],
 }
 
 /// What the kernel is to hold.
@@ -55,6 +58,27 @@ struct Wanted<'a> {
     /// Of the network that the nodes share.
     mtu: u32,
     ways: BTreeMap<TunnelEnd, Way>,
+    limits: Arc<Limits>,
+}
+
+impl Wanted<'_> {
+    /// Of the link that a way begins at.
+    fn mtu_of(&self, way: Way) -> u32 {
+        let is_encrypted = || self.ways.values().any(|way| *way == Way::Encrypted);
+        self.mtu.saturating_sub(match way {
+            Way::Straight | Way::Closed => 0,
+            Way::Encrypted => ENCRYPTED_BYTES,
+            Way::Wrapped if is_encrypted() => WRAPPED_BYTES + ENCRYPTED_BYTES,
+            Way::Wrapped => WRAPPED_BYTES,
+        })
+    }
+
+    /// What the limit of a way leaves to packets that are wrapped for it.
+    fn wrapped_limit(&self, end: &TunnelEnd, way: Way) -> Option<u32> {
+        let wrapping = if way == Way::Wrapped { 0 } else { WRAPPED_BYTES };
+        let left = self.limits.get(&end.subnet)?.saturating_sub(wrapping);
+        Some(left.min(self.mtu_of(Way::Wrapped)))
+    }
 }
 
 /// Numbers of the links of tunnels.
@@ -70,6 +94,8 @@ struct Made {
     /// Number of the link that the entries are on.
     link: u32,
     ways: BTreeMap<TunnelEnd, Way>,
+    ceilings: Vec<(TunnelEnd, u32)>,
+    limits: Arc<Limits>,
     /// For IPv4, and for IPv6 where there is any.
     rules: Vec<String>,
 }
@@ -79,7 +105,11 @@ impl Tunnels {
     pub(crate) fn start(names: &Names, news: LinkNews) -> Self {
         let (asked, questions) = watch::channel(Asked::default());
         let reach = Arc::new(ArcSwapOption::empty());
-        let task = tokio::spawn(reach::ask(questions, Arc::clone(&reach), news));
+        let limits = Arc::new(ArcSwapOption::empty());
+        let tasks = [
+            tokio::spawn(reach::ask(questions.clone(), Arc::clone(&reach), news.clone())),
+            tokio::spawn(mtu::search(questions, Arc::clone(&limits), news)),
+        ];
         Self {
             encrypted: EncryptedLinks::new(names),
             links: names.tunnel_links(),
@@ -89,7 +119,8 @@ impl Tunnels {
             reach,
             targets: ArcSwap::default(),
             complained: AtomicBool::new(false),
-            task,
+            limits,
+            tasks,
         }
     }
 
@@ -108,6 +139,11 @@ impl Tunnels {
         self.targets.load().get(&subnet).copied().unwrap_or(Target::Via(node))
     }
 
+    /// The MTUs of those routes.
+    pub(crate) fn limits(&self) -> Arc<Limits> {
+        self.limits.load_full().unwrap_or_default()
+    }
+
     /// Makes the tunnels of the plan, on a network with this MTU. A kernel that cannot is no error.
     pub(crate) async fn ready_ends(&self, links: &Links, plan: &Plan, mtu: u32) -> Result<(), NetworkError> {
         let mut made = self.made.lock().await;
@@ -115,7 +151,15 @@ impl Tunnels {
         if ways.is_empty() && made.ways.is_empty() {
             return Ok(());
         }
-        let wanted = Wanted { plan, mtu, ways };
+        if self.limits.load().is_none() {
+            self.limits.store(Some(Arc::new(links.own_limits().await?)));
+        }
+        let wanted = Wanted {
+            plan,
+            mtu,
+            ways,
+            limits: self.limits(),
+        };
         let done = self.add_ends(links, &wanted, &mut made).await;
         let (wrapped, encrypted) = match &done {
             Ok(numbers) => (Some(numbers.wrapped), numbers.encrypted),
@@ -152,14 +196,17 @@ impl Tunnels {
 
     /// Makes links and entries.
     async fn add_ends(&self, links: &Links, wanted: &Wanted<'_>, made: &mut Made) -> Result<Numbers, NetworkError> {
-        let Wanted { plan, mtu, ways } = wanted;
+        let Wanted {
+            plan,
+            mtu,
+            ways,
+            limits,
+        } = wanted;
         // One that does not answer may have lost its entry.
         let reach = self.reach.load_full().unwrap_or_default();
         let is_lost = |(end, way): (&TunnelEnd, &Way)| *way == Way::Encrypted && !reach.by_tunnel.contains(&end.subnet);
         let is_doubtful = ways.iter().any(is_lost);
         let encrypted = self.encrypted.ready(links, plan, *mtu, is_doubtful).await?;
-        let is_encrypted = ways.values().any(|way| *way == Way::Encrypted);
-        let mtu = mtu.saturating_sub(WRAPPED_BYTES + if is_encrypted { ENCRYPTED_BYTES } else { 0 });
         let name = &self.links.wrapped;
         if links.find(name).await?.is_none() {
             let message = LinkVxlan::new(name, NETWORK_ID).port(WRAPPED_PORT).learning(false);
@@ -167,7 +214,7 @@ impl Tunnels {
             add(links, message, name).await?;
             sysctl::set_if_present(&format!("ipv6/conf/{name}/disable_ipv6"), "1")?;
         }
-        let link = ready_link(links, name, mtu, plan.gateway.address).await?;
+        let link = ready_link(links, name, wanted.mtu_of(Way::Wrapped), plan.gateway.address).await?;
         let ipv6 = plan.has_ipv6();
         if ipv6 {
             ipv6::enable(name)?;
@@ -179,7 +226,8 @@ impl Tunnels {
             made.link == link.index && reach.by_tunnel.contains(&end.subnet) && has_routes
         };
         for (end, way) in ways {
-            if made.ways.get(end) == Some(way) && is_well(end) {
+            let is_as_wide = made.limits.get(&end.subnet) == limits.get(&end.subnet);
+            if made.ways.get(end) == Some(way) && is_as_wide && is_well(end) {
                 continue;
             }
             let to = match (way, end.node) {
@@ -188,13 +236,15 @@ impl Tunnels {
                 (Way::Straight | Way::Wrapped, IpAddr::V4(node)) => node,
                 (Way::Closed, _) | (_, IpAddr::V6(_)) => continue,
             };
-            links.add_end(&link, end, to, plan.gateway.address).await?;
+            let limit = wanted.wrapped_limit(end, *way);
+            links.add_end(&link, end, (plan.gateway.address, to), limit).await?;
             if ipv6 {
-                ipv6::ready_end(links, &link, end).await?;
+                ipv6::ready_end(links, &link, end, limit).await?;
             }
         }
         links.set_tunnel_rules(plan).await?;
-        (made.link, made.ways) = (link.index, ways.clone());
+        (made.link, made.ways, made.limits) = (link.index, ways.clone(), Arc::clone(limits));
+        made.ceilings = ways.iter().map(|(end, way)| (*end, wanted.mtu_of(*way))).collect();
         Ok(Numbers {
             wrapped: link.index,
             encrypted,
@@ -230,6 +280,7 @@ impl Tunnels {
             link: self.links.wrapped.clone(),
             gateway: Some(plan.gateway.address),
             ways: made.ways.clone(),
+            ceilings: made.ceilings.clone(),
         };
         self.asked.send_if_modified(|before| {
             let is_new = *before != asked;
@@ -281,7 +332,7 @@ impl Tunnels {
 
 impl Drop for Tunnels {
     fn drop(&mut self) {
-        self.task.abort();
+        self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 

@@ -73,6 +73,7 @@ pub(crate) struct Watch {
 }
 
 /// Reports that links, or ways to other nodes, have to be looked at.
+#[derive(Clone)]
 pub(crate) struct LinkNews(Arc<Seen>);
 
 impl LinkNews {

@@ -166,6 +166,12 @@ fn a_link_in_user_space_outlives_its_agent_and_comes_back_when_it_is_killed() {
     assert_eq!(carriers(node), BTreeMap::new());
 }
 
+#[test]
+fn a_black_hole_is_found_through_the_encrypted_link() {
+    // The kernel fills packets up to a multiple of 16 bytes.
+    lab::a_black_hole_is_found(&mut encrypted(Lab::start(2)), 60..=75);
+}
+
 /// The steps are the leader's (`gantry_leader::rotate_tunnels`).
 #[test]
 fn no_packet_is_lost_while_keys_change() {

@@ -169,3 +169,26 @@ fn replicas_reach_each_other_across_networks_that_know_nothing_of_their_addresse
         assert!(heard.expect("large packets arrive") > 100_000);
     }
 }
+
+#[test]
+fn a_way_that_swallows_large_packets_gets_smaller_ones_for_as_long_as_it_does() {
+    let mut lab = Lab::start(3);
+    // A bridge that filters leaves no room for a tag.
+    lab::a_black_hole_is_found(&mut lab, 0..=4);
+    let found = lab.nodes[0].mtu_to(2);
+    lab.nodes[0].restart();
+    let node = &lab.nodes[0];
+    node.apply();
+    assert_eq!(node.mtu_to(2), found, "the next agent goes on with it");
+    assert_eq!(node.mtu_to(3), None, "other ways lose nothing by it");
+    let _kept = node.keep();
+    lab.narrow(&lab.nodes[1], 1600);
+    eventually("the whole MTU", || node.mtu_to(2).is_none());
+}
+
+#[test]
+fn a_black_hole_is_found_through_the_tunnel() {
+    let mut lab = Lab::start(2);
+    lab.separate();
+    lab::a_black_hole_is_found(&mut lab, 50..=50);
+}

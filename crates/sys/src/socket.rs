@@ -1,4 +1,4 @@
-//! Descriptors that travel over unix sockets.
+//! Descriptors that travel over unix sockets, and options that `nix` lacks.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -86,4 +86,17 @@ pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> Result<(usize, Vec<Owned
         return Err(nix::errno::Errno::EMSGSIZE);
     }
     Ok((message.bytes, fds))
+}
+
+/// Packets of an IPv4 socket may be as large as their link allows, whatever their route says, and nobody may divide them
+/// (`IP_PMTUDISC_PROBE`, `ip(7)`).
+///
+/// # Errors
+/// When it is no such socket.
+pub fn probe_path(socket: impl AsFd) -> Result<()> {
+    let (raw, mode) = (socket.as_fd().as_raw_fd(), libc::IP_PMTUDISC_PROBE);
+    let (value, length) = ((&raw const mode).cast(), size_of_val(&mode) as libc::socklen_t);
+    // SAFETY: pointer and length are those of an integer that outlives the call.
+    let outcome = unsafe { libc::setsockopt(raw, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, value, length) };
+    crate::Errno::result(outcome).map(drop)
 }

@@ -490,6 +490,12 @@ impl Node {
             .count()
     }
 
+    /// That of the route to another node's replicas, if it has one.
+    pub fn mtu_to(&self, number: u8) -> Option<u32> {
+        let route = self.machine.ip(&format!("route show 10.128.{number}.0/24"));
+        route.split_once(" mtu ")?.1.trim().parse().ok()
+    }
+
     pub fn teardown(&self) {
         let datapath = Arc::clone(&self.datapath);
         let torn_down = self.machine.run(move || async move { datapath.teardown().await });
@@ -638,6 +644,14 @@ impl Lab {
         }
     }
 
+    /// Packets of more than so many bytes vanish on their way to and from a node, and nobody is told.
+    pub fn narrow(&self, node: &Node, bytes: u32) {
+        // A link takes four bytes more than its MTU, for a tag.
+        self.switch.ip(&format!("link set p{} mtu {}", node.id.0, bytes - 4));
+        // A router would tell, if it knew. Only an MTU that was changed by hand does not follow the ports'.
+        self.switch.ip("link set br0 mtu 1501");
+    }
+
     /// Waits until every node reaches every other one through its tunnel.
     pub fn connect_tunnels(&self) {
         let _kept: Vec<_> = self.nodes.iter().map(Node::keep).collect();
@@ -697,12 +711,42 @@ pub fn port(published: u16, protocol: Protocol, mode: PortMode) -> PortSpec {
     }
 }
 
+/// Large packets pass between two replicas, and from outside to the second, although the network begins to swallow them.
+pub fn a_black_hole_is_found(lab: &mut Lab, overhead: std::ops::RangeInclusive<u32>) {
+    const BYTES: u32 = 1440;
+    lab.enable_ipv6();
+    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let mut web = service(1, "web", &[&two]);
+    web.ports = vec![port(8080, Protocol::Udp, PortMode::Ingress)];
+    lab.publish(&web);
+    lab.narrow(&lab.nodes[1], BYTES);
+    let _kept: Vec<_> = lab.nodes.iter().map(Node::keep).collect();
+    let is_right = |mtu| overhead.contains(&BYTES.saturating_sub(mtu));
+    eventually("the right MTU", || lab.nodes[0].mtu_to(2).is_some_and(is_right));
+    // By UDP: what TCP sends is not cut into packets between links that are no real ones.
+    let ask = |to: SocketAddr| async move {
+        let socket = UdpSocket::bind("[::]:0").await?;
+        socket.send_to(&[0; 4_000], to).await?;
+        timeout(ANSWER_MAX, socket.recv(&mut [0; 64])).await?
+    };
+    for address in [IpAddr::V4(two.address), gantry_netplan::twin(two.address).into()] {
+        eventually("an answer to a replica", || {
+            one.run(move || ask((address, 80).into())).is_ok()
+        });
+    }
+    let published = SocketAddr::from((underlay_address(1), 8080));
+    eventually("an answer to a client", || {
+        lab.outside.run(move || ask(published)).is_ok()
+    });
+}
+
 /// Waits until the condition holds.
 pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = System.monotonic().0 + SETTLE_MAX.0;
     while !condition() {
         assert!(System.monotonic().0 < deadline, "{what} did not come about");
-        std::thread::yield_now();
+        // Leaves the processor to what is waited for.
+        std::thread::sleep(Duration::from_millis(10));
     }
 }
 

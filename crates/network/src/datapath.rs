@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use crate::encrypted::TunnelStanding;
 use crate::endpoint::{self, Endpoint};
+use crate::firewall::{Firewall, Needs, Passage};
 use crate::forgetting::{Departed, Forgetting};
 use crate::hearers::Hearers;
 use crate::links::{Link, Links};
@@ -31,7 +32,7 @@ use crate::node::{self, Names};
 use crate::routes::{SERVICE_PROTOCOL, Target};
 use crate::tunnel::Tunnels;
 use crate::watch::{Disturbance, Watch};
-use crate::{Connections, Listening, NetworkError, conntrack, direct, firewall, flows, namespace, nft, sockets};
+use crate::{Connections, Listening, NetworkError, conntrack, direct, flows, namespace, nft, sockets};
 
 /// A plan that names a replica follows within milliseconds the set that names it; without a server it may never.
 const PLANNED_SECONDS_MAX: Duration = Duration::from_secs(1);
@@ -71,8 +72,8 @@ pub struct Report {
     pub changed: bool,
     /// Nodes whose address is on no link of ours: their replicas are unreachable from here. Tried again at each application.
     pub unreachable: BTreeMap<Ipv4Net, IpAddr>,
-    /// Chains of a foreign firewall in which packets of replicas had to be accepted.
-    pub foreign_firewall: Vec<&'static str>,
+    /// What was found in the machine's own firewall.
+    pub firewall: Passage,
     /// What the plan itself could not give.
     pub warnings: Vec<Warning>,
 }
@@ -87,6 +88,7 @@ pub struct NodeDatapath {
     watch: Watch,
     netfilter: Arc<Netfilter>,
     tunnels: Tunnels,
+    firewall: Firewall,
     hearers: Hearers,
     /// Connections that nobody answers are deleted a moment after their endpoint has left.
     forgetting: Forgetting,
@@ -123,6 +125,7 @@ impl NodeDatapath {
             links: Links::open(&Handle::current())?,
             applied: Mutex::new(None),
             base: ArcSwapOption::empty(),
+            firewall: Firewall::new(&names.table),
             hearers: Hearers::default(),
             forgetting: Forgetting::default(),
             tunnels: Tunnels::start(&names, watch.link_news()),
@@ -205,7 +208,7 @@ impl NodeDatapath {
     /// As [`apply`](Self::apply).
     pub async fn repair(&self, plan: &Plan, disturbance: Disturbance) -> Result<Report, NetworkError> {
         if disturbance.firewall {
-            firewall::accept_pool(plan.replica_pool, plan.has_ipv6(), &self.names.table).await?;
+            self.firewall.pass(needs(plan)).await?;
         }
         if disturbance.links {
             let _applied = self.applied.lock().await;
@@ -256,8 +259,7 @@ impl NodeDatapath {
     }
 
     async fn apply_all(&self, plan: &Plan) -> Result<Report, NetworkError> {
-        let comment = &self.names.table;
-        let foreign_firewall = firewall::accept_pool(plan.replica_pool, plan.has_ipv6(), comment).await?;
+        self.firewall.pass(needs(plan)).await?;
         self.ready_links(plan).await?;
         self.remove_strange_routes(plan).await?;
         self.ready_tunnels(plan, false).await?;
@@ -271,13 +273,16 @@ impl NodeDatapath {
         Ok(Report {
             changed: true,
             unreachable,
-            foreign_firewall,
+            firewall: self.firewall.passage(),
             warnings: plan.warnings.clone(),
         })
     }
 
     async fn apply_change(&self, before: &Applied, plan: &Plan) -> Result<Report, NetworkError> {
         let change = diff(&before.plan, plan);
+        if needs(plan) != needs(&before.plan) {
+            self.firewall.pass(needs(plan)).await?;
+        }
         if change.links {
             self.ready_links(plan).await?;
             self.remove_strange_routes(plan).await?;
@@ -302,7 +307,7 @@ impl NodeDatapath {
         Ok(Report {
             changed: !change.is_empty(),
             unreachable,
-            foreign_firewall: before.report.foreign_firewall.clone(),
+            firewall: self.firewall.passage(),
             warnings: plan.warnings.clone(),
         })
     }
@@ -550,7 +555,7 @@ impl NodeDatapath {
         let flows = flows::table(&self.names.table);
         self.watch.own(nft::delete_table(&flows)).await?;
         self.watch.own(self.tunnels.teardown(&self.links)).await?;
-        firewall::forget_pool(&self.names.table).await?;
+        self.firewall.forget().await?;
         for subnet in self.links.own_routes().await?.into_keys() {
             self.links.delete_route(subnet).await?;
         }
@@ -560,6 +565,14 @@ impl NodeDatapath {
         }
         self.links.delete(&self.names.link).await?;
         node::restore(&self.names)
+    }
+}
+
+fn needs(plan: &Plan) -> Needs {
+    Needs {
+        pool: plan.replica_pool,
+        ipv6: plan.has_ipv6(),
+        tunnels: !plan.routes.is_empty(),
     }
 }
 

@@ -43,6 +43,7 @@ pub use datapath::{Config, NodeDatapath, Report};
 pub use dns::{DnsServer, SocketKeeper, Upstreams};
 pub use encrypted::TunnelStanding;
 pub use error::NetworkError;
+pub use firewall::Passage;
 pub use local::{LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
 pub use sockets::{Connections, Listening};
 pub use watch::Disturbance;

@@ -74,6 +74,20 @@ pub(crate) async fn has_chain(table: &str, chain: &str) -> Result<bool, NetworkE
     exists(&["-t", "list", "chain", "ip", table, chain]).await
 }
 
+/// What `nft list` prints: with handles and numbers, without counts and elements. Nothing of what is gone.
+pub(crate) async fn list(what: &[&str]) -> Result<String, NetworkError> {
+    let listed = Command::new("nft")
+        .args(["-a", "-n", "-s", "-t", "list"])
+        .args(what)
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output();
+    let output = timeout(PROGRAM_SECONDS_MAX, listed).await;
+    let output = output.map_err(|_| NetworkError::ProgramTimeout { program: "nft" })?;
+    let output = output.map_err(|source| NetworkError::Program { program: "nft", source })?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 async fn exists(arguments: &[&str]) -> Result<bool, NetworkError> {
     let program = |source| NetworkError::Program { program: "nft", source };
     let listed = Command::new("nft")

@@ -17,8 +17,8 @@ use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, Socket, TokioSocket};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use crate::NetworkError;
 use crate::netfilter::Netfilter;
+use crate::{NetworkError, firewall};
 
 // linux/rtnetlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h.
 const GROUP_LINK: u32 = 1;
@@ -40,6 +40,8 @@ const IPV6: u8 = 10;
 /// Position of the protocol in `rtmsg`.
 const ROUTE_PROTOCOL: usize = 5;
 const SUBSYSTEM_NFTABLES: u16 = 10;
+/// Messages about tables, chains and rules; those about sets follow.
+const ABOUT_RULES: std::ops::RangeInclusive<u16> = SUBSYSTEM_NFTABLES << 8..=SUBSYSTEM_NFTABLES << 8 | 8;
 const GENERATION_NEW: u16 = SUBSYSTEM_NFTABLES << 8 | 15;
 const GENERATION_GET: u16 = SUBSYSTEM_NFTABLES << 8 | 16;
 const REQUEST: u16 = 1;
@@ -49,9 +51,6 @@ const GENERATION_ID: u16 = 1;
 
 /// Generations of our own that are remembered; messages about older ones have long been read.
 const OWN_GENERATIONS_MAX: usize = 256;
-
-/// Where `iptables` has its chains, and so ufw and Docker theirs: whoever makes these anew takes out what lets our packets pass.
-const FIREWALL_TABLE: &str = "filter";
 
 /// What may differ from what was applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -206,7 +205,6 @@ async fn receive(socket: &mut TokioSocket) -> io::Result<Option<Vec<u8>>> {
 }
 
 async fn watch_rules(mut socket: TokioSocket, tables: Vec<String>, own: Arc<OwnChanges>, seen: Arc<Seen>) {
-    let firewall = [FIREWALL_TABLE.to_string()];
     loop {
         match receive(&mut socket).await {
             Ok(Some(bytes)) => {
@@ -216,7 +214,7 @@ async fn watch_rules(mut socket: TokioSocket, tables: Vec<String>, own: Arc<OwnC
                     seen.note(&seen.rules);
                 }
                 // Also when it is what we write there ourselves, after which nothing is missing any more.
-                if change_of(&bytes, &firewall).is_some() {
+                if concerns_firewall(&bytes, &tables) {
                     seen.note(&seen.firewall);
                 }
             }
@@ -261,14 +259,25 @@ fn concerns_links(kind: u16, body: &[u8], protocol: u8) -> bool {
     }
 }
 
+/// Whoever makes a firewall anew takes out what lets our packets pass. Its sets may change all the time, and do not.
+fn concerns_firewall(bytes: &[u8], tables: &[String]) -> bool {
+    let about_rules = messages(bytes).filter(|(kind, _)| ABOUT_RULES.contains(kind));
+    let mut changed = about_rules.filter_map(|(_, body)| table_of(body));
+    changed.any(|table| tables.iter().all(|own| firewall::is_foreign(table, own)))
+}
+
+fn table_of(body: &[u8]) -> Option<&str> {
+    let name = attribute(body.get(NETFILTER_HEADER_LENGTH..)?, TABLE_NAME)?;
+    str::from_utf8(name.split(|byte| *byte == 0).next()?).ok()
+}
+
 /// The generation whose messages mention one of the tables.
 fn change_of(bytes: &[u8], tables: &[String]) -> Option<u16> {
     messages(bytes).find_map(|(kind, body)| {
         let is_about_rules = kind >> 8 == SUBSYSTEM_NFTABLES && kind != GENERATION_NEW;
         let generation = u16::from_be_bytes(*body.get(2..)?.first_chunk()?);
-        let name = attribute(body.get(NETFILTER_HEADER_LENGTH..)?, TABLE_NAME)?;
-        let name = name.split(|byte| *byte == 0).next()?;
-        let is_ours = tables.iter().any(|table| name == table.as_bytes());
+        let name = table_of(body)?;
+        let is_ours = tables.iter().any(|table| name == table);
         (is_about_rules && is_ours).then_some(generation)
     })
 }
@@ -342,6 +351,7 @@ mod tests {
         let other = rule_of("gantry_local", 8);
         assert_eq!(change_of(&[other.clone(), ours].concat(), &tables), Some(7));
         assert_eq!(change_of(&other, &tables), None);
+        assert!(concerns_firewall(&rule_of("firewalld", 9), &tables) && !concerns_firewall(&other, &tables));
         let unpadded = HEADER_LENGTH + NETFILTER_HEADER_LENGTH + 4 + "gantry_local".len() + 1;
         for length in 0..unpadded {
             assert_eq!(

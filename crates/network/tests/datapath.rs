@@ -464,7 +464,7 @@ fn a_foreign_firewall_that_drops_packets_is_passed() {
         datapath.reapply(&plan).await.expect("the plan is applied");
         datapath.reapply(&plan).await.expect("the plan is applied again")
     });
-    assert_eq!(report.foreign_firewall, ["DOCKER-USER", "INPUT"]);
+    assert_eq!(report.firewall.chains, ["DOCKER-USER", "INPUT"]);
     let accepted = node.machine.command("iptables -S DOCKER-USER");
     assert_eq!(accepted.matches("ACCEPT").count(), 2, "{accepted}");
     let names = node.machine.command("iptables -S INPUT");

@@ -168,7 +168,7 @@ fn a_firewall_that_drops_ipv6_is_passed() {
     let node = &lab.nodes[0];
     let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
     let applied = node.machine.run(move || async move { datapath.reapply(&plan).await });
-    assert_eq!(applied.expect("the plan is applied").foreign_firewall, ["FORWARD"]);
+    assert_eq!(applied.expect("the plan is applied").firewall.chains, ["FORWARD"]);
     let to = at(two.address);
     assert_eq!(one.run(move || ask_tcp(to)).expect("it answers").0, two.name);
     node.teardown();

@@ -25,12 +25,13 @@ use tokio::runtime::Handle;
 use tokio::sync::RwLock;
 
 use crate::endpoint::{self, Endpoint};
+use crate::firewall::{Firewall, Needs};
 use crate::forgetting::Departed;
 use crate::links::Links;
 use crate::netfilter::Netfilter;
 use crate::node::{self, Names};
 use crate::routes::{LOCAL_PROTOCOL, Target};
-use crate::{Config, NetworkError, conntrack, firewall, namespace, nft, sysctl};
+use crate::{Config, NetworkError, conntrack, namespace, nft, sysctl};
 use addresses::Addresses;
 
 pub use rules::LocalPort;
@@ -78,6 +79,7 @@ pub struct LocalNetwork {
     names: Names,
     configured: Option<Ipv4Net>,
     links: Links,
+    firewall: Firewall,
     /// What the kernel was made to hold; none before the first use. Whoever adds or takes single ports reads it until the kernel has
     /// them, and whoever makes all rules anew writes it: rules of a moment ago would bring back a port that was withdrawn since, and
     /// lose one that was published.
@@ -112,6 +114,7 @@ impl LocalNetwork {
             carrier: None,
         };
         Ok(Self {
+            firewall: Firewall::new(&names.table),
             names: Names::new(names, "gl")?,
             configured: config.pool,
             links: Links::with_protocol(&Handle::current(), LOCAL_PROTOCOL)?,
@@ -169,7 +172,12 @@ impl LocalNetwork {
     async fn make(&self, pool: Ipv4Net) -> Result<Base, NetworkError> {
         sysctl::set("ipv4/ip_forward", "1")?;
         let address = pool.address(1).unwrap_or_else(|| pool.base());
-        firewall::accept_pool(pool, false, &self.names.table).await?;
+        let needs = Needs {
+            pool,
+            ipv6: false,
+            tunnels: false,
+        };
+        self.firewall.pass(needs).await?;
         self.links.ensure_gateway(&self.names.link, address).await?;
         sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", self.names.link), "1")?;
         // A container that is gone is refused at once, instead of leaving by the default route.
@@ -375,7 +383,7 @@ impl LocalNetwork {
         let mut base = self.base.write().await;
         *base = None;
         nft::delete_table(&self.names.table).await?;
-        firewall::forget_pool(&self.names.table).await?;
+        self.firewall.forget().await?;
         for subnet in self.links.own_routes().await?.into_keys() {
             self.links.delete_route(subnet).await?;
         }

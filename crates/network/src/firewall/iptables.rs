@@ -1,8 +1,7 @@
-//! Living beside a firewall that drops, such as Docker's or ufw.
+//! Firewalls that `iptables` speaks for, such as Docker's or ufw.
 //!
-//! An accepting rule in our table does not undo a drop in another. Where an `iptables` FORWARD chain drops by policy, our pool is
-//! accepted there (in DOCKER-USER where it exists, which Docker leaves to the user); where INPUT does, the pool's questions to the name
-//! server are. Ports of the node itself, the ingress and tunnels among them, are opened by whoever has closed them.
+//! Where FORWARD drops by policy, our pool is accepted there (in DOCKER-USER where it exists, which Docker leaves to the user); where
+//! INPUT does, the pool's questions to the name server are.
 
 use std::process::Stdio;
 
@@ -20,7 +19,7 @@ const CHAINS: [&str; 3] = ["DOCKER-USER", "FORWARD", "INPUT"];
 const PROGRAMS: [&str; 2] = ["iptables", "ip6tables"];
 
 /// Lets the pool's packets pass chains that drop, and those of its twins where there is IPv6; the chains in which that was needed.
-pub(crate) async fn accept_pool(pool: Ipv4Net, ipv6: bool, comment: &str) -> Result<Vec<&'static str>, NetworkError> {
+pub(super) async fn accept_pool(pool: Ipv4Net, ipv6: bool, comment: &str) -> Result<Vec<&'static str>, NetworkError> {
     let [for_ipv4, for_ipv6] = PROGRAMS;
     let mut used = accept_net(for_ipv4, &pool.to_string(), comment).await?;
     if ipv6 {
@@ -52,6 +51,17 @@ async fn accept_net(program: &'static str, pool: &str, comment: &str) -> Result<
         used.push("INPUT");
     }
     Ok(used)
+}
+
+/// Whether a chain of nftables, in a table named with its family, is looked after here.
+pub(super) async fn speaks_for(table: &str, chain: &str) -> Result<bool, NetworkError> {
+    let [for_ipv4, for_ipv6] = PROGRAMS;
+    let program = match table {
+        "ip filter" => for_ipv4,
+        "ip6 filter" => for_ipv6,
+        _ => return Ok(false),
+    };
+    Ok(CHAINS.contains(&chain) && rules(program, chain).await?.is_some())
 }
 
 /// Whether a chain drops what no rule of it accepts.
@@ -87,7 +97,7 @@ async fn accept(
 }
 
 /// Removes what [`accept_pool`] added, from wherever it is.
-pub(crate) async fn forget_pool(comment: &str) -> Result<(), NetworkError> {
+pub(super) async fn forget_pool(comment: &str) -> Result<(), NetworkError> {
     for (program, chain) in PROGRAMS
         .into_iter()
         .flat_map(|program| CHAINS.map(|chain| (program, chain)))

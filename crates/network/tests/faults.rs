@@ -1,0 +1,103 @@
+//! What the machine, its network and the neighbours do to a node. Needs root.
+
+mod lab;
+
+use std::io::Write;
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+
+use gantry_model::spec::{PortMode, Protocol};
+use gantry_netplan::twin;
+use lab::{Lab, Node, OUTSIDE, Replica, ask_tcp, eventually, port, service, underlay_address};
+
+const PUBLISHED: u16 = 8080;
+
+fn publish(lab: &mut Lab, replica: &Replica) {
+    let mut web = service(1, "web", &[replica]);
+    web.ports = vec![port(PUBLISHED, Protocol::Tcp, PortMode::Ingress)];
+    lab.publish(&web);
+}
+
+fn reaches(client: &Replica, server: &Replica) -> bool {
+    let to = SocketAddr::from((server.address, 80));
+    client
+        .run(move || ask_tcp(to))
+        .is_ok_and(|(name, _)| name == server.name)
+}
+
+/// Whether a client from outside is served under its own address by the published port of a node.
+fn is_served(lab: &Lab, number: u8) -> bool {
+    let to = SocketAddr::from((underlay_address(number), PUBLISHED));
+    lab.outside
+        .run(move || ask_tcp(to))
+        .is_ok_and(|(_, seen)| seen == OUTSIDE)
+}
+
+#[test]
+fn a_firewall_in_nftables_lets_replicas_pass_but_for_what_it_forbids_by_name() {
+    let mut lab = Lab::start(2);
+    lab.enable_ipv6();
+    let (one, banned) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let two = lab.nodes[1].replica(21);
+    publish(&mut lab, &two);
+    let kept: Vec<_> = lab.nodes.iter().map(Node::keep).collect();
+    let node = &lab.nodes[1];
+    let listed = || node.machine.command("nft list table inet host");
+    let names = SocketAddr::from((node.network.gateway, 53));
+    let _server = node.machine.run(move || tokio::net::TcpListener::bind(names));
+    // The second time it is started anew, and knows only its own rules.
+    for (policy, last) in [("drop", "counter"), ("accept", "counter reject")] {
+        node.machine.command(&format!(
+            "nft add table inet host ; delete table inet host ; table inet host {{ \
+             chain in {{ type filter hook input priority 0 ; policy {policy} ; ct state established accept ; {last} ; }} ; \
+             chain through {{ type filter hook forward priority 0 ; policy {policy} ; ip saddr {} reject ; {last} ; }} ; }}",
+            banned.address
+        ));
+        eventually("a way through the firewall", || reaches(&one, &two));
+        assert!(!reaches(&banned, &two), "{}", listed());
+        let connected = two.run(move || async move {
+            tokio::time::timeout(lab::ANSWER_MAX, tokio::net::TcpStream::connect(names)).await
+        });
+        assert!(matches!(connected, Ok(Ok(_))), "the name server is open: {}", listed());
+    }
+    eventually("a report", || {
+        node.apply().firewall.chains == ["inet host in", "inet host through"]
+    });
+    let obstacle = node.apply().firewall.obstacles.concat();
+    let remedy = obstacle.split('`').nth(1).expect("closed ports have a remedy");
+    node.machine.command(&remedy.replace("NODES", "10.77.0.0/24"));
+    eventually("no obstacle", || node.apply().firewall.obstacles.is_empty());
+    eventually("a way through the tunnel", || is_served(&lab, 1));
+    let to = SocketAddr::from((twin(two.address), 80));
+    one.run(move || ask_tcp(to)).expect("IPv6 passes");
+    assert_eq!(listed().matches("gantry: ").count(), 7, "{}", listed());
+    drop(kept);
+    node.teardown();
+    assert!(
+        !listed().contains("gantry") && listed().contains("reject"),
+        "{}",
+        listed()
+    );
+}
+
+#[test]
+fn a_firewall_that_takes_no_rules_is_named_with_what_it_has_to_accept() {
+    let lab = Lab::start(1);
+    let node = &lab.nodes[0];
+    let _kept = node.keep();
+    let owner = node.machine.run(|| async {
+        Command::new("nft")
+            .arg("-i")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()
+    });
+    let mut owner = owner.expect("nft runs");
+    let table = "table inet kept { flags owner; chain through { type filter hook forward priority 0; policy drop; }; }";
+    writeln!(owner.stdin.as_ref().expect("it is piped"), "{table}").expect("nft reads");
+    eventually("an obstacle", || {
+        let said = node.apply().firewall.obstacles.concat();
+        said.contains("chain inet kept through") && said.contains("`ip saddr 10.128.0.0/10`")
+    });
+    owner.wait().expect("it ends with its input");
+}

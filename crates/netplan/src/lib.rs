@@ -34,6 +34,6 @@ pub use network::{LocalReplica, NodeNetwork, Peer};
 pub use plan::{Gateway, Plan, Warning};
 pub use render::{render_commands, render_ipv6, render_nft};
 pub use ruleset::{Chain, Command, Key, Rule, Ruleset, Set, SetKind};
-pub use tunnel::{TunnelEnd, TunnelLinks, WRAPPED_PORT, render_tunnels, render_tunnels_ipv6};
+pub use tunnel::{TunnelEnd, TunnelLinks, WRAPPED_NETWORK, WRAPPED_PORT, render_tunnels, render_tunnels_ipv6};
 pub use way::{Between, Way};
 pub use zone::{Answer, Client, Named, Names, Owner, Owners, Place, Zone};

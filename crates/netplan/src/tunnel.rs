@@ -25,6 +25,9 @@ use crate::{NodeNetwork, Plan, ipv6, twin};
 /// Where tunnels end on every node: UDP, beside the ports of servers (7600) and agents (7601).
 pub const WRAPPED_PORT: u16 = 7602;
 
+/// Tells our tunnels from others' at the same port.
+pub const WRAPPED_NETWORK: u32 = 7602;
+
 /// Names of the links that tunnels lead through on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelLinks {
@@ -117,6 +120,9 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reached: &B
             "zones",
             "filter hook prerouting priority -300",
             vec![
+                // A container that wraps packets itself could give them any sender. The network's number follows 12 bytes of headers.
+                format!("udp dport {WRAPPED_PORT} iifname \"gv*\" @th,96,24 {WRAPPED_NETWORK} drop"),
+                format!("udp dport {WRAPPED_PORT} iifname \"gl*\" @th,96,24 {WRAPPED_NETWORK} drop"),
                 format!("iifname \"{link}\" ip saddr != {pool} ct original zone set @ll,72,16"),
                 format!("ip saddr @nodes udp dport {WRAPPED_PORT} notrack"),
             ],

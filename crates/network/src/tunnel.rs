@@ -12,7 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{Between, Plan, TunnelEnd, TunnelLinks, WRAPPED_PORT, Way, render_tunnels, render_tunnels_ipv6};
+use gantry_netplan::{
+    Between, Plan, TunnelEnd, TunnelLinks, WRAPPED_NETWORK, WRAPPED_PORT, Way, render_tunnels, render_tunnels_ipv6,
+};
 use rtnetlink::packet_route::address::AddressFlags;
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::{LinkUnspec, LinkVxlan};
@@ -29,8 +31,6 @@ use crate::routes::Target;
 use crate::watch::{LinkNews, Watch};
 use crate::{NetworkError, ipv6, nft, sysctl};
 
-/// Tells our tunnels from others' at the same port.
-const NETWORK_ID: u32 = 7602;
 /// What VXLAN adds to a packet: Ethernet 14, IPv4 20, UDP 8, VXLAN 8 bytes (RFC 7348, 5).
 const WRAPPED_BYTES: u32 = 50;
 
@@ -209,7 +209,7 @@ impl Tunnels {
         let encrypted = self.encrypted.ready(links, plan, *mtu, is_doubtful).await?;
         let name = &self.links.wrapped;
         if links.find(name).await?.is_none() {
-            let message = LinkVxlan::new(name, NETWORK_ID).port(WRAPPED_PORT).learning(false);
+            let message = LinkVxlan::new(name, WRAPPED_NETWORK).port(WRAPPED_PORT).learning(false);
             let message = message.address(mac_of(plan.gateway.address).to_vec()).build();
             add(links, message, name).await?;
             sysctl::set_if_present(&format!("ipv6/conf/{name}/disable_ipv6"), "1")?;

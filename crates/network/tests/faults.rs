@@ -3,11 +3,11 @@
 mod lab;
 
 use std::io::Write;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::{Command, Stdio};
 
 use gantry_model::spec::{PortMode, Protocol};
-use gantry_netplan::twin;
+use gantry_netplan::{WRAPPED_NETWORK, WRAPPED_PORT, twin};
 use lab::{Lab, Node, OUTSIDE, Replica, ask_tcp, eventually, port, service, underlay_address};
 
 const PUBLISHED: u16 = 8080;
@@ -100,4 +100,44 @@ fn a_firewall_that_takes_no_rules_is_named_with_what_it_has_to_accept() {
         said.contains("chain inet kept through") && said.contains("`ip saddr 10.128.0.0/10`")
     });
     owner.wait().expect("it ends with its input");
+}
+
+/// One byte for UDP port 9, as a tunnel to the node with that gateway would wrap it.
+fn wrapped((from, to): (Ipv4Addr, Ipv4Addr), gateway: Ipv4Addr, byte: u8) -> Vec<u8> {
+    let mut header = [
+        &[0x45, 0, 0, 29, 0, 0, 0, 0, 64, 17, 0, 0][..],
+        &from.octets(),
+        &to.octets(),
+    ]
+    .concat();
+    let sum: u32 = header
+        .chunks(2)
+        .map(|word| u32::from(word[0]) << 8 | u32::from(word[1]))
+        .sum();
+    header[10..12].copy_from_slice(&(!((sum % 0xffff) as u16)).to_be_bytes());
+    let tunnel = [[8, 0, 0, 0], (WRAPPED_NETWORK << 8).to_be_bytes()].concat();
+    let frame = [&[2, 0x42][..], &gateway.octets(), &[2, 0x42], &from.octets(), &[8, 0]].concat();
+    [tunnel, frame, header, vec![0, 9, 0, 9, 0, 9, 0, 0, byte]].concat()
+}
+
+#[test]
+fn a_replica_does_not_pose_as_another_by_wrapping_packets_itself() {
+    let mut lab = Lab::start(2);
+    let (friend, victim) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let forgers = [0, 1].map(|index| lab.nodes[index].replica_on(31 + index as u64, "bank", &["bank_default"]));
+    let socket = victim
+        .run(|| async { UdpSocket::bind("0.0.0.0:9") })
+        .expect("the port is free");
+    socket.set_nonblocking(true).expect("it need not wait");
+    let (ends, gateway) = ((friend.address, victim.address), lab.nodes[1].network.gateway);
+    let send = move |byte| async move {
+        UdpSocket::bind("0.0.0.0:0")?.send_to(&wrapped(ends, gateway, byte), (underlay_address(2), WRAPPED_PORT))
+    };
+    for forger in &forgers {
+        forger.run(move || send(b'f')).expect("it is sent");
+    }
+    lab.nodes[0].machine.run(move || send(b'n')).expect("it is sent");
+    let mut first = [0];
+    eventually("the same packet from a node", || socket.recv(&mut first).is_ok());
+    assert_eq!(first, *b"n");
 }

@@ -152,12 +152,12 @@ impl Links {
         Ok(self.route_to(address).await?.as_ref().and_then(output_link))
     }
 
-    /// Whether a router is between this machine and the address; not when there is no way to it at all.
-    pub(crate) async fn is_beyond_router(&self, address: IpAddr) -> Result<bool, NetworkError> {
+    /// Whether a router is between this machine and the address; none when there is no way to it at all.
+    pub(crate) async fn is_beyond_router(&self, address: IpAddr) -> Result<Option<bool>, NetworkError> {
         let route = self.route_to(address).await?;
         let is_router =
             |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Gateway(_) | RouteAttribute::Via(_));
-        Ok(route.is_some_and(|route| route.attributes.iter().any(is_router)))
+        Ok(route.map(|route| route.attributes.iter().any(is_router)))
     }
 
     async fn route_to(&self, address: IpAddr) -> Result<Option<RouteMessage>, NetworkError> {

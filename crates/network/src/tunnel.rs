@@ -147,7 +147,7 @@ impl Tunnels {
     /// Makes the tunnels of the plan, on a network with this MTU. A kernel that cannot is no error.
     pub(crate) async fn ready_ends(&self, links: &Links, plan: &Plan, mtu: u32) -> Result<(), NetworkError> {
         let mut made = self.made.lock().await;
-        let ways = self.choose(links, plan).await?;
+        let ways = self.choose(links, plan, &made).await?;
         if ways.is_empty() && made.ways.is_empty() {
             return Ok(());
         }
@@ -179,14 +179,17 @@ impl Tunnels {
         self.tolerate(done.map(|_| ()))
     }
 
-    async fn choose(&self, links: &Links, plan: &Plan) -> Result<BTreeMap<TunnelEnd, Way>, NetworkError> {
+    async fn choose(&self, links: &Links, plan: &Plan, made: &Made) -> Result<BTreeMap<TunnelEnd, Way>, NetworkError> {
         let reach = self.reach.load_full().unwrap_or_default();
         let mut ways = BTreeMap::new();
         for end in plan.tunnel_ends() {
+            let can_encrypt = self.encrypted.lead_to(&end, plan);
+            // While no route leads there: one may come at any moment, and lead through a router.
+            let may_be_apart = can_encrypt && made.ways.get(&end) != Some(&Way::Straight);
             let between = Between {
-                is_one_network: !links.is_beyond_router(end.node).await?,
+                is_one_network: !links.is_beyond_router(end.node).await?.unwrap_or(may_be_apart),
                 loses_straight: reach.loses_straight.contains(&end.subnet),
-                can_encrypt: self.encrypted.lead_to(&end, plan),
+                can_encrypt,
                 can_wrap: end.node.is_ipv4(),
             };
             ways.insert(end, Way::choose(plan.encryption, between));

@@ -172,6 +172,23 @@ fn a_black_hole_is_found_through_the_encrypted_link() {
     lab::a_black_hole_is_found(&mut encrypted(Lab::start(2)), 60..=75);
 }
 
+#[test]
+fn nothing_becomes_legible_while_the_way_to_a_node_is_gone() {
+    let mut lab = Lab::start(2);
+    lab.separate();
+    lab.exchange_keys();
+    let two = lab.nodes[1].replica(21);
+    let node = &lab.nodes[0];
+    node.machine.ip("route del default");
+    node.machine.ip("route del 10.128.2.0/24");
+    let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+    let healed = node.machine.run(move || async move { datapath.reapply(&plan).await });
+    healed.expect("the plan is applied");
+    node.machine.ip("route add default via 10.77.0.254");
+    let way = node.machine.ip(&format!("route get {}", two.address));
+    assert!(way.contains("gantry0w"), "{way}");
+}
+
 /// The steps are the leader's (`gantry_leader::rotate_tunnels`).
 #[test]
 fn no_packet_is_lost_while_keys_change() {

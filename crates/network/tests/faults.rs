@@ -6,8 +6,9 @@ use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::{Command, Stdio};
 
+use gantry_model::NodeId;
 use gantry_model::spec::{PortMode, Protocol};
-use gantry_netplan::{WRAPPED_NETWORK, WRAPPED_PORT, twin};
+use gantry_netplan::{Peer, WRAPPED_NETWORK, WRAPPED_PORT, Warning, twin};
 use lab::{Lab, Node, OUTSIDE, Replica, ask_tcp, eventually, port, service, underlay_address};
 
 const PUBLISHED: u16 = 8080;
@@ -140,4 +141,73 @@ fn a_replica_does_not_pose_as_another_by_wrapping_packets_itself() {
     let mut first = [0];
     eventually("the same packet from a node", || socket.recv(&mut first).is_ok());
     assert_eq!(first, *b"n");
+}
+
+#[test]
+fn an_interface_that_goes_away_takes_only_its_own_ways_and_brings_them_back() {
+    let mut lab = Lab::start(3);
+    let (one, beside) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let (two, three) = (lab.nodes[1].replica(21), lab.nodes[2].replica(31));
+    publish(&mut lab, &two);
+    lab.connect_tunnels();
+    lab.nodes[0].machine.ip("link del eth0");
+    let _kept: Vec<_> = lab.nodes.iter().map(Node::keep).collect();
+    assert!(!reaches(&one, &two));
+    assert!(reaches(&one, &beside) && reaches(&three, &two) && is_served(&lab, 3));
+    lab.plug(&lab.nodes[0]);
+    let own = SocketAddr::from((Ipv4Addr::LOCALHOST, PUBLISHED));
+    eventually("every way by the new interface", || {
+        reaches(&one, &two) && is_served(&lab, 1) && lab.nodes[0].machine.run(move || ask_tcp(own)).is_ok()
+    });
+}
+
+#[test]
+fn a_node_that_is_not_heard_by_one_other_goes_on_with_the_rest() {
+    let mut lab = Lab::start(3);
+    let [one, two, three] = [0, 1, 2].map(|index| lab.nodes[index].replica(11 + index as u64));
+    publish(&mut lab, &two);
+    lab.connect_tunnels();
+    let _kept: Vec<_> = lab.nodes.iter().map(Node::keep).collect();
+    let deaf = &lab.nodes[1].machine;
+    deaf.command("nft table ip deaf { chain in { type filter hook prerouting priority -400 ; ip saddr { 10.77.0.1, 10.128.1.0/24 } drop ; } ; }");
+    eventually("both ends notice", || {
+        lab.nodes[..2].iter().all(|node| node.reached() == 1)
+    });
+    assert!(reaches(&one, &three) && reaches(&three, &two) && is_served(&lab, 3));
+    deaf.command("nft delete table ip deaf");
+    eventually("the way is back", || reaches(&one, &two) && is_served(&lab, 1));
+}
+
+#[test]
+fn who_takes_an_address_that_is_in_use_gets_none_of_its_packets() {
+    let mut lab = Lab::start(2);
+    let (one, two, thief) = (
+        lab.nodes[0].replica(11),
+        lab.nodes[1].replica(21),
+        lab.nodes[1].replica(22),
+    );
+    publish(&mut lab, &two);
+    lab.connect_tunnels();
+    // A machine on the nodes' network, and a replica: both speak under what they took.
+    for taken in [two.address, lab.nodes[1].network.gateway, lab::vip(1)] {
+        let take = move || async move {
+            Command::new("ip")
+                .args(["addr", "add", &taken.to_string(), "dev", "eth0"])
+                .status()?;
+            Command::new("ip").args(["neigh", "flush", "all"]).status()?;
+            UdpSocket::bind((taken, 0))?.send_to(b"?", (underlay_address(1), 9))
+        };
+        lab.outside.run(take).expect("it has the address");
+        thief.run(take).expect("it has the address");
+    }
+    // And a node that comes with the subnet of another.
+    let (node, subnet) = (NodeId(9), lab.nodes[1].network.subnet);
+    lab.nodes[0]
+        .network
+        .peers
+        .insert(node, Peer::new(subnet, OUTSIDE.into()));
+    assert_eq!(lab.nodes[0].apply().warnings, [Warning::SubnetTaken { node, subnet }]);
+    let vip = SocketAddr::from((lab::vip(1), 80));
+    assert_eq!(one.run(move || ask_tcp(vip)).expect("it answers").0, two.name);
+    assert!(reaches(&one, &two) && is_served(&lab, 1));
 }

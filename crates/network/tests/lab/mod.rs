@@ -551,6 +551,11 @@ impl Lab {
         Self { nodes, outside, switch }
     }
 
+    /// Gives a node an interface again.
+    pub fn plug(&self, node: &Node) {
+        cable(&self.switch, &node.machine, node.address);
+    }
+
     /// Tells every node of a service, and applies it.
     pub fn publish(&mut self, service: &ServiceItem) {
         for node in &mut self.nodes {

@@ -61,6 +61,15 @@ impl Cluster {
     /// When it does not come up.
     #[must_use]
     pub fn start_on(lab: Lab, shape: Shape) -> Self {
+        Self::start_with(lab, shape, &[])
+    }
+
+    /// The same, with further options of `cluster init`.
+    ///
+    /// # Panics
+    /// When it does not come up.
+    #[must_use]
+    pub fn start_with(lab: Lab, shape: Shape, options: &[&str]) -> Self {
         let cluster = Self {
             lab,
             shape,
@@ -68,7 +77,7 @@ impl Cluster {
             processes: RefCell::default(),
             tokens: RefCell::default(),
         };
-        cluster.initialise();
+        cluster.initialise(options);
         for index in 1..=shape.servers {
             cluster.start_server(&format!("h{index}"));
             cluster.until_servers(index);
@@ -100,9 +109,9 @@ impl Cluster {
         self.folder.path()
     }
 
-    fn initialise(&self) {
+    fn initialise(&self, options: &[&str]) {
         let lease = format!("{}s", self.shape.lease_s);
-        let report = self.gantry(&[
+        let init = [
             "cluster",
             "init",
             "--advertise",
@@ -113,7 +122,8 @@ impl Cluster {
             &lease,
             "-o",
             "json",
-        ]);
+        ];
+        let report = self.gantry(&[&init, options].concat());
         let report: Value = serde_json::from_str(&report.ok()).expect("cluster init prints JSON");
         for (role, field) in [("server", "server_token"), ("agent", "agent_token")] {
             let token = report[field]

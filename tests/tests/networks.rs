@@ -291,6 +291,20 @@ fn containers_meet_on_networks_made_for_them(cluster: &Cluster, nodes: &[String]
     });
 }
 
+#[test]
+fn a_replica_for_which_no_address_is_left_says_so() {
+    let shape = Shape { agents: 1, ..SHAPE };
+    let cluster = Cluster::start_with(Lab::up(2), shape, &["--node-prefix", "29"]);
+    cluster.import_busybox(&["busybox:v1"]);
+    let crowd = "\nname: crowd\nservices:\n  web: { <<: *base, deploy: { replicas: 6 } }\n";
+    apply(&cluster, "crowd", crowd, "{}");
+    until("the reason and its remedy are told", || {
+        let said = cluster.gantry(&["explain", "web"]).out;
+        let is_told = said.contains("addresses of its subnet are in use") && said.contains("larger subnets");
+        is_told.then_some(()).ok_or(said)
+    });
+}
+
 /// The agent puts back what somebody takes away, without being asked.
 #[test]
 fn what_somebody_removes_from_a_node_comes_back() {

@@ -5,6 +5,7 @@
 //! which clients answer by asking again (see `load`); those are printed, and are no failures.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use gantry_tests::{
@@ -87,7 +88,10 @@ struct Site {
 
 impl Site {
     fn start(wanted: Wanted<'_>) -> Self {
-        let cluster = Cluster::start(SHAPE);
+        Self::start_on(Cluster::start(SHAPE), wanted)
+    }
+
+    fn start_on(cluster: Cluster, wanted: Wanted<'_>) -> Self {
         let program = PathBuf::from(env!("CARGO_BIN_EXE_load"));
         let tar = web_rootfs(cluster.folder(), &program);
         let _ = cluster
@@ -136,6 +140,10 @@ impl Site {
     }
 
     fn send(&self, wanted: Wanted<'_>) {
+        self.send_as(wanted, &["apply", "-f", &self.manifest]);
+    }
+
+    fn send_as(&self, wanted: Wanted<'_>, arguments: &[&str]) {
         let replicas = wanted.replicas.to_string();
         let variables = [
             ("VERSION", wanted.version),
@@ -145,10 +153,7 @@ impl Site {
             ("PORT", wanted.port),
             ("GRACE", wanted.grace),
         ];
-        let _ = self
-            .cluster
-            .gantry_with(&variables, &["apply", "-f", &self.manifest])
-            .ok();
+        let _ = self.cluster.gantry_with(&variables, arguments).ok();
     }
 
     fn apply(&self, wanted: Wanted<'_>) {
@@ -181,10 +186,13 @@ impl Site {
         let slow = hosts
             .iter()
             .map(|host| stream(format!("{host} slow"), mesh(host), "/slow", false, 2));
-        let inside = clients.iter().map(|client| Stream {
+        let clients = clients
+            .iter()
+            .flat_map(|client| [(client, "fresh", false), (client, "kept", true)]);
+        let inside = clients.map(|(client, how, keep)| Stream {
             host: &client.host,
             inside: Some(client),
-            ..stream(format!("{} inside", client.host), "web:80".into(), "/", false, 1)
+            ..stream(format!("{} {how} inside", client.host), "web:80".into(), "/", keep, 1)
         });
         fresh.chain(kept).chain(slow).chain(inside).collect()
     }
@@ -261,6 +269,19 @@ fn no_request_is_dropped_by_anything_that_is_planned() {
     });
     failed += site.under_load("rollback", || {
         let _ = site.gantry(&["service", "rollback", "web"]);
+        site.settled(REPLICAS);
+    });
+    failed += site.under_load("a canary is promoted", || {
+        let staged = MANIFEST.replace("x-gantry: {", "x-gantry: { rollout: { canary: [{ percent: 20 }] },");
+        let staged = site.cluster.manifest("canary.yaml", &staged);
+        site.send_as(
+            Wanted {
+                version: "canary",
+                ..wanted
+            },
+            &["apply", "-f", &staged, "--wait"],
+        );
+        let _ = site.gantry(&["service", "promote", "web"]);
         site.settled(REPLICAS);
     });
     for port in ["81", "80"] {
@@ -375,6 +396,109 @@ fn no_request_is_dropped_by_agents_and_leaders_that_end() {
         cluster.start_server(&leader);
     });
     assert_eq!(failed, 0, "see above");
+}
+
+/// The wall clock of a process, as `libfaketime` shows it; all other clocks, and the machine's, stay as they are.
+struct WallClock(PathBuf);
+
+impl WallClock {
+    fn of(cluster: &Cluster, host: &str) -> Self {
+        // The library names files there after process ids, which hosts have alike.
+        let _ = cluster
+            .lab
+            .exec(host, &["mount", "-t", "tmpfs", "shm", "/dev/shm"])
+            .ok();
+        let clock = Self(cluster.folder().join(format!("clock-{host}")));
+        clock.set("+0");
+        clock
+    }
+
+    fn set(&self, offset: &str) {
+        let next = self.0.with_extension("next");
+        std::fs::write(&next, offset).expect("the folder is the test's");
+        std::fs::rename(next, &self.0).expect("the folder is the test's");
+    }
+
+    fn variables(&self) -> [String; 5] {
+        [
+            &format!(
+                "LD_PRELOAD=/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
+                std::env::consts::ARCH
+            ),
+            &format!("FAKETIME_TIMESTAMP_FILE={}", self.0.display()),
+            "FAKETIME_CACHE_DURATION=1",
+            "FAKETIME_DONT_FAKE_MONOTONIC=1",
+            "FAKETIME_FORCE_MONOTONIC_FIX=0",
+        ]
+        .map(str::to_string)
+    }
+
+    /// Gantry, going by this clock.
+    fn program(&self) -> String {
+        let path = self.0.with_extension("sh");
+        let script = format!(
+            "#!/bin/sh\nexec env {} {} \"$@\"\n",
+            self.variables().join(" "),
+            binary()
+        );
+        std::fs::write(&path, script).expect("the folder is the test's");
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("the file is the test's");
+        path.to_string_lossy().into_owned()
+    }
+}
+
+/// A router is between the nodes, so they encrypt.
+#[test]
+fn no_request_is_dropped_between_encrypting_nodes_by_clocks_that_jump_and_keys_that_change() {
+    let shape = Shape { servers: 1, ..SHAPE };
+    let lab = Lab::up_with(shape.servers + shape.agents, &["--apart"]);
+    let site = Site::start_on(Cluster::start_on(lab, shape), FIRST);
+    let (cluster, hosts) = (&site.cluster, site.cluster.agents());
+    let send_by = |link: &str| {
+        for host in &hosts {
+            until(&format!("{host} sends by {link}"), || {
+                // Nodes try their next keys once in a minute, or when an address changes.
+                for host in &hosts {
+                    let _ = cluster
+                        .lab
+                        .exec(host, &["ip", "addr", "replace", "127.0.0.2/8", "dev", "lo"])
+                        .ok();
+                }
+                let routes = cluster.lab.exec(host, &["ip", "route", "show", "dev", link]).ok();
+                (routes.lines().count() + 1 == hosts.len()).then_some(()).ok_or(routes)
+            });
+        }
+    };
+    // A new cluster changes its keys at once.
+    send_by("gantry0x");
+    let clocks: Vec<WallClock> = hosts.iter().map(|host| WallClock::of(cluster, host)).collect();
+    let mut failed = site.under_load("agents of encrypting nodes are killed, then an update", || {
+        for (host, clock) in hosts.iter().zip(&clocks) {
+            cluster.process("agent", host).kill();
+            cluster.start_agent_of(host, &clock.program());
+        }
+        site.apply(Wanted { version: "2", ..FIRST });
+    });
+    let clients = site.ids("client");
+    failed += site.under_load("clocks of nodes jump by days, back and forth, before an update", || {
+        clocks
+            .iter()
+            .zip(["-3d", "+3d"])
+            .for_each(|(clock, offset)| clock.set(offset));
+        site.apply(Wanted { version: "3", ..FIRST });
+    });
+    // To a node that is behind by days no certificate is valid yet: it could begin no new session.
+    clocks.iter().for_each(|clock| clock.set("+0"));
+    failed += site.under_load("the leader's clock jumps past the lifetime of keys", || {
+        let clock = WallClock::of(cluster, "h1");
+        clock.set("+25h");
+        cluster.process("server", "h1").kill();
+        cluster.start_server_with("h1", &clock.variables().each_ref().map(String::as_str));
+        send_by("gantry0w");
+        site.apply(Wanted { version: "4", ..FIRST });
+    });
+    assert_eq!(failed, 0, "see above");
+    assert_eq!(site.ids("client"), clients, "no node was given up");
 }
 
 #[test]

@@ -255,8 +255,9 @@ fn who_fills_the_table_of_connections_keeps_nobody_out() {
         .command("cat /proc/sys/net/netfilter/nf_conntrack_count");
     let count: u32 = count.trim().parse().expect("a number");
     assert!(count > most / 10 * 9, "the table is full: {count} of {most}");
+    let to = SocketAddr::from((underlay_address(1), PUBLISHED));
     for _ in 0..50 {
-        served_by(&lab, &server);
+        lab.outside.run(move || lab::ask_tcp(to)).expect("a new client gets in");
     }
 }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
+use crate::http1::Reply;
 use crate::request::Record;
 use crate::upstream::Lease;
 
@@ -32,7 +33,9 @@ pub(crate) struct Progress {
 }
 
 /// The body of a request.
+#[derive(Default)]
 pub(crate) enum ClientBody {
+    #[default]
     Empty,
     Streaming(Box<Streaming>),
 }
@@ -133,6 +136,12 @@ impl Body for ClientBody {
     }
 }
 
+/// The body of a replica's answer.
+pub(crate) enum ReplicaBody {
+    Http1(Reply),
+    Http2(Incoming),
+}
+
 /// The body of an answer: a replica's, or a line of our own.
 pub(crate) struct ServerBody {
     kind: Kind,
@@ -142,17 +151,17 @@ pub(crate) struct ServerBody {
 }
 
 enum Kind {
-    Text(Option<Bytes>),
-    Replica { inner: Incoming, lease: Lease },
+    /// All that is left of it.
+    Whole(Bytes),
+    Http1(Box<Reply>, Lease),
+    Http2 {
+        inner: Box<Incoming>,
+        _lease: Lease,
+    },
 }
 
 impl ServerBody {
-    pub(crate) fn text(text: Bytes) -> Self {
-        let kind = if text.is_empty() {
-            Kind::Text(None)
-        } else {
-            Kind::Text(Some(text))
-        };
+    const fn new(kind: Kind) -> Self {
         Self {
             kind,
             sent: 0,
@@ -160,20 +169,28 @@ impl ServerBody {
         }
     }
 
-    pub(crate) fn of_replica(inner: Incoming, mut lease: Lease) -> Self {
-        if inner.is_end_stream() {
-            lease.done();
-        }
-        Self {
-            kind: Kind::Replica { inner, lease },
-            sent: 0,
-            record: None,
-        }
+    pub(crate) const fn text(text: Bytes) -> Self {
+        Self::new(Kind::Whole(text))
     }
 
-    pub(crate) fn record(mut self, record: Option<Box<Record>>) -> Self {
-        self.record = record;
-        self
+    pub(crate) fn of_replica(body: ReplicaBody, lease: Lease) -> Self {
+        Self::new(match body {
+            ReplicaBody::Http1(mut reply) => match reply.take_whole() {
+                Some(whole) => {
+                    lease.end(reply);
+                    Kind::Whole(whole)
+                }
+                None => Kind::Http1(Box::new(reply), lease),
+            },
+            ReplicaBody::Http2(inner) => Kind::Http2 {
+                inner: Box::new(inner),
+                _lease: lease,
+            },
+        })
+    }
+
+    pub(crate) fn record(&mut self, record: Box<Record>) {
+        self.record = Some(record);
     }
 }
 
@@ -187,43 +204,42 @@ impl Drop for ServerBody {
 
 impl Body for ServerBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let this = &mut *self;
-        match &mut this.kind {
-            Kind::Text(text) => Poll::Ready(text.take().map(|text| {
-                this.sent += text.len() as u64;
-                Ok(Frame::data(text))
-            })),
-            Kind::Replica { inner, lease } => {
-                let frame = ready!(Pin::new(&mut *inner).poll_frame(context));
-                let is_over = frame.is_none() || inner.is_end_stream();
-                if is_over && !matches!(frame, Some(Err(_))) {
-                    lease.done();
-                }
-                if let Some(Ok(frame)) = &frame {
-                    this.sent += frame.data_ref().map_or(0, |data| data.len() as u64);
-                }
-                Poll::Ready(frame)
-            }
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let frame = match &mut self.kind {
+            Kind::Whole(rest) => (!rest.is_empty()).then(|| Frame::data(std::mem::take(rest))),
+            Kind::Http1(reply, _) => ready!(reply.poll_frame(context)).transpose()?,
+            Kind::Http2 { inner, .. } => ready!(Pin::new(&mut **inner).poll_frame(context)).transpose()?,
+        };
+        if self.is_end_stream()
+            && let Kind::Http1(reply, lease) = std::mem::replace(&mut self.kind, Kind::Whole(Bytes::new()))
+        {
+            lease.end(*reply);
         }
+        self.sent += frame
+            .as_ref()
+            .and_then(Frame::data_ref)
+            .map_or(0, |data| data.len() as u64);
+        Poll::Ready(frame.map(Ok))
     }
 
     fn is_end_stream(&self) -> bool {
         match &self.kind {
-            Kind::Text(text) => text.is_none(),
-            Kind::Replica { inner, .. } => inner.is_end_stream(),
+            Kind::Whole(rest) => rest.is_empty(),
+            Kind::Http1(reply, _) => reply.is_over(),
+            Kind::Http2 { inner, .. } => inner.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.kind {
-            Kind::Text(text) => SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64)),
-            Kind::Replica { inner, .. } => inner.size_hint(),
+            Kind::Whole(rest) => SizeHint::with_exact(rest.len() as u64),
+            Kind::Http1(reply, _) => reply.size_hint(),
+            Kind::Http2 { inner, .. } => inner.size_hint(),
         }
     }
 }

@@ -108,7 +108,8 @@ where
     let limits = worker.common.limits.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let (worker, client) = (Rc::clone(&worker), Rc::clone(&client));
-        async move { Ok::<Response<ServerBody>, Infallible>(request::answer(worker, client, request).await) }
+        let (mut request, body) = request.into_parts();
+        async move { Ok::<Response<ServerBody>, Infallible>(request::answer(&worker, &client, &mut request, body).await) }
     });
     let ended = if is_http2 {
         let connection = http2::Builder::new(Local)

@@ -8,16 +8,21 @@
 //! | the answer did not begin in time | never: it may be under way |
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use gantry_model::ReplicaId;
 use gantry_model::spec::UpstreamProtocol;
-use hyper::body::Incoming;
-use hyper::client::conn::TrySendError;
-use hyper::{Method, Request, Response, Version};
+use hyper::header::{CONTENT_LENGTH, HeaderValue};
+use hyper::{Request, Response, Uri, Version};
 
-use crate::body::{BodyFault, ClientBody, Progress};
-use crate::routing::Wish;
-use crate::upstream::{ConnectError, Http1, Lease, Upstream, micros};
+use crate::body::{BodyFault, ClientBody, Progress, ReplicaBody};
+use crate::headers::{self, Outgoing};
+use crate::http1::{ExchangeError, Link, Patience};
+use crate::limits::Limits;
+use crate::routing::{Used, Wish};
+use crate::upstream::{ConnectError, Lease, Upstream, micros};
+use crate::with_source;
 use crate::worker::Worker;
 
 /// Why there is no answer.
@@ -37,7 +42,7 @@ pub(crate) enum ForwardError {
 
 /// An answer that has begun.
 pub(crate) struct Answer {
-    pub(crate) response: Response<Incoming>,
+    pub(crate) response: Response<ReplicaBody>,
     pub(crate) lease: Lease,
     pub(crate) attempts: u32,
 }
@@ -48,39 +53,35 @@ pub(crate) struct Journey<'a> {
     /// The path that rules are compared with.
     pub(crate) path: &'a str,
     pub(crate) sticky: Option<ReplicaId>,
+    /// Its route when it sets out.
+    pub(crate) used: Used<'a>,
+    pub(crate) began_us: u64,
 }
 
-enum Attempt {
-    Answered(Response<Incoming>, Lease),
-    /// Nothing was written.
-    NotSent(Request<ClientBody>, NotSent),
+/// Why an attempt brought no answer.
+enum Miss {
+    /// Nothing was written: the replica cannot be reached.
+    Unreachable,
+    /// Nothing was written: the connection or the upstream went away meanwhile.
+    Stale,
     /// Something may have been written.
     Lost,
     Failed(ForwardError),
-}
-
-enum NotSent {
-    /// The replica cannot be reached.
-    Unreachable,
-    /// The connection or the upstream went away meanwhile.
-    Stale,
 }
 
 /// Sends a request to a replica of the route that the journey has at present.
 pub(crate) async fn forward(
     worker: &Worker,
     journey: &Journey<'_>,
-    mut request: Request<ClientBody>,
+    request: &Outgoing<'_>,
+    mut body: ClientBody,
 ) -> Result<Answer, ForwardError> {
-    let mut tried: Vec<ReplicaId> = Vec::new();
-    let mut attempts = 0;
+    let limits = &worker.common.limits;
+    let is_repeatable = matches!(body, ClientBody::Empty) && request.parts.method.is_idempotent();
+    let (mut used, mut now_us) = (journey.used, journey.began_us);
+    let (mut tried, mut attempts) = (Vec::new(), 1);
+    let mut routing;
     loop {
-        let now_us = (worker.clock)();
-        let routing = Rc::clone(&worker.routing.borrow());
-        let used = routing
-            .find(journey.host, journey.path)
-            .ok_or(ForwardError::NoReplica)?;
-        let rule = &used.route.rule;
         let wish = Wish {
             sticky: journey.sticky,
             tried: &tried,
@@ -89,192 +90,155 @@ pub(crate) async fn forward(
         // Where all were tried, one of them may be better by now.
         let again = || used.choice.pick(Wish { tried: &[], ..wish });
         let upstream = used.choice.pick(wish).or_else(again).ok_or(ForwardError::NoReplica)?;
-        let is_last = attempts >= rule.retries;
-        let spare = if is_last { None } else { spare(&request) };
-        attempts += 1;
-        match attempt(worker, &upstream, request, rule.timeout.to_std()).await {
-            Attempt::Answered(response, lease) => {
+        let lease = Lease::new(Rc::clone(&upstream), Rc::clone(&worker.clock), limits.idle_per_replica);
+        let attempt = Attempt {
+            upstream: &upstream,
+            request,
+            limits,
+            within: used.route.rule.timeout.to_std(),
+            is_repeatable,
+            now_us,
+        };
+        let answered = match upstream.protocol {
+            UpstreamProtocol::Http => attempt.by_http1(&mut body).await,
+            UpstreamProtocol::H2c => Box::pin(attempt.by_http2(&mut body)).await,
+        };
+        let miss = match answered {
+            Ok(response) => {
                 return Ok(Answer {
                     response,
                     lease,
                     attempts,
                 });
             }
-            Attempt::NotSent(back, NotSent::Stale) => {
-                attempts -= 1;
-                request = back;
-            }
-            Attempt::NotSent(back, NotSent::Unreachable) => {
-                upstream.rest_until((worker.clock)().saturating_add(micros(worker.common.limits.rest)));
-                if is_last {
-                    return Err(ForwardError::Unreachable);
-                }
-                used.stats.retries.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            Err(miss) => miss,
+        };
+        now_us = (worker.clock)();
+        if matches!(miss, Miss::Unreachable) {
+            upstream.rest_until(now_us.saturating_add(micros(limits.rest)));
+        }
+        let is_last = attempts > used.route.rule.retries;
+        match miss {
+            Miss::Stale => {}
+            Miss::Failed(error) => return Err(error),
+            Miss::Unreachable if is_last => return Err(ForwardError::Unreachable),
+            Miss::Lost if is_last || !is_repeatable => return Err(ForwardError::Broken),
+            Miss::Unreachable | Miss::Lost => {
+                used.stats.retries.fetch_add(1, Relaxed);
                 tried.push(upstream.replica());
-                request = back;
+                attempts += 1;
             }
-            Attempt::Lost => {
-                request = spare.ok_or(ForwardError::Broken)?;
-                used.stats.retries.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-                tried.push(upstream.replica());
+        }
+        routing = Rc::clone(&worker.routing.borrow());
+        used = routing
+            .find(journey.host, journey.path)
+            .ok_or(ForwardError::NoReplica)?;
+    }
+}
+
+/// One request to one replica. It leaves the body where it is as long as nothing was written.
+///
+/// What is seldom awaited is boxed: every request would carry its size, and have it copied.
+struct Attempt<'a> {
+    upstream: &'a Upstream,
+    request: &'a Outgoing<'a>,
+    limits: &'a Limits,
+    within: Duration,
+    is_repeatable: bool,
+    now_us: u64,
+}
+
+impl Attempt<'_> {
+    async fn by_http1(&self, body: &mut ClientBody) -> Result<Response<ReplicaBody>, Miss> {
+        let link = match self.kept() {
+            Some(link) => link,
+            None => {
+                let connected = Box::pin(self.upstream.connect(self.limits.connect_timeout)).await;
+                connected.map_err(|error| self.unreachable(&error))?
             }
-            Attempt::Failed(error) => return Err(error),
+        };
+        if self.upstream.is_retired() {
+            return Err(Miss::Stale);
         }
-    }
-}
-
-/// A copy of what may be sent twice.
-fn spare(request: &Request<ClientBody>) -> Option<Request<ClientBody>> {
-    let idempotent = [
-        Method::GET,
-        Method::HEAD,
-        Method::OPTIONS,
-        Method::TRACE,
-        Method::PUT,
-        Method::DELETE,
-    ];
-    if !matches!(request.body(), ClientBody::Empty) || !idempotent.contains(request.method()) {
-        return None;
-    }
-    let mut copy = Request::new(ClientBody::Empty);
-    *copy.method_mut() = request.method().clone();
-    *copy.uri_mut() = request.uri().clone();
-    *copy.version_mut() = request.version();
-    *copy.headers_mut() = request.headers().clone();
-    Some(copy)
-}
-
-async fn attempt(
-    worker: &Worker,
-    upstream: &Rc<Upstream>,
-    request: Request<ClientBody>,
-    within: std::time::Duration,
-) -> Attempt {
-    let limits = &worker.common.limits;
-    let lease = Lease::new(Rc::clone(upstream), Rc::clone(&worker.clock), limits.idle_per_replica);
-    let progress = request.body().progress();
-    match upstream.protocol {
-        UpstreamProtocol::Http => {
-            let sender = match sender(worker, upstream, &request).await {
-                Ok(sender) => sender,
-                Err(error) => return unreachable(upstream, &error, request),
-            };
-            http1(upstream, sender, request, lease, Wait { within, progress }).await
-        }
-        UpstreamProtocol::H2c => {
-            let sender = upstream.connect_shared(limits.connect_timeout).await;
-            let mut sender = match sender {
-                Ok(sender) => sender,
-                Err(error) => return unreachable(upstream, &error, request),
-            };
-            let request = for_http2(request);
-            if sender.ready().await.is_err() || upstream.is_retired() {
-                return Attempt::NotSent(request, NotSent::Stale);
+        let patience = Patience {
+            answer: self.within,
+            stall: self.within.max(self.limits.body_timeout),
+        };
+        match link.ask(self.request, std::mem::take(body), patience).await {
+            Ok(response) => Ok(response.map(ReplicaBody::Http1)),
+            Err(ExchangeError::Late) => Err(Miss::Failed(ForwardError::Late)),
+            Err(ExchangeError::Body(fault)) => Err(Miss::Failed(ForwardError::Body(fault))),
+            Err(error @ (ExchangeError::Broken(_) | ExchangeError::Closed | ExchangeError::Malformed(_))) => {
+                tracing::debug!(error = with_source(&error), replica = %self.upstream.replica(), "a request was lost");
+                Err(Miss::Lost)
             }
-            let answering = sender.try_send_request(request);
-            Wait { within, progress }.answer(answering, lease).await
         }
     }
-}
 
-fn unreachable(upstream: &Upstream, error: &ConnectError, request: Request<ClientBody>) -> Attempt {
-    let (replica, address) = (upstream.replica(), upstream.backend.address);
-    tracing::debug!(%error, %replica, %address, "a replica cannot be reached");
-    Attempt::NotSent(request, NotSent::Unreachable)
-}
-
-/// A connection that is ready: a kept one, or a new one.
-async fn sender(worker: &Worker, upstream: &Upstream, request: &Request<ClientBody>) -> Result<Http1, ConnectError> {
-    let limits = &worker.common.limits;
-    // What must not be sent twice does not meet a connection that its server may be closing.
-    let age_max = if spare(request).is_some() {
-        limits.idle_timeout
-    } else {
-        limits.fresh_enough
-    };
-    while let Some(mut sender) = upstream.take_idle((worker.clock)(), age_max) {
-        if sender.ready().await.is_ok() {
-            return Ok(sender);
+    /// What must not be sent twice does not meet a connection that its server has just closed, or may be closing.
+    fn kept(&self) -> Option<Link> {
+        let idle = |age_max| std::iter::from_fn(move || self.upstream.take_idle(self.now_us, age_max));
+        if self.is_repeatable {
+            idle(self.limits.idle_timeout).find(Link::seems_usable)
+        } else {
+            idle(self.limits.fresh_enough).find(Link::is_usable)
         }
     }
-    upstream.connect(limits.connect_timeout).await
-}
 
-async fn http1(
-    upstream: &Upstream,
-    mut sender: Http1,
-    request: Request<ClientBody>,
-    mut lease: Lease,
-    wait: Wait,
-) -> Attempt {
-    if upstream.is_retired() {
-        return Attempt::NotSent(request, NotSent::Stale);
-    }
-    let answering = sender.try_send_request(request);
-    // The lease may give it back only after the answer has begun.
-    let answered = wait.answer(answering, lease).await;
-    match answered {
-        Attempt::Answered(response, held) => {
-            lease = held;
-            lease.hold(sender);
-            Attempt::Answered(response, lease)
+    async fn by_http2(&self, body: &mut ClientBody) -> Result<Response<ReplicaBody>, Miss> {
+        let connected = self.upstream.connect_shared(self.limits.connect_timeout).await;
+        let mut sender = connected.map_err(|error| self.unreachable(&error))?;
+        if sender.ready().await.is_err() || self.upstream.is_retired() {
+            return Err(Miss::Stale);
         }
-        other => other,
+        let progress = body.progress();
+        let answering = sender.try_send_request(for_http2(self.request, std::mem::take(body)));
+        let mut error = match self.in_time(answering, progress.as_deref()).await? {
+            Ok(mut response) => {
+                headers::strip(response.headers_mut());
+                return Ok(response.map(ReplicaBody::Http2));
+            }
+            Err(error) => error,
+        };
+        if let Some(fault) = progress.and_then(|progress| progress.fault.get()) {
+            return Err(Miss::Failed(ForwardError::Body(fault)));
+        }
+        *body = error.take_message().ok_or(Miss::Lost)?.into_body();
+        Err(Miss::Stale)
+    }
+
+    /// The time counts from when the request is there as a whole; until then the client's silence is limited.
+    async fn in_time<T>(&self, answering: impl Future<Output = T>, progress: Option<&Progress>) -> Result<T, Miss> {
+        let mut answering = std::pin::pin!(answering);
+        loop {
+            let was_sent = progress.is_none_or(|progress| progress.ended.get());
+            match tokio::time::timeout(self.within, answering.as_mut()).await {
+                Ok(answered) => return Ok(answered),
+                Err(_) if was_sent => return Err(Miss::Failed(ForwardError::Late)),
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn unreachable(&self, error: &ConnectError) -> Miss {
+        let (replica, address) = (self.upstream.replica(), self.upstream.backend.address);
+        tracing::debug!(%error, %replica, %address, "a replica cannot be reached");
+        Miss::Unreachable
     }
 }
 
 /// HTTP/2 names the host in the target (RFC 9113, 8.3.1).
-fn for_http2(mut request: Request<ClientBody>) -> Request<ClientBody> {
-    let host = request.headers_mut().remove(hyper::header::HOST);
-    let host = host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-    let uri = hyper::Uri::builder()
-        .scheme("http")
-        .authority(host)
-        .path_and_query(path)
-        .build();
-    if let Ok(uri) = uri {
-        *request.uri_mut() = uri;
+fn for_http2(outgoing: &Outgoing<'_>, body: ClientBody) -> Request<ClientBody> {
+    let mut headers = outgoing.headers();
+    if outgoing.implies_body() && matches!(body, ClientBody::Empty) {
+        headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
+    let uri = Uri::builder().scheme("http").authority(outgoing.host());
+    let uri = uri.path_and_query(outgoing.target().concat()).build();
+    let mut request = Request::new(body);
+    *request.method_mut() = outgoing.parts.method.clone();
+    *request.uri_mut() = uri.unwrap_or_else(|_| outgoing.parts.uri.clone());
     *request.version_mut() = Version::HTTP_2;
+    *request.headers_mut() = headers;
     request
-}
-
-/// How long to wait for an answer.
-struct Wait {
-    within: std::time::Duration,
-    progress: Option<Rc<Progress>>,
-}
-
-impl Wait {
-    async fn answer(
-        self,
-        answering: impl Future<Output = Result<Response<Incoming>, TrySendError<Request<ClientBody>>>>,
-        lease: Lease,
-    ) -> Attempt {
-        let mut answering = std::pin::pin!(answering);
-        let mut was_sent = self.is_sent();
-        let answered = loop {
-            match tokio::time::timeout(self.within, answering.as_mut()).await {
-                Ok(answered) => break answered,
-                Err(_) if was_sent => return Attempt::Failed(ForwardError::Late),
-                // The time counts from when the request is there as a whole; until then the client's silence is limited.
-                Err(_) => was_sent = self.is_sent(),
-            }
-        };
-        let mut error = match answered {
-            Ok(response) => return Attempt::Answered(response, lease),
-            Err(error) => error,
-        };
-        let fault = self.progress.as_ref().and_then(|progress| progress.fault.get());
-        match (fault, error.take_message()) {
-            (Some(fault), _) => Attempt::Failed(ForwardError::Body(fault)),
-            (None, Some(request)) => Attempt::NotSent(request, NotSent::Stale),
-            (None, None) => Attempt::Lost,
-        }
-    }
-
-    fn is_sent(&self) -> bool {
-        self.progress.as_ref().is_none_or(|progress| progress.ended.get())
-    }
 }

@@ -7,18 +7,15 @@
 use std::net::{IpAddr, SocketAddr};
 
 use gantry_model::net::Ipv4Net;
-use hyper::HeaderMap;
-use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, FORWARDED, HOST, HeaderName, HeaderValue, PROXY_AUTHENTICATE,
-    PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
-};
+use hyper::header::{CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, PROXY_AUTHENTICATE, UPGRADE};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method};
 
-const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
-const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+const FOR: &str = "x-forwarded-for";
+const PROTO: &str = "x-forwarded-proto";
+const FORWARDED_HOST: &str = "x-forwarded-host";
+const REAL_IP: &str = "x-real-ip";
+const FORWARDED: &str = "forwarded";
 
 /// What is known of the client's connection.
 #[derive(Debug)]
@@ -27,7 +24,7 @@ pub(crate) struct Origin {
     pub(crate) is_https: bool,
     /// A proxy whose word about its own client counts.
     pub(crate) is_trusted: bool,
-    address_text: HeaderValue,
+    address_text: String,
 }
 
 impl Origin {
@@ -37,7 +34,7 @@ impl Origin {
             address,
             is_https,
             is_trusted: is_among(address, trusted),
-            address_text: HeaderValue::from_str(&address.to_string()).expect("an address is plain text"),
+            address_text: address.to_string(),
         }
     }
 
@@ -93,89 +90,142 @@ fn is_among(address: IpAddr, nets: &[Ipv4Net]) -> bool {
 
 /// What a request wants its connection to become, such as `websocket`.
 pub(crate) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
-    let named = |value: &HeaderValue| tokens(value).any(|token| token.eq_ignore_ascii_case("upgrade"));
-    let asked = headers.get_all(CONNECTION).iter().any(named);
-    headers.get(UPGRADE).filter(|_| asked).cloned()
+    headers.get(UPGRADE).filter(|_| has_option(headers, "upgrade")).cloned()
 }
 
-fn tokens(value: &HeaderValue) -> impl Iterator<Item = &str> {
+/// Whether `Connection` has that word.
+pub(crate) fn has_option(headers: &HeaderMap, option: &str) -> bool {
+    let mut options = headers.get_all(CONNECTION).iter().flat_map(tokens);
+    options.any(|token| token.eq_ignore_ascii_case(option))
+}
+
+/// The items of a list.
+pub(crate) fn tokens(value: &HeaderValue) -> impl Iterator<Item = &str> {
     value.to_str().unwrap_or_default().split(',').map(str::trim)
 }
 
-/// Takes away what is about the connection that the message came by.
-pub(crate) fn strip(headers: &mut HeaderMap) {
-    if headers.contains_key(CONNECTION) {
-        let named: Vec<HeaderName> = headers
-            .get_all(CONNECTION)
-            .iter()
-            .flat_map(tokens)
-            .filter_map(|token| token.parse().ok())
-            // Whoever names these means to confuse.
-            .filter(|name| *name != HOST && *name != CONTENT_LENGTH)
-            .collect();
-        for name in named {
-            headers.remove(name);
-        }
-        headers.remove(CONNECTION);
-    }
-    for name in [
-        KEEP_ALIVE,
-        PROXY_CONNECTION,
-        TRANSFER_ENCODING,
-        UPGRADE,
-        PROXY_AUTHENTICATE,
-    ] {
-        headers.remove(name);
-    }
+/// Whether a header is about the connection that its message came by.
+pub(crate) fn is_of_connection(name: &str) -> bool {
+    matches!(
+        name,
+        "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade" | "proxy-authenticate"
+    )
 }
 
-/// Makes a request's headers those that a replica gets.
-pub(crate) fn to_replica(headers: &mut HeaderMap, origin: &Origin, seen: Seen, host: &HeaderValue) {
-    // gRPC needs it, and it is the only word that may pass (RFC 9113, 8.2.2).
-    let trailers = headers
-        .get_all(TE)
-        .iter()
-        .any(|te| tokens(te).any(|token| token == "trailers"));
-    strip(headers);
-    headers.remove(TE);
-    headers.remove(PROXY_AUTHORIZATION);
-    // Answered here.
-    headers.remove(EXPECT);
-    // Written anew from what the parser made of it.
-    headers.remove(CONTENT_LENGTH);
-    if trailers {
-        headers.insert(TE, HeaderValue::from_static("trailers"));
+/// Whether a request's header is meant for the ingress, or written anew by it.
+fn ends_here(name: &str) -> bool {
+    is_of_connection(name)
+        || matches!(
+            name,
+            "host" | "content-length" | "te" | "expect" | "proxy-authorization"
+        )
+        || matches!(name, FOR | PROTO | FORWARDED_HOST | REAL_IP | FORWARDED)
+}
+
+/// Whether a field may come after a body: not what has to be known before it (RFC 9110, 6.5.1).
+pub(crate) fn may_trail(name: &str) -> bool {
+    !ends_here(name)
+        && !matches!(
+            name,
+            "authorization" | "cache-control" | "max-forwards" | "set-cookie" | "trailer"
+        )
+        && !matches!(name, "content-encoding" | "content-range" | "content-type")
+}
+
+/// Takes from an answer by HTTP/2 the one header about its connection that the protocol does not forbid (RFC 9113, 8.2.2).
+pub(crate) fn strip(headers: &mut HeaderMap) {
+    headers.remove(PROXY_AUTHENTICATE);
+}
+
+/// Takes from a request what its `Connection` names, and joins its cookies, which HTTP/2 sends in pieces (RFC 9113, 8.2.3).
+pub(crate) fn tidy(headers: &mut HeaderMap) {
+    if !headers.keys().any(|name| name == CONNECTION || name == COOKIE) {
+        return;
     }
-    // HTTP/2 clients may send it in pieces (RFC 9113, 8.2.3).
+    let options = headers.get_all(CONNECTION).iter().flat_map(tokens);
+    let named = options.filter(|option| headers.contains_key(*option));
+    let named = named.filter_map(|option| option.parse::<HeaderName>().ok());
+    // Those are still to be read here; whoever names the host means to confuse.
+    let named: Vec<_> = named.filter(|name| !ends_here(name.as_str())).collect();
+    for name in named {
+        headers.remove(name);
+    }
     join_cookies(headers);
-    let before: Vec<&str> = match origin.is_trusted {
-        true => headers.get_all(FOR).iter().flat_map(tokens).collect(),
-        false => Vec::new(),
-    };
-    let clients = match before.is_empty() {
-        true => origin.address_text.clone(),
-        false => HeaderValue::from_str(&format!("{}, {}", before.join(", "), origin.address))
-            .unwrap_or_else(|_| origin.address_text.clone()),
-    };
-    headers.insert(FOR, clients);
-    let client = match seen.address == origin.address {
-        true => Ok(origin.address_text.clone()),
-        false => HeaderValue::from_str(&seen.address.to_string()),
-    };
-    headers.insert(REAL_IP, client.expect("an address is plain text"));
-    let scheme = scheme(seen.is_https);
-    headers.insert(PROTO, HeaderValue::from_static(scheme));
-    let told = headers.get(FORWARDED_HOST).filter(|_| origin.is_trusted).cloned();
-    let host = told.unwrap_or_else(|| host.clone());
-    headers.insert(FORWARDED_HOST, host.clone());
-    let host = host.to_str().unwrap_or_default();
-    let forwarded = match seen.address {
-        IpAddr::V4(address) => format!("for={address};host=\"{host}\";proto={scheme}"),
-        IpAddr::V6(address) => format!("for=\"[{address}]\";host=\"{host}\";proto={scheme}"),
-    };
-    match HeaderValue::from_str(&forwarded) {
-        Ok(value) => drop(headers.insert(FORWARDED, value)),
-        Err(_) => drop(headers.remove(FORWARDED)),
+}
+
+/// A tidy request as a replica gets it, by whichever protocol and however often.
+pub(crate) struct Outgoing<'a> {
+    pub(crate) parts: &'a Parts,
+    pub(crate) origin: &'a Origin,
+    pub(crate) seen: Seen,
+    /// What its connection is to become.
+    pub(crate) upgrade: Option<&'a HeaderValue>,
+}
+
+impl Outgoing<'_> {
+    /// Path and query as they came, in pieces.
+    pub(crate) fn target(&self) -> [&str; 3] {
+        let uri = &self.parts.uri;
+        let path = Some(uri.path()).filter(|path| !path.is_empty()).unwrap_or("/");
+        uri.query().map_or([path, "", ""], |query| [path, "?", query])
+    }
+
+    /// Host and port as they came.
+    pub(crate) fn host(&self) -> &[u8] {
+        match self.parts.uri.authority() {
+            Some(authority) => authority.as_str().as_bytes(),
+            None => self.parts.headers.get(HOST).map_or(b"", HeaderValue::as_bytes),
+        }
+    }
+
+    /// Servers want to be told a length even when it is none.
+    pub(crate) const fn implies_body(&self) -> bool {
+        matches!(self.parts.method, Method::POST | Method::PUT | Method::PATCH)
+    }
+
+    /// Tells each header other than host, framing and upgrade: its name, and its value in pieces.
+    pub(crate) fn fields(&self, mut tell: impl FnMut(&str, &[&[u8]])) {
+        let (mut takes_trailers, mut proxies, mut host) = (false, String::new(), None);
+        for (name, value) in &self.parts.headers {
+            match name.as_str() {
+                // gRPC needs it, and it is the only word that may pass (RFC 9113, 8.2.2).
+                "te" => takes_trailers |= tokens(value).any(|token| token == "trailers"),
+                FOR if self.origin.is_trusted => proxies.extend(tokens(value).flat_map(|client| [client, ", "])),
+                FORWARDED_HOST if self.origin.is_trusted => host = host.or(Some(value.as_bytes())),
+                name if ends_here(name) => {}
+                name => tell(name, &[value.as_bytes()]),
+            }
+        }
+        if takes_trailers {
+            tell("te", &[b"trailers"]);
+        }
+        let (peer, scheme) = (&self.origin.address_text, scheme(self.seen.is_https).as_bytes());
+        let other = (self.seen.address != self.origin.address).then(|| self.seen.address.to_string());
+        let client = other.as_ref().unwrap_or(peer).as_bytes();
+        let host = host.unwrap_or_else(|| self.host());
+        let [before, after]: [&[u8]; 2] = match self.seen.address {
+            IpAddr::V4(_) => [b"for=", b";host=\""],
+            IpAddr::V6(_) => [b"for=\"[", b"]\";host=\""],
+        };
+        tell(FOR, &[proxies.as_bytes(), peer.as_bytes()]);
+        tell(REAL_IP, &[client]);
+        tell(PROTO, &[scheme]);
+        tell(FORWARDED_HOST, &[host]);
+        tell(FORWARDED, &[before, client, after, host, b"\";proto=", scheme]);
+    }
+
+    /// The same headers as a map.
+    pub(crate) fn headers(&self) -> HeaderMap {
+        let mut headers = HeaderMap::with_capacity(self.parts.headers.len());
+        self.fields(|name, value| {
+            let value = HeaderValue::try_from(value.concat());
+            if let (Ok(name), Ok(mut value)) = (HeaderName::try_from(name), value) {
+                // What a client keeps out of compression tables stays out of them (RFC 7541, 7.1.3).
+                value.set_sensitive(self.parts.headers.get(&name).is_some_and(HeaderValue::is_sensitive));
+                headers.append(name, value);
+            }
+        });
+        headers
     }
 }
 
@@ -217,8 +267,17 @@ mod tests {
 
     fn pass(sent: &mut HeaderMap, trusted: &[Ipv4Net], host: &'static str) {
         let origin = origin(trusted);
-        let seen = seen(sent, &origin, trusted);
-        to_replica(sent, &origin, seen, &HeaderValue::from_static(host));
+        let (mut parts, ()) = hyper::Request::new(()).into_parts();
+        parts.headers = sent.clone();
+        parts.headers.insert(HOST, HeaderValue::from_static(host));
+        tidy(&mut parts.headers);
+        let outgoing = Outgoing {
+            parts: &parts,
+            origin: &origin,
+            seen: seen(&parts.headers, &origin, trusted),
+            upgrade: None,
+        };
+        *sent = outgoing.headers();
     }
 
     fn shown(headers: &HeaderMap) -> Vec<String> {
@@ -321,7 +380,8 @@ mod tests {
             ("host", "a"),
             ("content-length", "3"),
         ]);
-        strip(&mut sent);
+        tidy(&mut sent);
+        sent.remove(CONNECTION);
         assert_eq!(shown(&sent), ["content-length: 3", "host: a"]);
     }
 }

@@ -21,6 +21,7 @@ mod connection;
 mod content;
 mod forward;
 mod headers;
+mod http1;
 mod ingress;
 mod limits;
 mod listener;

@@ -61,6 +61,18 @@ pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub const FIRST_WORD: Duration = Duration::from_secs(1);
 /// How often idle upstream connections are looked through.
 pub const SWEEP: Duration = Duration::from_secs(1);
+/// Bytes of an answer's head, and of its trailers; more is a bad gateway.
+pub const ANSWER_HEAD_BYTES_MAX: usize = 256 << 10;
+/// Headers of an answer, and trailers; as in hyper and haproxy.
+pub const ANSWER_HEADERS_MAX: usize = 100;
+/// Trailers that a request may announce; others do not go on.
+pub const TRAILERS_MAX: usize = 100;
+/// Bytes of the line before a chunk, with its extensions; as in Go's `net/http`.
+pub const CHUNK_LINE_BYTES_MAX: usize = 4 << 10;
+/// Room for a read from a replica at first, which an idle connection keeps.
+pub const READ_BYTES_MIN: usize = 8 << 10;
+/// Room for a read from a replica at most: less costs system calls, more costs memory for each slow client.
+pub const READ_BYTES_MAX: usize = 256 << 10;
 /// Most threads; nodes run the ingress beside what they are there for.
 pub const WORKERS_MAX: usize = 8;
 /// Lines of the access log that wait for the disk; more are dropped and counted.

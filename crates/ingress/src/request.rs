@@ -8,19 +8,18 @@ use bytes::Bytes;
 use gantry_model::ReplicaId;
 use gantry_model::spec::{IngressRedirect, IngressRule};
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{
-    ALLOW, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, UPGRADE,
-};
+use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, UPGRADE};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response, StatusCode, Uri, Version};
+use hyper::{Method, Response, StatusCode, Uri, Version};
 
 use crate::access_log::Line;
-use crate::body::{BodyFault, ClientBody, ServerBody};
+use crate::body::{BodyFault, ClientBody, ReplicaBody, ServerBody};
 use crate::connection::Client;
 use crate::forward::{Answer, ForwardError, Journey, forward};
-use crate::headers::{self, Seen};
+use crate::headers::{self, Outgoing, Seen};
+use crate::routing::Routing;
 use crate::stats::RouteStats;
-use crate::target;
+use crate::target::{self, TargetError};
 use crate::upgrade;
 use crate::worker::{Common, Worker};
 
@@ -42,6 +41,25 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    fn new(worker: &Worker, client: &Client, request: &Parts, course: &Course<'_>, status: u16) -> Self {
+        let host = target::host(request.version, &request.uri, &request.headers);
+        Self {
+            common: Arc::clone(&worker.common),
+            client: client.origin.address,
+            scheme: client.origin.scheme(),
+            method: request.method.clone(),
+            host: host.unwrap_or_default().into_owned(),
+            uri: request.uri.clone(),
+            version: request.version,
+            began_us: course.began_us,
+            answered_us: course.answered_us,
+            status,
+            service: course.service.to_string(),
+            replica: course.replica,
+            attempts: course.attempts,
+        }
+    }
+
     /// Writes the line, if there is a log.
     pub(crate) fn write(&self, bytes: u64) {
         let Some(log) = &self.common.log else { return };
@@ -68,132 +86,104 @@ impl Record {
     }
 }
 
-/// Where an answer comes from.
-struct Outcome {
-    response: Response<ServerBody>,
-    service: String,
-    stats: Option<Arc<RouteStats>>,
+/// How a request went, as far as it got.
+#[derive(Default)]
+struct Course<'a> {
+    began_us: u64,
+    answered_us: u64,
+    service: &'a str,
+    stats: Option<&'a RouteStats>,
     replica: Option<ReplicaId>,
     attempts: u32,
 }
 
-impl Outcome {
-    fn own(response: Response<ServerBody>) -> Self {
-        Self {
-            response,
-            service: String::new(),
-            stats: None,
-            replica: None,
-            attempts: 0,
-        }
-    }
-}
-
 /// Answers a request, always.
-pub(crate) async fn answer(worker: Rc<Worker>, client: Rc<Client>, request: Request<Incoming>) -> Response<ServerBody> {
-    let began_us = (worker.clock)();
-    let mut record = worker.common.log.is_some().then(|| {
-        Box::new(Record {
-            common: Arc::clone(&worker.common),
-            client: client.origin.address,
-            scheme: client.origin.scheme(),
-            method: request.method().clone(),
-            host: target::host(request.version(), request.uri(), request.headers()).unwrap_or_default(),
-            uri: request.uri().clone(),
-            version: request.version(),
-            began_us,
-            answered_us: began_us,
-            status: 0,
-            service: String::new(),
-            replica: None,
-            attempts: 0,
-        })
-    });
-    let outcome = outcome(&worker, &client, request).await;
-    let answered_us = (worker.clock)();
-    let status = outcome.response.status().as_u16();
-    match &outcome.stats {
-        Some(stats) => stats.answered(status, answered_us.saturating_sub(began_us)),
+pub(crate) async fn answer(
+    worker: &Worker,
+    client: &Rc<Client>,
+    request: &mut Parts,
+    body: Incoming,
+) -> Response<ServerBody> {
+    let routing = Rc::clone(&worker.routing.borrow());
+    let mut course = Course {
+        began_us: (worker.clock)(),
+        ..Course::default()
+    };
+    let routed = route(worker, client, (request, body), &routing, &mut course).await;
+    let mut response = routed.unwrap_or_else(|error| refused(request, error));
+    course.answered_us = (worker.clock)();
+    let status = response.status().as_u16();
+    match course.stats {
+        Some(stats) => stats.answered(status, course.answered_us.saturating_sub(course.began_us)),
         None => drop(worker.common.unrouted.fetch_add(1, Relaxed)),
     }
-    if let Some(record) = &mut record {
-        record.answered_us = answered_us;
-        record.status = status;
-        record.service = outcome.service;
-        record.replica = outcome.replica;
-        record.attempts = outcome.attempts;
+    if worker.common.log.is_some() {
+        let record = Record::new(worker, client, request, &course, status);
+        response.body_mut().record(Box::new(record));
     }
-    outcome.response.map(|body| body.record(record))
+    response
 }
 
-async fn outcome(worker: &Rc<Worker>, client: &Rc<Client>, request: Request<Incoming>) -> Outcome {
-    let (uri, headers) = (request.uri(), request.headers());
-    let found = target::host(request.version(), uri, headers)
-        .and_then(|host| Ok((host, target::path(uri.path())?.into_owned())));
-    let (host, path) = match found {
-        Ok(found) => found,
-        Err(error) => {
-            let mut response = text(StatusCode::BAD_REQUEST, &error.to_string());
-            // What follows on the connection is not to be trusted either.
-            if request.version() != Version::HTTP_2 {
-                response
-                    .headers_mut()
-                    .insert(CONNECTION, HeaderValue::from_static("close"));
-            }
-            return Outcome::own(response);
-        }
-    };
-    let routing = Rc::clone(&worker.routing.borrow());
+async fn route<'a>(
+    worker: &Worker,
+    client: &Rc<Client>,
+    (request, body): (&mut Parts, Incoming),
+    routing: &'a Routing,
+    course: &mut Course<'a>,
+) -> Result<Response<ServerBody>, TargetError> {
+    headers::tidy(&mut request.headers);
+    let upgrading = Upgrading::of(request);
+    let host = target::host(request.version, &request.uri, &request.headers)?;
+    let path = target::path(request.uri.path())?;
     if let Some(answer) = routing.challenge(&path) {
-        let answer = Bytes::from(answer.to_string());
-        return Outcome::own(Response::new(ServerBody::text(answer)));
+        return Ok(Response::new(ServerBody::text(Bytes::from(answer.to_string()))));
     }
     let Some(used) = routing.find(&host, &path) else {
-        return Outcome::own(text(StatusCode::NOT_FOUND, "no route is for this host and path"));
+        return Ok(text(StatusCode::NOT_FOUND, "no route is for this host and path"));
     };
-    let mut outcome = Outcome {
-        response: Response::new(ServerBody::text(Bytes::new())),
-        service: used.route.service.clone(),
-        stats: Some(Arc::clone(used.stats)),
-        replica: None,
-        attempts: 0,
-    };
+    (course.service, course.stats) = (&used.route.service, Some(used.stats.as_ref()));
     let rule = &used.route.rule;
-    let seen = headers::seen(request.headers(), &client.origin, &worker.common.trusted);
-    if let Some(own) = own_answer(worker, client, &request, rule, (&host, seen)) {
-        outcome.response = own;
-        return outcome;
+    let seen = headers::seen(&request.headers, &client.origin, &worker.common.trusted);
+    if let Some(own) = own_answer(worker, client, request, rule, (&host, seen)) {
+        return Ok(own);
     }
+    let body_max = rule.body_max.map_or(u64::MAX, |most| most.0);
+    if body.size_hint().lower() > body_max {
+        return Ok(failed(&ForwardError::Body(BodyFault::TooLarge)));
+    }
+    let body = ClientBody::new(body, body_max, worker.common.limits.body_timeout);
     let sticky = rule.sticky.as_deref();
-    let sticky = sticky.and_then(|name| headers::cookie(request.headers(), name)?.parse().ok());
     let journey = Journey {
         host: &host,
         path: &path,
-        sticky,
+        sticky: sticky.and_then(|name| headers::cookie(&request.headers, name)?.parse().ok()),
+        used,
+        began_us: course.began_us,
     };
-    let mut request = request;
-    let upgrading = Upgrading::of(&mut request);
-    let request = prepare(worker, (client, seen), request, rule, upgrading.as_ref());
-    match forward(worker, &journey, request).await {
+    let outgoing = Outgoing {
+        parts: request,
+        origin: &client.origin,
+        seen,
+        upgrade: upgrading.as_ref().map(|upgrading| &upgrading.to),
+    };
+    Ok(match forward(worker, &journey, &outgoing, body).await {
         Ok(answer) => {
-            outcome.replica = Some(answer.lease.replica());
-            outcome.attempts = answer.attempts;
-            outcome.response = finish((client, seen), answer, rule, sticky, upgrading, used.stats);
+            (course.replica, course.attempts) = (Some(answer.lease.replica()), answer.attempts);
+            finish(client, seen, answer, &journey, upgrading)
         }
         Err(error) => {
             used.stats.unserved.fetch_add(1, Relaxed);
-            tracing::debug!(%error, host, path, "a request was not served");
-            outcome.response = failed(&error);
+            tracing::debug!(%error, host = journey.host, path = journey.path, "a request was not served");
+            failed(&error)
         }
-    }
-    outcome
+    })
 }
 
 /// What is answered without asking a replica.
 fn own_answer(
     worker: &Worker,
     client: &Client,
-    request: &Request<Incoming>,
+    request: &Parts,
     rule: &IngressRule,
     (host, seen): (&str, Seen),
 ) -> Option<Response<ServerBody>> {
@@ -217,13 +207,13 @@ fn own_answer(
         Some(IngressRedirect::Https) | None => None,
     };
     if let Some(origin) = origin {
-        let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+        let path = request.uri.path_and_query().map_or("/", |path| path.as_str());
         let location = HeaderValue::from_str(&format!("{origin}{path}"));
         let mut response = text(StatusCode::PERMANENT_REDIRECT, "");
         response.headers_mut().insert(LOCATION, location.ok()?);
         return Some(response);
     }
-    if request.method() == Method::CONNECT {
+    if request.method == Method::CONNECT {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "tunnels are not made here");
         response.headers_mut().insert(
             ALLOW,
@@ -231,9 +221,7 @@ fn own_answer(
         );
         return Some(response);
     }
-    let body_max = rule.body_max.map_or(u64::MAX, |most| most.0);
-    let is_larger = request.body().size_hint().lower() > body_max;
-    is_larger.then(|| failed(&ForwardError::Body(BodyFault::TooLarge)))
+    None
 }
 
 /// A request that wants its connection to become something else.
@@ -243,93 +231,50 @@ struct Upgrading {
 }
 
 impl Upgrading {
-    fn of(request: &mut Request<Incoming>) -> Option<Self> {
-        if request.version() != Version::HTTP_11 {
+    fn of(request: &mut Parts) -> Option<Self> {
+        if request.version != Version::HTTP_11 {
             return None;
         }
-        let to = headers::upgrade(request.headers())?;
+        let client = request.extensions.remove()?;
+        let to = headers::upgrade(&request.headers)?;
         // Requests would be smuggled past the rules.
         if to.as_bytes().to_ascii_lowercase().starts_with(b"h2c") {
             return None;
         }
-        let client = hyper::upgrade::on(request);
         Some(Self { to, client })
     }
-}
 
-/// The request as a replica gets it.
-fn prepare(
-    worker: &Worker,
-    (client, seen): (&Client, Seen),
-    request: Request<Incoming>,
-    rule: &IngressRule,
-    upgrading: Option<&Upgrading>,
-) -> Request<ClientBody> {
-    let (parts, body) = request.into_parts();
-    let Parts {
-        method,
-        uri,
-        mut headers,
-        ..
-    } = parts;
-    let authority = uri
-        .authority()
-        .and_then(|host| HeaderValue::from_str(host.as_str()).ok());
-    let host = authority
-        .or_else(|| headers.remove(HOST))
-        .unwrap_or_else(|| HeaderValue::from_static(""));
-    headers::to_replica(&mut headers, &client.origin, seen, &host);
-    headers.insert(HOST, host);
-    if let Some(upgrading) = upgrading {
-        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-        headers.insert(UPGRADE, upgrading.to.clone());
+    /// Joins the client to a replica that has switched.
+    fn join(self, client: &Rc<Client>, answer: Answer, stats: &RouteStats) -> Option<Response<ServerBody>> {
+        let (mut head, ReplicaBody::Http1(reply)) = answer.response.into_parts() else {
+            return None;
+        };
+        upgrade::join(Rc::clone(client), self.client, reply.into_stream()?, answer.lease);
+        stats.upgrades.fetch_add(1, Relaxed);
+        head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        head.headers.entry(UPGRADE).or_insert(self.to);
+        Some(Response::from_parts(head, ServerBody::text(Bytes::new())))
     }
-    let body_max = rule.body_max.map_or(u64::MAX, |most| most.0);
-    let body = ClientBody::new(body, body_max, worker.common.limits.body_timeout);
-    let announces = [Method::POST, Method::PUT, Method::PATCH].contains(&method);
-    if announces && matches!(body, ClientBody::Empty) {
-        headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
-    }
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let mut request = Request::new(body);
-    *request.method_mut() = method;
-    *request.uri_mut() = path.parse().unwrap_or_else(|_| Uri::from_static("/"));
-    *request.headers_mut() = headers;
-    request
 }
 
 /// The answer as the client gets it.
 fn finish(
-    (client, seen): (&Rc<Client>, Seen),
+    client: &Rc<Client>,
+    seen: Seen,
     answer: Answer,
-    rule: &IngressRule,
-    was_with: Option<ReplicaId>,
+    journey: &Journey<'_>,
     upgrading: Option<Upgrading>,
-    stats: &RouteStats,
 ) -> Response<ServerBody> {
-    let Answer {
-        mut response, lease, ..
-    } = answer;
-    let replica = lease.replica();
-    let switched_to = response.headers().get(UPGRADE).cloned();
-    headers::strip(response.headers_mut());
-    let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    let mut response = match upgrading.filter(|_| switches) {
-        Some(upgrading) => {
-            let from_replica = hyper::upgrade::on(&mut response);
-            upgrade::join(Rc::clone(client), upgrading.client, from_replica, lease);
-            stats.upgrades.fetch_add(1, Relaxed);
-            let headers = response.headers_mut();
-            headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-            headers.insert(UPGRADE, switched_to.unwrap_or(upgrading.to));
-            response.map(|_| ServerBody::text(Bytes::new()))
-        }
+    let (rule, replica) = (&journey.used.route.rule, answer.lease.replica());
+    let mut response = if answer.response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let joined = upgrading.and_then(|upgrading| upgrading.join(client, answer, journey.used.stats));
         // Nobody asked for it.
-        None if switches => failed(&ForwardError::Broken),
-        None => response.map(|body| ServerBody::of_replica(body, lease)),
+        joined.unwrap_or_else(|| failed(&ForwardError::Broken))
+    } else {
+        answer.response.map(|body| ServerBody::of_replica(body, answer.lease))
     };
     *response.version_mut() = Version::HTTP_11;
-    if let Some(name) = rule.sticky.as_deref().filter(|_| was_with != Some(replica)) {
+    if let Some(name) = rule.sticky.as_deref().filter(|_| journey.sticky != Some(replica)) {
         let path = rule.path.to_string();
         let secure = if seen.is_https { "; Secure" } else { "" };
         let cookie = format!(
@@ -339,6 +284,17 @@ fn finish(
         if let Ok(value) = HeaderValue::from_str(&cookie) {
             response.headers_mut().append(SET_COOKIE, value);
         }
+    }
+    response
+}
+
+fn refused(request: &Parts, error: TargetError) -> Response<ServerBody> {
+    let mut response = text(StatusCode::BAD_REQUEST, &error.to_string());
+    // What follows on the connection is not to be trusted either.
+    if request.version != Version::HTTP_2 {
+        response
+            .headers_mut()
+            .insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }

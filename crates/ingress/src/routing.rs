@@ -31,6 +31,7 @@ pub(crate) struct Routing {
 }
 
 /// A route in use.
+#[derive(Clone, Copy)]
 pub(crate) struct Used<'a> {
     pub(crate) route: &'a Route,
     pub(crate) choice: &'a Choice,

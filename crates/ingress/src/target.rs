@@ -19,7 +19,7 @@ pub(crate) enum TargetError {
 }
 
 /// The host in lower case, without port and final dot; empty where HTTP/1.0 has none.
-pub(crate) fn host(version: Version, uri: &Uri, headers: &HeaderMap) -> Result<String, TargetError> {
+pub(crate) fn host<'a>(version: Version, uri: &'a Uri, headers: &'a HeaderMap) -> Result<Cow<'a, str>, TargetError> {
     let mut hosts = headers.get_all(HOST).iter();
     let (header, more) = (hosts.next(), hosts.next());
     if more.is_some() {
@@ -37,12 +37,12 @@ pub(crate) fn host(version: Version, uri: &Uri, headers: &HeaderMap) -> Result<S
             }
         }
         (None, Some(header)) => Ok(header),
-        (None, None) if version == Version::HTTP_10 => Ok(String::new()),
+        (None, None) if version == Version::HTTP_10 => Ok(Cow::Borrowed("")),
         (None, None) => Err(TargetError::Hosts),
     }
 }
 
-fn plain(text: &str) -> Result<String, TargetError> {
+fn plain(text: &str) -> Result<Cow<'_, str>, TargetError> {
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => rest.split_once(']').ok_or(TargetError::Host)?,
         None => text.find(':').map_or((text, ""), |colon| text.split_at(colon)),
@@ -54,7 +54,11 @@ fn plain(text: &str) -> Result<String, TargetError> {
     if host.is_empty() || !is_port || !host.bytes().all(allowed) {
         return Err(TargetError::Host);
     }
-    Ok(host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase())
+    let mut host = Cow::Borrowed(host.strip_suffix('.').unwrap_or(host));
+    if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        host.to_mut().make_ascii_lowercase();
+    }
+    Ok(host)
 }
 
 /// The path that rules are compared with: dot segments, written out or encoded, are gone (RFC 3986, 5.2.4). What is sent on is the
@@ -97,7 +101,7 @@ mod tests {
         for host in hosts {
             headers.append(HOST, host.parse().expect("a value"));
         }
-        host(version, &uri.parse().expect("a target"), &headers)
+        host(version, &uri.parse().expect("a target"), &headers).map(Cow::into_owned)
     }
 
     #[test]

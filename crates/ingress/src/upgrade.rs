@@ -4,17 +4,23 @@ use std::rc::Rc;
 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::connection::Client;
 use crate::upstream::Lease;
 
-/// Joins both ends once both have switched. The lease makes the replica count as busy meanwhile.
-pub(crate) fn join(client: Rc<Client>, from_client: OnUpgrade, from_replica: OnUpgrade, lease: Lease) {
+/// Joins both ends once the client's has switched too. The lease makes the replica count as busy meanwhile.
+pub(crate) fn join(
+    client: Rc<Client>,
+    from_client: OnUpgrade,
+    mut replica: impl AsyncRead + AsyncWrite + Unpin + 'static,
+    lease: Lease,
+) {
     tokio::task::spawn_local(async move {
         let joined = async {
-            let (one, other) = tokio::try_join!(from_client, from_replica).map_err(std::io::Error::other)?;
+            let switched = from_client.await.map_err(std::io::Error::other)?;
             client.slot.upgraded();
-            tokio::io::copy_bidirectional(&mut TokioIo::new(one), &mut TokioIo::new(other)).await
+            tokio::io::copy_bidirectional(&mut TokioIo::new(switched), &mut replica).await
         };
         if let Err(error) = joined.await {
             tracing::debug!(%error, "an upgraded connection ended");

@@ -8,21 +8,18 @@ use std::time::Duration;
 
 use gantry_model::ReplicaId;
 use gantry_model::spec::UpstreamProtocol;
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpStream;
 
 use crate::body::ClientBody;
 use crate::connection::Local;
+use crate::http1::{Link, Reply};
 use crate::table::Backend;
 
-/// Sends requests by HTTP/1.1, one at a time.
-pub(crate) type Http1 = http1::SendRequest<ClientBody>;
 /// Sends requests by HTTP/2, many at a time.
 pub(crate) type Http2 = http2::SendRequest<ClientBody>;
 
-/// Bytes of an answer's head.
-const HEAD_BYTES_MAX: usize = 256 * 1024;
 /// HTTP/2 flow control window of a stream.
 const WINDOW_BYTES: u32 = 1 << 20;
 
@@ -49,7 +46,7 @@ pub(crate) struct Upstream {
 }
 
 struct Idle {
-    sender: Http1,
+    link: Link,
     since_us: u64,
 }
 
@@ -94,53 +91,30 @@ impl Upstream {
     }
 
     /// An idle connection, the one used last, that has been idle no longer than that.
-    pub(crate) fn take_idle(&self, now_us: u64, age_max: Duration) -> Option<Http1> {
-        let mut idle = self.idle.borrow_mut();
+    pub(crate) fn take_idle(&self, now_us: u64, age_max: Duration) -> Option<Link> {
         let oldest = now_us.saturating_sub(micros(age_max));
-        while let Some(one) = idle.last() {
-            if one.since_us < oldest {
-                return None;
-            }
-            let sender = idle.pop().map(|one| one.sender);
-            if let Some(sender) = sender.filter(|sender| !sender.is_closed()) {
-                return Some(sender);
-            }
-        }
-        None
+        let taken = self.idle.borrow_mut().pop_if(|one| one.since_us >= oldest);
+        taken.map(|one| one.link)
     }
 
-    /// Closes what has been idle for longer.
+    /// Closes what has been idle for longer, or was closed by the replica.
     pub(crate) fn sweep(&self, now_us: u64, age_max: Duration) {
         let oldest = now_us.saturating_sub(micros(age_max));
         self.idle
             .borrow_mut()
-            .retain(|one| one.since_us >= oldest && !one.sender.is_closed());
+            .retain(|one| one.since_us >= oldest && one.link.seems_usable());
     }
 
-    fn give_back(&self, sender: Http1, now_us: u64, most: usize) {
+    fn give_back(&self, link: Link, now_us: u64, most: usize) {
         let mut idle = self.idle.borrow_mut();
-        if !self.is_retired() && !sender.is_closed() && idle.len() < most {
-            idle.push(Idle {
-                sender,
-                since_us: now_us,
-            });
+        if !self.is_retired() && idle.len() < most {
+            idle.push(Idle { link, since_us: now_us });
         }
     }
 
     /// A new connection.
-    pub(crate) async fn connect(&self, within: Duration) -> Result<Http1, ConnectError> {
-        let stream = self.open(within).await?;
-        let mut builder = http1::Builder::new();
-        let made = builder
-            .max_buf_size(HEAD_BYTES_MAX)
-            .handshake(TokioIo::new(stream))
-            .await;
-        let (sender, connection) = made.map_err(ConnectError::Handshake)?;
-        tokio::task::spawn_local(async move {
-            // How it ended is told to the request that was on it.
-            let _ = connection.with_upgrades().await;
-        });
-        Ok(sender)
+    pub(crate) async fn connect(&self, within: Duration) -> Result<Link, ConnectError> {
+        self.open(within).await.map(Link::new)
     }
 
     /// The connection that all requests share, made when there is none.
@@ -180,10 +154,9 @@ pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// A request under way on an upstream; with HTTP/1.1 it holds the connection, and gives it back when the answer is complete.
+/// A request under way on an upstream.
 pub(crate) struct Lease {
     upstream: Rc<Upstream>,
-    sender: Option<Http1>,
     clock: Rc<dyn Fn() -> u64>,
     idle_max: usize,
 }
@@ -193,24 +166,19 @@ impl Lease {
         upstream.in_flight.set(upstream.in_flight.get() + 1);
         Self {
             upstream,
-            sender: None,
             clock,
             idle_max,
         }
-    }
-
-    pub(crate) fn hold(&mut self, sender: Http1) {
-        self.sender = Some(sender);
     }
 
     pub(crate) fn replica(&self) -> ReplicaId {
         self.upstream.replica()
     }
 
-    /// The answer is complete: the connection can take the next request.
-    pub(crate) fn done(&mut self) {
-        if let Some(sender) = self.sender.take() {
-            self.upstream.give_back(sender, (self.clock)(), self.idle_max);
+    /// The answer is complete; its connection is kept if it can take the next request.
+    pub(crate) fn end(self, reply: Reply) {
+        if let Some(link) = reply.into_link() {
+            self.upstream.give_back(link, (self.clock)(), self.idle_max);
         }
     }
 }

@@ -189,6 +189,11 @@ impl ServerBody {
         })
     }
 
+    /// Nothing of it has to be waited for.
+    pub(crate) const fn is_whole(&self) -> bool {
+        matches!(self.kind, Kind::Whole(_))
+    }
+
     pub(crate) fn record(&mut self, record: Box<Record>) {
         self.record = Some(record);
     }

@@ -29,6 +29,7 @@ mod peek;
 pub mod process;
 mod request;
 mod routing;
+mod socket;
 mod stats;
 mod table;
 mod target;

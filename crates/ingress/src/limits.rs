@@ -61,6 +61,9 @@ pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub const FIRST_WORD: Duration = Duration::from_secs(1);
 /// How often idle upstream connections are looked through.
 pub const SWEEP: Duration = Duration::from_secs(1);
+/// A client that leaves after its last request may go unnoticed for so long. A timer before the next sweep would cost a system
+/// call, to wake the reactor.
+pub const UNWATCHED_MAX: Duration = SWEEP;
 /// Bytes of an answer's head, and of its trailers; more is a bad gateway.
 pub const ANSWER_HEAD_BYTES_MAX: usize = 256 << 10;
 /// Headers of an answer, and trailers; as in hyper and haproxy.

@@ -1,14 +1,15 @@
 //! The sockets that clients connect to. All workers accept from the same one, so that whoever is idle takes the next client.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdListener, TcpStream as StdStream};
 
-use tokio::net::{TcpListener, TcpSocket};
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::TcpSocket;
 
 use crate::limits::BACKLOG;
-
-/// "Address family not supported" (errno(3), Linux).
-const EAFNOSUPPORT: i32 = 97;
+use crate::socket::Socket;
 
 /// Binds an address; `[::]` is for IPv4 as well, and alone for that where the machine has no IPv6. An agent that is started anew binds
 /// it at once, whatever connections its predecessor had.
@@ -22,7 +23,7 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<StdListener> {
 }
 
 fn lacks_ipv6(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(EAFNOSUPPORT)
+    error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error() == Some(libc::EAFNOSUPPORT)
 }
 
 fn is_everywhere(address: SocketAddr) -> bool {
@@ -52,7 +53,24 @@ pub(crate) fn adopt(sockets: &mut Vec<StdListener>, address: SocketAddr) -> Opti
         .map(|index| sockets.swap_remove(index))
 }
 
-/// The same socket for one worker; within its runtime.
-pub(crate) fn share(listener: &StdListener) -> io::Result<TcpListener> {
-    TcpListener::from_std(listener.try_clone()?)
+/// A listening socket as one worker has it. Unlike tokio's, it leaves it to a [`Socket`] when the reactor learns of a client.
+pub(crate) struct Listener(AsyncFd<StdListener>);
+
+impl Listener {
+    /// Within the worker's runtime.
+    #[expect(
+        deprecated,
+        reason = "sound for a descriptor that it owns; the replacement is unsafe"
+    )]
+    pub(crate) fn share(listener: &StdListener) -> io::Result<Self> {
+        Socket::prepare(listener)?;
+        AsyncFd::with_interest(listener.try_clone()?, Interest::READABLE).map(Self)
+    }
+
+    /// The next client's connection, which does not block, and its address.
+    pub(crate) async fn accept(&self) -> io::Result<(StdStream, SocketAddr)> {
+        let accept = |listener: &StdListener| SockRef::from(listener).accept4(libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC);
+        let (stream, from) = self.0.async_io(Interest::READABLE, accept).await?;
+        Ok((stream.into(), from.as_socket().ok_or(io::ErrorKind::InvalidData)?))
+    }
 }

@@ -9,6 +9,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 /// What a client of HTTP/2 sends first (RFC 9113, 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Room for the first read: most requests fit, and the allocator has blocks up to this size at hand.
+const FIRST_BYTES: usize = 1024;
 
 /// A connection whose first bytes were read already.
 pub(crate) struct Peeked<T> {
@@ -19,18 +21,15 @@ pub(crate) struct Peeked<T> {
 impl<T: AsyncRead + Unpin> Peeked<T> {
     /// Reads until it is clear whether the client speaks HTTP/2. Takes as long as the client does: give it a deadline.
     pub(crate) async fn read(mut inner: T) -> io::Result<(Self, bool)> {
-        let mut first = BytesMut::with_capacity(PREFACE.len());
-        loop {
-            if !PREFACE.starts_with(&first) || first.len() == PREFACE.len() {
-                let is_http2 = first.as_ref() == PREFACE;
-                let first = first.freeze();
-                return Ok((Self { first, inner }, is_http2));
-            }
-            let mut rest = (&mut inner).take((PREFACE.len() - first.len()) as u64);
-            if rest.read_buf(&mut first).await? == 0 {
+        let mut first = BytesMut::with_capacity(FIRST_BYTES);
+        while first.len() < PREFACE.len() && PREFACE.starts_with(&first) {
+            if inner.read_buf(&mut first).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
+        let is_http2 = first.starts_with(PREFACE);
+        let first = first.freeze();
+        Ok((Self { first, inner }, is_http2))
     }
 }
 

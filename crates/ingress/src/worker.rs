@@ -13,16 +13,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use gantry_env::Env;
 use gantry_model::net::Ipv4Net;
 use rustls::ServerConfig;
-use tokio::net::TcpListener;
+use tokio::runtime::LocalOptions;
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::spawn_local;
 use tokio_util::sync::CancellationToken;
 
 use crate::access_log::AccessLog;
 use crate::certificates::Current;
 use crate::connection;
 use crate::limits::{ACCEPT_PAUSE, Limits, SWEEP};
-use crate::listener;
+use crate::listener::Listener;
 use crate::routing::{CountedTable, Routing, UpstreamKey};
 use crate::upstream::Upstream;
 
@@ -78,7 +78,10 @@ pub(crate) struct Worker {
 
 /// Runs a worker on this thread until its commands end.
 pub(crate) fn run(common: Arc<Common>, connections_max: usize, commands: mpsc::Receiver<Command>) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build_local(LocalOptions::default())
+    {
         Ok(runtime) => runtime,
         Err(error) => return tracing::error!(%error, "a worker of the ingress cannot start"),
     };
@@ -94,7 +97,7 @@ pub(crate) fn run(common: Arc<Common>, connections_max: usize, commands: mpsc::R
         connections_max,
         freed: Notify::new(),
     });
-    LocalSet::new().block_on(&runtime, worker.serve(commands));
+    runtime.block_on(worker.serve(commands));
 }
 
 impl Worker {
@@ -156,7 +159,7 @@ impl Worker {
 
     fn listen(self: &Rc<Self>, listener: Option<Arc<StdListener>>, is_https: bool, until: &CancellationToken) {
         let Some(listener) = listener else { return };
-        match listener::share(&listener) {
+        match Listener::share(&listener) {
             Ok(listener) => {
                 let (worker, until) = (Rc::clone(self), until.clone());
                 spawn_local(async move { until.run_until_cancelled(worker.accept(listener, is_https)).await });
@@ -165,7 +168,7 @@ impl Worker {
         }
     }
 
-    async fn accept(self: Rc<Self>, listener: TcpListener, is_https: bool) {
+    async fn accept(self: Rc<Self>, listener: Listener, is_https: bool) {
         loop {
             while self.connections.get() >= self.connections_max {
                 self.freed.notified().await;

@@ -16,6 +16,7 @@ use super::ExchangeError;
 use super::decode::{Decoder, Section};
 use super::head::Head;
 use crate::limits::{READ_BYTES_MAX, READ_BYTES_MIN};
+use crate::socket::unless_blocked;
 
 /// See the module.
 pub(super) struct Inbox {
@@ -107,20 +108,16 @@ impl Inbox {
 
     /// Neither a byte nor the end has come, as far as the reactor has heard; this takes no system call then.
     pub(super) fn seems_silent(&self) -> bool {
-        would_block(self.reader.try_read(&mut [0]))
+        unless_blocked(self.reader.try_read(&mut [0])).is_none()
     }
 
     /// Neither a byte nor the end has come, says the kernel.
     pub(super) fn is_silent(&self) -> bool {
-        would_block(SockRef::from(self.reader.as_ref()).peek(&mut [MaybeUninit::uninit()]))
+        unless_blocked(SockRef::from(self.reader.as_ref()).peek(&mut [MaybeUninit::uninit()])).is_none()
     }
 
     /// All that is left, and all that is to come.
     pub(super) fn into_stream(self) -> impl AsyncRead + Unpin {
         io::Cursor::new(self.bytes.to_vec()).chain(self.reader)
     }
-}
-
-fn would_block(read: io::Result<usize>) -> bool {
-    read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }

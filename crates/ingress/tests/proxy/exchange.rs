@@ -279,3 +279,15 @@ fn what_follows_a_switch_at_once_is_not_lost() {
     drop(replica);
     assert_eq!(rest(&mut client), "hello");
 }
+
+#[test]
+fn the_last_answer_of_a_connection_arrives_whatever_follows_its_request() {
+    for after in ["", GET] {
+        let stage = Stage::new();
+        let (mut client, mut replica, _) = stage.begin("GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
+        client.send(&after.repeat(1000));
+        replica.send(OK);
+        assert_eq!(answer(&mut client), (200, "ok".to_string()));
+        assert!(client.is_closed());
+    }
+}

@@ -108,6 +108,8 @@ fn slow_and_silent_clients_are_let_go_and_keep_nobody_waiting() {
     });
     rig.apply(&[service(vec![rule("*", "/", port)], &[1])]);
     let mut silent = rig.client();
+    let mut idle = rig.client();
+    assert!(idle.ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n").is_some());
     let mut first_byte = rig.client();
     first_byte.send("P");
     let mut half_a_head = rig.client();
@@ -115,7 +117,7 @@ fn slow_and_silent_clients_are_let_go_and_keep_nobody_waiting() {
     let mut half_a_body = rig.client();
     half_a_body.send("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 10\r\n\r\nabc");
     assert_eq!(rig.get("a", "/").0, 200);
-    assert!(silent.is_closed() && first_byte.is_closed() && half_a_head.is_closed());
+    assert!(silent.is_closed() && idle.is_closed() && first_byte.is_closed() && half_a_head.is_closed());
     assert_eq!(half_a_body.answer(false).map(|answer| answer.status), Some(408));
     until("all are gone", || rig.report().connections == 0);
 }
@@ -125,7 +127,7 @@ fn heads_are_bounded() {
     let (port, replicas) = replicas(1);
     let rig = Rig::new(|_| {});
     rig.apply(&[service(vec![rule("*", "/", port)], &[1])]);
-    let many = format!("GET / HTTP/1.1\r\nhost: a\r\n{}\r\n", "x: 1\r\n".repeat(1000));
+    let many = format!("GET / HTTP/1.1\r\nhost: a\r\n{}\r\n", "x: 1\r\n".repeat(100));
     let long = format!("GET / HTTP/1.1\r\nhost: a\r\nx: {}\r\n\r\n", "y".repeat(200_000));
     let path = format!("GET /{} HTTP/1.1\r\nhost: a\r\n\r\n", "z".repeat(200_000));
     for request in [many, long, path] {

@@ -15,6 +15,7 @@ use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::ServerName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -28,6 +29,15 @@ fn certificate(host: &str) -> (String, String, rcgen::Certificate) {
 }
 
 async fn tls(to: SocketAddr, name: &str, trusted: &[&rcgen::Certificate]) -> std::io::Result<TlsStream<TcpStream>> {
+    tls_for("h2", to, name, trusted).await
+}
+
+async fn tls_for(
+    protocol: &str,
+    to: SocketAddr,
+    name: &str,
+    trusted: &[&rcgen::Certificate],
+) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     for certificate in trusted {
         roots.add(certificate.der().clone()).expect("a root");
@@ -38,7 +48,7 @@ async fn tls(to: SocketAddr, name: &str, trusted: &[&rcgen::Certificate]) -> std
         .expect("versions")
         .with_root_certificates(roots)
         .with_no_client_auth();
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.alpn_protocols = vec![protocol.into()];
     let stream = TcpStream::connect(to).await?;
     let name = ServerName::try_from(name.to_string()).expect("a name");
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
@@ -136,6 +146,17 @@ fn each_host_shows_its_own_certificate_and_a_new_one_without_a_break() {
         let mut first = http2(tls(to, "a.example.com", &[&a.2]).await.expect("its own certificate")).await;
         let (answer, text, _) = ask(&mut first, "https://a.example.com/", "x").await;
         assert_eq!((answer.status().as_u16(), text.as_str()), (200, "replica 1"));
+        let mut old = tls_for("http/1.1", to, "b.example.com", &[&b.2])
+            .await
+            .expect("its own");
+        let both = ["keep-alive", "close"]
+            .map(|how| format!("GET / HTTP/1.1\r\nhost: b.example.com\r\nconnection: {how}\r\n\r\n"));
+        old.write_all(both.concat().as_bytes()).await.expect("it reads");
+        let mut answers = String::new();
+        old.read_to_string(&mut answers)
+            .await
+            .expect("TLS is ended as it should be");
+        assert_eq!(answers.matches("replica 1").count(), 2, "{answers}");
         let (misdirected, ..) = ask(&mut first, "https://b.example.com/", "").await;
         assert_eq!(
             misdirected.status().as_u16(),

@@ -8,6 +8,7 @@ import pathlib
 import re
 import statistics
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from lab import until
 
@@ -115,14 +116,14 @@ def until_serves(lab, url):
 
 
 def compare(title, ways, effort, keeps, path=""):
-    """Asks by all ways in turns, for `effort`: rounds, and seconds of each. The first way is the straight one."""
-    rounds, seconds = effort
+    """Asks by all ways, with `effort`: rounds, seconds of each, ways at a time. The first way is the straight one."""
+    rounds, seconds, at_a_time = effort
     for way in ways:
         way.rates, way.latencies, way.costs = [], [], []
     for number in range(rounds):
         log(f"{title}, round {number + 1} of {rounds}")
-        for way in ways:
-            way.measure(seconds, keeps, path)
+        with ThreadPoolExecutor(at_a_time) as threads:
+            list(threads.map(lambda way: way.measure(seconds, keeps, path), ways))
     table(f"{title}, {CONNECTIONS} at a time", ways)
 
 

@@ -334,3 +334,22 @@ async fn a_plan_shows_where_replicas_would_go_and_changes_nothing() {
     );
     assert!(cluster.service().await.is_none());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_applications_that_come_at_once_one_gets_the_port() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let rival = |number| Application {
+        namespace: name(&format!("shop{number}")),
+        ..application(1, "app:v1")
+    };
+    let rivals: Vec<Application> = (0..8).map(rival).collect();
+    let answers = futures::future::join_all(rivals.iter().map(|one| cluster.apply(one))).await;
+    let refusals: Vec<Problem> = answers.into_iter().filter_map(Result::err).collect();
+    assert_eq!(refusals.len(), 7, "{refusals:?}");
+    assert!(
+        refusals
+            .iter()
+            .all(|one| one.reason.contains("port 8080/tcp is published by")),
+        "{refusals:?}"
+    );
+}

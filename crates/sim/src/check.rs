@@ -600,6 +600,8 @@ impl Checker {
                 .into_iter()
                 .map(|one| ("state", one.to_string())),
         );
+        let contested = self.state.services().flat_map(|service| self.state.contested(service));
+        found.extend(contested.map(|one| ("state", one.to_string())));
         for run in self.state.services() {
             if run.owner.is_some_and(|owner| self.state.service(owner).is_none()) {
                 found.push(("deleted", format!("{} outlives its cron job", run.object())));

@@ -61,6 +61,11 @@ impl State {
                 .indexes
                 .service_named(name)
                 .map(|_| Refusal::NameTaken(name.clone())),
+            Precondition::Unclaimed { claim, since } => {
+                let mut claimants = self.claimants(claim).into_iter();
+                let is_taken = claimants.any(|one| self.modified(&Key::Service(one.id)) > *since);
+                is_taken.then(|| Refusal::Claimed(claim.clone()))
+            }
         }
     }
 

@@ -28,4 +28,5 @@ pub use object::{Key, Object, RegistryKey, RegistryObject, Table};
 pub use snapshot::{SNAPSHOT_FORMAT, SnapshotError};
 pub use state::{EVENTS_KEPT, State};
 pub use tables::Stored;
+pub use taken::Claim;
 pub use transaction::{NewEvent, Op, Outcome, Precondition, Refusal, Transaction};

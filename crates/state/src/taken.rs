@@ -2,20 +2,51 @@
 //!
 //! Whoever admits a service asks here, which costs the same however many services there are.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::fmt;
+use std::net::IpAddr;
 
 use gantry_model::ServiceId;
-use gantry_model::net::Ipv4Net;
 use gantry_model::object::Service;
 use gantry_model::spec::{HostPattern, PathPattern, PortMode, Protocol};
 use imbl::OrdSet;
+use serde::{Deserialize, Serialize};
 
 use crate::State;
+
+/// Something that services take from each other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Claim {
+    /// A virtual address.
+    Address(IpAddr),
+    /// A port on all nodes; services that bind it to different addresses share it.
+    Port(Protocol, u16),
+    /// A host and path of the ingress.
+    Route(HostPattern, PathPattern),
+}
+
+impl Claim {
+    /// All of a service.
+    pub fn of(service: &Service) -> impl Iterator<Item = Self> + '_ {
+        let ports = ports(service).map(|(protocol, port, ..)| Self::Port(protocol, port));
+        let routes = routes(service).map(|(host, path, _)| Self::Route(host, path));
+        vips(service).map(Self::Address).chain(ports).chain(routes)
+    }
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => write!(formatter, "virtual address {address}"),
+            Self::Port(protocol, port) => write!(formatter, "port {port}/{protocol}"),
+            Self::Route(host, path) => write!(formatter, "host {host} with path {path}"),
+        }
+    }
+}
 
 /// Kept in step with the table of services, as [`crate::index::Indexes`] is.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Taken {
-    vips: OrdSet<(Ipv4Addr, ServiceId)>,
+    vips: OrdSet<(IpAddr, ServiceId)>,
     /// Ports of the mesh; those of single nodes are the scheduler's business.
     ports: OrdSet<(Protocol, u16, ServiceId, Option<IpAddr>)>,
     routes: OrdSet<(HostPattern, PathPattern, ServiceId)>,
@@ -47,8 +78,11 @@ impl Taken {
     }
 }
 
-fn vips(service: &Service) -> impl Iterator<Item = Ipv4Addr> + '_ {
-    service.networks.values().filter_map(|network| network.vip)
+fn vips(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
+    let networks = service.networks.values();
+    networks
+        .flat_map(|one| [one.vip.map(IpAddr::V4), one.vip_ipv6.map(IpAddr::V6)])
+        .flatten()
 }
 
 fn ports(service: &Service) -> impl Iterator<Item = (Protocol, u16, ServiceId, Option<IpAddr>)> + '_ {
@@ -62,20 +96,24 @@ fn routes(service: &Service) -> impl Iterator<Item = (HostPattern, PathPattern, 
 }
 
 impl State {
-    /// The highest virtual address of the pool that a service has; a manifest may give others.
+    /// The services that have it.
     #[must_use]
-    pub fn highest_vip(&self, pool: Ipv4Net) -> Option<Ipv4Addr> {
-        let last = pool.address(pool.size() - 1)?;
-        let range = (pool.base(), ServiceId(0))..=(last, ServiceId(u64::MAX));
-        let highest = self.indexes.taken.vips.range(range).next_back();
-        highest.map(|(vip, _)| *vip)
+    pub fn claimants(&self, claim: &Claim) -> Vec<&Service> {
+        match claim {
+            Claim::Address(vip) => self.addressed_by(*vip).collect(),
+            Claim::Port(protocol, port) => self.publishers(*protocol, *port).map(|(one, _)| one).collect(),
+            Claim::Route(host, path) => self.routed_to(host, path).collect(),
+        }
     }
 
-    /// Whether a service has the virtual address.
-    #[must_use]
-    pub fn is_vip_taken(&self, vip: Ipv4Addr) -> bool {
+    /// The services that have a virtual address.
+    pub fn addressed_by(&self, vip: IpAddr) -> impl Iterator<Item = &Service> {
         let range = (vip, ServiceId(0))..=(vip, ServiceId(u64::MAX));
-        self.indexes.taken.vips.range(range).next().is_some()
+        self.indexes
+            .taken
+            .vips
+            .range(range)
+            .filter_map(|(_, id)| self.service(*id))
     }
 
     /// The services that publish a port on all nodes, each with the address that it is bound to, if it is to one.
@@ -88,7 +126,11 @@ impl State {
     }
 
     /// The services that have an ingress rule for a host and path.
-    pub fn routed_to<'a>(&'a self, host: &HostPattern, path: &PathPattern) -> impl Iterator<Item = &'a Service> {
+    pub fn routed_to<'a>(
+        &'a self,
+        host: &HostPattern,
+        path: &PathPattern,
+    ) -> impl Iterator<Item = &'a Service> + use<'a> {
         let key = |id| (host.clone(), path.clone(), id);
         let range = key(ServiceId(0))..=key(ServiceId(u64::MAX));
         let owners = self.indexes.taken.routes.range(range);

@@ -9,7 +9,7 @@ use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::{Key, Object};
+use crate::{Claim, Key, Object};
 
 /// One entry of the log. It carries every time and id it needs: applying it reads no clock and makes nothing up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +39,13 @@ pub enum Precondition {
     Term(u64),
     /// No service of that name exists in the namespace.
     ServiceNameFree(gantry_model::QualifiedName),
+    /// No service that has it was written after that revision: the proposer knows all who do.
+    Unclaimed {
+        /// What the proposer is about to give to a service.
+        claim: Claim,
+        /// [`crate::State::revision`] of the view that the proposer decided on.
+        since: u64,
+    },
 }
 
 /// One operation.
@@ -196,6 +203,9 @@ pub enum Refusal {
     /// The service name is taken.
     #[error("service {0} exists already")]
     NameTaken(gantry_model::QualifiedName),
+    /// Another service may have got it first.
+    #[error("{0} was taken meanwhile")]
+    Claimed(Claim),
 }
 
 impl Transaction {

@@ -16,7 +16,8 @@ mod operate;
 mod steer;
 
 use gantry_env::Env;
-use gantry_state::{NewEvent, Op, Precondition, State, Transaction};
+use gantry_model::object::Service;
+use gantry_state::{Claim, NewEvent, Object, Op, Precondition, State, Transaction};
 
 pub use apply::{Doomed, apply, delete};
 pub use cron::{SteerCron, steer_cron};
@@ -91,7 +92,25 @@ impl<'a> Draft<'a> {
         self.ops.push(Op::Record(NewEvent::new(object, kind, message)));
     }
 
-    pub(crate) fn finish(self) -> Decision {
+    /// What was found to be free has to be so still: whoever decides at the same time finds the same.
+    fn require_claims(&mut self) {
+        let since = self.state.revision();
+        for op in &self.ops {
+            if let Op::Put(object) = op
+                && let Object::Service(service) = object.as_ref()
+                && !self
+                    .state
+                    .service(service.id)
+                    .is_some_and(|stored| claim_alike(stored, service))
+            {
+                self.require
+                    .extend(Claim::of(service).map(|claim| Precondition::Unclaimed { claim, since }));
+            }
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> Decision {
+        self.require_claims();
         Decision {
             transaction: Transaction {
                 at: self.env.now(),
@@ -101,4 +120,8 @@ impl<'a> Draft<'a> {
             changes: self.changes,
         }
     }
+}
+
+fn claim_alike(one: &Service, other: &Service) -> bool {
+    one.ports == other.ports && Claim::of(one).eq(Claim::of(other))
 }

@@ -1,6 +1,7 @@
 //! Virtual addresses and published ports of services.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use gantry_model::net::Ipv4Net;
@@ -198,15 +199,8 @@ impl<'a> Addresses<'a> {
         let ipv4 = attachment.ipv4_address.map(IpAddr::V4);
         for address in ipv4.into_iter().chain(attachment.ipv6_address.map(IpAddr::V6)) {
             let own = existing.map(|service| service.id);
-            let has_it = |service: &&Service| {
-                let mut networks = service.networks.values();
-                let is_other = Some(service.id) != own && !self.decided.contains(&service.id);
-                is_other
-                    && networks.any(|one| {
-                        one.vip.map(IpAddr::V4) == Some(address) || one.vip_ipv6.map(IpAddr::V6) == Some(address)
-                    })
-            };
-            let stored = || self.state.services().find(has_it).map(Service::object);
+            let is_other = |service: &&Service| Some(service.id) != own && !self.decided.contains(&service.id);
+            let stored = || self.state.addressed_by(address).find(is_other).map(Service::object);
             if let Some(owner) = self.chosen.get(&address).cloned().or_else(stored) {
                 return refused(address, format!("{owner} has it"));
             }
@@ -220,25 +214,18 @@ impl<'a> Addresses<'a> {
         Ok(())
     }
 
-    /// The address after the highest one taken, or the lowest free one: an address just released is not given out at once, so
-    /// that a client's stale DNS answer does not reach a stranger.
+    /// The first free address from a place that follows from the service's name. So services that are admitted at the same time rarely
+    /// want the same one, and a client's stale DNS answer rarely reaches a stranger.
     fn free_vip(&mut self, object: &str) -> Result<Ipv4Addr, Problem> {
         let pool = self
             .pool
             .ok_or_else(|| Problem::new(Class::Internal, "cluster", "has no record of its settings"))?;
-        let usable = |address: &Ipv4Addr| pool.contains(*address) && *address != pool.base();
-        let highest = self.vips.last().copied().max(self.state.highest_vip(pool));
-        let after_highest = match highest {
-            Some(highest) => Ipv4Addr::from(u32::from(highest).wrapping_add(1)),
-            None => Ipv4Addr::from(u32::from(pool.base()) + 1),
-        };
-        let vip = Some(after_highest)
-            .filter(usable)
-            .or_else(|| {
-                (1..pool.size())
-                    .filter_map(|index| pool.address(index))
-                    .find(|one| !self.vips.contains(one) && !self.state.is_vip_taken(*one))
-            })
+        // The first address names the pool.
+        let start = (BuildHasherDefault::<DefaultHasher>::new().hash_one(object) % pool.size()).max(1);
+        let vip = (start..pool.size())
+            .chain(1..start)
+            .filter_map(|index| pool.address(index))
+            .find(|one| !self.vips.contains(one) && self.state.addressed_by((*one).into()).next().is_none())
             .ok_or_else(|| {
                 Problem::new(
                     Class::Exhausted,
@@ -351,6 +338,7 @@ mod tests {
         assert!(refused.reason.ends_with("172.28.0.10: a has it"), "{refused}");
         // One of the pool is given to nobody else.
         attach("c", &spec([10, 96, 0, 1])).expect("it is free");
+        attach("e", &spec([10, 96, 0, 3])).expect("it is free");
         let next = attach(
             "d",
             &ServiceSpec {
@@ -365,8 +353,8 @@ mod tests {
     fn a_used_up_pool_says_so() {
         let state = State::default();
         let mut taken = empty(&state);
-        let given: Vec<_> = (0..3).map(|_| taken.free_vip("s").map(|vip| vip.octets()[3])).collect();
-        assert_eq!(given, [Ok(1), Ok(2), Ok(3)]);
+        let given = (0..3).map(|_| taken.free_vip("s").expect("one is free").octets()[3]);
+        assert_eq!(given.collect::<BTreeSet<_>>(), [1, 2, 3].into());
         let refused = taken.free_vip("s").expect_err("the pool holds three");
         assert_eq!(refused.class, Class::Exhausted);
         taken.vips.remove(&Ipv4Addr::new(10, 96, 0, 2));

@@ -1,5 +1,7 @@
 //! What people do to rollouts, cron jobs, configs and secrets, decided on a state and applied to it.
 
+mod claims;
+
 use std::collections::BTreeMap;
 
 use gantry_env::Seeded;

@@ -1,10 +1,11 @@
 //! What must be true after every transaction, checked in debug builds, by tests and by the simulator.
 //!
 //! One promise per file. [`State::violations_of`] looks at what a transaction changed, [`State::violations`] at everything that is
-//! stored, [`State::crowding`] at one node.
+//! stored, [`State::crowding`] at one node, [`State::contested`] at one service.
 
 mod address;
 mod capacity;
+mod claim;
 mod placement;
 mod port;
 mod rank;
@@ -13,7 +14,7 @@ mod revision;
 use std::fmt;
 
 use gantry_model::NodeId;
-use gantry_model::object::Replica;
+use gantry_model::object::{Replica, Service};
 
 use crate::{Change, Object, State};
 
@@ -68,6 +69,14 @@ impl State {
         let mut findings = Findings::default();
         address::check(self, &mut findings);
         revision::check(self, &mut findings);
+        findings.0
+    }
+
+    /// What a service has that another one has, too. It holds for whatever is admitted; not for states made up by tests.
+    #[must_use]
+    pub fn contested(&self, service: &Service) -> Vec<Violation> {
+        let mut findings = Findings::default();
+        claim::check(self, service, &mut findings);
         findings.0
     }
 

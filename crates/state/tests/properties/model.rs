@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ImageRecord, Service};
 use gantry_model::spec::{DataKind, PathPattern, Protocol};
 use gantry_model::{Digest, Name, NodeId, ServiceId};
@@ -100,12 +99,11 @@ fn by_what_is_taken(state: &State) -> Result<(), TestCaseError> {
         .services()
         .flat_map(|service| service.networks.values().filter_map(|network| network.vip))
         .collect();
-    // 0x0a60_0000 to 0x0a60_0003: a manifest may give addresses outside of the pool.
-    let pool = Ipv4Net::new(vip(0), 30);
-    let pooled = vips.iter().rfind(|vip| pool.contains(**vip));
-    prop_assert_eq!(state.highest_vip(pool), pooled.copied());
     for number in 0..5 {
-        prop_assert_eq!(state.is_vip_taken(vip(number)), vips.contains(&vip(number)));
+        prop_assert_eq!(
+            state.addressed_by(vip(number).into()).next().is_some(),
+            vips.contains(&vip(number))
+        );
         let publishers: Vec<_> = state.publishers(Protocol::Tcp, port(number)).collect();
         let all = state
             .services()

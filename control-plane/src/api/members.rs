@@ -5,8 +5,6 @@ use std::time::Duration;
 use gantry_api::v1::change_server_request::Action;
 use gantry_api::v1::cluster_client::ClusterClient;
 use gantry_api::v1::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus};
-use gantry_model::object::NodeStatus;
-use gantry_model::spec::Mode;
 use gantry_model::{Class, Problem, ServerId};
 use gantry_raft::{Member, Voting};
 use gantry_rpc::{Remote, WithLimits};
@@ -56,7 +54,6 @@ pub async fn status(context: &Context) -> Result<ClusterStatusReply, Problem> {
     let members = context.raft.members();
     let leadership = context.raft.leadership().borrow().clone();
     let leader = leadership.leader.map(|leader| leader.id);
-    let nodes = |status| u32::try_from(state.nodes().filter(|node| node.status == status).count()).unwrap_or(u32::MAX);
     let server = |member: &Member| ServerStatus {
         id: member.id.to_string(),
         address: member.address.clone(),
@@ -65,26 +62,19 @@ pub async fn status(context: &Context) -> Result<ClusterStatusReply, Problem> {
         matched: member.matched.unwrap_or_default(),
         reachable: member.reachable.unwrap_or(true),
     };
-    let running = state.replicas().filter(|replica| replica.is_endpoint()).count();
-    let wanted: u32 = state
-        .services()
-        .map(|service| match service.spec.mode {
-            Mode::Replicated { replicas } => replicas,
-            Mode::ReplicatedJob { completions, .. } => completions,
-            Mode::Global | Mode::GlobalJob => nodes(NodeStatus::Ready),
-        })
-        .sum();
+    let census = state.census();
+    let count = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
     Ok(ClusterStatusReply {
         name: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
         leader: leader.map(|id| id.to_string()).unwrap_or_default(),
         term: leadership.term,
         servers: members.servers.iter().map(server).collect(),
         applied: state.revision(),
-        nodes_ready: nodes(NodeStatus::Ready),
-        nodes_down: nodes(NodeStatus::Down),
-        services: u32::try_from(state.services().count()).unwrap_or(u32::MAX),
-        replicas_running: u32::try_from(running).unwrap_or(u32::MAX),
-        replicas_wanted: wanted,
+        nodes_ready: count(census.nodes_ready),
+        nodes_down: count(census.nodes_down),
+        services: count(census.services),
+        replicas_running: count(census.replicas_running),
+        replicas_wanted: count(census.replicas_wanted()),
     })
 }
 

@@ -13,7 +13,6 @@ use futures::StreamExt;
 use gantry_api::v1::node_agent_client::NodeAgentClient;
 use gantry_api::v1::{KeepImageRequest, RemoveImageRequest};
 use gantry_model::object::{ClusterConfig, ImageRecord, Node, NodeStatus};
-use gantry_model::spec::ContainerSpec;
 use gantry_model::{Digest, DurationMs, NodeId, Timestamp};
 use gantry_state::{Key, Op, Precondition, RegistryKey, State, Transaction};
 use tokio_util::sync::CancellationToken;
@@ -77,7 +76,7 @@ pub(crate) fn plan(state: &State, now: Timestamp) -> Plan {
         asks: Vec::new(),
     };
     let ready = |node: &&Node| node.status == NodeStatus::Ready;
-    let ready_count = state.nodes().filter(ready).count();
+    let ready_count = usize::try_from(state.census().nodes_ready).unwrap_or(usize::MAX);
     let copies = usize::try_from(copies.max(1)).unwrap_or(usize::MAX).min(ready_count);
     for image in state.images() {
         let Ok(digest) = image.digest.parse::<Digest>() else {
@@ -133,13 +132,10 @@ fn left_over<'a>(
 /// Every manifest that is to be kept, with the name by which nodes are chosen: what belongs together goes together.
 fn wanted(state: &State) -> BTreeMap<Digest, String> {
     let tagged = state.tags().map(|tag| tag.digest.clone());
-    let specs = state.services().flat_map(|service| service.spec.containers());
-    let kept = state.revisions().flat_map(|revision| revision.spec.containers());
-    let digests = |container: &ContainerSpec| container.image_digest.clone();
     // What was removed although an earlier revision needs it is not brought back for that.
-    let stays = |digest: &String| state.image(digest).is_none_or(|image| image.leaving.is_none());
-    let kept = kept.filter_map(digests).filter(stays);
-    let run = specs.filter_map(digests).chain(kept);
+    let stays = |digest: &&String| state.image(digest).is_none_or(|image| image.leaving.is_none());
+    let kept = state.images_of_revisions().filter(stays);
+    let run = state.images_run().chain(kept).cloned();
     let pushed = state
         .registry_manifests()
         .filter(|manifest| subject_lives(state, manifest.digest))
@@ -219,7 +215,7 @@ impl Keeper {
         let state = self.context.raft.state();
         let monotonic = self.context.env.monotonic();
         let is_waiting = self.failed.values().any(|until| *until <= monotonic)
-            || state.nodes().any(|node| node.status == NodeStatus::Down)
+            || state.census().nodes_down > 0
             || state.images().any(|image| image.leaving.is_some());
         if state.revision() == self.seen && !is_waiting {
             return;

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** `select` only picks what happened next; what it means is decided by `gantry_leader::Controller`.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use gantry_env::FreshIds;
@@ -176,7 +177,14 @@ impl Driver {
             applied: &|node| self.term.acks().revision(node),
             promised: &|node| self.term.leases().promised(node),
         };
-        let proposal = self.controller.propose(moment, memory, &mut || env.replica_id());
+        let state = LazyCell::new(|| self.context.raft.state());
+        let mut unused_id = |service| loop {
+            let id = env.replica_id().of_service(service);
+            if state.replica(id).is_none() {
+                break id;
+            }
+        };
+        let proposal = self.controller.propose(moment, memory, &mut unused_id);
         if let Some(transaction) = proposal {
             let raft = self.context.raft.clone();
             self.proposal = Some(tokio::spawn(async move { raft.propose(transaction).await }));

@@ -249,12 +249,12 @@ impl Controller {
     }
 
     /// The next transaction, if there is something to write and nothing in flight; its fate is to be told by
-    /// [`Controller::proposed`].
+    /// [`Controller::proposed`]. `ids` makes fresh ids for replicas of a service.
     pub fn propose(
         &mut self,
         moment: Moment,
         memory: Memory<'_>,
-        ids: &mut dyn FnMut() -> ReplicaId,
+        ids: &mut dyn FnMut(ServiceId) -> ReplicaId,
     ) -> Option<Transaction> {
         self.has_more = false;
         if self.proposing || moment.monotonic < self.paused_until {
@@ -362,7 +362,7 @@ impl Controller {
         &mut self,
         transaction: &mut Transaction,
         (memory, monotonic): (Memory<'_>, DurationMs),
-        ids: &mut dyn FnMut() -> ReplicaId,
+        ids: &mut dyn FnMut(ServiceId) -> ReplicaId,
     ) {
         let mut left: BTreeSet<ServiceId> = self.work.take(transaction.at, SERVICES_PER_PASS);
         let mut homeless: Vec<Request> = Vec::new();
@@ -414,14 +414,14 @@ impl Controller {
         service: ServiceId,
         transaction: &mut Transaction,
         acks: &LiveAcks<'_>,
-        (ids, written): (&mut dyn FnMut() -> ReplicaId, &mut BTreeSet<ServiceId>),
+        (ids, written): (&mut dyn FnMut(ServiceId) -> ReplicaId, &mut BTreeSet<ServiceId>),
     ) -> Option<Vec<Request>> {
         let view = View {
             state: &self.state,
             now: transaction.at,
             acks,
         };
-        let mut plan = reconcile(&view, service, ids);
+        let mut plan = reconcile(&view, service, &mut || ids(service));
         let records: BTreeSet<ServiceId> = plan.ops.iter().filter_map(service_record).collect();
         if !records.is_disjoint(written) {
             return None;
@@ -476,7 +476,7 @@ mod tests {
     }
 
     fn next(controller: &mut Controller, ms: u64) -> Option<Transaction> {
-        controller.propose(moment(ms), NOTHING, &mut || ReplicaId(ms))
+        controller.propose(moment(ms), NOTHING, &mut |_| ReplicaId(ms))
     }
 
     /// A state with a node and a service of one replica, by way of the log.
@@ -712,7 +712,7 @@ mod tests {
         let mut made = 0;
         for index in 3..30 {
             let mut id = 0;
-            let transaction = controller.propose(moment(index), NOTHING, &mut || {
+            let transaction = controller.propose(moment(index), NOTHING, &mut |_| {
                 id += 1;
                 ReplicaId(index * 100_000 + id)
             });

@@ -80,7 +80,9 @@ enum Finding {
 impl Rebalancer {
     /// Looks at all services once, whichever nodes came last.
     pub(crate) fn begin(state: &State) -> Self {
-        let moves = state.replicas().filter_map(|one| Some(one.relocation.as_ref()?.since));
+        let moves = state
+            .replicas_under_way()
+            .filter_map(|one| Some(one.relocation.as_ref()?.since));
         Self {
             has_news: true,
             arrived_at: DurationMs::ZERO,

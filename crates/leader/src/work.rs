@@ -47,9 +47,7 @@ impl Work {
                 .collect(),
             ..Self::default()
         };
-        for replica in state.replicas() {
-            // Replicas of a service whose record is gone are looked at through their service's id all the same.
-            work.unseen.insert(replica.service);
+        for replica in state.replicas_under_way() {
             if replica.desired == Desired::Drain {
                 work.drains(replica.service, state.modified(&Key::Replica(replica.id)));
             }

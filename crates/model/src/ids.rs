@@ -1,4 +1,4 @@
-//! Ids: 64 random bits each, shown as 13 characters of Crockford's base 32 in lower case.
+//! Ids: 64 bits each, drawn at random, shown as 13 characters of Crockford's base 32 in lower case.
 //!
 //! 64 bits keep a table of millions small; a fresh id is only ever stored under the precondition that it is not in use yet,
 //! so a collision is refused rather than merged. Fresh ids come from `gantry-env` alone.
@@ -142,6 +142,32 @@ id! {
     /// One copy of a workload, placed once, on one node, never moved.
     ReplicaId
 }
+
+/// The last so many bits of a replica's id are those of its service's: 100,000 services hardly mix, and 48 bits are left to chance.
+const KIN_BITS: u32 = 16;
+
+impl ReplicaId {
+    /// The same, ending as the id of its service does: see [`Self::by_kin`]. Its beginning, which people type, stays random.
+    #[must_use]
+    pub const fn of_service(self, service: ServiceId) -> Self {
+        let kin = (1 << KIN_BITS) - 1;
+        Self(self.0 & !kin | service.0 & kin)
+    }
+
+    /// A key of its own by which the replicas of a service lie together in a table, since they are read and written together. It is a
+    /// matter of speed alone: any id will do for any service.
+    #[must_use]
+    pub const fn by_kin(self) -> u64 {
+        self.0.rotate_right(KIN_BITS)
+    }
+
+    /// The id that has this key.
+    #[must_use]
+    pub const fn from_kin(key: u64) -> Self {
+        Self(key.rotate_left(KIN_BITS))
+    }
+}
+
 id! {
     /// One version of the content of a config or secret.
     DataId

@@ -385,7 +385,7 @@ impl World {
             },
             promised: &|node| leases.promised(node),
         };
-        let mut ids = || ReplicaId(dice.roll() | 1 << 63);
+        let mut ids = |service| ReplicaId(dice.roll() | 1 << 63).of_service(service);
         let Some(mut write) = leader.controller.propose(moment, memory, &mut ids) else {
             return;
         };

@@ -8,6 +8,7 @@ use gantry_model::object::{ImageRecord, Node, NodeStatus, Relocation, Replica};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{NodeId, ReplicaId, Timestamp};
 
+use crate::share::Explanations;
 use crate::state::EVENTS_KEPT;
 use crate::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, Refusal, State, Stored, Transaction};
 
@@ -28,9 +29,9 @@ impl State {
         if let Some(refusal) = transaction.require.iter().find_map(|one| self.refusal(one, term)) {
             return (Outcome::Refused(refusal), Vec::new());
         }
-        let mut changes = Vec::new();
+        let (mut changes, mut said) = (Vec::with_capacity(transaction.ops.len()), Explanations::default());
         for op in &transaction.ops {
-            self.apply_op(op, transaction.at, &mut changes);
+            self.apply_op(op, transaction.at, &mut said, &mut changes);
         }
         debug_assert_eq!(
             self.violations_of(&changes),
@@ -69,9 +70,13 @@ impl State {
         }
     }
 
-    fn apply_op(&mut self, op: &Op, at: Timestamp, changes: &mut Vec<Change>) {
+    fn apply_op(&mut self, op: &Op, at: Timestamp, said: &mut Explanations, changes: &mut Vec<Change>) {
         match op {
-            Op::Put(object) => self.put(object.as_ref().clone(), at, changes),
+            Op::Put(object) => {
+                let mut object = object.as_ref().clone();
+                self.share(&mut object, said);
+                self.put(object, at, changes);
+            }
             Op::Delete(key) => self.delete(key, changes),
             Op::Assign {
                 replica,
@@ -79,7 +84,7 @@ impl State {
                 address,
                 explanation,
             } => {
-                let explanation = self.share_explanation(explanation.as_ref());
+                let explanation = said.share(explanation.as_ref());
                 self.edit_replica(*replica, at, changes, |edited| {
                     // One that was seen beyond pending (stopped before it was placed, say) would fall back.
                     if edited.node.is_some() || edited.observed.phase != Phase::Pending {
@@ -120,7 +125,7 @@ impl State {
             Op::Explain { replica, explanation } => {
                 self.edit_replica(*replica, at, changes, |edited| {
                     let differs = edited.explanation != *explanation;
-                    edited.explanation.clone_from(explanation);
+                    edited.explanation = said.share(explanation.as_ref());
                     differs
                 });
             }
@@ -203,12 +208,11 @@ impl State {
         }
     }
 
-    fn put(&mut self, mut object: Object, at: Timestamp, changes: &mut Vec<Change>) {
+    fn put(&mut self, object: Object, at: Timestamp, changes: &mut Vec<Change>) {
         let key = object.key();
         if matches!(object, Object::Replica(_)) && self.get(&key).is_some() {
             return;
         }
-        self.share(&mut object);
         if let Object::Node(node) = &object {
             self.record_node_transition(node, at);
         }
@@ -231,7 +235,7 @@ impl State {
             modified: self.revision,
             object: object.clone(),
         };
-        let before = self.objects.insert(key.clone(), stored).map(|stored| stored.object);
+        let before = self.objects.insert(&key, stored).map(|stored| stored.object);
         match &before {
             Some(before) => self.indexes.replace(before, &object),
             None => self.indexes.insert(&object),

@@ -1,13 +1,15 @@
 //! Secondary indexes, kept in step with the tables by `apply`, rebuilt when a snapshot is loaded.
 
-use gantry_model::object::{ImageRecord, Service};
-use gantry_model::spec::DataKind;
+use gantry_model::object::{ImageRecord, Replica, Service};
+use gantry_model::phase::Desired;
+use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, ServiceId};
-use imbl::OrdSet;
+use imbl::{OrdMap, OrdSet};
 
-use crate::Object;
 use crate::taken::Taken;
+use crate::{Census, Object};
 
+type Counts = OrdMap<String, u64>;
 type DataName = (DataKind, Name, Name);
 
 /// Where to find objects other than by key.
@@ -18,12 +20,19 @@ type DataName = (DataKind, Name, Name);
 pub(crate) struct Indexes {
     service_by_name: OrdSet<(QualifiedName, ServiceId)>,
     node_by_name: OrdSet<(String, NodeId)>,
-    replicas_by_service: OrdSet<(ServiceId, ReplicaId)>,
+    /// Replicas that do not lie with their service in the table, as those that earlier builds made.
+    strays: OrdSet<(ServiceId, ReplicaId)>,
     replicas_by_node: OrdSet<(NodeId, ReplicaId)>,
     data_by_name: OrdSet<(DataName, u32, DataId)>,
     /// By the name of what they wait for.
     waiting_for: OrdSet<(QualifiedName, ServiceId)>,
     pub(crate) taken: Taken,
+    pub(crate) census: Census,
+    pub(crate) under_way: OrdSet<ReplicaId>,
+    /// How many containers of services name an image, by its digest.
+    pub(crate) images_run: Counts,
+    /// The same of revisions.
+    pub(crate) images_kept: Counts,
     /// Which manifests name a digest.
     named_by: OrdSet<(Digest, Naming, Digest)>,
 }
@@ -42,6 +51,7 @@ pub(crate) enum Naming {
 impl Indexes {
     /// Takes an object in.
     pub(crate) fn insert(&mut self, object: &Object) {
+        self.census.insert(object);
         match object {
             Object::Service(service) => {
                 self.service_by_name.insert((name_of(service), service.id));
@@ -49,16 +59,13 @@ impl Indexes {
                     self.waiting_for.insert((awaited, service.id));
                 }
                 self.taken.insert(service);
+                count_images(&mut self.images_run, &service.spec, 1);
             }
+            Object::Revision(revision) => count_images(&mut self.images_kept, &revision.spec, 1),
             Object::Node(node) => {
                 self.node_by_name.insert((node.name.clone(), node.id));
             }
-            Object::Replica(replica) => {
-                self.replicas_by_service.insert((replica.service, replica.id));
-                if let Some(node) = replica.node {
-                    self.replicas_by_node.insert((node, replica.id));
-                }
-            }
+            Object::Replica(replica) => self.replace_replica(None, Some(replica)),
             Object::Data(data) => {
                 let name = (data.kind, data.namespace.clone(), data.name.clone());
                 self.data_by_name.insert((name, data.version, data.id));
@@ -68,12 +75,13 @@ impl Indexes {
                     self.named_by.insert(entry);
                 }
             }
-            Object::Cluster(_) | Object::Revision(_) | Object::Tag(_) | Object::Token(_) | Object::Registry(_) => {}
+            Object::Cluster(_) | Object::Tag(_) | Object::Token(_) | Object::Registry(_) => {}
         }
     }
 
     /// Takes an object out, exactly as it was put in.
     pub(crate) fn remove(&mut self, object: &Object) {
+        self.census.remove(object);
         match object {
             Object::Service(service) => {
                 self.service_by_name.remove(&(name_of(service), service.id));
@@ -81,16 +89,13 @@ impl Indexes {
                     self.waiting_for.remove(&(awaited, service.id));
                 }
                 self.taken.remove(service);
+                count_images(&mut self.images_run, &service.spec, -1);
             }
+            Object::Revision(revision) => count_images(&mut self.images_kept, &revision.spec, -1),
             Object::Node(node) => {
                 self.node_by_name.remove(&(node.name.clone(), node.id));
             }
-            Object::Replica(replica) => {
-                self.replicas_by_service.remove(&(replica.service, replica.id));
-                if let Some(node) = replica.node {
-                    self.replicas_by_node.remove(&(node, replica.id));
-                }
-            }
+            Object::Replica(replica) => self.replace_replica(Some(replica), None),
             Object::Data(data) => {
                 let name = (data.kind, data.namespace.clone(), data.name.clone());
                 self.data_by_name.remove(&(name, data.version, data.id));
@@ -100,16 +105,31 @@ impl Indexes {
                     self.named_by.remove(&entry);
                 }
             }
-            Object::Cluster(_) | Object::Revision(_) | Object::Tag(_) | Object::Token(_) | Object::Registry(_) => {}
+            Object::Cluster(_) | Object::Tag(_) | Object::Token(_) | Object::Registry(_) => {}
         }
     }
 
     /// Takes an object in at the place of an earlier one with the same key.
     pub(crate) fn replace(&mut self, before: &Object, after: &Object) {
-        if !are_found_alike(before, after) {
+        if let (Object::Replica(was), Object::Replica(is)) = (before, after) {
+            self.census.remove(before);
+            self.census.insert(after);
+            self.replace_replica(Some(was), Some(is));
+        } else {
             self.remove(before);
             self.insert(after);
         }
+    }
+
+    /// Most changes are reports about replicas, which alter none of the ways to find them.
+    fn replace_replica(&mut self, before: Option<&Replica>, after: Option<&Replica>) {
+        let both = [before, after];
+        let is_under_way = |one: &Replica| one.desired == Desired::Drain || one.relocation.is_some();
+        exchange(&mut self.strays, both, |one| {
+            (one.id.of_service(one.service) != one.id).then_some((one.service, one.id))
+        });
+        exchange(&mut self.replicas_by_node, both, |one| Some((one.node?, one.id)));
+        exchange(&mut self.under_way, both, |one| is_under_way(one).then_some(one.id));
     }
 
     /// Manifests that name a digest so.
@@ -145,9 +165,9 @@ impl Indexes {
         self.waiting_for.range(range).map(|(_, id)| *id)
     }
 
-    pub(crate) fn replicas_of(&self, service: ServiceId) -> impl Iterator<Item = ReplicaId> + '_ {
+    pub(crate) fn strays_of(&self, service: ServiceId) -> impl Iterator<Item = ReplicaId> + '_ {
         let range = (service, ReplicaId(0))..=(service, ReplicaId(u64::MAX));
-        self.replicas_by_service.range(range).map(|(_, replica)| *replica)
+        self.strays.range(range).map(|(_, replica)| *replica)
     }
 
     pub(crate) fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> + '_ {
@@ -162,14 +182,27 @@ impl Indexes {
     }
 }
 
-/// Whether two states of an object are found in the same ways. Most changes are reports about replicas, which alter none.
-fn are_found_alike(before: &Object, after: &Object) -> bool {
-    match (before, after) {
-        (Object::Replica(before), Object::Replica(after)) => {
-            (before.service, before.node) == (after.service, after.node)
-        }
-        (Object::Node(before), Object::Node(after)) => before.name == after.name,
-        _ => false,
+/// The entry of a replica as it is takes the place of that of the replica as it was.
+fn exchange<T: Ord + Clone>(index: &mut OrdSet<T>, both: [Option<&Replica>; 2], entry: impl Fn(&Replica) -> Option<T>) {
+    let [before, after] = both.map(|replica| replica.and_then(&entry));
+    if before == after {
+        return;
+    }
+    if let Some(before) = before {
+        index.remove(&before);
+    }
+    index.extend(after);
+}
+
+fn count_images(counts: &mut Counts, spec: &ServiceSpec, by: i64) {
+    for digest in spec
+        .containers()
+        .filter_map(|container| container.image_digest.as_ref())
+    {
+        match counts.get(digest).unwrap_or(&0).saturating_add_signed(by) {
+            0 => counts.remove(digest),
+            count => counts.insert(digest.clone(), count),
+        };
     }
 }
 

@@ -10,6 +10,7 @@
 //! Deliberately not here: how entries are agreed upon and stored (`raft`), what to write (`reconcile`, `scheduler`).
 
 mod apply;
+mod census;
 mod change;
 mod index;
 mod invariant;
@@ -22,6 +23,7 @@ mod tables;
 mod taken;
 mod transaction;
 
+pub use census::Census;
 pub use change::Change;
 pub use invariant::Violation;
 pub use object::{Key, Object, RegistryKey, RegistryObject, Table};

@@ -19,6 +19,16 @@ impl State {
             })
     }
 
+    /// Digests of the images that services run, in order.
+    pub fn images_run(&self) -> impl Iterator<Item = &String> {
+        self.indexes.images_run.keys()
+    }
+
+    /// Digests of the images that kept revisions name, in order.
+    pub fn images_of_revisions(&self) -> impl Iterator<Item = &String> {
+        self.indexes.images_kept.keys()
+    }
+
     /// Images and artifacts with this content as their configuration or a layer.
     pub fn images_with_blob(&self, blob: Digest) -> impl Iterator<Item = &ImageRecord> {
         self.naming(blob, Naming::Blob)

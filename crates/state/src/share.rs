@@ -5,6 +5,7 @@
 //!
 //! **Invariant:** sharing changes no object's value.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_model::Name;
@@ -13,12 +14,28 @@ use gantry_model::object::{Replica, Service};
 
 use crate::{Object, State};
 
+/// What is said of the replicas of one entry or snapshot, by its summary: mostly many are placed for one of a few reasons.
+#[derive(Debug, Default)]
+pub(crate) struct Explanations(BTreeMap<String, Arc<Explanation>>);
+
+impl Explanations {
+    /// The same explanation, in the memory of an earlier one if that said the same.
+    pub(crate) fn share(&mut self, said: Option<&Arc<Explanation>>) -> Option<Arc<Explanation>> {
+        let said = said?;
+        if let Some(known) = self.0.get(&said.summary).filter(|known| *known == said) {
+            return Some(known.clone());
+        }
+        self.0.insert(said.summary.clone(), said.clone());
+        Some(said.clone())
+    }
+}
+
 impl State {
     /// Uses what is stored already for equal parts of an object that is about to be stored.
-    pub(crate) fn share(&mut self, object: &mut Object) {
+    pub(crate) fn share(&self, object: &mut Object, said: &mut Explanations) {
         match object {
             Object::Replica(replica) => {
-                replica.explanation = self.share_explanation(replica.explanation.as_ref());
+                replica.explanation = said.share(replica.explanation.as_ref());
                 if let Some(service) = self.service(replica.service) {
                     share_names(replica, service);
                 }
@@ -41,15 +58,6 @@ impl State {
             | Object::Token(_)
             | Object::Registry(_) => {}
         }
-    }
-
-    /// The same explanation in the memory of the last one, if that said the same: mostly many replicas are placed for one reason.
-    pub(crate) fn share_explanation(&mut self, said: Option<&Arc<Explanation>>) -> Option<Arc<Explanation>> {
-        let said = said?;
-        if self.explained.as_ref() != Some(said) {
-            self.explained = Some(said.clone());
-        }
-        self.explained.clone()
     }
 }
 
@@ -76,21 +84,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_of_many_in_a_row_is_kept_once() {
-        let mut state = State::default();
+    fn what_is_said_of_many_is_kept_once() {
+        let mut known = Explanations::default();
         let mut say = |summary: &str| {
             let said = Arc::new(Explanation {
                 summary: summary.to_string(),
                 ..Explanation::default()
             });
-            state.share_explanation(Some(&said)).expect("it was said")
+            known.share(Some(&said)).expect("it was said")
         };
-        let said = ["full", "full", "drained", "drained"].map(&mut say);
-        assert!(Arc::ptr_eq(&said[0], &said[1]) && Arc::ptr_eq(&said[2], &said[3]));
+        let said = ["full", "drained", "drained", "full"].map(&mut say);
+        assert!(Arc::ptr_eq(&said[0], &said[3]) && Arc::ptr_eq(&said[1], &said[2]));
         assert_eq!(
             (said[0].summary.as_str(), said[2].summary.as_str()),
             ("full", "drained")
         );
-        assert_eq!(state.share_explanation(None), None);
+        assert_eq!(known.share(None), None);
     }
 }

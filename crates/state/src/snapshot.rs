@@ -5,6 +5,7 @@ use std::sync::Arc;
 use gantry_model::explain::Event;
 use serde::{Deserialize, Serialize};
 
+use crate::share::Explanations;
 use crate::{Key, Object, State, Stored};
 
 /// Format of a snapshot; a newer one is refused, an older one is still read.
@@ -60,12 +61,13 @@ impl<'de> Deserialize<'de> for State {
             events: saved.events.into_iter().collect(),
             ..Self::default()
         };
+        let mut said = Explanations::default();
         for (modified, mut object) in saved.objects {
             if let Some(object) = Arc::get_mut(&mut object) {
-                state.share(object);
+                state.share(object, &mut said);
             }
             state.indexes.insert(&object);
-            state.objects.insert(object.key(), Stored { modified, object });
+            state.objects.insert(&object.key(), Stored { modified, object });
         }
         Ok(state)
     }

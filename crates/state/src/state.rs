@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gantry_model::explain::{Event, Explanation};
+use gantry_model::explain::Event;
 use gantry_model::object::{
     ClusterRecord, DataRecord, ImageRecord, Node, Replica, RevisionRecord, Service, TagRecord, TokenRecord,
 };
@@ -12,7 +12,7 @@ use imbl::Vector;
 
 use crate::index::Indexes;
 use crate::tables::Tables;
-use crate::{Key, Object, Stored, Table};
+use crate::{Census, Key, Object, Stored, Table};
 
 /// Events kept; older ones are dropped. 10,000 of about 200 bytes are 2 MB, and days of history in a quiet cluster.
 pub const EVENTS_KEPT: usize = 10_000;
@@ -26,8 +26,6 @@ pub struct State {
     pub(crate) events: Vector<Arc<Event>>,
     pub(crate) events_recorded: u64,
     pub(crate) indexes: Indexes,
-    /// What was said last of a replica, so that those after it of which the same is said share the memory: no part of the state.
-    pub(crate) explained: Option<Arc<Explanation>>,
 }
 
 macro_rules! getter {
@@ -126,7 +124,7 @@ impl State {
         /// All revisions in order of service and number.
         revisions, Revision, RevisionRecord
     }
-    /// All replicas in order of id.
+    /// All replicas in order of [`ReplicaId::by_kin`].
     pub fn replicas(&self) -> impl Iterator<Item = &Replica> {
         self.objects.replicas()
     }
@@ -148,7 +146,7 @@ impl State {
         tokens, Token, TokenRecord
     }
 
-    /// The objects of one table in order of key.
+    /// The objects of one table in order of key; replicas as [`State::replicas`] has them.
     pub fn table(&self, table: Table) -> impl Iterator<Item = &Stored> {
         self.objects.table(table)
     }
@@ -180,7 +178,14 @@ impl State {
 
     /// The replicas of a service in order of id, ended ones included.
     pub fn replicas_of(&self, service: ServiceId) -> impl Iterator<Item = &Replica> {
-        self.indexes.replicas_of(service).filter_map(|id| self.replica(id))
+        let mut kin = self.objects.kin_of(service).peekable();
+        let mut strays = self.indexes.strays_of(service).peekable();
+        std::iter::from_fn(
+            move || match strays.next_if(|id| kin.peek().is_none_or(|one| *id < one.id)) {
+                Some(stray) => self.replica(stray),
+                None => kin.next(),
+            },
+        )
     }
 
     /// The replicas placed on a node in order of id, ended ones included.
@@ -188,12 +193,22 @@ impl State {
         self.indexes.replicas_on(node).filter_map(|id| self.replica(id))
     }
 
+    /// The replicas that drain or were asked to make way: few, and a new leader has to find them.
+    pub fn replicas_under_way(&self) -> impl Iterator<Item = &Replica> {
+        self.indexes.under_way.iter().filter_map(|id| self.replica(*id))
+    }
+
+    /// How many there are of what.
+    #[must_use]
+    pub const fn census(&self) -> Census {
+        self.indexes.census
+    }
+
     /// The revisions of a service in order of number.
     pub fn revisions_of(&self, service: ServiceId) -> impl Iterator<Item = &RevisionRecord> {
-        let range = Key::Revision(service, 0)..=Key::Revision(service, u32::MAX);
         self.objects
-            .range(range)
-            .filter_map(|(_, stored)| match stored.object.as_ref() {
+            .revisions_of(service)
+            .filter_map(|stored| match stored.object.as_ref() {
                 Object::Revision(revision) => Some(revision),
                 _ => None,
             })

@@ -2,6 +2,7 @@
 //!
 //! Whoever admits a service asks here, which costs the same however many services there are.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -123,6 +124,12 @@ impl State {
         published
             .take_while(move |(other, number, ..)| (*other, *number) == (protocol, port))
             .filter_map(|(_, _, id, address)| Some((self.service(*id)?, *address)))
+    }
+
+    /// The services that have ingress rules, in order of id.
+    pub fn services_with_routes(&self) -> impl Iterator<Item = &Service> {
+        let owners: BTreeSet<ServiceId> = self.indexes.taken.routes.iter().map(|(_, _, id)| *id).collect();
+        owners.into_iter().filter_map(|id| self.service(id))
     }
 
     /// The services that have an ingress rule for a host and path.

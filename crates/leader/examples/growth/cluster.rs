@@ -214,7 +214,7 @@ impl Cluster {
             promised: &|_| DurationMs(u64::MAX),
         };
         let proposal = self.watch.time("decide", || {
-            controller.propose(moment, memory, &mut || env.replica_id())
+            controller.propose(moment, memory, &mut |service| env.replica_id().of_service(service))
         });
         let Some(transaction) = proposal else { return false };
         let outcome = self.commit(&transaction);

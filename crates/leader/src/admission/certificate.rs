@@ -48,7 +48,10 @@ pub struct Due {
 pub fn due(state: &State, now: Timestamp) -> Vec<Due> {
     let mut all: BTreeMap<(Name, Name), Due> = BTreeMap::new();
     let waits = |service: &Service| service.certificates.retry_at.is_some_and(|at| at > now);
-    for service in state.services().filter(|service| !service.deleting && !waits(service)) {
+    for service in state
+        .services_with_routes()
+        .filter(|service| !service.deleting && !waits(service))
+    {
         for rule in &service.spec.ingress {
             let (HostPattern::Exact(host), Some(tls)) = (&rule.host, &rule.tls) else {
                 continue;

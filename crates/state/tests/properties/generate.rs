@@ -353,6 +353,7 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
             mode: Mode::Replicated { replicas },
             container: ContainerSpec {
                 image: format!("image:{id}"),
+                image_digest: Some(format!("sha256:{}", replicas % 3)),
                 environment: BTreeMap::from([("KEY".to_string(), None)]),
                 ..ContainerSpec::default()
             },

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gantry_model::object::{ImageRecord, Service};
-use gantry_model::spec::{DataKind, PathPattern, Protocol};
+use gantry_model::object::{ImageRecord, NodeStatus, Service};
+use gantry_model::phase::Desired;
+use gantry_model::spec::{DataKind, Mode, PathPattern, Protocol};
 use gantry_model::{Digest, Name, NodeId, ServiceId};
 use gantry_state::{Key, Object, State, Table};
 use proptest::prelude::*;
@@ -73,10 +74,50 @@ pub fn agree_with_naive_lookups(state: &State) -> Result<(), TestCaseError> {
         by_content(state, content(number))?;
     }
     by_what_is_taken(state)?;
+    by_counting(state)?;
     for name in NAMES {
         prop_assert_eq!(state.node_named(name), state.nodes().find(|node| node.name == name));
         by_namespace(state, &Name::new(name).expect("it is a name"))?;
     }
+    Ok(())
+}
+
+fn by_counting(state: &State) -> Result<(), TestCaseError> {
+    let census = state.census();
+    let nodes = |status| state.nodes().filter(|node| node.status == status).count() as u64;
+    prop_assert_eq!(
+        (census.nodes_ready, census.nodes_down),
+        (nodes(NodeStatus::Ready), nodes(NodeStatus::Down))
+    );
+    prop_assert_eq!(census.services, state.services().count() as u64);
+    prop_assert_eq!(
+        census.replicas_running,
+        state.replicas().filter(|one| one.is_endpoint()).count() as u64
+    );
+    let wanted = state.services().map(|service| match service.spec.mode {
+        Mode::Replicated { replicas: count } | Mode::ReplicatedJob { completions: count, .. } => count.into(),
+        Mode::Global | Mode::GlobalJob => nodes(NodeStatus::Ready),
+    });
+    prop_assert_eq!(census.replicas_wanted(), wanted.sum::<u64>());
+    let under_way = state
+        .replicas()
+        .filter(|one| one.desired == Desired::Drain || one.relocation.is_some());
+    prop_assert!(state.replicas_under_way().eq(under_way));
+    prop_assert!(
+        state
+            .services_with_routes()
+            .eq(state.services().filter(|one| !one.spec.ingress.is_empty()))
+    );
+    let run: BTreeSet<_> = state
+        .services()
+        .flat_map(|one| &one.spec.container.image_digest)
+        .collect();
+    prop_assert!(state.images_run().eq(run));
+    let kept: BTreeSet<_> = state
+        .revisions()
+        .flat_map(|one| &one.spec.container.image_digest)
+        .collect();
+    prop_assert!(state.images_of_revisions().eq(kept));
     Ok(())
 }
 

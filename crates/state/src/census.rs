@@ -1,0 +1,64 @@
+//! How many there are of what, counted as objects come and go: whoever watches a cluster asks for it all the time.
+
+use gantry_model::object::NodeStatus;
+use gantry_model::spec::Mode;
+
+use crate::Object;
+
+/// See the module.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Census {
+    /// Nodes that are there.
+    pub nodes_ready: u64,
+    /// Nodes whose lease has run out.
+    pub nodes_down: u64,
+    /// Services and jobs.
+    pub services: u64,
+    /// Replicas that may get traffic.
+    pub replicas_running: u64,
+    /// Services that want a replica on each node.
+    per_node: u64,
+    /// What the others want together.
+    slots: u64,
+}
+
+impl Census {
+    /// Replicas that all services want, whether or not there is room for them.
+    #[must_use]
+    pub const fn replicas_wanted(&self) -> u64 {
+        self.slots + self.per_node * self.nodes_ready
+    }
+
+    pub(crate) fn insert(&mut self, object: &Object) {
+        self.count(object, |count, by| *count += by);
+    }
+
+    pub(crate) fn remove(&mut self, object: &Object) {
+        self.count(object, |count, by| *count -= by);
+    }
+
+    fn count(&mut self, object: &Object, change: impl Fn(&mut u64, u64)) {
+        match object {
+            Object::Replica(replica) => change(&mut self.replicas_running, replica.is_endpoint().into()),
+            Object::Node(node) => match node.status {
+                NodeStatus::Ready => change(&mut self.nodes_ready, 1),
+                NodeStatus::Down => change(&mut self.nodes_down, 1),
+            },
+            Object::Service(service) => {
+                change(&mut self.services, 1);
+                match service.spec.mode {
+                    Mode::Replicated { replicas } => change(&mut self.slots, replicas.into()),
+                    Mode::ReplicatedJob { completions, .. } => change(&mut self.slots, completions.into()),
+                    Mode::Global | Mode::GlobalJob => change(&mut self.per_node, 1),
+                }
+            }
+            Object::Cluster(_)
+            | Object::Revision(_)
+            | Object::Data(_)
+            | Object::Image(_)
+            | Object::Tag(_)
+            | Object::Token(_)
+            | Object::Registry(_) => {}
+        }
+    }
+}

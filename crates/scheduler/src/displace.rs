@@ -110,9 +110,13 @@ impl Fleet {
     fn harm(&self, state: &State, node: NodeIx, ground: &Ground<'_>, leeways: &mut Leeways) -> Option<Harm> {
         let used = self.nodes.get(node)?;
         let priority = ground.request.spec.placement.priority;
-        let mut below: Vec<(ReplicaId, &Held)> = state
+        let here = state
             .replicas_on(used.id)
-            .filter_map(|replica| Some((replica.id, self.held.get(&replica.id)?)))
+            .filter_map(|replica| Some((replica.id, self.held.get(replica.id)?)));
+        let here: Vec<(ReplicaId, Held)> = here.collect();
+        let mut below: Vec<(ReplicaId, &Held)> = here
+            .iter()
+            .map(|(id, held)| (*id, held))
             .filter(|(_, held)| held.holds && held.wanted && held.reservation.priority < priority)
             .collect();
         // The lowest priority first, what does not serve before what does, the largest first: so the fewest go.
@@ -121,12 +125,8 @@ impl Fleet {
             (held.reservation.priority, held.serves, std::cmp::Reverse(size), *id)
         });
         let mut what_if = used.clone();
-        let leaving: Vec<&Held> = state
-            .replicas_on(used.id)
-            .filter_map(|replica| self.held.get(&replica.id))
-            .filter(|held| held.holds && !held.wanted)
-            .collect();
-        leaving.iter().for_each(|held| what_if.give_back(held));
+        let leaving = here.iter().filter(|(_, held)| held.holds && !held.wanted);
+        leaving.for_each(|(_, held)| what_if.give_back(held));
         let mut gone: Vec<(ReplicaId, &Held)> = Vec::new();
         let mut disrupted: BTreeMap<ServiceId, u32> = BTreeMap::new();
         for (id, held) in below {
@@ -163,7 +163,7 @@ impl Fleet {
     fn leeway(&self, state: &State, service: ServiceId) -> Option<u32> {
         let spec = &self.known.get(&service)?.spec;
         let budget = spec.placement.max_unavailable?;
-        let stays = |one: &&Replica| self.held.get(&one.id).is_none_or(|held| held.wanted);
+        let stays = |one: &&Replica| self.held.get(one.id).is_none_or(|held| held.wanted);
         let up = |one: &Replica| {
             let node = one.node.and_then(|node| state.node(node));
             one.is_endpoint() && node.is_some_and(|node| node.status == NodeStatus::Ready)
@@ -205,7 +205,7 @@ impl Fleet {
     }
 
     fn mark_leaving(&mut self, replica: ReplicaId) {
-        if let Some(held) = self.held.get(&replica).cloned() {
+        if let Some(held) = self.held.get(replica) {
             let leaving = Held { wanted: false, ..held };
             self.hold(replica, leaving);
         }

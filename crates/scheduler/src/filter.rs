@@ -159,6 +159,7 @@ impl Ground<'_> {
     }
 
     /// The same question about what changes while replicas are placed, for a node whose record and company are fine.
+    #[inline]
     pub(crate) fn still_fits(&self, node: NodeIx, nodes: &Nodes) -> bool {
         let Some(hot) = nodes.hot().get(node as usize) else {
             return false;

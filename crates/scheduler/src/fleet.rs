@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gantry_model::object::{ImageRecord, Node, Replica, Service};
+use gantry_model::object::{Node, Replica, Service};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{ConstraintKey, NeighbourRule, PortSpec, ServiceSpec, Strategy};
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
@@ -13,7 +13,9 @@ use gantry_state::{Change, Key, Object, State};
 
 use crate::classes::Classes;
 use crate::held::{Held, ServiceUse};
+use crate::holdings::Holdings;
 use crate::id_map::IdMap;
+use crate::image::Image;
 use crate::nodes::Nodes;
 use crate::place::{Decision, Placed, Request};
 use crate::reservation::Reservation;
@@ -27,7 +29,7 @@ pub struct Fleet {
     pub(crate) images: BTreeMap<String, Image>,
     /// How nodes are filled unless a service says otherwise.
     pub(crate) strategy: Strategy,
-    pub(crate) held: IdMap<ReplicaId, Held>,
+    pub(crate) held: Holdings,
     pub(crate) services: IdMap<ServiceId, ServiceUse>,
     specs: BTreeMap<(ServiceId, u32), Arc<ServiceSpec>>,
     reservations: BTreeMap<(ServiceId, u32), Arc<Reservation>>,
@@ -42,22 +44,6 @@ pub struct Fleet {
     /// What follows from all this and is kept for speed.
     pub(crate) classes: Classes,
     pub(crate) topologies: Topologies,
-}
-
-/// What matters of an image's record.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Image {
-    pub(crate) platform: String,
-    pub(crate) nodes: BTreeSet<NodeId>,
-}
-
-impl Image {
-    fn of(record: &ImageRecord) -> Self {
-        Self {
-            platform: record.platform.clone(),
-            nodes: record.nodes.clone(),
-        }
-    }
 }
 
 /// What matters of a service's record.
@@ -199,27 +185,35 @@ impl Fleet {
             self.forget(replica.id);
             return;
         };
+        let before = self.held.get(replica.id);
         let failed = matches!(replica.observed.phase, Phase::Failed | Phase::Rejected);
         let held = Held {
             node: self.nodes.ensure(node),
             service: replica.service,
             revision: replica.revision,
             address: replica.address,
-            reservation: self.reservation_held(replica),
+            reservation: self.reservation_held(replica, before.as_ref()),
             holds: replica.holds_resources(),
             wanted: replica.desired == Desired::Run,
             serves: replica.is_endpoint(),
             failed_at: failed.then_some(replica.observed.at),
         };
-        // Most reports of agents say nothing that matters here.
-        if self.held.get(&replica.id) != Some(&held) {
-            self.hold(replica.id, held);
+        match before {
+            // Most reports of agents change nothing of what is taken.
+            Some(before)
+                if Held {
+                    serves: held.serves,
+                    ..before.clone()
+                } == held =>
+            {
+                drop(self.held.insert(replica.id, held))
+            }
+            Some(_) | None => self.hold(replica.id, held),
         }
     }
 
     /// What a placed replica takes: what it took when it was placed, as long as its revision is the same.
-    fn reservation_held(&mut self, replica: &Replica) -> Arc<Reservation> {
-        let held = self.held.get(&replica.id);
+    fn reservation_held(&mut self, replica: &Replica, held: Option<&Held>) -> Arc<Reservation> {
         if let Some(held) = held.filter(|held| held.revision == replica.revision) {
             return held.reservation.clone();
         }
@@ -246,7 +240,7 @@ impl Fleet {
     }
 
     pub(crate) fn forget(&mut self, replica: ReplicaId) {
-        let Some(held) = self.held.remove(&replica) else { return };
+        let Some(held) = self.held.remove(replica) else { return };
         let key = (held.service, held.revision);
         if let Some(waiting) = self.unknown.get_mut(&key) {
             waiting.remove(&replica);
@@ -348,7 +342,7 @@ impl Fleet {
         }
         let reservation = Arc::new(self.reservation_of(key.0, &spec));
         for replica in waiting {
-            if let Some(mut held) = self.held.get(&replica).cloned() {
+            if let Some(mut held) = self.held.get(replica) {
                 held.reservation = reservation.clone();
                 self.hold(replica, held);
             }
@@ -373,7 +367,7 @@ impl Fleet {
                 node: 0,
                 ..held.clone()
             };
-            (*replica, (id(held.node), numberless))
+            (replica, (id(held.node), numberless))
         });
         let mut canonical = Canonical {
             nodes: self.nodes.iter().map(|(_, used)| (used.id, used)).collect(),

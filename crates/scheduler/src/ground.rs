@@ -32,8 +32,8 @@ pub(crate) struct Ground<'a> {
     pub(crate) is_plain: bool,
     /// Empty nodes that may come into use, in order.
     pub(crate) fresh: Vec<NodeIx>,
-    /// Nodes that have the image, in order.
-    image_on: Vec<NodeIx>,
+    /// Whether a node has the image, by number.
+    image_on: Arc<[bool]>,
     counts: Vec<CountAt>,
 }
 
@@ -76,7 +76,7 @@ impl Ground<'_> {
     }
 
     pub(crate) fn has_image(&self, node: NodeIx) -> bool {
-        !self.image_on.is_empty() && self.image_on.binary_search(&node).is_ok()
+        self.image_on.get(node as usize) == Some(&true)
     }
 
     /// One more replica of the service is on the node.
@@ -114,11 +114,8 @@ impl Fleet {
     pub(crate) fn survey<'a>(&mut self, request: &'a Request, now: Timestamp) -> Ground<'a> {
         let spec = &request.spec;
         let reservation = self.reservation_of(request.service, spec);
-        let image = spec
-            .container
-            .image_digest
-            .as_ref()
-            .and_then(|digest| self.images.get(digest));
+        let digest = spec.container.image_digest.as_ref();
+        let mut image = digest.and_then(|digest| self.images.get_mut(digest));
         let replicas = match spec.mode {
             Mode::Replicated { replicas } => replicas,
             Mode::ReplicatedJob { completions, .. } => completions,
@@ -129,12 +126,10 @@ impl Fleet {
         };
         let since = Timestamp(now.0.saturating_sub(FAILURE_WINDOW.0));
         let used = self.services.get(&request.service);
-        let mut image_on: Vec<NodeIx> = image
-            .iter()
-            .flat_map(|image| &image.nodes)
-            .filter_map(|id| self.nodes.number(*id))
-            .collect();
-        image_on.sort_unstable();
+        let image_on = image
+            .as_mut()
+            .map(|image| image.holders(&self.nodes))
+            .unwrap_or_default();
         let mut ground = Ground {
             request,
             platform: image.map(|image| image.platform.clone()),
@@ -176,7 +171,9 @@ impl Fleet {
             .filter(empty)
             .map(|node| (hot[node as usize].id, node))
             .collect();
-        fresh.sort_unstable();
+        if more < fresh.len() {
+            fresh.select_nth_unstable(more);
+        }
         fresh.truncate(more);
         let mut fresh: Vec<NodeIx> = fresh.into_iter().map(|(_, node)| node).collect();
         fresh.sort_unstable();
@@ -276,6 +273,32 @@ impl Fleet {
 
     /// The nodes that would do, with their rank.
     pub(crate) fn candidates(&mut self, ground: &Ground<'_>) -> Vec<Candidate> {
+        let mut candidates = Vec::new();
+        self.each_candidate(ground, |candidate| candidates.push(candidate));
+        candidates
+    }
+
+    /// The nodes that so many replicas may get, and how many would do. Without groups to spread over these are as many of the best: a node
+    /// keeps its rank until it gets one.
+    pub(crate) fn shortlist(&mut self, ground: &Ground<'_>, replicas: usize) -> (Vec<Candidate>, u32) {
+        let is_spread = !ground.request.spec.placement.preferences.is_empty();
+        let rank = |one: &Candidate| (one.tier, one.key);
+        let (mut best, mut fitting, mut too_bad) = (Vec::new(), 0, None);
+        self.each_candidate(ground, |candidate| {
+            fitting += 1;
+            if too_bad.is_some_and(|too_bad| rank(&candidate) > too_bad) {
+                return;
+            }
+            best.push(candidate);
+            if !is_spread && best.len() > 2 * replicas {
+                too_bad = Some(rank(best.select_nth_unstable_by_key(replicas, rank).1));
+                best.truncate(replicas);
+            }
+        });
+        (best, fitting)
+    }
+
+    fn each_candidate(&mut self, ground: &Ground<'_>, mut found: impl FnMut(Candidate)) {
         let placement = &ground.request.spec.placement;
         let keys: Vec<ConstraintKey> = placement.preferences.iter().map(|one| one.key().clone()).collect();
         let service = (ground.request.service, ground.request.revision);
@@ -283,7 +306,6 @@ impl Fleet {
             .classes
             .of(service, placement, ground.platform.as_deref(), &self.nodes);
         let topology = (!keys.is_empty()).then(|| self.topologies.of(&keys, &self.nodes));
-        let mut candidates = Vec::new();
         for node in class.eligible() {
             let allowed = ground.still_fits(node, &self.nodes) && ground.accepts_company(node);
             if !allowed {
@@ -292,13 +314,12 @@ impl Fleet {
             let Some(hot) = self.nodes.hot().get(node as usize) else {
                 continue;
             };
-            candidates.push(Candidate {
+            found(Candidate {
                 tier: ground.tier(node, class.wish(node)),
                 leaf: topology.map_or(ROOT, |topology| topology.leaf(node)),
                 key: ground.key(node, hot),
             });
         }
-        candidates
     }
 }
 

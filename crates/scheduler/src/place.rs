@@ -180,7 +180,7 @@ impl Fleet {
     fn place_by(&mut self, requests: &[Request], now: Timestamp, search: Search) -> Vec<Decision> {
         let mut order: Vec<&Request> = requests.iter().collect();
         // Most batches come in order: then this is one walk.
-        order.sort_by_key(|request| sort_key(request));
+        order.sort_by_cached_key(|request| sort_key(request));
         let mut decided = crate::id_map::IdMap::default();
         let (cpu, memory) = demand(&order);
         let needed = self.nodes.capacity().nodes_needed(cpu, memory);
@@ -211,9 +211,8 @@ impl Fleet {
             return;
         }
         ground.fresh = self.fresh_for(&ground, outlook.needed);
-        let candidates = self.candidates(&ground);
+        let (candidates, mut fitting) = self.shortlist(&ground, group.len());
         let groups = self.groups(&ground);
-        let mut fitting = u32::try_from(candidates.len()).unwrap_or(u32::MAX);
         if search == Search::Scan || must_scan(&ground, &candidates, &groups) {
             let fresh = ground.fresh;
             for request in group {

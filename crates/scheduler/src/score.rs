@@ -98,6 +98,7 @@ impl Scale {
 
 impl Ground<'_> {
     /// Ranks a node within its tier and group.
+    #[inline]
     pub(crate) fn key(&self, node: NodeIx, hot: &Hot) -> NodeKey {
         let has_image = self.has_image(node);
         let (packing, strangeness) = match (self.scale.weighted, self.scale.strategy) {
@@ -127,6 +128,7 @@ impl Ground<'_> {
     }
 
     /// What puts a node before or behind whole groups of others.
+    #[inline]
     pub(crate) fn tier(&self, node: NodeIx, wish: i32) -> Tier {
         if self.is_plain && wish == 0 {
             return PLAIN_TIER;
@@ -181,5 +183,5 @@ fn mismatch(hot: &Hot, reservation: &Reservation) -> u32 {
         return MATCH_STEPS as u32;
     }
     let cosine = (cpu * cpu_free + memory * memory_free) / lengths.sqrt();
-    (MATCH_STEPS - (cosine * MATCH_STEPS).floor()) as u32
+    (MATCH_STEPS as u32).saturating_sub((cosine * MATCH_STEPS) as u32)
 }

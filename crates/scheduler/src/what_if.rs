@@ -65,7 +65,7 @@ impl Fleet {
     pub fn room_for(&self, like: &Request, most: u32, now: Timestamp) -> RoomFor {
         let mut what_if = self.clone();
         let ids = (0..u64::MAX).rev().map(ReplicaId);
-        let unused = ids.filter(|id| !self.held.contains_key(id));
+        let unused = ids.filter(|id| self.held.get(*id).is_none());
         let requests: Vec<Request> = (1..=most)
             .zip(unused)
             .map(|(number, replica)| Request {

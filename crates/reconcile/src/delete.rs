@@ -12,7 +12,7 @@ pub(crate) fn delete(draft: &mut Draft<'_>) {
     for run in cron::runs(draft.view.state, draft.service) {
         cron::delete(draft, &run);
     }
-    if draft.slots.is_empty() {
+    if draft.replicas().next().is_none() {
         forget_service(draft);
         return;
     }

@@ -16,6 +16,7 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 use crate::budget::{self, Budget};
 use crate::plan::{ServicePlan, View, Wanted};
 use crate::reap::HISTORY_PER_SLOT;
+use crate::roster::Roster;
 use crate::{depends, stage};
 
 /// What becomes of a replica that is not wanted any more.
@@ -31,8 +32,7 @@ pub(crate) enum Fate {
 pub(crate) struct Draft<'a> {
     pub(crate) view: &'a View<'a>,
     pub(crate) service: &'a Service,
-    /// The replicas of each slot, oldest first.
-    pub(crate) slots: BTreeMap<Slot, Vec<&'a Replica>>,
+    roster: &'a Roster<'a>,
     /// What new replicas wait for before their first start.
     gate: Option<Arc<Explanation>>,
     /// The service as it is to be stored, when that changes.
@@ -44,30 +44,31 @@ pub(crate) struct Draft<'a> {
     /// Nodes that rejected replicas of the service, with the latest of each, by revision.
     rejected: BTreeMap<u32, BTreeMap<NodeId, ReplicaId>>,
     retired: BTreeSet<ReplicaId>,
+    /// The spec of the present revision, which is asked for with nearly every replica.
+    present: &'a Arc<ServiceSpec>,
     ids: &'a mut dyn FnMut() -> ReplicaId,
     plan: ServicePlan,
 }
 
 impl<'a> Draft<'a> {
-    pub(crate) fn new(view: &'a View<'a>, service: &'a Service, ids: &'a mut dyn FnMut() -> ReplicaId) -> Self {
-        let mut slots: BTreeMap<Slot, Vec<&Replica>> = BTreeMap::new();
-        for replica in view.state.replicas_of(service.id) {
-            slots.entry(replica.slot).or_default().push(replica);
-        }
-        for replicas in slots.values_mut() {
-            replicas.sort_by_key(|replica| (replica.created_at, replica.id));
-        }
-        let rejected = rejected(&slots);
+    pub(crate) fn new(
+        view: &'a View<'a>,
+        service: &'a Service,
+        roster: &'a Roster<'a>,
+        ids: &'a mut dyn FnMut() -> ReplicaId,
+    ) -> Self {
+        let rejected = rejected(roster);
         Self {
             view,
             service,
-            slots,
+            roster,
             gate: depends::gate(view.state, service).map(Arc::new),
             changed: None,
             budget: Budget::of(view.state, service),
             disrupted: 0,
             rejected,
             retired: BTreeSet::new(),
+            present: stored_spec(view, service, service.revision),
             ids,
             plan: ServicePlan::default(),
         }
@@ -79,19 +80,21 @@ impl<'a> Draft<'a> {
     }
 
     /// The replicas of a slot, oldest first.
-    pub(crate) fn slot(&self, slot: Slot) -> Vec<&'a Replica> {
-        self.slots.get(&slot).cloned().unwrap_or_default()
+    pub(crate) fn slot(&self, slot: Slot) -> &'a [&'a Replica] {
+        self.roster.slot(slot)
     }
 
     /// All replicas, slot by slot.
-    pub(crate) fn replicas(&self) -> Vec<&'a Replica> {
-        self.slots.values().flatten().copied().collect()
+    pub(crate) fn replicas(&self) -> impl DoubleEndedIterator<Item = &'a Replica> + use<'a> {
+        self.roster.all().iter().copied()
     }
 
     /// The spec of a revision; the present one's when that revision is not kept.
-    pub(crate) fn spec_of(&self, revision: u32) -> Arc<ServiceSpec> {
-        let kept = self.view.state.revision_of(self.service.id, revision);
-        kept.map_or_else(|| self.service.spec.clone(), |record| record.spec.clone())
+    pub(crate) fn spec_of(&self, revision: u32) -> &'a Arc<ServiceSpec> {
+        if revision == self.service.revision {
+            return self.present;
+        }
+        stored_spec(self.view, self.service, revision)
     }
 
     /// Whether the revision's spec is kept.
@@ -140,7 +143,7 @@ impl<'a> Draft<'a> {
     pub(crate) fn may_disrupt(&mut self, replica: &Replica) -> bool {
         let state = self.view.state;
         let beside = |one: &&&Replica| one.id != replica.id && budget::serves(state, one) && !self.is_retired(one);
-        let others = self.slots.get(&replica.slot).into_iter().flatten();
+        let others = self.slot(replica.slot).iter();
         if !budget::serves(state, replica) || self.is_retired(replica) || others.filter(beside).count() > 0 {
             return true;
         }
@@ -157,7 +160,7 @@ impl<'a> Draft<'a> {
     /// When a replica of the slot is made: by the clock, but after its predecessors and not before its rollout began. Clocks
     /// jump, and the next leader's may be behind; who came later must not depend on that.
     fn next_moment(&self, slot: Slot) -> Timestamp {
-        let before = self.slots.get(&slot).and_then(|replicas| replicas.last());
+        let before = self.slot(slot).last();
         let after = before.map_or(Timestamp::default(), |one| Timestamp(one.created_at.0 + 1));
         let service = self.changed.as_ref().unwrap_or(self.service);
         let begun = service.rollout.as_ref().map(|rollout| rollout.started_at);
@@ -284,9 +287,10 @@ impl<'a> Draft<'a> {
 
     /// Asks for nodes for the replicas that have none, or says what they wait for.
     pub(crate) fn place_pending(&mut self) {
-        let pending = self.replicas().into_iter();
-        let pending = pending.filter(|replica| replica.is_active() && replica.node.is_none());
-        for replica in pending.collect::<Vec<_>>() {
+        for replica in self
+            .replicas()
+            .filter(|replica| replica.is_active() && replica.node.is_none())
+        {
             if self.is_retired(replica) {
                 continue;
             }
@@ -321,7 +325,7 @@ impl<'a> Draft<'a> {
             service_name: replica.service_name.clone(),
             slot: replica.slot,
             revision: replica.revision,
-            spec: self.spec_of(replica.revision),
+            spec: self.spec_of(replica.revision).clone(),
             node: match replica.slot {
                 Slot::Node(node) => Some(node),
                 Slot::Index(_) => None,
@@ -379,7 +383,7 @@ impl<'a> Draft<'a> {
     /// The slot's latest replica that used its named volumes: they are where it was. Where none is known to have started, one that may
     /// have meanwhile. What was on a removed node is gone with it.
     fn last_user(&self, slot: Slot) -> Option<&'a Replica> {
-        let replicas = self.slots.get(&slot)?;
+        let replicas = self.slot(slot);
         let is_there = |one: &Replica| one.node.is_some_and(|node| self.view.state.node(node).is_some());
         let latest = |used: fn(&Replica) -> bool| {
             let users = replicas.iter().rev().filter(|one| used(one) && is_there(one));
@@ -410,7 +414,7 @@ impl<'a> Draft<'a> {
 
     /// Whether the slot's last replica had to give way to one of higher priority: then this one waits, and displaces nobody.
     fn was_displaced(&self, replica: &Replica) -> bool {
-        let others = self.slots.get(&replica.slot).into_iter().flatten().rev();
+        let others = self.slot(replica.slot).iter().rev();
         let mut before = others.filter(|one| one.id != replica.id);
         before
             .next()
@@ -421,7 +425,7 @@ impl<'a> Draft<'a> {
     /// rejections also those where other slots had no luck: the slot's own history does not reach back to the first one.
     fn avoided(&self, slot: Slot, revision: u32) -> Vec<NodeId> {
         let leaves = |one: &Replica| one.is_active() && one.relocates().is_some();
-        let replicas = || self.slots.get(&slot).into_iter().flatten();
+        let replicas = || self.slot(slot).iter();
         let by_slot = replicas().filter(|one| is_rejected(one) && one.revision == revision);
         let by_slot: BTreeSet<NodeId> = by_slot.filter_map(|one| one.node).collect();
         let by_service = self
@@ -441,12 +445,17 @@ impl<'a> Draft<'a> {
     }
 }
 
+fn stored_spec<'a>(view: &View<'a>, service: &'a Service, revision: u32) -> &'a Arc<ServiceSpec> {
+    let kept = view.state.revision_of(service.id, revision);
+    kept.map_or(&service.spec, |record| &record.spec)
+}
+
 fn is_rejected(replica: &Replica) -> bool {
     replica.observed.phase == Phase::Rejected
 }
 
-fn rejected(slots: &BTreeMap<Slot, Vec<&Replica>>) -> BTreeMap<u32, BTreeMap<NodeId, ReplicaId>> {
-    let mut all: Vec<&&Replica> = slots.values().flatten().filter(|one| is_rejected(one)).collect();
+fn rejected(roster: &Roster<'_>) -> BTreeMap<u32, BTreeMap<NodeId, ReplicaId>> {
+    let mut all: Vec<&&Replica> = roster.all().iter().filter(|one| is_rejected(one)).collect();
     all.sort_by_key(|one| (one.created_at, one.id));
     let mut rejected: BTreeMap<u32, BTreeMap<NodeId, ReplicaId>> = BTreeMap::new();
     for one in all {

@@ -14,7 +14,7 @@ use crate::rollout::{Progress, is_old_and_alive, progress};
 /// Replicas made for this rollout that failed within their monitor time and have not been counted yet.
 pub(crate) fn new_failures(draft: &Draft<'_>, rollout: &Rollout, monitor: DurationMs) -> Vec<ReplicaId> {
     let made_for_it = |one: &&Replica| one.revision == rollout.to && one.created_at >= rollout.started_at;
-    let replicas = draft.replicas().into_iter().filter(made_for_it);
+    let replicas = draft.replicas().filter(made_for_it);
     replicas
         .filter(|one| one.desired == Desired::Run && !rollout.failed.contains(&one.id))
         .filter(|one| !has_done_its_work(draft, one))

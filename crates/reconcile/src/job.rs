@@ -47,11 +47,7 @@ fn start_all(draft: &mut Draft<'_>, wanted: &Wanted) {
 
 /// Replicas that run or are about to.
 fn busy(draft: &Draft<'_>) -> usize {
-    draft
-        .replicas()
-        .iter()
-        .filter(|replica| occupies(draft, replica))
-        .count()
+    draft.replicas().filter(|replica| occupies(draft, replica)).count()
 }
 
 /// It runs, may run, or has been told to end but still may: a second one beside it would do the work twice.
@@ -91,7 +87,7 @@ fn start(draft: &mut Draft<'_>, slot: Slot, goal: Goal) -> bool {
     if replicas.iter().any(|one| completed(one) || occupies(draft, one)) {
         return false;
     }
-    match job_verdict(draft, &replicas, goal) {
+    match job_verdict(draft, replicas, goal) {
         Verdict::Create => {
             draft.create(slot, goal.revision);
             true
@@ -126,7 +122,7 @@ pub(crate) fn complete_rollout(draft: &mut Draft<'_>, wanted: &Wanted) {
         let replaceable = wanted.slots.contains(&one.slot) && !one.observed.phase.is_terminal();
         one.revision != draft.service.revision && replaceable
     };
-    if running && !draft.replicas().iter().any(|one| stale(one)) {
+    if running && !draft.replicas().any(stale) {
         let now = draft.view.now;
         if let Some(rollout) = &mut draft.edit_service().rollout {
             rollout.state = RolloutState::Completed;

@@ -103,7 +103,7 @@ fn failure(draft: &mut Draft<'_>, wanted: &Wanted, status: &JobStatus) -> Option
 /// Containers of the present revision that failed: those started again in place, and those that were not.
 fn failures(draft: &Draft<'_>) -> u32 {
     let revision = draft.service.revision;
-    let replicas = draft.replicas().into_iter().filter(|one| one.revision == revision);
+    let replicas = draft.replicas().filter(|one| one.revision == revision);
     replicas
         .map(|one| one.observed.restarts + u32::from(one.observed.phase == Phase::Failed))
         .fold(0, u32::saturating_add)
@@ -114,7 +114,7 @@ fn last_words(draft: &Draft<'_>) -> String {
     let replicas = draft.replicas();
     let said =
         |one: &Replica| last_exit(one).or_else(|| Some(one.observed.message.clone()).filter(|text| !text.is_empty()));
-    let ended = replicas.iter().filter_map(|one| Some((one, said(one)?)));
+    let ended = replicas.filter_map(|one| Some((one, said(one)?)));
     ended
         .max_by_key(|(one, _)| one.created_at)
         .map(|(one, how)| format!("; {}: {how}", one.name()))
@@ -133,7 +133,7 @@ fn hopeless(draft: &Draft<'_>, wanted: &Wanted) -> Option<String> {
             continue;
         }
         let replicas = draft.slot(slot);
-        let rests = job_verdict(draft, &replicas, goal) == Verdict::Rest;
+        let rests = job_verdict(draft, replicas, goal) == Verdict::Rest;
         if !rests || replicas.iter().any(|one| occupies(draft, one)) {
             return None;
         }

@@ -29,6 +29,7 @@ mod reap;
 mod relocate;
 mod replicated;
 mod rollout;
+mod roster;
 mod slot;
 mod stage;
 mod standing;

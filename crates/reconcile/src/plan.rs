@@ -9,6 +9,7 @@ use gantry_scheduler::Request;
 use gantry_state::{Op, Precondition, State};
 
 use crate::draft::Draft;
+use crate::roster::Roster;
 use crate::{cron, delete, drain, global, job, reap, replicated, stage, standing};
 
 /// What the leader has heard of nodes; its memory.
@@ -63,7 +64,8 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
     let Some(service) = view.state.service(service) else {
         return ServicePlan::default();
     };
-    let mut draft = Draft::new(view, service, ids);
+    let roster = Roster::of(view.state, service.id);
+    let mut draft = Draft::new(view, service, &roster, ids);
     if service.deleting {
         delete::delete(&mut draft);
         return draft.finish_plan();

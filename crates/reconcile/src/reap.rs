@@ -49,9 +49,9 @@ fn counts_as_failure(draft: &Draft<'_>, replica: &Replica) -> bool {
 /// Nobody will report the end of a replica that never had a node, or whose node is gone.
 pub(crate) fn reap_orphans(draft: &mut Draft<'_>) {
     for replica in draft.replicas() {
-        let node_known = replica.node.is_some_and(|node| draft.view.state.node(node).is_some());
+        let is_gone = |node| draft.view.state.node(node).is_none();
         let never_placed = replica.node.is_none() && replica.desired > Desired::Run;
-        let node_gone = replica.node.is_some() && !node_known && replica.desired == Desired::Remove;
+        let node_gone = replica.desired == Desired::Remove && replica.node.is_some_and(is_gone);
         if never_placed || node_gone {
             draft.forget(replica);
         }
@@ -69,7 +69,7 @@ fn reap_revisions(draft: &mut Draft<'_>) {
     if old == 0 {
         return;
     }
-    let mut used: BTreeSet<u32> = draft.replicas().iter().map(|replica| replica.revision).collect();
+    let mut used: BTreeSet<u32> = draft.replicas().map(|replica| replica.revision).collect();
     used.insert(draft.service.revision);
     if let Some(rollout) = &draft.service.rollout {
         used.extend([rollout.from, rollout.to]);

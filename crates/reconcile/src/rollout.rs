@@ -312,9 +312,8 @@ fn complete(draft: &mut Draft<'_>, rollout: &mut Rollout) {
 
 /// Whether a replica of the new revision was made for this rollout already.
 fn has_begun(draft: &Draft<'_>, rollout: &Rollout) -> bool {
-    let replicas = draft.replicas();
-    replicas
-        .iter()
+    draft
+        .replicas()
         .any(|one| one.revision == rollout.to && one.created_at >= rollout.started_at)
 }
 
@@ -396,7 +395,7 @@ fn exceeded(rollout: &Rollout, config: &UpdateConfig, slots: usize) -> Option<St
 
 /// For people: `web.1: ended with exit status 3`.
 fn how_it_failed(draft: &Draft<'_>, id: ReplicaId) -> Option<String> {
-    let replica = draft.replicas().into_iter().find(|one| one.id == id)?;
+    let replica = draft.replicas().find(|one| one.id == id)?;
     // What it says while it runs is about its start, and not about its end.
     let is_about_the_end = replica.observed.phase.is_terminal() || replica.observed.health == Health::Unhealthy;
     let said = Some(&replica.observed.message).filter(|said| !said.is_empty() && is_about_the_end);
@@ -426,7 +425,7 @@ fn give_up(draft: &mut Draft<'_>, mut rollout: Rollout, config: &UpdateConfig, m
 fn roll_back(draft: &mut Draft<'_>, failed: &Rollout, message: String) {
     let now = draft.view.now;
     let begins_at = way_back_begins(draft.view.state, draft.service.id, now);
-    let mut spec = (*draft.spec_of(failed.from)).clone();
+    let mut spec = ServiceSpec::clone(draft.spec_of(failed.from));
     let service = draft.edit_service();
     spec.mode = keep_scale(spec.mode, service.spec.mode);
     service.ports = keep_numbers(&spec.ports, &service.ports);

@@ -55,13 +55,13 @@ struct Crew<'a> {
 /// Brings one slot a step closer to its goal.
 pub(crate) fn settle(draft: &mut Draft<'_>, slot: Slot, goal: Goal) {
     let replicas = draft.slot(slot);
-    if draft.is_exclusive() && !fence::is_clear(draft, &replicas) {
+    if draft.is_exclusive() && !fence::is_clear(draft, replicas) {
         return;
     }
-    if relocate::call_off(draft, &replicas, goal) {
+    if relocate::call_off(draft, replicas, goal) {
         return;
     }
-    let crew = muster(draft, &replicas, goal);
+    let crew = muster(draft, replicas, goal);
     if crew.leavers.iter().any(|leaver| leaver.stale) {
         // Whoever supersedes the rollout meanwhile may want what this plan would replace.
         draft.require_unchanged_service();
@@ -72,8 +72,8 @@ pub(crate) fn settle(draft: &mut Draft<'_>, slot: Slot, goal: Goal) {
     end_absent(draft, &crew.absent, goal, succeeded);
     match best(&crew.stayers, goal.revision) {
         Some(keeper) => hand_over(draft, keeper, &crew.stayers, &leavers),
-        None if leavers.is_empty() => fill(draft, slot, &replicas, goal),
-        None => replace(draft, slot, &replicas, &leavers, goal),
+        None if leavers.is_empty() => fill(draft, slot, replicas, goal),
+        None => replace(draft, slot, replicas, &leavers, goal),
     }
 }
 

@@ -128,7 +128,7 @@ pub(crate) fn is_side_by_side(service: &Service, revision: u32) -> bool {
 pub(crate) fn admit(draft: &mut Draft<'_>) {
     let service = draft.service;
     let free = |one: &&Replica| one.held && one.is_active() && !holds(service, one.revision);
-    let replicas: Vec<&Replica> = draft.replicas().into_iter().filter(free).collect();
+    let replicas: Vec<&Replica> = draft.replicas().filter(free).collect();
     for one in replicas {
         // What another revision replaces will never serve.
         if one.revision == service.revision {

@@ -38,7 +38,7 @@ pub(crate) fn standing_by_node(draft: &Draft<'_>, replica: &Replica) -> Standing
     if node.availability == Availability::Drain {
         return Standing::Misplaced(format!("node {} is drained", node.name));
     }
-    match may_stay(node, &draft.spec_of(replica.revision)) {
+    match may_stay(node, draft.spec_of(replica.revision)) {
         Ok(()) => Standing::Fit,
         Err(reason) => Standing::Misplaced(format!("node {} {reason}", node.name)),
     }

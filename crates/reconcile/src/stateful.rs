@@ -18,7 +18,7 @@ pub(crate) fn is_ordered(service: &Service) -> bool {
 
 /// Whether it is the slot's turn: it was filled before and not dismissed since, or all lower ones serve.
 pub(crate) fn may_fill(draft: &Draft<'_>, slot: Slot, slots: &[Slot]) -> bool {
-    let last = draft.slots.get(&slot).and_then(|replicas| replicas.last());
+    let last = draft.slot(slot).last();
     let was_filled = last.is_some_and(|last| !was_scaled_in(last));
     if !is_ordered(draft.service) || was_filled {
         return true;
@@ -32,9 +32,6 @@ pub(crate) fn may_dismiss(draft: &Draft<'_>, replica: &Replica) -> bool {
     if !is_ordered(draft.service) {
         return true;
     }
-    let mut higher = draft
-        .slots
-        .range(replica.slot..)
-        .filter(|(slot, _)| **slot > replica.slot);
-    !higher.any(|(_, replicas)| replicas.iter().any(|one| one.is_active() || one.holds_resources()))
+    let mut higher = draft.replicas().rev().take_while(|one| one.slot > replica.slot);
+    !higher.any(|one| one.is_active() || one.holds_resources())
 }

@@ -248,25 +248,43 @@ impl ServiceItem {
     /// What makes `after` of this; none when more is different than its replicas, or when that would be no shorter to say.
     #[must_use]
     pub fn change_to(&self, after: &Self) -> Option<ServiceChange> {
-        let rest = |item: &Self| Self {
-            endpoints: Vec::new(),
-            members: BTreeMap::new(),
-            ..item.clone()
-        };
         let endpoints = Difference::between(&self.endpoints, &after.endpoints)?;
-        if endpoints.len() > after.endpoints.len() / 2 || rest(self) != rest(after) {
+        if endpoints.len() > after.endpoints.len() / 2 || !self.is_alike_without_replicas(after) {
             return None;
         }
         let mut members = BTreeMap::new();
-        for network in self.members.keys().chain(after.members.keys()) {
-            let of = |item: &Self| item.members.get(network).cloned().unwrap_or_default();
-            let difference = Difference::between(&of(self), &of(after))?;
+        let new = after
+            .members
+            .keys()
+            .filter(|network| !self.members.contains_key(*network));
+        for network in self.members.keys().chain(new) {
+            let [was, is] = [self, after].map(|item| item.members.get(network).map_or(&[][..], Vec::as_slice));
+            let difference = Difference::between(was, is)?;
             if !difference.is_empty() {
                 members.insert(network.clone(), difference);
             }
         }
         let id = self.id;
         Some(ServiceChange { id, endpoints, members })
+    }
+
+    fn is_alike_without_replicas(&self, other: &Self) -> bool {
+        let Self {
+            id,
+            namespace,
+            name,
+            endpoint_mode,
+            balance,
+            networks,
+            ports,
+            endpoints: _,
+            members: _,
+            policy,
+            ingress,
+        } = other;
+        (&self.id, &self.namespace, &self.name) == (id, namespace, name)
+            && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
+            && (&self.ports, &self.policy, &self.ingress) == (ports, policy, ingress)
     }
 
     /// Makes the change.

@@ -227,7 +227,7 @@ fn replica_item(state: &State, node: NodeId, id: ReplicaId) -> Option<ReplicaIte
 fn service_item(state: &State, service: &Service) -> ServiceItem {
     let mut endpoints: Vec<Endpoint> = state
         .replicas_of(service.id)
-        .filter_map(|replica| endpoint(state, replica))
+        .filter_map(|replica| endpoint(state, service, replica))
         .collect();
     endpoints.sort();
     // Kept for as long as the service does not change, for all nodes that route to it.
@@ -285,9 +285,9 @@ fn is_routed_from(networks: &Networks, service: &Service) -> bool {
 }
 
 /// A ready replica on a node that is there: a node without a lease gets no traffic.
-fn endpoint(state: &State, replica: &Replica) -> Option<Endpoint> {
-    let node = state.node(replica.node?)?;
-    if !replica.is_endpoint() || node.status != NodeStatus::Ready {
+fn endpoint(state: &State, service: &Service, replica: &Replica) -> Option<Endpoint> {
+    let node = state.node(replica.node.filter(|_| replica.is_endpoint())?)?;
+    if node.status != NodeStatus::Ready {
         return None;
     }
     Some(Endpoint {
@@ -295,13 +295,12 @@ fn endpoint(state: &State, replica: &Replica) -> Option<Endpoint> {
         node: node.id,
         address: replica.address?,
         slot: replica.slot,
-        earlier_ports: earlier_ports(state, replica).unwrap_or_default(),
+        earlier_ports: earlier_ports(state, service, replica).unwrap_or_default(),
     })
 }
 
 /// Published ports that lead elsewhere in a replica of an earlier revision.
-fn earlier_ports(state: &State, replica: &Replica) -> Option<Box<[EarlierPort]>> {
-    let service = state.service(replica.service)?;
+fn earlier_ports(state: &State, service: &Service, replica: &Replica) -> Option<Box<[EarlierPort]>> {
     if service.revision == replica.revision || service.ports.is_empty() {
         return None;
     }

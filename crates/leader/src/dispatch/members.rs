@@ -1,6 +1,6 @@
 //! Which nodes take part in which networks: those that have replicas there which have not ended, or containers run by hand.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use gantry_model::container::Attached;
@@ -14,27 +14,28 @@ pub type Networks = BTreeSet<Arc<str>>;
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Members {
-    /// The networks of each service.
-    services: BTreeMap<ServiceId, Vec<String>>,
-    /// How many replicas and containers each node has on a network.
-    nodes: BTreeMap<Arc<str>, BTreeMap<NodeId, u32>>,
+    services: BTreeMap<ServiceId, Presence>,
+    /// How many services and containers each node has on a network.
+    nodes: HashMap<Arc<str>, BTreeMap<NodeId, u32>>,
     /// The same the other way round.
     networks: BTreeMap<NodeId, Networks>,
 }
 
-/// The networks of a service.
-pub fn networks(service: &Service) -> Vec<String> {
-    service.networks.keys().cloned().collect()
+/// Where a service is.
+#[derive(Debug, Default)]
+struct Presence {
+    networks: Vec<String>,
+    /// How many replicas it has on each node that has any, in order of node.
+    nodes: Vec<(NodeId, u32)>,
 }
 
 impl Members {
     /// As a state has them.
     pub fn of(state: &State) -> Self {
-        let services = state.services().map(|service| (service.id, networks(service)));
-        let mut members = Self {
-            services: services.collect(),
-            ..Self::default()
-        };
+        let mut members = Self::default();
+        for service in state.services() {
+            members.join(service.id, Some(service));
+        }
         for replica in state.replicas() {
             members.replace(None, Some(replica));
         }
@@ -44,24 +45,39 @@ impl Members {
         members
     }
 
-    /// A service that is new, or has no replicas, is on these networks.
-    pub fn know(&mut self, service: ServiceId, networks: Vec<String>) {
-        self.services.insert(service, networks);
+    /// The service is on the networks of this record from now on, or gone. Returns the nodes that it takes along.
+    pub fn join(&mut self, id: ServiceId, record: Option<&Service>) -> Vec<NodeId> {
+        let mut presence = self.services.remove(&id).unwrap_or_default();
+        let nodes: Vec<NodeId> = presence.nodes.iter().map(|(node, _)| *node).collect();
+        let mut networks: Vec<String> = record.iter().flat_map(|one| one.networks.keys()).cloned().collect();
+        networks.shrink_to_fit();
+        for node in &nodes {
+            for network in &networks {
+                self.enter_network(network, *node);
+            }
+            for network in &presence.networks {
+                self.leave_network(network, *node);
+            }
+        }
+        presence.networks = networks;
+        self.services.insert(id, presence);
+        self.forget_if_nowhere(id);
+        nodes
     }
 
-    /// The service is gone, and so are its replicas.
-    pub fn forget(&mut self, service: ServiceId) {
-        self.services.remove(&service);
-    }
-
-    /// Whether the networks of the service are known.
-    pub fn knows(&self, service: ServiceId) -> bool {
-        self.services.contains_key(&service)
+    fn forget_if_nowhere(&mut self, id: ServiceId) {
+        if self
+            .services
+            .get(&id)
+            .is_some_and(|one| one.networks.is_empty() && one.nodes.is_empty())
+        {
+            self.services.remove(&id);
+        }
     }
 
     /// Nodes that take part in any network of the service.
     pub fn nodes_with(&self, service: ServiceId) -> impl Iterator<Item = NodeId> + '_ {
-        let networks = self.services.get(&service).into_iter().flatten();
+        let networks = self.services.get(&service).into_iter().flat_map(|one| &one.networks);
         let nodes = networks.filter_map(|network| self.nodes.get(network.as_str()));
         nodes.flat_map(BTreeMap::keys).copied()
     }
@@ -111,16 +127,28 @@ impl Members {
     }
 
     fn enter(&mut self, service: ServiceId, node: NodeId) -> bool {
+        let nodes = &mut self.services.entry(service).or_default().nodes;
+        match nodes.binary_search_by_key(&node, |(node, _)| *node) {
+            Ok(place) => {
+                nodes[place].1 += 1;
+                return false;
+            }
+            Err(place) => nodes.insert(place, (node, 1)),
+        }
         self.for_each_network(service, |members, network| members.enter_network(network, node))
     }
 
     /// Whether `act` gave news for any network of the service.
     fn for_each_network(&mut self, service: ServiceId, act: impl Fn(&mut Self, &str) -> bool) -> bool {
-        let Some(networks) = self.services.get_mut(&service).map(std::mem::take) else {
+        let Some(networks) = self
+            .services
+            .get_mut(&service)
+            .map(|one| std::mem::take(&mut one.networks))
+        else {
             return false;
         };
         let news = networks.iter().filter(|network| act(self, network)).count();
-        self.services.insert(service, networks);
+        self.services.entry(service).or_default().networks = networks;
         news > 0
     }
 
@@ -133,7 +161,20 @@ impl Members {
     }
 
     fn leave(&mut self, service: ServiceId, node: NodeId) -> bool {
-        self.for_each_network(service, |members, network| members.leave_network(network, node))
+        let Some(Presence { nodes, .. }) = self.services.get_mut(&service) else {
+            return false;
+        };
+        let Ok(place) = nodes.binary_search_by_key(&node, |(node, _)| *node) else {
+            return false;
+        };
+        nodes[place].1 -= 1;
+        if nodes[place].1 > 0 {
+            return false;
+        }
+        nodes.remove(place);
+        let left = self.for_each_network(service, |members, network| members.leave_network(network, node));
+        self.forget_if_nowhere(service);
+        left
     }
 
     fn leave_network(&mut self, network: &str, node: NodeId) -> bool {

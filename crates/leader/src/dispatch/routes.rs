@@ -10,13 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::assignment::ItemKey;
-use gantry_model::object::{Node, Replica};
+use gantry_model::object::{Node, Replica, Service};
 use gantry_model::{NodeId, ReplicaId, ServiceId};
 use gantry_state::{Change, Object, State};
 
 use super::ingress;
 use super::items::{changes_peer, changes_set, changes_status, data_keys, is_routed_everywhere};
-use super::members::{Members, networks};
 use super::newcomers::Newcomers;
 use super::shared::Shared;
 
@@ -158,23 +157,9 @@ impl Routes {
             self.note(&state, change, &mut news);
         }
         self.state = state;
-        if news.recount {
-            // Those that were on its networks before, and those that are now.
-            let services: Vec<ServiceId> = news.services.iter().copied().collect();
-            services
-                .iter()
-                .for_each(|service| self.tell_routers(*service, &mut news));
-            for node in self.nodes_with_any(&services) {
-                let pending = news.of(node);
-                (pending.networks, pending.left) = (true, true);
-            }
-            self.shared.members = Members::of(&self.state);
-        }
         for service in std::mem::take(&mut news.services) {
+            self.shared.forget(&ItemKey::Service(service));
             self.tell_routers(service, &mut news);
-        }
-        for id in &news.gone {
-            self.shared.members.forget(*id);
         }
         self.deliver(news)
     }
@@ -183,7 +168,9 @@ impl Routes {
         let objects = (change.before.as_deref(), change.after.as_deref());
         match objects {
             (Some(Object::Replica(_)), _) | (_, Some(Object::Replica(_))) => self.note_replica(state, change, news),
-            (Some(Object::Service(_)), _) | (_, Some(Object::Service(_))) => self.note_service(state, change, news),
+            (Some(Object::Service(one)), _) | (_, Some(Object::Service(one))) => {
+                self.note_service(one.id, change, news)
+            }
             (Some(Object::Node(node)), _) | (_, Some(Object::Node(node))) => {
                 let pending = news.of(node.id);
                 pending.keys.insert(ItemKey::Node);
@@ -226,49 +213,42 @@ impl Routes {
         let (before, after) = (replica_in(&change.before), replica_in(&change.after));
         let elsewhere = self.shared.members.replace(before, after);
         let was_there = before.is_some_and(|before| before.node.is_some() && before.holds_resources());
-        for replica in [before, after].into_iter().flatten() {
-            news.services.insert(replica.service);
-            let Some(node) = replica.node else { continue };
-            let pending = news.of(node);
+        // Its service never changes, nor does its node once it has one; before that no node knows of it.
+        let Some((replica, node)) = after.or(before).and_then(|one| Some((one, one.node?))) else {
+            return;
+        };
+        news.services.insert(replica.service);
+        let pending = news.of(node);
+        pending.networks |= elsewhere;
+        pending.left |= elsewhere && was_there;
+        // What the node reported itself is no news to it.
+        let wish = |replica: Option<&Replica>| replica.map(|one| (one.node, one.desired));
+        if wish(before) != wish(after) {
             pending.keys.insert(ItemKey::Replica(replica.id));
             pending.keys.extend(data_keys(state, replica));
-            pending.networks |= elsewhere;
-            pending.left |= elsewhere && was_there;
         }
     }
 
-    fn note_service(&mut self, state: &State, change: &Change, news: &mut News) {
-        for object in [&change.before, &change.after].into_iter().flatten() {
-            if let Object::Service(service) = object.as_ref() {
-                news.everyone.extend(ingress::secrets(service).map(ItemKey::Data));
+    fn note_service(&mut self, id: ServiceId, change: &Change, news: &mut News) {
+        let (before, after) = (service_in(&change.before), service_in(&change.after));
+        news.services.insert(id);
+        for service in [before, after].into_iter().flatten() {
+            news.everyone.extend(ingress::secrets(service).map(ItemKey::Data));
+            if is_routed_everywhere(service) {
+                news.everyone.insert(ItemKey::Service(id));
             }
         }
-        let of = |object: &Option<Arc<Object>>| match object.as_deref() {
-            Some(Object::Service(service)) => Some((service.id, networks(service), is_routed_everywhere(service))),
-            _ => None,
-        };
-        let (before, after) = (of(&change.before), of(&change.after));
-        for (id, names, everywhere) in [&before, &after].into_iter().flatten() {
-            news.services.insert(*id);
-            if *everywhere {
-                news.everyone.insert(ItemKey::Service(*id));
-            }
-            if !self.shared.members.knows(*id) {
-                self.shared.members.know(*id, names.clone());
-            }
+        if before
+            .zip(after)
+            .is_some_and(|(before, after)| before.networks.keys().eq(after.networks.keys()))
+        {
+            return;
         }
-        let names = |side: &Option<(ServiceId, Vec<String>, bool)>| side.as_ref().map(|(_, names, _)| names.clone());
-        let id = before.as_ref().or(after.as_ref()).map(|(id, ..)| *id);
-        // Replicas were counted by the networks that it had.
-        let counted = |id| {
-            self.state.replicas_of(id).next().is_some() || before.is_some() && state.replicas_of(id).next().is_some()
-        };
-        if names(&before) != names(&after) && id.is_some_and(counted) {
-            news.recount = true;
-        } else if after.is_none() {
-            news.gone.extend(id);
-        } else if let (Some(id), Some(names)) = (id, names(&after)) {
-            self.shared.members.know(id, names);
+        // Those on the networks that it leaves.
+        self.tell_routers(id, news);
+        for node in self.shared.members.join(id, after) {
+            let pending = news.of(node);
+            (pending.networks, pending.left) = (true, true);
         }
     }
 
@@ -281,11 +261,6 @@ impl Routes {
         for node in self.shared.members.nodes_with(service) {
             news.of(node).keys.insert(ItemKey::Service(service));
         }
-    }
-
-    fn nodes_with_any(&self, services: &[ServiceId]) -> BTreeSet<NodeId> {
-        let replicas = services.iter().flat_map(|service| self.state.replicas_of(*service));
-        replicas.filter_map(|replica| replica.node).collect()
     }
 
     /// Puts the news where the sessions take it from.
@@ -319,6 +294,13 @@ fn node_in(object: &Option<Arc<Object>>) -> Option<&Node> {
     }
 }
 
+fn service_in(object: &Option<Arc<Object>>) -> Option<&Service> {
+    match object.as_deref() {
+        Some(Object::Service(service)) => Some(service),
+        _ => None,
+    }
+}
+
 fn replica_in(object: &Option<Arc<Object>>) -> Option<&Replica> {
     match object.as_deref() {
         Some(Object::Replica(replica)) => Some(replica),
@@ -333,10 +315,6 @@ struct News {
     everyone: BTreeSet<ItemKey>,
     /// For all nodes that route to them.
     services: BTreeSet<ServiceId>,
-    /// Services that are gone.
-    gone: BTreeSet<ServiceId>,
-    /// A service with replicas is on other networks now.
-    recount: bool,
 }
 
 impl News {

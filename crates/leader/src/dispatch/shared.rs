@@ -9,10 +9,10 @@ use gantry_model::assignment::{Item, ItemKey, ServiceChange};
 use gantry_model::object::Service;
 use gantry_model::outline::Outline;
 use gantry_model::{NodeId, ServiceId};
-use gantry_state::{Change, Object, State};
+use gantry_state::{Change, Key, Object, State};
 
 use super::cache::Cache;
-use super::items::{changes_peer, changes_set, changes_status, common_item, is_routed_everywhere};
+use super::items::{changes_peer, common_item, is_routed_everywhere};
 use super::members::Members;
 use super::sent::Made;
 
@@ -92,7 +92,7 @@ impl Shared {
         self.changes.forget_unused();
     }
 
-    /// The state went on: `state` is that after the change, and maybe after further ones.
+    /// The state went on: `state` is that after the change, and maybe after further ones. Whoever knows which services it concerns has them forgotten.
     pub fn changed(&mut self, state: &State, change: &Change) {
         if let Some(Object::Service(before)) = change.before.as_deref() {
             self.remove(before);
@@ -100,29 +100,13 @@ impl Shared {
         if let Some(Object::Service(after)) = change.after.as_deref() {
             self.insert(after);
         }
-        for object in [&change.before, &change.after].into_iter().flatten() {
-            match object.as_ref() {
-                Object::Service(service) => self.forget(&ItemKey::Service(service.id)),
-                Object::Replica(replica) if changes_set(change) => self.forget(&ItemKey::Service(replica.service)),
-                Object::Node(node) => {
-                    if changes_peer(change) {
-                        self.meet(state, node.id);
-                    }
-                    if changes_status(change) {
-                        for replica in state.replicas_on(node.id) {
-                            self.forget(&ItemKey::Service(replica.service));
-                        }
-                    }
-                }
-                Object::Data(data) => self.forget(&ItemKey::Data(data.id)),
-                Object::Replica(_)
-                | Object::Cluster(_)
-                | Object::Revision(_)
-                | Object::Image(_)
-                | Object::Tag(_)
-                | Object::Token(_)
-                | Object::Registry(_) => {}
-            }
+        if let Key::Node(id) = change.key
+            && changes_peer(change)
+        {
+            self.meet(state, id);
+        }
+        if let Key::Data(id) = change.key {
+            self.forget(&ItemKey::Data(id));
         }
     }
 
@@ -141,7 +125,8 @@ impl Shared {
         }
     }
 
-    fn forget(&mut self, key: &ItemKey) {
+    /// What was made under the key is out of date.
+    pub fn forget(&mut self, key: &ItemKey) {
         let (Some(made), ItemKey::Service(id)) = (self.items.remove(key), key) else {
             return;
         };

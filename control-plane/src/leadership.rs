@@ -128,10 +128,9 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
 }
 
 fn begin(context: &Arc<Context>, term: u64) -> Leading {
-    let (state, feed) = context.raft.watch_from();
-    let (handle, reports) = TermHandle::new(term, state);
+    let (handle, reports) = TermHandle::new(term);
     let handle = Arc::new(handle);
-    tokio::spawn(route(context.clone(), handle.clone(), feed));
+    tokio::spawn(route(context.clone(), handle.clone()));
     context.term.store(Some(handle.clone()));
     context.term_begun.send_replace(term);
     let controller = tokio::spawn(lead(context.clone(), handle.clone(), reports));

@@ -13,7 +13,7 @@ use gantry_env::{Env, System};
 use gantry_model::{Class, Problem, ServerId};
 use gantry_pki::Identity;
 use gantry_raft::{Options, Replicated};
-use gantry_rpc::{Channels, Credentials, WithLimits};
+use gantry_rpc::{Channels, Credentials, Crowd, WithLimits};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_ending;
 use tokio::net::TcpListener;
@@ -56,6 +56,8 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let server = server_id(&identity)?;
     let credentials = Credentials::new(identity)?;
     let channels = Channels::new(credentials.clone());
+    let crowd =
+        Crowd::start().map_err(|error| Problem::new(Class::Exhausted, "threads for agents", error.to_string()))?;
     let options = Options::new(server, config.advertise.clone(), raft_dir);
     let raft = Replicated::open(options, Arc::new(GrpcTransport::new(channels.clone()))).await?;
     let context = Arc::new(Context {
@@ -69,10 +71,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     });
 
     let stop = CancellationToken::new();
-    let serving = tokio::spawn(gantry_rpc::serve(
+    let serving = tokio::spawn(gantry_rpc::serve_with_crowd(
         listener,
         credentials.clone(),
         routes(&context),
+        Some(crowd),
         stop.clone(),
     ));
     let heeding = tokio::spawn(session::listen(context.clone(), config.listen, stop.clone()));

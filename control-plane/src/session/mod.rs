@@ -138,6 +138,7 @@ impl Session for SessionService {
             Some(lost) => self.leading_after(&lost).await?,
             None => self.leading()?,
         };
+        term.lateness.watch(&self.context.env);
         let mut incoming = request.into_inner();
         let (introduction, will_say) =
             introduction(node, incoming.next().await).map_err(|problem| from_problem(&problem))?;

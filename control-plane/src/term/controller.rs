@@ -31,8 +31,13 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
         term.leases().extend(node.id, deadline);
     }
     tokio::spawn(summon(context.clone(), term.clone()));
+    // It looks at every replica.
+    let number = term.term;
+    let Ok(controller) = tokio::task::spawn_blocking(move || Controller::begin(number, state)).await else {
+        return;
+    };
     let mut driver = Driver {
-        controller: Controller::begin(term.term, state),
+        controller,
         context,
         term,
         feed,
@@ -154,7 +159,7 @@ impl Driver {
         for node in self.controller.take_arrived() {
             self.term.leases().grant(node, deadline);
         }
-        let allowed = self.lateness.at(now, TICK_MAX);
+        let allowed = self.lateness.at(now, TICK_MAX).max(self.term.lateness.at(now));
         let expired = self.term.leases().take_expired(now.saturating_sub(allowed));
         for node in expired {
             if self.controller.take_down(node) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_model::DurationMs;
-use gantry_raft::{ChangeFeed, FeedError, Update};
+use gantry_raft::{FeedError, Update};
 
 use super::shared::TermHandle;
 use crate::context::Context;
@@ -20,8 +20,17 @@ fn pause_after_introduction(sessions: usize) -> DurationMs {
     INTRODUCTION_PAUSE + DurationMs(sessions as u64 / 2)
 }
 
-/// Routes changes until the term, or the server, ends. The feed begins where the handle did.
-pub async fn route(context: Arc<Context>, term: Arc<TermHandle>, mut feed: ChangeFeed) {
+/// Routes changes until the term, or the server, ends.
+pub async fn route(context: Arc<Context>, term: Arc<TermHandle>) {
+    let (state, mut feed) = context.raft.watch_from();
+    // It looks at every replica.
+    let begun = term.clone();
+    if tokio::task::spawn_blocking(move || begun.start_over(state))
+        .await
+        .is_err()
+    {
+        return term.ended.cancel();
+    }
     let mut items_kept = tokio::time::interval(ITEMS_KEPT);
     // On the monotonic clock. The first newcomer is told of at once; those who come soon after it, together.
     let mut introduce_at = DurationMs::ZERO;

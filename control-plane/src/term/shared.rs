@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::encoded::Encoded;
 use super::joining::Joining;
+use super::lateness::SessionsLateness;
 
 /// Reports waiting for the controller; a session that finds it full waits, and with it its agent.
 pub const REPORTS_MAX: usize = 4096;
@@ -34,6 +35,8 @@ pub struct TermHandle {
     /// Held by the session whose set is made. Those of all nodes take seconds when a leader begins: one thread is enough for that,
     /// and the others hear agents in time.
     pub turn: Arc<Semaphore>,
+    /// How long heartbeats may wait to be read.
+    pub lateness: SessionsLateness,
     leases: Mutex<Leases>,
     acks: Mutex<Acknowledgements>,
     /// What agents measured, not yet seen by the controller.
@@ -93,9 +96,9 @@ impl Routed {
 }
 
 impl TermHandle {
-    /// A term that begins with a state, and the other end of its reports.
+    /// A term, and the other end of its reports. Sessions wait until it is given a state by [`TermHandle::start_over`].
     #[must_use]
-    pub fn new(term: u64, state: State) -> (Self, mpsc::Receiver<Vec<Op>>) {
+    pub fn new(term: u64) -> (Self, mpsc::Receiver<Vec<Op>>) {
         let (reports, receiver) = mpsc::channel(REPORTS_MAX);
         let handle = Self {
             term,
@@ -105,13 +108,13 @@ impl TermHandle {
             joining: Joining::default(),
             encoded: Encoded::default(),
             turn: Arc::new(Semaphore::new(1)),
+            lateness: SessionsLateness::default(),
             leases: Mutex::default(),
             acks: Mutex::default(),
             measured: Mutex::default(),
             routed: Mutex::default(),
             revision: watch::Sender::new(0),
         };
-        handle.start_over(state);
         (handle, receiver)
     }
 
@@ -240,7 +243,8 @@ mod tests {
     fn term() -> (State, TermHandle) {
         let mut state = State::default();
         write(&mut state, vec![node(1, "192.0.2.1:7601")]);
-        let (term, _) = TermHandle::new(1, state.clone());
+        let (term, _) = TermHandle::new(1);
+        term.start_over(state.clone());
         (state, term)
     }
 

@@ -15,6 +15,14 @@ use gantry_state::State;
 /// busy. A node that was started anew meanwhile may have forgotten what it ran, so longer is not better.
 const RETURN_MAX: DurationMs = DurationMs::secs(5);
 
+/// So many nodes that come to a new leader keep it busy, while others stand in line, or give up and come again: no lease runs out for
+/// another [`CROWD_WAIT`]. A server greets several times as many in that time, and a small cluster never waits for this.
+const CROWD: u64 = 100;
+const CROWD_WAIT: DurationMs = DurationMs::secs(1);
+
+/// However many came: agents that were turned away try the other servers first, and pause for up to 2 s.
+const CROWD_WAIT_MAX: DurationMs = DurationMs::secs(10);
+
 /// Between two looks at whether nodes are back.
 const RETURN_LOOK: DurationMs = DurationMs(250);
 
@@ -29,6 +37,10 @@ pub struct Leases {
     inherited: Option<DurationMs>,
     /// Until when nodes may still come that have not in this term; none before one of them was missed.
     returns_until: Option<DurationMs>,
+    /// Nodes with a lease that came for the first time in this term, and were not made up for yet.
+    came: u64,
+    /// No lease runs out before this: see [`CROWD`].
+    crowded_until: DurationMs,
 }
 
 #[derive(Debug, Default)]
@@ -103,6 +115,7 @@ impl Leases {
     /// The node's session is `session` from now on; an older one is over.
     pub fn begin_session(&mut self, node: NodeId, session: SessionId) {
         let entry = self.nodes.entry(node).or_default();
+        self.came += u64::from(!entry.has_come && entry.deadline.is_some());
         (entry.session, entry.has_come) = (Some(session), true);
     }
 
@@ -143,7 +156,11 @@ impl Leases {
 
     /// The nodes whose lease has run out, and forgets their leases.
     pub fn take_expired(&mut self, now: DurationMs) -> Vec<NodeId> {
-        if now < self.none_before {
+        if self.came >= CROWD {
+            let more = DurationMs(std::mem::take(&mut self.came) * CROWD_WAIT.0 / CROWD);
+            self.crowded_until = (self.crowded_until.max(now) + more).min(now + CROWD_WAIT_MAX);
+        }
+        if now < self.none_before.max(self.crowded_until) {
             return Vec::new();
         }
         let is_silent = |entry: &Entry| !entry.has_come && entry.deadline.is_some_and(|deadline| deadline <= now);
@@ -230,6 +247,23 @@ mod tests {
             [NodeId(5)],
             "not for ever"
         );
+    }
+
+    #[test]
+    fn nodes_are_not_given_up_while_a_crowd_is_coming_before_them() {
+        let mut leases = Leases::default();
+        let mut now = DurationMs(100);
+        leases.inherit(now);
+        (0..=1_000).for_each(|id| leases.extend(NodeId(id), now));
+        for crowd in [0..700, 700..990, 990..1_000] {
+            for id in crowd.clone() {
+                leases.begin_session(NodeId(id), SessionId(id));
+                leases.extend(NodeId(id), DurationMs(600_000));
+            }
+            let gone = Vec::from_iter((crowd.end == 1_000).then_some(NodeId(1_000)));
+            assert_eq!(leases.take_expired(now), gone, "after {crowd:?}");
+            now += DurationMs::secs(5);
+        }
     }
 
     #[test]

@@ -69,6 +69,12 @@ impl Shelves {
         self.0[shelf / 64] >> (shelf % 64) & 1 == 1
     }
 
+    /// Whether they are all there are.
+    #[must_use]
+    pub fn are_all(&self) -> bool {
+        self.0.iter().all(|word| *word == u64::MAX)
+    }
+
     /// Whether there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -8,6 +8,7 @@
 mod caller;
 mod connect;
 mod credentials;
+mod crowd;
 mod enroll;
 mod limits;
 mod patience;
@@ -21,6 +22,7 @@ mod tls;
 pub use caller::{Caller, require};
 pub use connect::{Channels, ConnectFailure, Remote};
 pub use credentials::{Credentials, CredentialsError};
+pub use crowd::Crowd;
 pub use enroll::{Enrolled, enroll, enroll_channel};
 pub use limits::{
     CALL_TIMEOUT, CONNECT_TIMEOUT, CONNECTION_AGE_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, REPLY_BYTES_MAX,
@@ -28,4 +30,4 @@ pub use limits::{
 };
 pub use patience::Patience;
 pub use pool::{Repeat, ServerPool};
-pub use server::serve;
+pub use server::{serve, serve_with_crowd};

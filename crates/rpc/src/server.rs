@@ -3,6 +3,7 @@
 //! Members and the command line speak HTTP/2; clients of the image registry may speak HTTP/1.1. Both get the same routes, the
 //! same [`Caller`] and the same end.
 
+use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -15,10 +16,13 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use nix::sys::socket::{Backlog, listen};
+use rustls::server::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -29,8 +33,8 @@ use crate::limits::{
     HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, REPLACED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, STREAM_WINDOW_BYTES,
     STREAMS_MAX,
 };
-use crate::tls::ALPN_HTTP2;
-use crate::{Caller, Credentials};
+use crate::tls::{ALPN_AGENT, ALPN_HTTP2};
+use crate::{Caller, Credentials, Crowd};
 
 /// Pause after a failed accept: it fails for want of file descriptors, which others have to give back first.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -43,6 +47,16 @@ struct Shared {
     shutdown: CancellationToken,
     /// Over, whatever still runs.
     cut: CancellationToken,
+    connections: TaskTracker,
+    crowd: Option<Arc<Crowd>>,
+}
+
+impl Shared {
+    fn spawn(&self, threads: &Handle, work: impl Future<Output = Option<()>> + Send + 'static) {
+        // In a box, since what wraps a future holds it twice, and there is one for each node.
+        self.connections
+            .spawn_on(self.cut.clone().run_until_cancelled_owned(Box::pin(work)), threads);
+    }
 }
 
 /// Serves the routes to everybody who connects, until shutdown; then lets calls finish for a few seconds.
@@ -50,21 +64,33 @@ struct Shared {
 /// Each request carries a [`Caller`] in its extensions. Streams that never end by themselves should end at shutdown on their
 /// own: they are cut otherwise.
 pub async fn serve(listener: TcpListener, credentials: Credentials, routes: Routes, shutdown: CancellationToken) {
+    serve_with_crowd(listener, credentials, routes, None, shutdown).await;
+}
+
+/// As [`serve`]; the calls of agents, and the tasks that these spawn, run on the threads of `crowd`.
+pub async fn serve_with_crowd(
+    listener: TcpListener,
+    credentials: Credentials,
+    routes: Routes,
+    crowd: Option<Crowd>,
+    shutdown: CancellationToken,
+) {
+    // Whoever finds the usual queue of 128 full tries again after a whole second.
+    if let Err(error) = listen(&listener, Backlog::MAXALLOWABLE) {
+        tracing::debug!(%error, "little room for connections that come at once");
+    }
+    let connections = TaskTracker::new();
     let shared = Shared {
+        connections: connections.clone(),
+        crowd: crowd.map(Arc::new),
         credentials,
         router: routes.prepare().into_axum_router(),
         shutdown,
         cut: CancellationToken::new(),
     };
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    let connections = TaskTracker::new();
     while let Some((stream, remote, permit)) = next(&listener, &handshakes, &shared.shutdown).await {
-        let shared = shared.clone();
-        connections.spawn(async move {
-            let cut = shared.cut.clone();
-            cut.run_until_cancelled(connection(stream, remote, permit, shared))
-                .await;
-        });
+        shared.spawn(&Handle::current(), receive(stream, remote, permit, shared.clone()));
     }
     drop(listener);
     connections.close();
@@ -99,16 +125,42 @@ async fn next(
     shutdown.run_until_cancelled(accepted).await
 }
 
-async fn connection(stream: TcpStream, remote: SocketAddr, permit: OwnedSemaphorePermit, shared: Shared) {
-    // Subscribed before the handshake takes the credentials, so that no replacement falls in between.
-    let mut replacements = shared.credentials.replacements();
-    let Some(stream) = handshake(stream, remote, &shared.credentials).await else {
-        return;
+/// Reads the first message of the handshake, and has the rest done where it belongs. None when nothing comes of it.
+async fn receive(stream: TcpStream, remote: SocketAddr, permit: OwnedSemaphorePermit, shared: Shared) -> Option<()> {
+    let first = async {
+        stream.set_nodelay(true)?;
+        LazyConfigAcceptor::new(Acceptor::default(), stream).await
+    };
+    let begun = handshake(remote, first).await?;
+    let is_agent = begun
+        .client_hello()
+        .alpn()
+        .is_some_and(|mut offers| offers.any(|one| one == ALPN_AGENT));
+    let Some(crowd) = shared.crowd.as_ref().filter(|_| is_agent) else {
+        return Box::pin(connection(begun, remote, permit, shared)).await;
     };
     drop(permit);
-    let Some(caller) = caller(&stream, remote) else {
-        return;
-    };
+    // A socket wakes the threads that it is known to.
+    let (accepted, stream, theirs) = (begun.accepted, begun.io.into_std().ok()?, shared.clone());
+    let permit = crowd.turn().await?;
+    shared.spawn(crowd.threads(), async move {
+        let begun = StartHandshake::from_parts(accepted, TcpStream::from_std(stream).ok()?);
+        connection(begun, remote, permit, theirs).await
+    });
+    Some(())
+}
+
+async fn connection(
+    begun: StartHandshake<TcpStream>,
+    remote: SocketAddr,
+    permit: OwnedSemaphorePermit,
+    shared: Shared,
+) -> Option<()> {
+    // Subscribed before the handshake takes the credentials, so that no replacement falls in between.
+    let mut replacements = shared.credentials.replacements();
+    let stream = handshake(remote, begun.into_stream(shared.credentials.server_config())).await?;
+    drop(permit);
+    let caller = caller(&stream, remote)?;
     let _ended = caller.ended.clone().drop_guard();
     let age_max = age_max(&caller);
     let retired = async {
@@ -122,18 +174,15 @@ async fn connection(stream: TcpStream, remote: SocketAddr, permit: OwnedSemaphor
         }
     };
     serve_connection(stream, caller, shared.router.clone(), retired).await;
+    Some(())
 }
 
-async fn handshake(stream: TcpStream, remote: SocketAddr, credentials: &Credentials) -> Option<TlsStream<TcpStream>> {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%remote, %error, "connection lost before its handshake");
-        return None;
-    }
-    let accept = TlsAcceptor::from(credentials.server_config()).accept(stream);
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, accept).await {
-        Ok(Ok(stream)) => Some(stream),
+/// One step of a handshake.
+async fn handshake<T>(remote: SocketAddr, step: impl Future<Output = io::Result<T>>) -> Option<T> {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await {
+        Ok(Ok(done)) => Some(done),
         // A port check or load balancer probe connects and hangs up.
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+        Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             tracing::debug!(%remote, "connection closed before its handshake");
             None
         }

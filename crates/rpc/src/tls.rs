@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use gantry_model::object::Role;
 use gantry_pki::{AuthorityDigest, Identity, certificate_der, private_key_der};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -20,6 +21,8 @@ use crate::CredentialsError;
 const VERSIONS: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 const ALPN_HTTP1: &[u8] = b"http/1.1";
+/// Offered by agents and never chosen: it tells a server before the handshake that this is one of very many.
+pub(crate) const ALPN_AGENT: &[u8] = b"gantry-agent";
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
@@ -70,7 +73,11 @@ pub(crate) fn client_config(identity: &Identity) -> Result<ClientConfig, Credent
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, private_key_der(&identity.key_pem)?)
         .map_err(unusable)?;
-    Ok(without_resumption(config))
+    let mut config = without_resumption(config);
+    if identity.role == Role::Agent {
+        config.alpn_protocols.push(ALPN_AGENT.to_vec());
+    }
+    Ok(config)
 }
 
 /// Shows nothing, and accepts servers whose authority has the digest.

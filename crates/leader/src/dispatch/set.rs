@@ -71,8 +71,10 @@ impl NodeSet {
             held.alike(&wanted)
         });
         put.retain(|made| !kept.hold(&made.item.key()));
-        let peers = shared.peers_of(node).filter(|(id, _)| !kept.hold(&ItemKey::Peer(**id)));
-        put.extend(peers.map(|(_, peer)| peer.clone()));
+        if !kept.are_all() {
+            let peers = shared.peers_of(node).filter(|(id, _)| !kept.hold(&ItemKey::Peer(**id)));
+            put.extend(peers.map(|(_, peer)| peer.clone()));
+        }
         let increment = Increment {
             applies_to: 0,
             results_in: number,

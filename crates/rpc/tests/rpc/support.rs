@@ -10,7 +10,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::Role;
 use gantry_model::{Class, DurationMs, Problem, Timestamp};
 use gantry_pki::{Authority, Identity, Subject, Token, Validity};
-use gantry_rpc::{Channels, Credentials, Patience, Remote, WithLimits, require, serve, status};
+use gantry_rpc::{Channels, Credentials, Crowd, Patience, Remote, WithLimits, require, serve_with_crowd, status};
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
@@ -61,9 +61,14 @@ pub struct Gate {
     pub too_early: AtomicU32,
 }
 
+fn is_among_agents() -> bool {
+    std::thread::current().name() == Some("agents")
+}
+
 #[tonic::async_trait]
 impl Enrollment for Gate {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollReply>, Status> {
+        assert!(!is_among_agents(), "a newcomer does not wait for agents");
         let asked = self
             .too_early
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
@@ -93,6 +98,7 @@ impl Enrollment for Gate {
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<EnrollReply>, Status> {
         let peer = require(&request, &[Role::Agent])?;
+        assert!(is_among_agents(), "agents are served on their own threads");
         Ok(Response::new(EnrollReply {
             id: peer.id,
             ..EnrollReply::default()
@@ -126,7 +132,14 @@ pub fn server_on(listener: TcpListener, authority: &Authority, identity: Identit
     };
     let routes = Routes::new(EnrollmentServer::new(gate).with_limits());
     let stop = CancellationToken::new();
-    tokio::spawn(serve(listener, credentials.clone(), routes, stop.clone()));
+    let crowd = Crowd::start().expect("threads");
+    tokio::spawn(serve_with_crowd(
+        listener,
+        credentials.clone(),
+        routes,
+        Some(crowd),
+        stop.clone(),
+    ));
     Running {
         address,
         credentials,

@@ -7,6 +7,21 @@ use gantry_state::State;
 /// Shortest beginning of an id that is accepted.
 const ID_PREFIX_MIN: usize = 3;
 
+/// The services of a namespace; all when it is empty.
+#[must_use]
+pub fn services_within<'a>(state: &'a State, namespace: &str) -> Vec<&'a Service> {
+    if namespace.is_empty() {
+        return state.services().collect();
+    }
+    let Ok(namespace) = namespace.parse() else {
+        return Vec::new();
+    };
+    state
+        .services_in(&namespace)
+        .filter_map(|one| state.service(one.id))
+        .collect()
+}
+
 /// A service by `name`, `namespace/name` or id; without a namespace the name must be unique in the cluster.
 ///
 /// # Errors
@@ -16,12 +31,8 @@ pub fn service<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a 
     if let Some(service) = name.parse().ok().and_then(|id| state.service(id)) {
         return Ok(service);
     }
-    let matches: Vec<&Service> = state
-        .services()
-        .filter(|service| {
-            service.name.as_str() == name && (namespace.is_empty() || service.namespace.as_str() == namespace)
-        })
-        .collect();
+    let mut matches = services_within(state, namespace);
+    matches.retain(|service| service.name.as_str() == name);
     let object = if namespace.is_empty() {
         format!("service {name}")
     } else {
@@ -71,17 +82,21 @@ pub fn replicas<'a>(state: &'a State, namespace: &str, name: &str) -> Result<Vec
         return Ok(state.replicas_of(service.id).collect());
     }
     let (namespace, short) = name.split_once('/').unwrap_or((namespace, name));
-    let fits = |replica: &Replica| namespace.is_empty() || replica.namespace.as_str() == namespace;
-    let by_name: Vec<&Replica> = state
-        .replicas()
-        .filter(|replica| fits(replica) && replica.name() == short)
+    let named = short.rsplit_once('.').map(|(service, _)| service);
+    let services = services_within(state, namespace)
+        .into_iter()
+        .filter(|one| Some(one.name.as_str()) == named);
+    let by_name: Vec<&Replica> = services
+        .flat_map(|one| state.replicas_of(one.id))
+        .filter(|replica| replica.name() == short)
         .collect();
     if !by_name.is_empty() {
         return Ok(by_name);
     }
-    let by_id: Vec<&Replica> = state
-        .replicas()
-        .filter(|replica| short.len() >= ID_PREFIX_MIN && replica.id.to_string().starts_with(short))
+    let may_be_id = short.len() >= ID_PREFIX_MIN && named.is_none();
+    let all = may_be_id.then(|| state.replicas()).into_iter().flatten();
+    let by_id: Vec<&Replica> = all
+        .filter(|replica| replica.id.to_string().starts_with(short))
         .collect();
     if by_id.is_empty() {
         let problem = Problem::new(

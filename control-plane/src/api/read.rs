@@ -131,22 +131,15 @@ fn nodes(state: &State, filter: &Filter<'_>) -> Result<Vec<Document>, Problem> {
 
 fn services(state: &State, filter: &Filter<'_>) -> Result<Vec<Document>, Problem> {
     if filter.name.is_empty() {
-        let within = |namespace: &str| filter.namespace.is_empty() || namespace == filter.namespace;
-        return all(
-            "service",
-            state.services().filter(|service| within(service.namespace.as_str())),
-        );
+        return all("service", find::services_within(state, filter.namespace));
     }
     all("service", [find::service(state, filter.namespace, filter.name)?])
 }
 
 fn replicas(state: &State, filter: &Filter<'_>) -> Result<Vec<Document>, Problem> {
     if filter.name.is_empty() {
-        let within = |namespace: &str| filter.namespace.is_empty() || namespace == filter.namespace;
-        return all(
-            "replica",
-            state.replicas().filter(|replica| within(replica.namespace.as_str())),
-        );
+        let services = find::services_within(state, filter.namespace);
+        return all("replica", services.iter().flat_map(|one| state.replicas_of(one.id)));
     }
     all("replica", find::replicas(state, filter.namespace, filter.name)?)
 }

@@ -142,7 +142,9 @@ impl Agent {
                         self.servers.set_addresses(welcome.servers.clone());
                     }
                     // Every way out of it is a loss: an agent that is to vanish is cut off instead.
-                    let _ = self.hold(&mut conversation).await;
+                    if let Err(error) = self.hold(&mut conversation).await {
+                        eprintln!("{} lost its session: {error}", self.name);
+                    }
                     add(&self.ledger.lost, 1);
                     drop(open);
                     return true;

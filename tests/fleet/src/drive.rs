@@ -9,8 +9,10 @@ use anyhow::{Result, bail};
 use clap::Args;
 use futures::StreamExt;
 use gantry_api::v1::cluster_client::ClusterClient;
-use gantry_api::v1::{ApplyReply, Empty};
+use gantry_api::v1::{ApplyReply, Empty, ReadRequest};
+use gantry_api::{decode, kind};
 use gantry_model::Problem;
+use gantry_model::object::Replica;
 use gantry_pki::Identity;
 use gantry_rpc::{Credentials, Repeat, ServerPool, WithLimits};
 use serde_json::{Value, json};
@@ -80,6 +82,7 @@ impl Driver {
                 let pause = Duration::from_millis(pause.parse()?);
                 self.more(namespace, count.parse()?, pause).await
             }
+            ["placed", namespace, replica] => Ok(placed(&self.pool, namespace, replica).await),
             ["status"] => Ok(status(&self.pool).await),
             _ => bail!("not a command: {line}"),
         }
@@ -150,6 +153,25 @@ async fn probe(pool: ServerPool, pause: Duration, stopped: watch::Receiver<bool>
         tokio::time::sleep(pause).await;
     }
     json!({ "took": distribution(took), "problems": problems })
+}
+
+/// Whether a replica has a node.
+async fn placed(pool: &ServerPool, namespace: &str, replica: &str) -> Value {
+    let call = |channel| async move {
+        let request = ReadRequest {
+            kind: kind::REPLICA.into(),
+            namespace: namespace.into(),
+            name: replica.into(),
+            stale: true,
+        };
+        ClusterClient::new(channel).with_limits().read(request).await
+    };
+    let found = pool.call(Repeat::Harmless, call).await.unwrap_or_default();
+    let mut replicas = found
+        .items
+        .iter()
+        .flat_map(|document| decode::<Replica>(document, kind::REPLICA));
+    json!({ "at": micros(), "placed": replicas.any(|replica| replica.node.is_some()) })
 }
 
 async fn status(pool: &ServerPool) -> Value {

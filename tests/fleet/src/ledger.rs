@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
+
+use crate::peers::Directory;
 
 /// Arrivals kept between two questions; later ones are counted only.
 const ARRIVALS_MAX: usize = 100_000;
@@ -35,6 +37,7 @@ macro_rules! ledger {
         #[derive(Debug, Default)]
         pub struct Ledger {
             $($(#[$doc])* pub $name: AtomicU64,)*
+            directory: Mutex<Directory>,
             arrivals: Mutex<Vec<Arrival>>,
             told: Mutex<HashMap<u64, Told>>,
         }
@@ -86,6 +89,11 @@ ledger! {
 }
 
 impl Ledger {
+    /// The nodes that agents were told of.
+    pub fn directory(&self) -> MutexGuard<'_, Directory> {
+        self.directory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Notes an arrival.
     pub fn arrived(&self, arrival: Arrival) {
         let mut arrivals = self.arrivals.lock().unwrap_or_else(PoisonError::into_inner);

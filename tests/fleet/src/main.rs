@@ -14,6 +14,7 @@ mod crowd;
 mod drive;
 mod ledger;
 mod node;
+mod peers;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
@@ -29,7 +30,7 @@ struct Arguments {
 enum Role {
     /// Plays agents: `counts`, `arrivals`, `told`, `vanish COUNT`
     Agents(crowd::Options),
-    /// Calls the API: `apply PREFIX COUNT SIZES WORKERS`, `probe MILLISECONDS`, `stop`, `more NAMESPACE COUNT MILLISECONDS`, `status`
+    /// Calls the API: `apply PREFIX COUNT SIZES WORKERS`, `probe MILLISECONDS`, `stop`, `more NAMESPACE COUNT MILLISECONDS`, `placed NAMESPACE REPLICA`, `status`
     Drive(drive::Options),
 }
 
@@ -41,6 +42,8 @@ fn main() -> Result<()> {
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
+        // Agents take turns: by default those beyond the 256 of a thread's own queue hardly get one.
+        .global_queue_interval(2)
         .enable_all()
         .build()?;
     runtime.block_on(async {

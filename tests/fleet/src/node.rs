@@ -18,6 +18,7 @@ use serde::Deserialize;
 use crate::application::OPEN;
 use crate::clock::micros;
 use crate::ledger::{Arrival, Ledger, add, subtract};
+use crate::peers::Peers;
 
 /// Reports in one message, as of a real agent.
 const STATUSES_PER_MESSAGE: usize = 1000;
@@ -92,6 +93,7 @@ pub struct Node {
     set: u64,
     /// Of all items that it holds: no other trace is kept of those that are no replicas.
     prints: HashMap<ItemKey, u64>,
+    peers: Peers,
     outline: Outline,
     /// The service that every node routes to.
     open: Option<ServiceId>,
@@ -130,6 +132,7 @@ impl Node {
             watched,
             set: 0,
             prints: HashMap::new(),
+            peers: Peers::default(),
             outline: Outline::default(),
             open: None,
             replicas: HashMap::new(),
@@ -147,13 +150,18 @@ impl Node {
 
     /// It holds an item of that print now, or none.
     fn hold(&mut self, key: ItemKey, print: Option<u64>) {
-        let former = match print {
-            Some(print) => {
-                self.outline.add(&key, print);
-                self.prints.insert(key, print)
-            }
-            None => self.prints.remove(&key),
+        let former = match (key, print) {
+            (ItemKey::Peer(_), _) => self.peers.hold(self.ledger.directory().enter(key, print), print),
+            (_, Some(print)) => self.prints.insert(key, print),
+            (_, None) => self.prints.remove(&key),
         };
+        self.exchange(key, former, print);
+    }
+
+    fn exchange(&mut self, key: ItemKey, former: Option<u64>, print: Option<u64>) {
+        if let Some(print) = print {
+            self.outline.add(&key, print);
+        }
         if let Some(former) = former {
             self.outline.remove(&key, former);
         }
@@ -170,8 +178,16 @@ impl Node {
 
     /// A complete set begins: only what lies on these shelves stays. Returns the replicas that do.
     fn clear(&mut self, kept: &Shelves) -> HashSet<ReplicaId> {
-        let gone: Vec<ItemKey> = self.prints.keys().filter(|key| !kept.hold(key)).copied().collect();
-        gone.into_iter().for_each(|key| self.hold(key, None));
+        if !kept.are_all() && !self.prints.is_empty() {
+            let gone: Vec<ItemKey> = self
+                .prints
+                .keys()
+                .chain(self.ledger.directory().keys())
+                .filter(|key| !kept.hold(key))
+                .copied()
+                .collect();
+            gone.into_iter().for_each(|key| self.hold(key, None));
+        }
         let replicas = self.replicas.keys().copied();
         replicas.filter(|id| kept.hold(&ItemKey::Replica(*id))).collect()
     }
@@ -205,8 +221,12 @@ impl Node {
         }
         let mut prints = set.prints.iter().copied();
         for document in &set.put {
+            let print = prints.next();
+            if self.take_known(print) {
+                continue;
+            }
             let seen: Seen = decode(document, kind::ITEM)?;
-            let (key, print) = (seen.key()?, prints.next());
+            let key = seen.key()?;
             if let ItemKey::Service(id) = key
                 && seen
                     .namespace
@@ -214,6 +234,11 @@ impl Node {
                     .is_some_and(|namespace| namespace.as_str() == OPEN)
             {
                 self.open = Some(id);
+            }
+            if let (ItemKey::Service(id), Some(print)) = (key, print)
+                && self.open != Some(id)
+            {
+                self.ledger.directory().services.insert(print, id);
             }
             self.told(key, print);
             self.hold(key, print);
@@ -240,6 +265,19 @@ impl Node {
         }
         self.set = set.results_in;
         Ok(Taken::Applied(self.set))
+    }
+
+    /// Takes an item in that another agent of the process has read already, if it is one.
+    fn take_known(&mut self, print: Option<u64>) -> bool {
+        let Some(known) = print else { return false };
+        let peer = self.ledger.directory().find(known);
+        if let Some((place, key)) = peer {
+            let former = self.peers.hold(place, print);
+            self.exchange(key, former, print);
+            return true;
+        }
+        let service = self.ledger.directory().services.get(&known).copied();
+        service.map(|id| self.hold(ItemKey::Service(id), print)).is_some()
     }
 
     fn put(&mut self, seen: Seen) -> Result<Option<ReplicaId>, Problem> {

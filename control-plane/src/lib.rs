@@ -14,6 +14,7 @@ mod enrollment;
 mod init;
 mod join;
 mod leadership;
+mod memory;
 mod peer;
 mod registry;
 mod renewal;

@@ -28,7 +28,7 @@ use crate::init::{forget_bootstrap, identity_dir, read_bootstrap};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::registry::Registry;
 use crate::session::{self, SessionService};
-use crate::{join, leadership, renewal};
+use crate::{join, leadership, memory, renewal};
 
 /// Runs a server until `shutdown`; it then hands leadership on, if it leads.
 ///
@@ -80,6 +80,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     ));
     let heeding = tokio::spawn(session::listen(context.clone(), config.listen, stop.clone()));
     let leading = tokio::spawn(leadership::follow(context.clone(), stop.clone()));
+    let releasing = tokio::spawn(memory::release_after_bursts(context.clone(), stop.clone()));
     let renewing = tokio::spawn(renewal::renew_server(
         context.clone(),
         credentials,
@@ -101,7 +102,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     tracing::info!("stopping");
     context.raft.clone().shutdown().await;
     stop.cancel();
-    let _ = tokio::join!(serving, heeding, leading, renewing);
+    let _ = tokio::join!(serving, heeding, leading, releasing, renewing);
     entered
 }
 

@@ -177,18 +177,21 @@ impl SnapshotFile {
 fn write(path: &Path, meta: &SnapshotMeta, state: &State) -> io::Result<()> {
     let head = crate::codec::encode(&Head { meta: meta.clone() })?;
     let length = u32::try_from(head.len()).map_err(io::Error::other)?;
-    let mut writer = Hashing {
-        inner: BufWriter::with_capacity(BUFFER_BYTES, File::create(path)?),
-        hasher: Sha256::new(),
-    };
+    // The encoder writes a few bytes at a time.
+    let mut writer = BufWriter::with_capacity(
+        BUFFER_BYTES,
+        Hashing {
+            inner: File::create(path)?,
+            hasher: Sha256::new(),
+        },
+    );
     writer.write_all(MAGIC)?;
     writer.write_all(&length.to_le_bytes())?;
     writer.write_all(&head)?;
     rmp_serde::encode::write_named(&mut writer, state).map_err(io::Error::other)?;
-    let Hashing { mut inner, hasher } = writer;
+    let Hashing { mut inner, hasher } = writer.into_inner().map_err(io::IntoInnerError::into_error)?;
     inner.write_all(&hasher.finalize())?;
-    let file = inner.into_inner().map_err(io::IntoInnerError::into_error)?;
-    file.sync_all()
+    inner.sync_all()
 }
 
 fn read(path: &Path) -> io::Result<Loaded> {

@@ -103,7 +103,7 @@ pub struct Controller {
 #[derive(Debug, Default)]
 struct Decided {
     /// Services that were looked at.
-    services: BTreeSet<ServiceId>,
+    services: Vec<ServiceId>,
     /// Replicas that the fleet has as if the transaction were committed.
     replicas: Vec<ReplicaId>,
 }
@@ -354,7 +354,7 @@ impl Controller {
             self.pending.push_front(report);
         }
         self.fleet.restore(&self.state, &decided.replicas);
-        self.work.put_back(decided.services);
+        self.work.put_back(decided.services.into_iter());
     }
 
     /// One pass: what each service needs, and where new replicas go.
@@ -364,7 +364,7 @@ impl Controller {
         (memory, monotonic): (Memory<'_>, DurationMs),
         ids: &mut dyn FnMut(ServiceId) -> ReplicaId,
     ) {
-        let mut left: BTreeSet<ServiceId> = self.work.take(transaction.at, SERVICES_PER_PASS);
+        let mut left = self.work.take(transaction.at, SERVICES_PER_PASS);
         let mut homeless: Vec<Request> = Vec::new();
         let (state, least) = (self.state.clone(), OnceCell::new());
         let acks = LiveAcks {
@@ -373,22 +373,21 @@ impl Controller {
             memory,
             monotonic,
         };
-        let (mut written, mut later) = (BTreeSet::new(), BTreeSet::new());
-        while let Some(service) = left.pop_first() {
+        let (mut written, mut later) = (BTreeSet::new(), Vec::new());
+        while let Some(service) = left.pop_front() {
             if self.in_flight.len() + transaction.ops.len() + homeless.len() >= OPS_PER_PASS {
-                left.insert(service);
+                left.push_front(service);
                 break;
             }
             match self.decide_service(service, transaction, &acks, (ids, &mut written)) {
                 Some(requests) => {
                     homeless.extend(requests);
-                    self.decided.services.insert(service);
+                    self.decided.services.push(service);
                 }
-                None => drop(later.insert(service)),
+                None => later.push(service),
             }
         }
-        left.append(&mut later);
-        self.work.put_back(left);
+        self.work.put_back(later.into_iter().chain(left));
         self.place(&homeless, transaction);
     }
 

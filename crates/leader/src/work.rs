@@ -3,8 +3,7 @@
 //! **Invariant:** pure, and only a hint: whatever is looked at is decided from the stored state, so looking too often is
 //! harmless, and a new leader starts by looking at everything.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use gantry_model::object::{Replica, Service};
@@ -17,11 +16,9 @@ use gantry_state::{Change, Key, Object, State};
 #[derive(Debug, Default)]
 pub struct Work {
     /// Something happened to them.
-    dirty: BTreeSet<ServiceId>,
+    dirty: Line,
     /// Nothing is known of them yet, in this term: most need nothing, and there may be very many.
     unseen: BTreeSet<ServiceId>,
-    /// The last of the dirty ones that was taken: the turn goes round.
-    last: Option<ServiceId>,
     wakes: Wakes,
     /// Services that may have replicas that drain, with the revision that every node must have in effect before the first of
     /// them may stop.
@@ -74,7 +71,7 @@ impl Work {
             }
             progressed.extend(progress(change));
             if frees_room(change) {
-                self.dirty.append(&mut self.without_room);
+                self.dirty.extend(std::mem::take(&mut self.without_room));
             }
             if let Some(node) = changed_node(change) {
                 self.dirty
@@ -109,8 +106,8 @@ impl Work {
 
     /// There are other nodes to run on, or they take something else: that matters where a node is missing, or each has a replica.
     fn note_ground(&mut self) {
-        self.dirty.append(&mut self.without_room);
-        self.dirty.extend(&self.per_node);
+        self.dirty.extend(std::mem::take(&mut self.without_room));
+        self.dirty.extend(self.per_node.iter().copied());
     }
 
     /// The service has replicas that found no room.
@@ -173,7 +170,7 @@ impl Work {
     /// Whether there are services to look at that no pass has come to. Those that woke up in vain are not among them.
     #[must_use]
     pub fn has_unseen(&self) -> bool {
-        !self.dirty.is_empty() || !self.unseen.is_empty()
+        !self.dirty.order.is_empty() || !self.unseen.is_empty()
     }
 
     /// Whether there is something to look at.
@@ -182,42 +179,47 @@ impl Work {
         self.has_unseen() || self.next_wake().is_some_and(|at| at <= now)
     }
 
-    /// Takes services to look at now, `most` of them: first those that something happened to.
-    pub fn take(&mut self, now: Timestamp, most: usize) -> BTreeSet<ServiceId> {
+    /// Takes services to look at now, `most` of them: first those that something happened to, in the order in which it did.
+    pub fn take(&mut self, now: Timestamp, most: usize) -> VecDeque<ServiceId> {
         while let Some(due) = self.wakes.take(now) {
             self.dirty.insert(due);
         }
-        let mut taken = self.take_dirty(most);
-        while taken.len() < most
-            && let Some(service) = self.unseen.pop_first()
-        {
-            taken.insert(service);
-        }
-        taken
+        let next = || match self.dirty.pop() {
+            Some(service) => Some(self.unseen.take(&service).unwrap_or(service)),
+            None => self.unseen.pop_first(),
+        };
+        std::iter::from_fn(next).take(most).collect()
     }
 
-    fn take_dirty(&mut self, most: usize) -> BTreeSet<ServiceId> {
-        if self.dirty.len() <= most {
-            self.last = None;
-            return std::mem::take(&mut self.dirty);
+    /// Puts services back that were not dealt with: they are the next.
+    pub fn put_back(&mut self, services: impl DoubleEndedIterator<Item = ServiceId>) {
+        for service in services.rev().filter(|service| self.dirty.members.insert(*service)) {
+            self.dirty.order.push_front(service);
         }
-        let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
-        let next = self.dirty.range((after, Bound::Unbounded)).chain(&self.dirty);
-        let taken: Vec<ServiceId> = next.take(most).copied().collect();
-        self.last = taken.last().copied();
-        for service in &taken {
-            self.dirty.remove(service);
+    }
+}
+
+/// Services in the order in which they came, each once. So those of one application are placed together, which puts them on few
+/// nodes, and each node has few networks to be told of.
+#[derive(Debug, Default)]
+struct Line {
+    order: VecDeque<ServiceId>,
+    members: BTreeSet<ServiceId>,
+}
+
+impl Line {
+    fn insert(&mut self, service: ServiceId) {
+        if self.order.back() != Some(&service) && self.members.insert(service) {
+            self.order.push_back(service);
         }
-        taken.into_iter().collect()
     }
 
-    /// Puts services back that were not dealt with.
-    pub fn put_back(&mut self, mut services: BTreeSet<ServiceId>) {
-        // The larger one stays where it is: in a large cluster many passes put most of it back.
-        if services.len() > self.dirty.len() {
-            std::mem::swap(&mut services, &mut self.dirty);
-        }
-        self.dirty.extend(services);
+    fn extend(&mut self, services: impl IntoIterator<Item = ServiceId>) {
+        services.into_iter().for_each(|service| self.insert(service));
+    }
+
+    fn pop(&mut self) -> Option<ServiceId> {
+        self.members.take(&self.order.pop_front()?)
     }
 }
 
@@ -306,9 +308,9 @@ mod tests {
         work.wake(ONE, Some(Timestamp(9)));
         assert_eq!(work.next_wake(), Some(Timestamp(7)));
         assert!(!work.is_pending(Timestamp(6)));
-        assert_eq!(work.take(Timestamp(8), 9), BTreeSet::from([TWO]));
+        assert_eq!(work.take(Timestamp(8), 9), [TWO]);
         work.wake(TWO, None);
-        assert_eq!(work.take(Timestamp(9), 9), BTreeSet::from([ONE]));
+        assert_eq!(work.take(Timestamp(9), 9), [ONE]);
         assert_eq!(work.next_wake(), None);
     }
 
@@ -322,14 +324,14 @@ mod tests {
         assert!(!work.is_pending(Timestamp(0)));
         assert_eq!(work.awaited_revision(), Some(10));
         work.note_acknowledgement(15);
-        assert_eq!(work.take(Timestamp(0), 9), BTreeSet::from([ONE, TWO]));
+        assert_eq!(work.take(Timestamp(0), 9), [ONE, TWO]);
         work.note_acknowledgement(16);
         assert!(!work.is_pending(Timestamp(0)), "that look has to come first");
         assert_eq!(work.awaited_revision(), None);
         work.set_draining(ONE, None);
         work.set_draining(TWO, Some(20));
         work.note_acknowledgement(20);
-        assert_eq!(work.take(Timestamp(0), 9), BTreeSet::from([TWO]));
+        assert_eq!(work.take(Timestamp(0), 9), [TWO]);
     }
 
     #[test]
@@ -339,18 +341,16 @@ mod tests {
             unseen: (1..=9).map(service).collect(),
             ..Work::default()
         };
-        work.dirty = (5..=8).map(service).collect();
+        work.dirty.extend([7, 5, 6, 5, 8].map(service));
         let mut take = |again: &[u64]| {
             let taken = work.take(Timestamp(0), 3);
             work.dirty.extend(again.iter().copied().map(service));
             taken.into_iter().map(|id| id.0).collect::<Vec<_>>()
         };
-        assert_eq!(take(&[5, 6, 7]), [5, 6, 7]);
-        assert_eq!(take(&[]), [5, 6, 8], "8 waited longest");
-        assert_eq!(take(&[]), [1, 2, 7]);
-        assert_eq!(take(&[]), [3, 4, 5]);
-        assert_eq!(take(&[]), [6, 7, 8]);
-        assert_eq!((take(&[]), take(&[])), (vec![9], vec![]));
+        assert_eq!(take(&[5, 6, 7]), [7, 5, 6]);
+        assert_eq!(take(&[]), [8, 5, 6], "8 waited longest");
+        assert_eq!(take(&[]), [7, 1, 2]);
+        assert_eq!((take(&[]), take(&[])), (vec![3, 4, 9], vec![]));
         assert!(!work.is_pending(Timestamp(0)));
     }
 
@@ -359,7 +359,7 @@ mod tests {
         let mut work = Work::default();
         work.lacks_room(TWO);
         work.note_ground();
-        work.put_back(BTreeSet::from([ONE]));
-        assert_eq!(work.take(Timestamp(0), 9), BTreeSet::from([ONE, TWO]));
+        work.put_back([ONE].into_iter());
+        assert_eq!(work.take(Timestamp(0), 9), [ONE, TWO]);
     }
 }

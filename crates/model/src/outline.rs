@@ -106,7 +106,7 @@ fn numbers<const COUNT: usize>(bytes: &[u8]) -> Option<[u64; COUNT]> {
     Some(words.map(u64::from_le_bytes))
 }
 
-/// Shelf and weight of an item. Servers and agents of different versions have to agree on it.
+/// Shelf and weight of an item. Where a server and an agent of different versions do not agree on it, more is sent than need be.
 fn place(key: &ItemKey, print: u64) -> (usize, u64) {
     let (kind, id) = match key {
         ItemKey::Node => (1, 0),
@@ -115,8 +115,10 @@ fn place(key: &ItemKey, print: u64) -> (usize, u64) {
         ItemKey::Peer(id) => (4, id.0),
         ItemKey::Data(id) => (5, id.0),
     };
+    // Other nodes are many and seldom change: on shelves of their own they are not sent again for the sake of a service.
+    let half = usize::from(matches!(key, ItemKey::Peer(_))) * SHELVES / 2;
     let key = mixed(mixed(kind) ^ id);
-    (key as usize % SHELVES, mixed(key ^ mixed(print)))
+    (half + key as usize % (SHELVES / 2), mixed(key ^ mixed(print)))
 }
 
 /// Spreads over 64 bits: the finalizer of SplitMix64 (Steele, Lea, Flood 2014).

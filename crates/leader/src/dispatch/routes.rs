@@ -156,8 +156,9 @@ impl Routes {
             self.shared.changed(&state, change);
             self.note(&state, change, &mut news);
         }
-        self.state = state;
+        let before = std::mem::replace(&mut self.state, state);
         for service in std::mem::take(&mut news.services) {
+            self.shared.recall(&before, service);
             self.shared.forget(&ItemKey::Service(service));
             self.tell_routers(service, &mut news);
         }

@@ -428,6 +428,11 @@ mod tests {
         };
         let (mut held, mut changes_told) = (whole(&state), 0);
         for step in 0..60 {
+            if step % 6 == 3 {
+                // A long rest.
+                routes.forget_unused();
+                routes.forget_unused();
+            }
             // One more, and one less: each step another state that some node may know.
             let ops = place(21 + step)
                 .into_iter()

@@ -19,6 +19,9 @@ use super::sent::Made;
 /// Nodes are told at different times, and of a service that changes without a pause each may know another state.
 const FORMER_MAX: usize = 8;
 
+/// With fewer replicas the item of a service is hardly longer than what is different about it.
+const RECALLED_MIN: usize = 8;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Shared {
@@ -122,6 +125,14 @@ impl Shared {
         };
         if let Some(former) = former {
             self.outline_of_peers.remove(&key, former.print);
+        }
+    }
+
+    /// A service is about to change that may have been at rest for so long that its item was forgotten. Nodes have it as this state does,
+    /// and without that each would be sent all its endpoints for the one that is different.
+    pub fn recall(&mut self, state: &State, service: ServiceId) {
+        if self.former.get(&service).is_none() && state.replicas_of(service).nth(RECALLED_MIN - 1).is_some() {
+            self.item(state, &ItemKey::Service(service));
         }
     }
 

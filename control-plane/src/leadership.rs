@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::registry::keep_copies;
-use crate::term::{TermHandle, keep_certificates, keep_tunnel_keys, lead, route};
+use crate::term::{Standby, TermHandle, keep_certificates, keep_tunnel_keys, lead, route};
 
 /// Longest time without a majority for which sessions wait; by then another leader has mostly been elected.
 const GRACE_MAX: DurationMs = DurationMs::secs(2);
@@ -89,13 +89,19 @@ fn remaining(since: DurationMs, now: DurationMs, grace: DurationMs) -> Option<Du
 pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
     let mut leadership = context.raft.leadership();
     let mut leading: Option<Leading> = None;
+    let mut standby: Option<Standby> = None;
     loop {
         let now = leadership.borrow_and_update().clone();
         let (monotonic, grace) = (context.env.monotonic(), grace(context.timing().lease));
         let life = leading.as_mut().map(|leading| leading.life(&now, monotonic, grace));
         if life.is_none_or(|life| life == Life::Over) {
             end(&context, leading.take()).await;
-            leading = now.is_leader.then(|| begin(&context, now.term));
+            let ready = standby.take().unwrap_or_else(|| Standby::begin(context.clone()));
+            if now.is_leader {
+                leading = Some(begin(&context, now.term, ready));
+            } else {
+                standby = Some(ready);
+            }
         }
         let limit = async {
             match life {
@@ -127,13 +133,13 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
     end(&context, leading.take()).await;
 }
 
-fn begin(context: &Arc<Context>, term: u64) -> Leading {
+fn begin(context: &Arc<Context>, term: u64, standby: Standby) -> Leading {
     let (handle, reports) = TermHandle::new(term);
     let handle = Arc::new(handle);
     tokio::spawn(route(context.clone(), handle.clone()));
     context.term.store(Some(handle.clone()));
     context.term_begun.send_replace(term);
-    let controller = tokio::spawn(lead(context.clone(), handle.clone(), reports));
+    let controller = tokio::spawn(lead(context.clone(), handle.clone(), reports, standby));
     tokio::spawn(keep_certificates(context.clone(), handle.clone()));
     tokio::spawn(keep_tunnel_keys(context.clone(), handle.clone()));
     tokio::spawn(keep_copies(context.clone(), term, handle.ended.clone()));

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::lateness::Lateness;
 use super::shared::TermHandle;
+use super::standby::{Prepared, Standby};
 use super::summons::summon;
 use crate::context::Context;
 
@@ -23,21 +24,18 @@ use crate::context::Context;
 const TICK_MAX: DurationMs = DurationMs(100);
 
 /// Leads until the term ends. Returns when leadership or the server is gone.
-pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::Receiver<Vec<Op>>) {
-    let (state, feed) = context.raft.watch_from();
+pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::Receiver<Vec<Op>>, standby: Standby) {
+    let Some(Prepared { state, fleet, feed }) = standby.take_over().await else {
+        return;
+    };
     let deadline = context.env.monotonic() + context.timing().lease;
     term.leases().inherit(deadline);
     for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
         term.leases().extend(node.id, deadline);
     }
     tokio::spawn(summon(context.clone(), term.clone()));
-    // It looks at every replica.
-    let number = term.term;
-    let Ok(controller) = tokio::task::spawn_blocking(move || Controller::begin(number, state)).await else {
-        return;
-    };
     let mut driver = Driver {
-        controller,
+        controller: Controller::with_fleet(term.term, state, fleet),
         context,
         term,
         feed,

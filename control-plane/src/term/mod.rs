@@ -7,6 +7,7 @@ mod joining;
 mod lateness;
 mod router;
 mod shared;
+mod standby;
 mod summons;
 mod tunnels;
 
@@ -15,4 +16,5 @@ pub use controller::lead;
 pub use encoded::Encoded;
 pub use router::route;
 pub use shared::{Bell, TermHandle};
+pub use standby::Standby;
 pub use tunnels::keep_tunnel_keys;

@@ -142,6 +142,13 @@ impl Controller {
     /// The controller of a term, from the state as this server has it.
     #[must_use]
     pub fn begin(term: u64, state: State) -> Self {
+        let fleet = Fleet::from_state(&state);
+        Self::with_fleet(term, state, fleet)
+    }
+
+    /// The same with a fleet that has followed all changes up to that state: then no replica needs to be looked at.
+    #[must_use]
+    pub fn with_fleet(term: u64, state: State, fleet: Fleet) -> Self {
         let mut autoscaler = Autoscaler::default();
         autoscaler.look_at(&state);
         Self {
@@ -149,7 +156,7 @@ impl Controller {
             rebalancer: Rebalancer::begin(&state),
             term,
             arrived: ready(&state).collect(),
-            fleet: Fleet::from_state(&state),
+            fleet,
             work: Work::everything(&state),
             state,
             pending: VecDeque::new(),

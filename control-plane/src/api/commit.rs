@@ -28,6 +28,9 @@ impl Context {
     where
         F: FnMut(&State) -> Result<Decision, Problem>,
     {
+        if let Some(committed) = self.commit_as_leader(&mut decide).await? {
+            return Ok(committed);
+        }
         let mut last = String::new();
         for _ in 0..ATTEMPTS_MAX {
             let state = self.raft.linearizable().await?;
@@ -44,6 +47,28 @@ impl Context {
             }
         }
         Err(Problem::new(Class::Conflict, "", format!("{last}, {ATTEMPTS_MAX} times in a row")).remedy("try again"))
+    }
+
+    /// Spares the round that confirms the view, since the write does that. None when nothing was written: then nothing is confirmed, neither
+    /// that there is nothing to do nor why it cannot be done.
+    async fn commit_as_leader(
+        &self,
+        decide: impl FnOnce(&State) -> Result<Decision, Problem>,
+    ) -> Result<Option<Committed>, Problem> {
+        let Some((state, term)) = self.raft.as_leader().await else {
+            return Ok(None);
+        };
+        let Some(decision) = decide(&state)
+            .ok()
+            .filter(|decision| !decision.transaction.ops.is_empty())
+        else {
+            return Ok(None);
+        };
+        let write = decision.transaction.clone().requiring(Precondition::Term(term));
+        Ok(match self.raft.propose(write).await?.outcome {
+            Outcome::Committed { revision } => Some(Committed { decision, revision }),
+            Outcome::Refused(_) => None,
+        })
     }
 }
 

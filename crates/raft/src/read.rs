@@ -61,6 +61,16 @@ impl Replicated {
         }
     }
 
+    /// A state that holds all that this server has committed as the leader, and its term; none when it does not lead. Nobody is asked,
+    /// so another may lead by now: it is only for deciding a write that requires that term, whose commit proves that nobody did.
+    pub async fn as_leader(&self) -> Option<(State, u64)> {
+        let timeout = Duration::from_millis(self.inner.options.heartbeat_ms);
+        let asked = self.inner.raft.get_read_log_id(ReadPolicy::LeaseRead);
+        let (read, _) = tokio::time::timeout(timeout, asked).await.ok()?.ok()?;
+        let is_applied = self.inner.applied(read.index(), timeout).await;
+        is_applied.then(|| (self.state(), read.committed_leader_id().term))
+    }
+
     /// The index that a majority confirmed after this call, together with everybody else who asks meanwhile.
     async fn confirmed(&self) -> Confirmed {
         let (answer, runs) = self.inner.rounds.join();

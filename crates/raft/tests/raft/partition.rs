@@ -1,6 +1,7 @@
 //! A minority accepts nothing and serves nothing stale; healed, all agree.
 
 use gantry_raft::{ProposeError, ReadError};
+use gantry_state::{Outcome, Precondition, Refusal};
 
 use crate::harness::{Cluster, committed, put, put_all, tag};
 
@@ -85,5 +86,41 @@ async fn a_server_that_was_alone_does_not_disturb_the_leader_when_it_returns() {
     cluster.converged().await;
     assert_eq!(cluster.server(leader).leadership().borrow().term, term);
     assert_eq!(cluster.leader().await, leader);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_leader_decided_without_asking_is_not_written_once_another_leads() {
+    let cluster = Cluster::of(3, |_| ()).await;
+    // On a busy machine the lease may have lapsed just then.
+    let seen = async {
+        loop {
+            let leader = cluster.leader().await;
+            committed(cluster.server(leader).propose(put(1)).await);
+            if let Some(view) = cluster.server(leader).as_leader().await {
+                return (leader, view);
+            }
+        }
+    };
+    let (old, (state, term)) = tokio::time::timeout(std::time::Duration::from_secs(30), seen)
+        .await
+        .expect("a leader has a view");
+    assert!(state.tag(&tag(1)).is_some());
+    let others = cluster.others(old);
+    assert!(cluster.server(others[0]).as_leader().await.is_none());
+    let write = |number| put(number).requiring(Precondition::Term(term));
+    committed(cluster.server(old).propose(write(2)).await);
+    cluster.net.part(&[old], &others);
+    let new = cluster.leader_among(&others).await;
+    let late = cluster
+        .server(new)
+        .propose(write(3))
+        .await
+        .expect("there is a majority");
+    assert!(
+        matches!(late.outcome, Outcome::Refused(Refusal::Term { .. })),
+        "{late:?}"
+    );
+    cluster.net.heal();
     cluster.stop_all().await;
 }

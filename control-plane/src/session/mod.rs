@@ -25,13 +25,13 @@ use gantry_model::outline::Outline;
 use gantry_model::{Class, DurationMs, ImageReference, NodeId, Problem, SessionId};
 use gantry_rpc::require;
 use gantry_rpc::status::{from_problem, not_leader, to_problem};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::record;
 use crate::context::{Context, Timing};
 use crate::registry::{by_load, holder, holders, is_known, own_name};
-use crate::term::{Bell, Encoded, TermHandle};
+use crate::term::{Bell, Encoded, Line, Place, TermHandle, Turn};
 use outgoing::Outgoing;
 use pulse::Source;
 pub use pulse::{Pulses, listen};
@@ -280,8 +280,8 @@ enum Due {
 /// What a session's loop wakes up for.
 enum Wake {
     Agent(Option<Result<AgentMessage, Status>>),
-    Pending,
-    Turn(OwnedSemaphorePermit),
+    Pending(Line),
+    Turn(Turn),
     /// Datagrams arrive, or have ceased to.
     Pulse,
     TermEnded,
@@ -310,17 +310,29 @@ impl SessionTask {
 
     async fn follow(&mut self, incoming: &mut Streaming<AgentMessage>, bell: &Bell) -> Result<(), Problem> {
         self.welcome().await?;
+        let (mut place, mut line) = (Place::default(), Line::Elsewhere);
         loop {
-            match self.select(incoming, bell).await {
+            if self.due > Due::Nothing && !self.session.is_awaiting() {
+                place.take(
+                    &self.term.turns,
+                    if self.due == Due::Complete { Line::Own } else { line },
+                );
+            }
+            match self.select(incoming, bell, &mut place).await {
                 Wake::Agent(None) => return Ok(()),
                 Wake::Agent(Some(Err(status))) => return Err(to_problem(&status, "session")),
-                Wake::Agent(Some(Ok(message))) => self.hear(message).await?,
-                Wake::Pending => self.due = self.due.max(Due::Increment),
-                Wake::Turn(turn) => self.tell(turn).await?,
+                Wake::Agent(Some(Ok(message))) => place.meanwhile(self.hear(message)).await?,
+                Wake::Pending(news) => (self.due, line) = (self.due.max(Due::Increment), line.max(news)),
+                Wake::Turn(turn) => {
+                    line = Line::Elsewhere;
+                    self.tell(turn).await?;
+                }
                 Wake::Pulse => {
                     let heard = self.pulse.as_ref().is_some_and(|pulse| pulse.is_heard());
                     tracing::info!(node = %self.node, session = %self.id, heard, "heartbeats as datagrams");
-                    self.send(server_message::Message::Pulses(v1::Pulses { heard })).await?;
+                    place
+                        .meanwhile(self.send(server_message::Message::Pulses(v1::Pulses { heard })))
+                        .await?;
                 }
                 Wake::TermEnded => {
                     return Err(Problem::new(
@@ -334,7 +346,7 @@ impl SessionTask {
         }
     }
 
-    async fn select(&self, incoming: &mut Streaming<AgentMessage>, bell: &Bell) -> Wake {
+    async fn select(&self, incoming: &mut Streaming<AgentMessage>, bell: &Bell, place: &mut Place) -> Wake {
         let quiet = self.quiet_until.saturating_sub(self.context.env.monotonic());
         let pending = async {
             if quiet > DurationMs::ZERO {
@@ -352,9 +364,9 @@ impl SessionTask {
         tokio::select! {
             () = self.term.ended.cancelled() => Wake::TermEnded,
             message = incoming.next() => Wake::Agent(message),
-            Ok(turn) = self.term.turn.clone().acquire_owned(), if self.due > Due::Nothing && !self.session.is_awaiting() => Wake::Turn(turn),
-            () = bell.urgent.notified() => Wake::Pending,
-            () = pending => Wake::Pending,
+            turn = place.turn() => Wake::Turn(turn),
+            () = bell.urgent.notified() => Wake::Pending(Line::Own),
+            () = pending => Wake::Pending(Line::Elsewhere),
             () = pulse => Wake::Pulse,
         }
     }
@@ -390,7 +402,7 @@ impl SessionTask {
         self.send(server_message::Message::Assignments(assignments)).await
     }
 
-    async fn tell(&mut self, turn: OwnedSemaphorePermit) -> Result<(), Problem> {
+    async fn tell(&mut self, turn: Turn) -> Result<(), Problem> {
         let due = std::mem::take(&mut self.due);
         let (told, quiet) = {
             let mut routed = self.term.routed();
@@ -401,7 +413,7 @@ impl SessionTask {
             };
             (told, quiet(routed.routes.sessions()))
         };
-        drop(turn);
+        turn.pass();
         match told {
             Told::Increment(increment) => {
                 self.quiet_until = quiet_until(self.quiet_until, self.context.env.monotonic(), quiet);

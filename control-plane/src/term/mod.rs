@@ -10,6 +10,7 @@ mod shared;
 mod standby;
 mod summons;
 mod tunnels;
+mod turns;
 
 pub use certificates::keep_certificates;
 pub use controller::lead;
@@ -18,3 +19,4 @@ pub use router::route;
 pub use shared::{Bell, TermHandle};
 pub use standby::Standby;
 pub use tunnels::keep_tunnel_keys;
+pub use turns::{Line, Place, Turn};

@@ -7,12 +7,13 @@ use gantry_leader::dispatch::{Acknowledgements, Routes};
 use gantry_leader::{Figure, Leases, Session};
 use gantry_model::{NodeId, Problem};
 use gantry_state::{Change, Op, State};
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::encoded::Encoded;
 use super::joining::Joining;
 use super::lateness::SessionsLateness;
+use super::turns::Turns;
 
 /// Reports waiting for the controller; a session that finds it full waits, and with it its agent.
 pub const REPORTS_MAX: usize = 4096;
@@ -32,9 +33,8 @@ pub struct TermHandle {
     pub joining: Joining,
     /// Items of sets as they are sent.
     pub encoded: Encoded,
-    /// Held by the session whose set is made. Those of all nodes take seconds when a leader begins: one thread is enough for that,
-    /// and the others hear agents in time.
-    pub turn: Arc<Semaphore>,
+    /// Whose set is made next.
+    pub turns: Turns,
     /// How long heartbeats may wait to be read.
     pub lateness: SessionsLateness,
     leases: Mutex<Leases>,
@@ -107,7 +107,7 @@ impl TermHandle {
             acknowledged: Notify::new(),
             joining: Joining::default(),
             encoded: Encoded::default(),
-            turn: Arc::new(Semaphore::new(1)),
+            turns: Turns::default(),
             lateness: SessionsLateness::default(),
             leases: Mutex::default(),
             acks: Mutex::default(),

@@ -10,7 +10,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::Role;
 use gantry_model::{Class, DurationMs, Problem, Timestamp};
 use gantry_pki::{Authority, Identity, Subject, Token, Validity};
-use gantry_rpc::{Channels, Credentials, Crowd, Patience, Remote, WithLimits, require, serve_with_crowd, status};
+use gantry_rpc::{Channels, Credentials, Patience, Remote, WithLimits, require, serve, status};
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
@@ -61,14 +61,9 @@ pub struct Gate {
     pub too_early: AtomicU32,
 }
 
-fn is_among_agents() -> bool {
-    std::thread::current().name() == Some("agents")
-}
-
 #[tonic::async_trait]
 impl Enrollment for Gate {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollReply>, Status> {
-        assert!(!is_among_agents(), "a newcomer does not wait for agents");
         let asked = self
             .too_early
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
@@ -98,7 +93,6 @@ impl Enrollment for Gate {
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<EnrollReply>, Status> {
         let peer = require(&request, &[Role::Agent])?;
-        assert!(is_among_agents(), "agents are served on their own threads");
         Ok(Response::new(EnrollReply {
             id: peer.id,
             ..EnrollReply::default()
@@ -132,14 +126,7 @@ pub fn server_on(listener: TcpListener, authority: &Authority, identity: Identit
     };
     let routes = Routes::new(EnrollmentServer::new(gate).with_limits());
     let stop = CancellationToken::new();
-    let crowd = Crowd::start().expect("threads");
-    tokio::spawn(serve_with_crowd(
-        listener,
-        credentials.clone(),
-        routes,
-        Some(crowd),
-        stop.clone(),
-    ));
+    tokio::spawn(serve(listener, credentials.clone(), routes, stop.clone()));
     Running {
         address,
         credentials,

@@ -194,11 +194,15 @@ fn memory_with_swap_as_docker_counts_it() {
         ("memory/memory.limit_in_bytes", &bytes(64)),
         ("memory.max", &bytes(64)),
     );
-    lab.expect(
-        "one",
-        ("memory/memory.soft_limit_in_bytes", &bytes(32)),
-        ("memory.low", &bytes(32)),
-    );
+    if lab.keeps_reservations() {
+        lab.expect(
+            "one",
+            ("memory/memory.soft_limit_in_bytes", &bytes(32)),
+            ("memory.low", &bytes(32)),
+        );
+    } else {
+        eprintln!("SKIPPED: this kernel keeps no soft limit of memory");
+    }
     lab.expect(
         "one",
         ("memory/memory.memsw.limit_in_bytes", &bytes(96)),

@@ -88,6 +88,21 @@ impl Lab {
         }
     }
 
+    /// Linux 7.3 takes a soft limit of version 1 and keeps none. It is tried on the parent of the groups, once there is one.
+    pub fn keeps_reservations(&self) -> bool {
+        let mut mounts = self.layout.v1_mounts().into_iter();
+        mounts
+            .find(|(_, controllers)| controllers.contains(&Controller::Memory))
+            .is_none_or(|(mount, _)| {
+                let (file, bytes) = (
+                    mount.join(&self.parent).join("memory.soft_limit_in_bytes"),
+                    (1 << 30).to_string(),
+                );
+                std::fs::write(&file, &bytes).expect("it is taken");
+                std::fs::read_to_string(file).expect("it is there").trim() == bytes
+            })
+    }
+
     pub fn read_unified(&self, name: &str, file: &str) -> String {
         let path = unified_mount()
             .unwrap_or_default()

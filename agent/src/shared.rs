@@ -65,7 +65,7 @@ impl Surroundings {
     #[must_use]
     pub fn of(set: &AssignmentSet) -> Self {
         let measured = set.replicas().filter(|replica| {
-            let autoscale = replica.spec.autoscale.as_ref();
+            let autoscale = replica.spec.autoscale.as_deref();
             autoscale.is_some_and(Autoscale::measures_replicas)
         });
         Self {

@@ -27,6 +27,7 @@ pub async fn release_after_bursts(context: Arc<Context>, stop: CancellationToken
             calm.saturating_add(1)
         };
         if calm == CALM_LOOKS {
+            context.raft.release_applied();
             tokio::task::spawn_blocking(gantry_sys::memory::release_unused);
         }
     }

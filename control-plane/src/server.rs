@@ -8,7 +8,6 @@ use arc_swap::ArcSwapOption;
 use gantry_api::v1::cluster_server::ClusterServer;
 use gantry_api::v1::enrollment_server::EnrollmentServer;
 use gantry_api::v1::raft_server::RaftServer;
-use gantry_api::v1::session_server::SessionServer;
 use gantry_env::{Env, System};
 use gantry_model::{Class, Problem, ServerId};
 use gantry_pki::Identity;
@@ -111,7 +110,7 @@ fn routes(context: &Arc<Context>) -> Routes {
         .add_service(ClusterServer::new(ClusterService::new(context.clone())).with_limits())
         .add_service(EngineRelay::new(context.clone()))
         .add_service(NodeAgentRelay::new(context.clone()))
-        .add_service(SessionServer::new(SessionService::new(context.clone())).with_limits())
+        .add_service(SessionService::new(context.clone()))
         .add_service(
             RaftServer::new(RaftService::new(context.clone()))
                 .max_decoding_message_size(FRAME_BYTES_MAX)

@@ -81,7 +81,7 @@ pub(super) async fn launch(
     let ((image, mounts), place, ()) = (content?, place?, saved?);
     let options = options(parts, &record, watcher.as_ref()).map_err(|problem| ours(&problem))?;
     let check = effective_health(
-        record.spec.container.healthcheck.clone(),
+        record.spec.container.healthcheck.as_deref().cloned(),
         image.config.healthcheck.clone(),
     );
     let launch = Launch {

@@ -33,7 +33,7 @@ pub(super) enum Verdict {
 impl Checked {
     /// A container that was started then; none without a check, its own or its image's.
     pub(super) fn of(container: &ContainerSpec, image: &ImageConfig, started_at: Timestamp) -> Option<Self> {
-        let check = effective_health(container.healthcheck.clone(), image.healthcheck.clone())?;
+        let check = effective_health(container.healthcheck.as_deref().cloned(), image.healthcheck.clone())?;
         Some(Self {
             state: HealthState::new(Some(&check), started_at),
             shell: image.shell.clone(),

@@ -36,7 +36,7 @@ impl Values<'_> {
     /// When a placeholder is unknown.
     pub fn expand_container(&self, container: &ContainerSpec) -> Result<ContainerSpec, TemplateError> {
         let mut expanded = container.clone();
-        for (name, value) in &mut expanded.environment {
+        for (name, value) in expanded.environment.iter_mut() {
             if let Some(text) = value {
                 *text = self.expand(text, &format!("variable {name}"))?;
             }

@@ -323,7 +323,6 @@ impl Conversation {
 }
 
 fn update(assignments: &Assignments) -> Result<Update, Problem> {
-    let put = assignments.put.iter().map(|document| decode(document, kind::ITEM));
     let change = assignments
         .change
         .iter()
@@ -344,7 +343,7 @@ fn update(assignments: &Assignments) -> Result<Update, Problem> {
         results_in: assignments.results_in,
         kept,
         prints: assignments.prints.clone(),
-        put: put.collect::<Result<_, _>>()?,
+        put: gantry_api::rows::items(&assignments.put)?,
         change: change.collect::<Result<_, _>>()?,
         remove: remove.collect::<Result<_, _>>()?,
     })

@@ -47,9 +47,9 @@ pub(crate) fn spec() -> ServiceSpec {
         balance: Default::default(),
         ports: Vec::new(),
         expose: Vec::new(),
-        networks: BTreeMap::from([("default".parse().expect("a name"), NetworkAttachment::default())]),
-        depends_on: BTreeMap::new(),
-        labels: BTreeMap::new(),
+        networks: [("default".parse().expect("a name"), NetworkAttachment::default())].into(),
+        depends_on: Default::default(),
+        labels: Default::default(),
         restart_generation: 0,
         ..ServiceSpec::default()
     }

@@ -157,11 +157,11 @@ async fn a_guest_starts_when_its_host_is_ready_and_both_are_needed() {
     let spec = Arc::make_mut(&mut item.spec);
     spec.companions.remove(0);
     spec.companions[0].role = CompanionRole::Guest;
-    spec.container.healthcheck = Some(HealthCheck {
+    spec.container.healthcheck = Some(Box::new(HealthCheck {
         interval: DurationMs(20),
         retries: 1000,
         ..HealthCheck::with_defaults(HealthTest::Shell("true".into()))
-    });
+    }));
     agent.begin().await;
     agent.complete(vec![Item::Replica(item)]).await;
     until("it was checked", || place.machine.state().probes > 3).await;
@@ -194,11 +194,11 @@ async fn a_sidecar_whose_health_check_fails_is_started_again_and_the_replica_is_
     let (mut item, _, proxy) = accompanied();
     let spec = Arc::make_mut(&mut item.spec);
     spec.companions.remove(0);
-    spec.companions[0].container.healthcheck = Some(HealthCheck {
+    spec.companions[0].container.healthcheck = Some(Box::new(HealthCheck {
         interval: DurationMs(20),
         retries: 3,
         ..HealthCheck::with_defaults(HealthTest::Shell("true".into()))
-    });
+    }));
     agent.begin().await;
     agent.complete(vec![Item::Replica(item)]).await;
     until("it waits for the first check", || {

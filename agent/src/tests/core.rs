@@ -469,11 +469,11 @@ async fn an_unhealthy_container_is_started_again() {
     let mut agent = place.start();
     agent.begin().await;
     let mut checked = replica(1);
-    Arc::make_mut(&mut checked.spec).container.healthcheck = Some(HealthCheck {
+    Arc::make_mut(&mut checked.spec).container.healthcheck = Some(Box::new(HealthCheck {
         interval: DurationMs(20),
         retries: 2,
         ..HealthCheck::with_defaults(HealthTest::Shell("true".into()))
-    });
+    }));
     agent.complete(vec![Item::Replica(checked)]).await;
     until("it is ready", || {
         agent.shared.board.phase(ReplicaId(1)).is_some() && agent.observed(1).ready

@@ -378,7 +378,7 @@ fn service(name: &str, vip: Ipv4Addr) -> Item {
         name: name.parse().expect("a name"),
         endpoint_mode: Default::default(),
         balance: Default::default(),
-        networks: BTreeMap::from([("shop_default".to_string(), network)]),
+        networks: [("shop_default".to_string(), network)].into(),
         ports: Vec::new(),
         endpoints: Vec::new(),
         members: BTreeMap::new(),
@@ -498,7 +498,7 @@ fn files_environment_names_and_volumes_are_as_asked_for() {
         container.configs = vec![data_mount(1, "conf", "/etc/app.conf", 0o444)];
         container.secrets = vec![data_mount(2, "key", "/run/secrets/key", 0o400)];
         container.hostname = Some("{{.Service.Name}}-{{.Task.Slot}}".into());
-        container.environment = BTreeMap::from([("WHERE".into(), Some("{{.Node.Hostname}}".into()))]);
+        container.environment = [("WHERE".into(), Some("{{.Node.Hostname}}".into()))].into();
         container.mounts = vec![Mount {
             target: "/data".into(),
             read_only: false,
@@ -569,11 +569,11 @@ fn ends_and_failed_checks_lead_to_restarts_and_impossible_programs_are_rejected(
         let (mut client, _) = host.with_image().await;
 
         let mut checked = shell(2, SERVE);
-        Arc::make_mut(&mut checked.spec).container.healthcheck = Some(HealthCheck {
+        Arc::make_mut(&mut checked.spec).container.healthcheck = Some(Box::new(HealthCheck {
             interval: DurationMs(100),
             retries: 2,
             ..HealthCheck::with_defaults(HealthTest::Shell("echo sick; ! test -e /dev/shm/sick".into()))
-        });
+        }));
         let mut impossible = shell(3, "");
         Arc::make_mut(&mut impossible.spec).container.command = Some(vec!["/bin/absent".into()]);
         let mut absent = shell(4, "");

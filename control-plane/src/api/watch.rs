@@ -158,7 +158,7 @@ impl Watch {
                 .take_while(|event| event.sequence > *events_seen)
                 .collect();
             for event in new.into_iter().rev() {
-                let document = gantry_api::encode("event", event.as_ref());
+                let document = gantry_api::encode("event", &event);
                 let reply = WatchReply {
                     document: Some(document),
                     revision: state.revision(),

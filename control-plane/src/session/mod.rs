@@ -4,13 +4,13 @@
 //! routes say that something is pending for the node; it hands reports to the controller and acknowledgements to the term. It ends with the connection, with the term,
 //! or when the node opens a newer session.
 
-mod outgoing;
 mod pulse;
 pub(crate) mod report;
+mod stream;
 
 use std::sync::Arc;
 
-use futures::StreamExt;
+use bytes::Bytes;
 use gantry_api::v1::session_server::Session;
 use gantry_api::v1::{
     self, AgentMessage, Assignments, Empty, Hello, LocateImageReply, LocateImageRequest, RecordImagesRequest, Renewed,
@@ -24,17 +24,17 @@ use gantry_model::object::Role;
 use gantry_model::outline::Outline;
 use gantry_model::{Class, DurationMs, ImageReference, NodeId, Problem, SessionId};
 use gantry_rpc::require;
-use gantry_rpc::status::{from_problem, not_leader, to_problem};
+use gantry_rpc::status::{from_problem, not_leader};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::record;
 use crate::context::{Context, Timing};
 use crate::registry::{by_load, holder, holders, is_known, own_name};
-use crate::term::{Bell, Encoded, Line, Place, TermHandle, Turn};
-use outgoing::Outgoing;
+use crate::term::{Bell, Form, Line, Place, TermHandle, Turn};
 use pulse::Source;
 pub use pulse::{Pulses, listen};
+use stream::Incoming;
 
 /// Messages waiting for one agent; the session's task waits when it is full, and changes then coalesce.
 const OUTGOING_MAX: usize = 16;
@@ -106,6 +106,51 @@ impl SessionService {
         waited.unwrap_or_else(|_| self.leading())
     }
 
+    /// Opens a session; gives what is to be sent to its agent.
+    async fn begin(&self, request: Request<Incoming>) -> Result<mpsc::Receiver<Bytes>, Status> {
+        let node = agent_id(&request)?;
+        let term = match gantry_rpc::status::lost(&request) {
+            Some(lost) => self.leading_after(&lost).await?,
+            None => self.leading()?,
+        };
+        term.lateness.watch(&self.context.env);
+        let mut incoming = request.into_inner();
+        let hello = hello(node, incoming.next().await).map_err(|problem| from_problem(&problem))?;
+        let will_say = hello.will_say_what_it_holds;
+        let form = if hello.reads_rows { Form::Rows } else { Form::Plain };
+        let introduction = introduced(node, hello).map_err(|problem| from_problem(&problem))?;
+        let registered = self.register(&term, &introduction).await;
+        if !term
+            .reached(registered.map_err(|problem| from_problem(&problem))?)
+            .await
+        {
+            return Err(not_leader(None));
+        }
+        let id = self.context.env.session_id();
+        let (outgoing, answers) = mpsc::channel(OUTGOING_MAX);
+        let deadline = self.context.env.monotonic() + self.context.timing().lease;
+        let mut session = gantry_leader::Session::open(node, id, deadline, &mut term.leases(), &mut term.acks());
+        if will_say {
+            session = session.awaiting();
+        }
+        let task = SessionTask {
+            context: self.context.clone(),
+            term,
+            node,
+            id,
+            session,
+            outgoing,
+            form,
+            heard_ms: 0,
+            pulse: None,
+            quiet_until: DurationMs::ZERO,
+            due: Due::Complete,
+            inventory: None,
+        };
+        tokio::spawn(task.run(incoming, introduction.name));
+        Ok(answers)
+    }
+
     /// Stores the node as ready; returns the revision at which it is.
     async fn register(&self, term: &TermHandle, introduction: &Introduction) -> Result<u64, Problem> {
         if self.context.raft.state().node(introduction.id).is_none() {
@@ -130,47 +175,11 @@ fn agent_id<T>(request: &Request<T>) -> Result<NodeId, Status> {
 
 #[tonic::async_trait]
 impl Session for SessionService {
-    type OpenStream = Outgoing;
+    type OpenStream = futures::stream::Empty<Result<ServerMessage, Status>>;
 
-    async fn open(&self, request: Request<Streaming<AgentMessage>>) -> Result<Response<Self::OpenStream>, Status> {
-        let node = agent_id(&request)?;
-        let term = match gantry_rpc::status::lost(&request) {
-            Some(lost) => self.leading_after(&lost).await?,
-            None => self.leading()?,
-        };
-        term.lateness.watch(&self.context.env);
-        let mut incoming = request.into_inner();
-        let (introduction, will_say) =
-            introduction(node, incoming.next().await).map_err(|problem| from_problem(&problem))?;
-        let registered = self.register(&term, &introduction).await;
-        if !term
-            .reached(registered.map_err(|problem| from_problem(&problem))?)
-            .await
-        {
-            return Err(not_leader(None));
-        }
-        let id = self.context.env.session_id();
-        let (outgoing, answers) = mpsc::channel(OUTGOING_MAX);
-        let deadline = self.context.env.monotonic() + self.context.timing().lease;
-        let mut session = gantry_leader::Session::open(node, id, deadline, &mut term.leases(), &mut term.acks());
-        if will_say {
-            session = session.awaiting();
-        }
-        let task = SessionTask {
-            context: self.context.clone(),
-            term,
-            node,
-            id,
-            session,
-            outgoing,
-            heard_ms: 0,
-            pulse: None,
-            quiet_until: DurationMs::ZERO,
-            due: Due::Complete,
-            inventory: None,
-        };
-        tokio::spawn(task.run(incoming, introduction.name));
-        Ok(Response::new(Outgoing::new(answers)))
+    /// See [`stream`].
+    async fn open(&self, _: Request<Streaming<AgentMessage>>) -> Result<Response<Self::OpenStream>, Status> {
+        Err(Status::internal("sessions do not come this way"))
     }
 
     async fn record_images(&self, request: Request<RecordImagesRequest>) -> Result<Response<Empty>, Status> {
@@ -218,12 +227,9 @@ impl Session for SessionService {
     }
 }
 
-/// What the node says of itself, and whether it is going to say what it holds.
-fn introduction(id: NodeId, first: Option<Result<AgentMessage, Status>>) -> Result<(Introduction, bool), Problem> {
-    let message = first
-        .transpose()
-        .map_err(|status| to_problem(&status, "session"))?
-        .and_then(|message| message.message);
+/// What a session begins with.
+fn hello(id: NodeId, first: Result<Option<AgentMessage>, Problem>) -> Result<Hello, Problem> {
+    let message = first?.and_then(|message| message.message);
     let Some(agent_message::Message::Hello(hello)) = message else {
         return Err(Problem::new(
             Class::Invalid,
@@ -231,8 +237,7 @@ fn introduction(id: NodeId, first: Option<Result<AgentMessage, Status>>) -> Resu
             "does not begin with a hello",
         ));
     };
-    let will_say = hello.will_say_what_it_holds;
-    Ok((introduced(id, hello)?, will_say))
+    Ok(hello)
 }
 
 /// What a node says of itself: at first, and again whenever that is something else.
@@ -255,7 +260,8 @@ struct SessionTask {
     node: NodeId,
     id: SessionId,
     session: gantry_leader::Session,
-    outgoing: mpsc::Sender<Result<ServerMessage, Status>>,
+    outgoing: mpsc::Sender<Bytes>,
+    form: Form,
     /// When the newest heartbeat was sent, as the node counts time.
     heard_ms: u64,
     /// Its heartbeats may come as datagrams.
@@ -279,7 +285,7 @@ enum Due {
 
 /// What a session's loop wakes up for.
 enum Wake {
-    Agent(Option<Result<AgentMessage, Status>>),
+    Agent(Result<Option<AgentMessage>, Problem>),
     Pending(Line),
     Turn(Turn),
     /// Datagrams arrive, or have ceased to.
@@ -288,7 +294,7 @@ enum Wake {
 }
 
 impl SessionTask {
-    async fn run(mut self, mut incoming: Streaming<AgentMessage>, name: String) {
+    async fn run(mut self, mut incoming: Incoming, name: String) {
         tracing::info!(node = %name, session = %self.id, "session opened");
         let reason = match self.converse(&mut incoming).await {
             Ok(()) => "closed by the agent".to_string(),
@@ -298,7 +304,7 @@ impl SessionTask {
         tracing::info!(node = %name, session = %self.id, reason, "session ended");
     }
 
-    async fn converse(&mut self, incoming: &mut Streaming<AgentMessage>) -> Result<(), Problem> {
+    async fn converse(&mut self, incoming: &mut Incoming) -> Result<(), Problem> {
         let bell = self.term.listen(self.node, &self.session)?;
         let ended = self.follow(incoming, &bell).await;
         if let Some(pulse) = self.pulse.take() {
@@ -308,7 +314,7 @@ impl SessionTask {
         ended
     }
 
-    async fn follow(&mut self, incoming: &mut Streaming<AgentMessage>, bell: &Bell) -> Result<(), Problem> {
+    async fn follow(&mut self, incoming: &mut Incoming, bell: &Bell) -> Result<(), Problem> {
         self.welcome().await?;
         let (mut place, mut line) = (Place::default(), Line::Elsewhere);
         loop {
@@ -319,9 +325,9 @@ impl SessionTask {
                 );
             }
             match self.select(incoming, bell, &mut place).await {
-                Wake::Agent(None) => return Ok(()),
-                Wake::Agent(Some(Err(status))) => return Err(to_problem(&status, "session")),
-                Wake::Agent(Some(Ok(message))) => place.meanwhile(self.hear(message)).await?,
+                Wake::Agent(Ok(None)) => return Ok(()),
+                Wake::Agent(Err(problem)) => return Err(problem),
+                Wake::Agent(Ok(Some(message))) => place.meanwhile(self.hear(message)).await?,
                 Wake::Pending(news) => (self.due, line) = (self.due.max(Due::Increment), line.max(news)),
                 Wake::Turn(turn) => {
                     line = Line::Elsewhere;
@@ -346,7 +352,7 @@ impl SessionTask {
         }
     }
 
-    async fn select(&self, incoming: &mut Streaming<AgentMessage>, bell: &Bell, place: &mut Place) -> Wake {
+    async fn select(&self, incoming: &mut Incoming, bell: &Bell, place: &mut Place) -> Wake {
         let quiet = self.quiet_until.saturating_sub(self.context.env.monotonic());
         let pending = async {
             if quiet > DurationMs::ZERO {
@@ -372,7 +378,10 @@ impl SessionTask {
     }
 
     async fn send(&self, message: server_message::Message) -> Result<(), Problem> {
-        let sent = self.outgoing.send(Ok(ServerMessage { message: Some(message) })).await;
+        let sent = self
+            .outgoing
+            .send(gantry_api::framed(ServerMessage { message: Some(message) }))
+            .await;
         sent.map_err(|_| Problem::new(Class::Unavailable, "session", "the connection is gone"))
     }
 
@@ -397,7 +406,7 @@ impl SessionTask {
     async fn send_increment(&self, increment: &Increment) -> Result<(), Problem> {
         let assignments = Assignments {
             heard_ms: self.renewable(),
-            ..assignments(increment, &self.term.encoded)
+            ..self.term.encoded.assignments(increment, self.form)
         };
         self.send(server_message::Message::Assignments(assignments)).await
     }
@@ -427,7 +436,7 @@ impl SessionTask {
     }
 
     async fn hear(&mut self, message: AgentMessage) -> Result<(), Problem> {
-        let state = self.context.raft.state();
+        let state = self.context.raft.shared_state();
         let deadline = self.context.env.monotonic() + Timing::of(&state).lease;
         self.session.heard(&state, deadline, &mut self.term.leases())?;
         match message.message {
@@ -446,7 +455,7 @@ impl SessionTask {
                 sessions.register(&self.term, &introduction).await.map(drop)
             }
             Some(agent_message::Message::Statuses(statuses)) => {
-                let ops = report::statuses(&self.context.raft.state(), self.node, &statuses);
+                let ops = report::statuses(&state, self.node, &statuses);
                 self.report(ops).await
             }
             Some(agent_message::Message::Measured(measured)) => {
@@ -454,7 +463,6 @@ impl SessionTask {
                 Ok(())
             }
             Some(agent_message::Message::Inventory(inventory)) => {
-                let state = self.context.raft.state();
                 let now = self.context.env.now();
                 let ops = report::inventory(&state, self.node, self.inventory.as_ref(), &inventory, now);
                 self.inventory = Some(report::held(&inventory));
@@ -492,27 +500,6 @@ impl SessionTask {
         }
         let sent = self.term.reports.send(ops).await;
         sent.map_err(|_| Problem::new(Class::Unavailable, "session", "this server no longer leads"))
-    }
-}
-
-fn assignments(increment: &Increment, encoded: &Encoded) -> Assignments {
-    Assignments {
-        applies_to: increment.applies_to,
-        results_in: increment.results_in,
-        kept: increment.kept.to_bytes().into(),
-        prints: increment.prints().collect(),
-        put: encoded.documents(increment.put.iter().map(|made| &made.item)),
-        remove: increment
-            .remove
-            .iter()
-            .map(|key| gantry_api::encode("item_key", key))
-            .collect(),
-        change: increment
-            .change
-            .iter()
-            .map(|(change, _)| gantry_api::encode(gantry_api::kind::SERVICE_CHANGE, change))
-            .collect(),
-        heard_ms: 0,
     }
 }
 

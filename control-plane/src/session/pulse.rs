@@ -3,7 +3,6 @@
 //! **Invariant:** a datagram renews what the same heartbeat over its session would renew, and nothing else: the lease of a node whose session
 //! is the current one.
 
-use std::collections::BTreeMap;
 use std::io::IoSliceMut;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -12,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_api::v1;
 use gantry_leader::Leases;
+use gantry_model::id_map::IdMap;
 use gantry_model::object::NodeStatus;
 use gantry_model::{DurationMs, NodeId, SessionId};
 use gantry_rpc::pulse::{DATAGRAM_BYTES, KEY_BYTES, PulseKey, number_of};
@@ -49,7 +49,7 @@ pub struct Pulses {
 #[derive(Debug, Default)]
 struct Listed {
     last: u64,
-    by_number: BTreeMap<u64, Arc<Source>>,
+    by_number: IdMap<u64, Arc<Source>>,
 }
 
 /// A session that may send them.

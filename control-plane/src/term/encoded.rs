@@ -1,173 +1,197 @@
-//! Items of sets as they are sent, encoded once for all nodes that have them alike; and specs once for all replicas of a revision,
-//! since most of a replica's item is its spec.
+//! Increments as they are sent. What many nodes get alike is encoded once: services, their changes, other nodes, and the spec of a revision.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
-use gantry_api::v1::Document;
-use gantry_leader::dispatch::Cache;
+use gantry_api::v1::{Assignments, Document};
+use gantry_api::{encode, kind, rows};
+use gantry_leader::dispatch::{Cache, Increment};
 use gantry_model::ServiceId;
-use gantry_model::assignment::{Item, ItemKey, ReplicaItem};
+use gantry_model::assignment::{Item, ItemKey, ReplicaItem, ServiceChange};
 use gantry_model::spec::ServiceSpec;
-use serde::Serialize;
 
-/// How the item of a replica ends whose spec is left out.
-const WITHOUT_SPEC: &[u8] = b"null}";
+/// What an agent can read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Form {
+    /// Each item as JSON, as those of earlier releases.
+    Plain,
+    /// See [`rows`].
+    Rows,
+}
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct Encoded {
-    kept: Mutex<Kept>,
-    specs: Mutex<Specs>,
+pub struct Encoded(Mutex<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    items: Documents<(ItemKey, Form), Item>,
+    changes: Documents<ServiceId, ServiceChange>,
+    revisions: Documents<(ServiceId, u32), ServiceSpec>,
 }
 
-type Kept = Cache<ItemKey, (Arc<Item>, Document)>;
-type Specs = Cache<(ServiceId, u32), (Arc<ServiceSpec>, Bytes)>;
-
-/// An item of a replica, as [`Item`] writes it.
-#[derive(Serialize)]
-#[serde(tag = "item", rename_all = "snake_case")]
-enum Bare {
-    Replica(ReplicaItem<()>),
-}
+/// Each with what it was made of.
+type Documents<K, T> = Cache<K, (Arc<T>, Document)>;
 
 impl Encoded {
-    /// The items as documents; the bytes of equal items are the same memory.
-    pub fn documents<'a>(&self, items: impl IntoIterator<Item = &'a Arc<Item>>) -> Vec<Document> {
-        // What only one node has is encoded before anybody has to wait for it.
-        let own = items.into_iter().map(|item| (item, self.own(item)));
-        let own: Vec<(&Arc<Item>, Option<Document>)> = own.collect();
-        let mut kept = locked(&self.kept);
-        let both = own.into_iter();
-        both.map(|(item, own)| own.unwrap_or_else(|| common(&mut kept, item)))
-            .collect()
+    /// The message for an increment; the bytes of equal items are the same memory.
+    pub fn assignments(&self, increment: &Increment, form: Form) -> Assignments {
+        let mut message = Assignments {
+            applies_to: increment.applies_to,
+            results_in: increment.results_in,
+            kept: increment.kept.to_bytes().into(),
+            put: Vec::with_capacity(increment.put.len()),
+            remove: increment.remove.iter().map(|key| encode(kind::ITEM_KEY, key)).collect(),
+            ..Assignments::default()
+        };
+        let (mut kept, mut replicas) = (self.kept(), Vec::new());
+        for made in &increment.put {
+            if let (Item::Replica(replica), Form::Rows) = (made.item.as_ref(), form) {
+                replicas.push((replica, made.print));
+            } else {
+                message.put.push(kept.item(&made.item, form));
+                message.prints.push(made.print);
+            }
+        }
+        // An increment is made from one state, in which a revision has one spec.
+        replicas.sort_unstable_by_key(|(one, _)| (revision_of(one), one.id));
+        for group in replicas.chunk_by(|one, other| revision_of(one.0) == revision_of(other.0)) {
+            let (first, _) = group[0];
+            let revision = once(&mut kept.revisions, revision_of(first), &first.spec, || {
+                rows::revision(first)
+            });
+            message
+                .put
+                .push(rows::replicas(revision, group.iter().map(|(one, _)| *one)));
+            message.prints.extend(group.iter().map(|(_, print)| print));
+        }
+        for (change, print) in &increment.change {
+            let make = || encode(kind::SERVICE_CHANGE, change);
+            message.change.push(once(&mut kept.changes, change.id, change, make));
+            message.prints.push(*print);
+        }
+        message
     }
 
     /// Lets go of what was not asked for since the last time.
     pub fn forget_unused(&self) {
-        locked(&self.kept).forget_unused();
-        locked(&self.specs).forget_unused();
+        let mut kept = self.kept();
+        kept.items.forget_unused();
+        kept.changes.forget_unused();
+        kept.revisions.forget_unused();
     }
 
-    /// What only one node has.
-    fn own(&self, item: &Item) -> Option<Document> {
-        match item {
-            Item::Replica(replica) => Some(self.replica(replica)),
-            _ => (!is_common(item)).then(|| encode(item)),
-        }
-    }
-
-    fn replica(&self, item: &ReplicaItem) -> Document {
-        let spec = self.spec(item);
-        let mut document = gantry_api::encode("item", &Bare::Replica(item.without_spec()));
-        let bare = document
-            .json
-            .strip_suffix(WITHOUT_SPEC)
-            .expect("the spec is the last field");
-        document.json = [bare, &spec, b"}"].concat().into();
-        document
-    }
-
-    fn spec(&self, item: &ReplicaItem) -> Bytes {
-        let mut specs = locked(&self.specs);
-        let key = (item.service, item.revision);
-        if let Some((known, json)) = specs.get(&key)
-            && Arc::ptr_eq(known, &item.spec)
-        {
-            return json.clone();
-        }
-        let json = gantry_api::encode("spec", &item.spec).json;
-        specs.insert(key, (item.spec.clone(), json.clone()));
-        json
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn locked<T>(kept: &Mutex<T>) -> MutexGuard<'_, T> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
+impl Kept {
+    fn item(&mut self, item: &Arc<Item>, form: Form) -> Document {
+        let (key, plain) = ((item.key(), form), || encode(kind::ITEM, item));
+        match item.as_ref() {
+            Item::Service(service) if form == Form::Rows => once(&mut self.items, key, item, || rows::service(service)),
+            Item::Service(_) | Item::Peer(_) => once(&mut self.items, key, item, plain),
+            // Secrets stay in as few places as possible.
+            Item::Node(_) | Item::Replica(_) | Item::Data(_) => plain(),
+        }
+    }
 }
 
-fn common(kept: &mut Kept, item: &Arc<Item>) -> Document {
-    let key = item.key();
+const fn revision_of(replica: &ReplicaItem) -> (ServiceId, u32) {
+    (replica.service, replica.revision)
+}
+
+fn once<K: Copy + Eq + std::hash::Hash, T>(
+    kept: &mut Documents<K, T>,
+    key: K,
+    of: &Arc<T>,
+    make: impl FnOnce() -> Document,
+) -> Document {
     if let Some((known, document)) = kept.get(&key)
-        && Arc::ptr_eq(known, item)
+        && Arc::ptr_eq(known, of)
     {
         return document.clone();
     }
-    let document = encode(item);
-    kept.insert(key, (item.clone(), document.clone()));
+    let document = make();
+    kept.insert(key, (of.clone(), document.clone()));
     document
-}
-
-fn encode(item: &Item) -> Document {
-    gantry_api::encode("item", item)
-}
-
-fn is_common(item: &Item) -> bool {
-    match item {
-        Item::Service(_) | Item::Peer(_) => true,
-        // Secrets stay in as few places as possible.
-        Item::Node(_) | Item::Replica(_) | Item::Data(_) => false,
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use gantry_model::NodeId;
+    use gantry_leader::dispatch::Made;
     use serde_json::{from_value, json};
 
-    fn peer(address: &str) -> Arc<Item> {
-        let peer = json!({
-            "item": "peer", "id": NodeId(2), "name": "b", "subnet": "10.1.2.0/24", "address": address, "port": 7601,
-        });
-        Arc::new(from_value(peer).expect("an item"))
+    use super::*;
+
+    fn peer(address: &str) -> Made {
+        let peer =
+            json!({ "item": "peer", "id": 2, "name": "b", "subnet": "10.1.2.0/24", "address": address, "port": 7601 });
+        Made::new(from_value(peer).expect("an item"))
     }
 
-    fn bytes(encoded: &Encoded, item: &Arc<Item>) -> *const u8 {
-        encoded.documents(std::slice::from_ref(item))[0].json.as_ptr()
+    fn replica(id: u32, desired: &str, image: &str) -> Made {
+        let item = json!({
+            "item": "replica", "id": id, "service": 7, "namespace": "shop", "service_name": "web", "slot": { "index": id },
+            "revision": id % 2, "address": format!("10.1.2.{id}"), "desired": desired,
+            "spec": { "mode": "global", "container": { "image": image } },
+        });
+        Made::new(from_value(item).expect("an item"))
+    }
+
+    fn sent(encoded: &Encoded, put: Vec<Made>, form: Form) -> Assignments {
+        let increment = Increment {
+            applies_to: 1,
+            results_in: 2,
+            kept: Default::default(),
+            put,
+            change: Vec::new(),
+            remove: Vec::new(),
+        };
+        encoded.assignments(&increment, form)
     }
 
     #[test]
-    fn replicas_of_a_revision_are_written_as_they_are() {
+    fn agents_of_both_kinds_get_each_item_with_its_print() {
         let encoded = Encoded::default();
-        let replica = |id: u64, image: &str| {
-            let container = json!({ "image": image, "command": ["serve"] });
-            let item = json!({
-                "item": "replica", "id": gantry_model::ReplicaId(id), "service": ServiceId(7), "namespace": "shop", "service_name": "web",
-                "slot": { "index": id }, "revision": 3, "address": "10.1.2.3", "desired": "run",
-                "spec": { "mode": { "replicated": { "replicas": 3 } }, "container": container },
-            });
-            Arc::new(from_value::<Item>(item).expect("an item"))
-        };
-        // The third has another spec under the same revision, as after a cluster was made anew from a copy.
-        let items = [replica(1, "web:v1"), replica(2, "web:v1"), replica(3, "web:v2")];
-        for _ in 0..2 {
-            let each: Vec<Document> = items.iter().map(|item| encode(item)).collect();
-            assert_eq!(encoded.documents(&items), each);
+        // Another spec under the same revision, as after a service was scaled.
+        for (form, image, documents) in [
+            (Form::Rows, "web:v1", 3),
+            (Form::Rows, "web:v2", 3),
+            (Form::Plain, "web:v2", 5),
+        ] {
+            let replicas = (1..)
+                .zip(["run", "drain", "stop", "remove"])
+                .map(|(id, desired)| replica(id, desired, image));
+            let put: Vec<Made> = replicas.chain([peer("192.0.2.1")]).collect();
+            let message = sent(&encoded, put.clone(), form);
+            assert_eq!(message.put.len(), documents);
+            let items = rows::items(&message.put).expect("items").into_iter().map(Arc::new);
+            let mut got: Vec<Made> = items
+                .zip(message.prints)
+                .map(|(item, print)| Made { item, print })
+                .collect();
+            got.sort_by_key(|made| made.item.key());
+            assert_eq!(got, put);
         }
     }
 
     #[test]
     fn bytes_are_shared_for_as_long_as_somebody_asks_for_them() {
         let encoded = Encoded::default();
-        let item = peer("192.0.2.1");
-        let first = encoded.documents(&[item.clone(), item.clone()]);
-        assert_eq!(first[0], gantry_api::encode("item", item.as_ref()));
-        assert_eq!(first[0].json.as_ptr(), first[1].json.as_ptr());
+        let document = |made: &Made| sent(&encoded, vec![made.clone()], Form::Rows).put.remove(0);
+        let (made, changed) = (peer("192.0.2.1"), peer("192.0.2.2"));
+        let first = document(&made);
         for _ in 0..3 {
             encoded.forget_unused();
-            assert_eq!(bytes(&encoded, &item), first[0].json.as_ptr());
+            assert_eq!(document(&made).json.as_ptr(), first.json.as_ptr());
         }
-        let changed = peer("192.0.2.2");
-        assert_eq!(
-            encoded.documents(std::slice::from_ref(&changed)),
-            [gantry_api::encode("item", changed.as_ref())]
-        );
+        assert_eq!(document(&changed), encode(kind::ITEM, &changed.item));
         encoded.forget_unused();
         encoded.forget_unused();
         assert_eq!(
-            (Arc::strong_count(&item), Arc::strong_count(&changed)),
-            (1, 1),
+            [made, changed].map(|made| Arc::strong_count(&made.item)),
+            [1, 1],
             "nobody asked any more"
         );
     }

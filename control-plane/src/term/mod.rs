@@ -14,7 +14,7 @@ mod turns;
 
 pub use certificates::keep_certificates;
 pub use controller::lead;
-pub use encoded::Encoded;
+pub use encoded::Form;
 pub use router::route;
 pub use shared::{Bell, TermHandle};
 pub use standby::Standby;

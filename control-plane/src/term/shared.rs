@@ -1,10 +1,11 @@
 //! What the leader's sessions and its controller share for the length of one term.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_leader::dispatch::{Acknowledgements, Routes};
 use gantry_leader::{Figure, Leases, Session};
+use gantry_model::id_map::IdMap;
 use gantry_model::{NodeId, Problem};
 use gantry_state::{Change, Op, State};
 use tokio::sync::{Notify, mpsc, watch};
@@ -54,7 +55,7 @@ pub struct TermHandle {
 pub struct Routed {
     /// Whom changes concern.
     pub routes: Routes,
-    bells: BTreeMap<NodeId, Arc<Bell>>,
+    bells: IdMap<NodeId, Arc<Bell>>,
 }
 
 /// Rung when something is pending for a session.

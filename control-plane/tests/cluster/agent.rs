@@ -116,6 +116,8 @@ impl Session {
             facts: Some(gantry_api::encode("node_facts", &facts)),
             // It keeps nothing from one session to the next.
             will_say_what_it_holds: false,
+            // As an agent of an earlier release.
+            reads_rows: false,
         };
         let image = ImageInfo {
             digest: IMAGE_DIGEST.into(),

@@ -15,6 +15,7 @@ pub fn encode<T: Serialize>(kind: &str, value: &T) -> Document {
     Document {
         kind: kind.to_string(),
         json: json.into(),
+        rows: bytes::Bytes::new(),
     }
 }
 

@@ -38,6 +38,10 @@ pub const NODE_FACTS: &str = "node_facts";
 pub const OBSERVED: &str = "observed";
 /// `assignment::Item`
 pub const ITEM: &str = "item";
+/// Items of replicas of one revision: see [`crate::rows`].
+pub const REPLICA_ROWS: &str = "replica_rows";
+/// The item of a service, its endpoints in rows.
+pub const SERVICE_ROWS: &str = "service_rows";
 /// `assignment::ServiceChange`
 pub const SERVICE_CHANGE: &str = "service_change";
 /// `assignment::ItemKey`

@@ -4,11 +4,14 @@
 //! Deliberately not here: connections, certificates and the mapping of problems to status codes (`rpc`).
 
 mod document;
+mod frames;
 pub mod kind;
 mod parts;
+pub mod rows;
 
 pub use document::{decode, encode, parse_id};
-pub use parts::{Parts, split};
+pub use frames::{Frames, framed};
+pub use parts::Parts;
 
 /// The messages, clients and servers of `gantry.v1`.
 pub mod v1 {

@@ -1,8 +1,7 @@
 //! Messages of a leader to an agent, in parts.
 //!
-//! A stream keeps a buffer as large as the largest message that ever went through it, and a leader has a stream to every node: sent
-//! whole, the sets of all nodes together take more memory than all else that the leader knows. In parts, a set is not limited by the
-//! size of one message either.
+//! An agent's stream keeps a buffer as large as the largest message that ever came through it. In parts, a set is not limited by the size of
+//! one message either.
 
 use bytes::Bytes;
 use gantry_model::{Class, Problem};
@@ -19,7 +18,7 @@ const WHOLE_BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// The message as it is to be sent: itself, or its parts in order.
 #[must_use]
-pub fn split(message: ServerMessage) -> Vec<ServerMessage> {
+pub(crate) fn split(message: ServerMessage) -> Vec<ServerMessage> {
     if message.encoded_len() <= PART_BYTES {
         return vec![message];
     }
@@ -74,6 +73,7 @@ mod tests {
         let item = |number: usize| Document {
             kind: "item".to_string(),
             json: vec![number as u8; bytes / 10].into(),
+            ..Document::default()
         };
         let assignments = Assignments {
             put: (0..10).map(item).collect(),

@@ -53,7 +53,9 @@ impl Work<'_> {
         };
         // The times of its files depend on it.
         let own = match self.epoch() {
-            Some(epoch) => own.with_layer(Key(Digest::from_bytes(sha256(format!("epoch {}", epoch.0).as_bytes())))),
+            Some(epoch) => own.with_layer(Key(Digest::from_bytes(sha256(
+                format!("epoch {}", epoch.millis()).as_bytes(),
+            )))),
             None => own,
         };
         // A linked layer has one key whatever is below it, but it is stored together with what is below.

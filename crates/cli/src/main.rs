@@ -22,6 +22,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use gantry_sys::memory::Allocator;
 
 use crate::args::{Cli, Command};
 use crate::failure::{Failure, Outcome};
@@ -31,6 +32,9 @@ const DAEMON_THREADS: usize = 2;
 
 /// Exit code of a command that was called wrongly, as of most programs.
 const EXIT_WRONG_LINE: u8 = 2;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     if let Some(code) = commands::oci::called_for(std::env::args_os()) {

@@ -242,7 +242,7 @@ mod tests {
             revision.spec, service.spec,
             "what new replicas are made from says the same"
         );
-        let event = state.events().next_back().expect("an event").clone();
+        let event = state.events().next_back().expect("an event");
         assert_eq!(
             (event.kind.as_str(), event.message.as_str()),
             (

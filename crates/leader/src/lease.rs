@@ -5,8 +5,7 @@
 //! **Invariant:** every node that the leader knows to be ready has a lease, or is being taken down: one without would stay ready
 //! for ever, and what drains would wait for its acknowledgement as long.
 
-use std::collections::BTreeMap;
-
+use gantry_model::id_map::IdMap;
 use gantry_model::object::NodeStatus;
 use gantry_model::{Class, DurationMs, NodeId, Problem, SessionId};
 use gantry_state::State;
@@ -30,7 +29,7 @@ const RETURN_LOOK: DurationMs = DurationMs(250);
 #[derive(Debug, Default)]
 pub struct Leases {
     /// By node, since each heartbeat of each node asks for all of it.
-    nodes: BTreeMap<NodeId, Entry>,
+    nodes: IdMap<NodeId, Entry>,
     /// No lease runs out before this, so that it mostly takes no look at all nodes to know that none has.
     none_before: DurationMs,
     /// The latest that a former leader may have given to any node; none before the term has begun.
@@ -140,7 +139,9 @@ impl Leases {
             .nodes
             .iter()
             .filter(|(_, entry)| entry.deadline.is_some() && !entry.has_come);
-        missing.map(|(node, _)| *node).collect()
+        let mut missing: Vec<NodeId> = missing.map(|(node, _)| *node).collect();
+        missing.sort_unstable();
+        missing
     }
 
     /// Until when nodes are waited for that have not been heard of in this term; said when the first of them would be given up. Where most are
@@ -183,6 +184,7 @@ impl Leases {
             }
         }
         self.none_before = next;
+        expired.sort_unstable();
         expired
     }
 }

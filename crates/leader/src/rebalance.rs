@@ -186,7 +186,7 @@ fn is_bound(service: &Service) -> bool {
 
 /// Every slot has one replica, which serves, and nothing is under way.
 fn is_at_rest(state: &State, service: &Service, wanted: u32) -> bool {
-    if service.rollout.as_ref().is_some_and(Rollout::is_running) {
+    if service.rollout.as_deref().is_some_and(Rollout::is_running) {
         return false;
     }
     let (mut serving, mut changing) = (0, false);

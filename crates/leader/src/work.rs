@@ -54,7 +54,7 @@ impl Work {
 
     /// Something changed; `state` is that after all of it.
     pub fn note(&mut self, state: &State, changes: &[Change]) {
-        let mut progressed = BTreeSet::new();
+        let (mut progressed, mut unsettled) = (BTreeSet::new(), Vec::new());
         for change in changes {
             let sides = [change.before.as_deref(), change.after.as_deref()];
             for object in sides.into_iter().flatten() {
@@ -74,14 +74,21 @@ impl Work {
                 self.dirty.extend(std::mem::take(&mut self.without_room));
             }
             if let Some(node) = changed_node(change) {
-                self.dirty
-                    .extend(state.replicas_on(node).map(|replica| replica.service));
+                unsettled.extend(
+                    state
+                        .replicas_on(node)
+                        .map(|replica| (replica.service, &replica.namespace)),
+                );
                 self.note_ground();
             }
             if let (None, Some(Object::Image(_))) = (change.before.as_deref(), change.after.as_deref()) {
                 self.note_ground();
             }
         }
+        unsettled.sort_unstable_by_key(|(service, _)| *service);
+        unsettled.dedup_by_key(|(service, _)| *service);
+        unsettled.sort_by_key(|(_, namespace)| *namespace);
+        self.dirty.extend(unsettled.into_iter().map(|(service, _)| service));
         // Once for each service, however many of its replicas came further.
         for service in progressed {
             self.dirty.extend(gantry_reconcile::dependants(state, service));

@@ -223,7 +223,7 @@ impl Machine {
         self.attempt = Attempt(self.attempt.0 + 1);
         self.state = State::Starting { failures };
         self.raise(Phase::Starting);
-        self.observed.message.clear();
+        self.observed.message = Default::default();
         vec![Action::Start { attempt: self.attempt }]
     }
 
@@ -299,7 +299,7 @@ impl Machine {
         match status {
             Health::Unhealthy => {
                 let complaint = format!("health check failed {retries} times: {}", shorten(output));
-                self.observed.message.clone_from(&complaint);
+                self.observed.message = complaint.as_str().into();
                 self.complaint = Some(complaint);
                 return self.stop(StopCause::Unhealthy, now);
             }
@@ -315,8 +315,8 @@ impl Machine {
     /// Says how the health check fails, or that it does no more; what was said of other things stays.
     fn complain(&mut self, complaint: Option<String>) {
         let message = &mut self.observed.message;
-        if message.is_empty() || self.complaint.as_ref() == Some(message) {
-            *message = complaint.clone().unwrap_or_default();
+        if message.is_empty() || self.complaint.as_deref() == Some(message.as_str()) {
+            *message = complaint.clone().unwrap_or_default().into();
         }
         self.complaint = complaint;
     }
@@ -327,7 +327,7 @@ impl Machine {
         };
         let end = end.clone();
         self.raise(end.phase);
-        self.observed.message = end.message;
+        self.observed.message = end.message.into();
         self.state = State::Ended;
         if self.desired == Desired::Remove {
             return self.remove();
@@ -348,7 +348,7 @@ impl Machine {
     fn on_remove_failed(&mut self, reason: String, now: Timestamp) -> Vec<Action> {
         if let State::Removing { retry_at } = &mut self.state {
             *retry_at = Some(now.after(REMOVE_RETRY));
-            self.observed.message = format!("cannot be removed, trying again: {reason}");
+            self.observed.message = format!("cannot be removed, trying again: {reason}").into();
         }
         vec![]
     }
@@ -357,9 +357,9 @@ impl Machine {
         match self.state {
             // What its health check says holds until that succeeds.
             State::Running { .. } if text.is_empty() => {
-                self.observed.message = self.complaint.clone().unwrap_or_default();
+                self.observed.message = self.complaint.clone().unwrap_or_default().into();
             }
-            State::Preparing { .. } | State::Running { .. } => self.observed.message = text,
+            State::Preparing { .. } | State::Running { .. } => self.observed.message = text.into(),
             _ => {}
         }
         vec![]
@@ -422,7 +422,7 @@ impl Machine {
         self.raise(Phase::Running);
         self.observed.pid = Some(pid);
         self.observed.started_at = Some(started_at);
-        self.observed.message = self.complaint.clone().unwrap_or_default();
+        self.observed.message = self.complaint.clone().unwrap_or_default().into();
         self.state = State::Running {
             health: HealthState::new(self.health_check.as_ref(), started_at),
         };
@@ -447,7 +447,7 @@ impl Machine {
             } else {
                 ""
             };
-            self.observed.message = format!("stopping{reason}");
+            self.observed.message = format!("stopping{reason}").into();
         }
         self.state = State::Stopping { cause, kill_at };
         vec![act]

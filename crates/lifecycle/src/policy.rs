@@ -33,7 +33,7 @@ impl Policy {
             is_job: spec.mode.is_job(),
             restart,
             stop_grace: spec.container.stop_grace(),
-            health: spec.container.healthcheck.clone(),
+            health: spec.container.healthcheck.as_deref().cloned(),
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::net::Ipv4Net;
 use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortSpec, Protocol, ServiceSpec};
-use crate::{DataId, Encryption, Name, NodeId, ReplicaId, ServiceId, TunnelKey, TunnelTurn};
+use crate::{DataId, Encryption, Name, NodeId, ReplicaId, ServiceId, SmallMap, TunnelKey, TunnelTurn};
 
 /// One item of an agent's set. The tag is not `kind`: configs and secrets have a field of that name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,9 +95,9 @@ pub struct NodeItem {
     pub internal: BTreeSet<Name>,
 }
 
-/// A replica of this node. `Spec` is another type where the spec is not at hand as such.
+/// A replica of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplicaItem<Spec = Arc<ServiceSpec>> {
+pub struct ReplicaItem {
     /// Its id.
     pub id: ReplicaId,
     /// Its service.
@@ -114,8 +114,8 @@ pub struct ReplicaItem<Spec = Arc<ServiceSpec>> {
     pub address: Ipv4Addr,
     /// What the leader wants of it.
     pub desired: Desired,
-    /// The spec of its revision. The last field, so that what comes before it can be written alone.
-    pub spec: Spec,
+    /// The spec of its revision.
+    pub spec: Arc<ServiceSpec>,
 }
 
 impl ReplicaItem {
@@ -123,22 +123,6 @@ impl ReplicaItem {
     #[must_use]
     pub fn name(&self) -> String {
         format!("{}.{}", self.service_name, self.slot)
-    }
-
-    /// The same without its spec.
-    #[must_use]
-    pub fn without_spec(&self) -> ReplicaItem<()> {
-        ReplicaItem {
-            id: self.id,
-            service: self.service,
-            namespace: self.namespace.clone(),
-            service_name: self.service_name.clone(),
-            slot: self.slot,
-            revision: self.revision,
-            address: self.address,
-            desired: self.desired,
-            spec: (),
-        }
     }
 }
 
@@ -158,7 +142,7 @@ pub struct ServiceItem {
     pub balance: Balance,
     /// Virtual address and names per network.
     #[serde(default)]
-    pub networks: BTreeMap<String, ServiceNetwork>,
+    pub networks: SmallMap<String, ServiceNetwork>,
     /// Published ports, all numbered.
     #[serde(default)]
     pub ports: Vec<PortSpec>,

@@ -161,6 +161,12 @@ impl ReplicaId {
         self.0.rotate_right(KIN_BITS)
     }
 
+    /// The end that it shares with its service.
+    #[must_use]
+    pub const fn kin(self) -> u64 {
+        self.0 % (1 << KIN_BITS)
+    }
+
     /// The id that has this key.
     #[must_use]
     pub const fn from_kin(key: u64) -> Self {

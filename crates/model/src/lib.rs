@@ -12,6 +12,7 @@ pub mod container;
 mod engine_event;
 pub mod explain;
 pub mod fence;
+pub mod id_map;
 mod ids;
 mod image_ref;
 mod names;
@@ -20,6 +21,7 @@ pub mod object;
 pub mod outline;
 pub mod phase;
 mod problem;
+mod small_map;
 pub mod spec;
 mod tunnel;
 mod units;
@@ -30,5 +32,9 @@ pub use ids::{DataId, NodeId, ReplicaId, ServerId, ServiceId, SessionId, TokenId
 pub use image_ref::{Digest, ImageRefError, ImageReference};
 pub use names::{NAME_LENGTH_MAX, Name, NameError, QualifiedName};
 pub use problem::{Class, Problem};
+pub use small_map::SmallMap;
 pub use tunnel::{Encryption, TunnelKey, TunnelTurn};
 pub use units::{ByteSize, DurationMs, MilliCpu, Timestamp, UnitError};
+
+/// Words in a record of which there are millions: one pointer wide, shared by clones, and without memory of its own when empty.
+pub type Text = arcstr::ArcStr;

@@ -2,12 +2,11 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::ReplicaId;
+use crate::{ReplicaId, Text};
 
 /// Longest name: a DNS label holds 63 octets (RFC 1035, 2.3.4), and service names are DNS labels.
 pub const NAME_LENGTH_MAX: usize = 63;
@@ -23,7 +22,7 @@ pub struct NameError {
 
 /// A valid name, as Compose allows them (`[a-zA-Z0-9][a-zA-Z0-9._-]*`). Clones share the text: every replica names its service.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Name(Arc<str>);
+pub struct Name(Text);
 
 impl Name {
     /// Checks the rule.

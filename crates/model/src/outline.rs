@@ -6,6 +6,7 @@
 //! **Invariant:** the sum of a shelf does not depend on the order in which items came and went.
 
 use crate::assignment::ItemKey;
+use crate::id_map::mix;
 
 /// How many shelves there are.
 const SHELVES: usize = 256;
@@ -117,16 +118,8 @@ fn place(key: &ItemKey, print: u64) -> (usize, u64) {
     };
     // Other nodes are many and seldom change: on shelves of their own they are not sent again for the sake of a service.
     let half = usize::from(matches!(key, ItemKey::Peer(_))) * SHELVES / 2;
-    let key = mixed(mixed(kind) ^ id);
-    (half + key as usize % (SHELVES / 2), mixed(key ^ mixed(print)))
-}
-
-/// Spreads over 64 bits: the finalizer of SplitMix64 (Steele, Lea, Flood 2014).
-const fn mixed(number: u64) -> u64 {
-    let number = number.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    let number = (number ^ (number >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let number = (number ^ (number >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    number ^ (number >> 31)
+    let key = mix(mix(kind) ^ id);
+    (half + key as usize % (SHELVES / 2), mix(key ^ mix(print)))
 }
 
 #[cfg(test)]

@@ -18,9 +18,21 @@ pub struct UnitError {
 macro_rules! quantity {
     ($(#[$doc:meta])* $name:ident, $inner:ty) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(transparent)]
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(pub $inner);
+
+        impl Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let number = self.0;
+                number.serialize(serializer)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                <$inner>::deserialize(deserializer).map(Self)
+            }
+        }
 
         impl $name {
             /// Nothing of it.
@@ -80,7 +92,8 @@ quantity! {
     DurationMs, u64
 }
 quantity! {
-    /// Milliseconds since the Unix epoch, UTC.
+    /// Milliseconds since the Unix epoch, UTC. Packed, so that one that may be absent takes 9 bytes instead of 16: a replica has four.
+    #[repr(Rust, packed)]
     Timestamp, u64
 }
 
@@ -115,6 +128,12 @@ impl DurationMs {
 }
 
 impl Timestamp {
+    /// The number, where it is to be borrowed.
+    #[must_use]
+    pub const fn millis(self) -> u64 {
+        self.0
+    }
+
     /// The point in time `duration` later.
     #[must_use]
     pub const fn after(self, duration: DurationMs) -> Self {

@@ -374,7 +374,7 @@ mod tests {
             name: format!("s{id}").parse().expect("a name"),
             endpoint_mode: EndpointMode::Vip,
             balance: Default::default(),
-            networks: BTreeMap::from([("shop_default".to_string(), attached)]),
+            networks: [("shop_default".to_string(), attached)].into(),
             ports: Vec::new(),
             endpoints: hosts.iter().map(endpoint).collect(),
             members: BTreeMap::from([("shop_default".to_string(), hosts.iter().map(address).collect())]),

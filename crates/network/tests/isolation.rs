@@ -201,7 +201,7 @@ fn a_service_answers_at_the_address_that_its_manifest_chose_for_whoever_shares_t
     lab.publish(&nobody);
     assert!(!reaches(&sides[0].replicas[0], to), "refused while no replica is ready");
     lab.publish(&ServiceItem {
-        networks: BTreeMap::new(),
+        networks: Default::default(),
         ..nobody
     });
     assert!(

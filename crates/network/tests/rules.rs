@@ -2,7 +2,6 @@
 
 mod lab;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -103,7 +102,7 @@ fn a_service_that_comes_changes_the_rules_and_does_not_replace_them() {
         vip: Some(vip(2)),
         ..ServiceNetwork::default()
     };
-    blog.networks = BTreeMap::from([("blog_default".to_string(), network)]);
+    blog.networks = [("blog_default".to_string(), network)].into();
     blog.ports = vec![port(8081, Protocol::Tcp, PortMode::Ingress)];
     lab.publish(&blog);
     assert_eq!(handle(&lab), before, "it is the same table");

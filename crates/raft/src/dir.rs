@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::OpenError;
 
-/// Version of the layout; a newer one is refused.
-const FORMAT: u32 = 1;
+/// Version of the layout; a newer one is refused, an older one is read and raised. Since 2 entries have short forms of operations.
+const FORMAT: u32 = 2;
 
 const FORMAT_FILE: &str = "FORMAT";
 
@@ -41,15 +41,15 @@ impl Dir {
         };
         fs::create_dir_all(root).map_err(failed)?;
         let format = root.join(FORMAT_FILE);
-        match fs::read_to_string(&format) {
-            Ok(text) => check_format(&format, &text)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if dir.log.exists() {
-                    return Err(OpenError::damaged(&format, "it is missing beside a log"));
-                }
-                write_durably(&format, format!("{FORMAT}\n").as_bytes()).map_err(failed)?;
-            }
-            Err(error) => return Err(failed(error)),
+        let found = match fs::read_to_string(&format) {
+            Ok(text) => Some(check_format(&format, &text)?),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            Err(_) if dir.log.exists() => return Err(OpenError::damaged(&format, "it is missing beside a log")),
+            Err(_) => None,
+        };
+        // Before anything is written that an earlier version would take for damage.
+        if found != Some(FORMAT) {
+            write_durably(&format, format!("{FORMAT}\n").as_bytes()).map_err(failed)?;
         }
         fs::create_dir_all(&dir.snapshots).map_err(failed)?;
         sync_dir(root).map_err(failed)?;
@@ -57,7 +57,7 @@ impl Dir {
     }
 }
 
-fn check_format(path: &Path, text: &str) -> Result<(), OpenError> {
+fn check_format(path: &Path, text: &str) -> Result<u32, OpenError> {
     let found: u32 = text
         .trim()
         .parse()
@@ -69,7 +69,7 @@ fn check_format(path: &Path, text: &str) -> Result<(), OpenError> {
             supported: FORMAT,
         });
     }
-    Ok(())
+    Ok(found)
 }
 
 /// Writes a whole file that is there after a crash, or not at all.
@@ -85,4 +85,18 @@ fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Makes names created, renamed or removed in a folder durable.
 pub fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_folder_of_an_earlier_version_is_marked_as_ours() {
+        let root = tempfile::tempdir().unwrap();
+        let file = root.path().join(FORMAT_FILE);
+        fs::write(&file, "1\n").unwrap();
+        Dir::open(root.path()).unwrap();
+        assert_eq!(fs::read_to_string(file).unwrap(), format!("{FORMAT}\n"));
+    }
 }

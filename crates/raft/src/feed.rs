@@ -90,6 +90,10 @@ impl Feed {
         State::clone(&self.current.load())
     }
 
+    pub fn shared_state(&self) -> Arc<State> {
+        self.current.load_full()
+    }
+
     /// Rises with every entry applied; for waiting.
     pub fn revision(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()

@@ -218,6 +218,10 @@ impl LogStore {
         })
     }
 
+    pub fn recent(&self) -> Arc<Recent> {
+        self.recent.clone()
+    }
+
     /// Keeps the folder locked for as long as it is held: for who writes other files of the server.
     pub fn hold(&self) -> Arc<Database> {
         self.database.clone()

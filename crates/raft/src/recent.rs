@@ -14,9 +14,9 @@ use openraft::entry::RaftEntry as _;
 
 use crate::types::Entry;
 
-/// Encoded bytes kept; in memory the same entries take about three times as much, for as long as nothing else is written. Followers
+/// Encoded bytes kept; in memory the same entries take three to ten times as much, for as long as nothing else is written. Followers
 /// that keep up are one or two appends behind. What is larger is read from the database.
-const RECENT_BYTES_MAX: usize = 2 * crate::wire::APPEND_BYTES_MAX;
+const RECENT_BYTES_MAX: usize = crate::wire::APPEND_BYTES_MAX;
 
 /// Entries kept, whatever their size.
 const RECENT_ENTRIES_MAX: usize = 4096;

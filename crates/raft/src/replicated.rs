@@ -21,6 +21,7 @@ use crate::members::Members;
 use crate::network::Network;
 use crate::options::Options;
 use crate::read::Confirmed;
+use crate::recent::Recent;
 use crate::rounds::Rounds;
 use crate::runtime::Runtime;
 use crate::snapshot::{Loaded, Snapshots};
@@ -45,8 +46,9 @@ pub struct Inner {
     pub raft: Raft<TypeConfig, Machine>,
     pub transport: Arc<dyn Transport>,
     pub snapshots: Arc<Snapshots>,
-    feed: Arc<Feed>,
+    pub feed: Arc<Feed>,
     counters: Arc<Counters>,
+    recent: Arc<Recent>,
     leadership: watch::Receiver<Leadership>,
     closing: Mutex<Closing>,
     /// How often a leader was heard of.
@@ -86,6 +88,7 @@ impl Replicated {
             mut closing,
         } = stores.log;
         let runtime = Runtime::start().map_err(|error| OpenError::Raft(error.to_string()))?;
+        let recent = store.recent();
         let starting = Raft::new(options.id.0, Arc::new(config), network, store, machine);
         let started = runtime.handle().spawn(starting).await;
         let raft = match started.map_err(|error| error.to_string()) {
@@ -109,6 +112,7 @@ impl Replicated {
             counters,
             leadership,
             closing: Mutex::new(closing),
+            recent,
             heard: AtomicU64::default(),
             rounds: Rounds::default(),
             runtime,
@@ -144,6 +148,17 @@ impl Replicated {
     #[must_use]
     pub fn state(&self) -> State {
         self.inner.feed.state()
+    }
+
+    /// Lets go of the applied entries that are in memory as well as on the disk.
+    pub fn release_applied(&self) {
+        self.inner.recent.purge(self.shared_state().revision());
+    }
+
+    /// As [`Replicated::state`] without a copy of the roots of its tables, for who asks at every message.
+    #[must_use]
+    pub fn shared_state(&self) -> Arc<State> {
+        self.inner.feed.shared_state()
     }
 
     /// The state, and every change from exactly there on.

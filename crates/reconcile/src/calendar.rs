@@ -113,7 +113,10 @@ pub(crate) fn stamp(at: Timestamp) -> String {
     let moment = i64::try_from(at.0)
         .ok()
         .and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
-    moment.map_or_else(|| at.0.to_string(), |moment| moment.strftime("%Y%m%d%H%M").to_string())
+    moment.map_or_else(
+        || at.millis().to_string(),
+        |moment| moment.strftime("%Y%m%d%H%M").to_string(),
+    )
 }
 
 /// A time as people read it, in the schedule's own time zone.

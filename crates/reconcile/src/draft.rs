@@ -115,7 +115,7 @@ impl<'a> Draft<'a> {
             node: None,
             address: None,
             desired: Desired::Run,
-            desired_reason: String::new(),
+            desired_reason: Default::default(),
             observed: Observed {
                 at: self.view.now,
                 ..Observed::default()
@@ -163,7 +163,7 @@ impl<'a> Draft<'a> {
         let before = self.slot(slot).last();
         let after = before.map_or(Timestamp::default(), |one| Timestamp(one.created_at.0 + 1));
         let service = self.changed.as_ref().unwrap_or(self.service);
-        let begun = service.rollout.as_ref().map(|rollout| rollout.started_at);
+        let begun = service.rollout.as_deref().map(|rollout| rollout.started_at);
         self.view.now.max(after).max(begun.unwrap_or_default())
     }
 
@@ -223,7 +223,7 @@ impl<'a> Draft<'a> {
             phase: Phase::Lost,
             sequence: replica.observed.sequence.saturating_add(1),
             ready: false,
-            message,
+            message: message.into(),
             pid: None,
             at: self.view.now,
             ..replica.observed.clone()

@@ -151,7 +151,7 @@ fn is_changing(state: &State, service: &Service) -> bool {
         let node = one.node.and_then(|node| state.node(node));
         one.is_active() && node.is_some_and(|node| node.availability == Availability::Drain)
     };
-    service.rollout.as_ref().is_some_and(Rollout::is_running) || state.replicas_of(service.id).any(drains)
+    service.rollout.as_deref().is_some_and(Rollout::is_running) || state.replicas_of(service.id).any(drains)
 }
 
 /// Between which bounds the cluster scales it, and why it last did.
@@ -204,7 +204,7 @@ fn explain_replica(state: &State, replica: &Replica) -> Answer {
         reasons.push(format!("told to {}: {}", verb(replica.desired), replica.desired_reason));
     }
     if !replica.observed.message.is_empty() {
-        reasons.push(replica.observed.message.clone());
+        reasons.push(replica.observed.message.to_string());
     }
     reasons.extend(relocate::explain(state, replica));
     reasons.extend(last_exit(replica));

@@ -117,7 +117,7 @@ pub(crate) fn job_verdict(draft: &Draft<'_>, replicas: &[&Replica], goal: Goal) 
 
 /// A job's rollout is over once nothing of an earlier revision runs.
 pub(crate) fn complete_rollout(draft: &mut Draft<'_>, wanted: &Wanted) {
-    let running = draft.service.rollout.as_ref().is_some_and(Rollout::is_running);
+    let running = draft.service.rollout.as_deref().is_some_and(Rollout::is_running);
     let stale = |one: &Replica| {
         let replaceable = wanted.slots.contains(&one.slot) && !one.observed.phase.is_terminal();
         one.revision != draft.service.revision && replaceable

@@ -61,7 +61,7 @@ fn end(draft: &mut Draft<'_>, status: &mut JobStatus, failure: Option<String>) {
         Some(failure) => draft.record("job_failed", failure.clone()),
     }
     let at = draft.view.now;
-    status.ended = Some(JobEnd { at, failure });
+    status.ended = Some(Box::new(JobEnd { at, failure }));
 }
 
 /// Every slot completed. A global job without a node is not.
@@ -112,8 +112,9 @@ fn failures(draft: &Draft<'_>) -> u32 {
 /// How the newest that ended did so; that it starts again is not said of what does not.
 fn last_words(draft: &Draft<'_>) -> String {
     let replicas = draft.replicas();
-    let said =
-        |one: &Replica| last_exit(one).or_else(|| Some(one.observed.message.clone()).filter(|text| !text.is_empty()));
+    let said = |one: &Replica| {
+        last_exit(one).or_else(|| Some(one.observed.message.to_string()).filter(|text| !text.is_empty()))
+    };
     let ended = replicas.filter_map(|one| Some((one, said(one)?)));
     ended
         .max_by_key(|(one, _)| one.created_at)

@@ -71,11 +71,11 @@ fn steady_goals(draft: &mut Draft<'_>, slots: &[Slot]) -> Vec<(Slot, Goal)> {
     if let Some(from) = leftover {
         let now = draft.view.now;
         // Its revision has been through all stages already.
-        draft.edit_service().rollout = Some(Rollout {
+        draft.edit_service().rollout = Some(Box::new(Rollout {
             stage: u32::MAX,
             proven: true,
             ..Rollout::new(from, to, RolloutKind::Update, now)
-        });
+        }));
         draft.record(
             "rollout_started",
             format!("replicas of revision {from} remain, rolling out {to}"),
@@ -125,7 +125,7 @@ fn advance(draft: &mut Draft<'_>, slots: &[Slot], stored: &Rollout) -> Vec<(Slot
         false => Vec::new(),
     };
     if rollout != *stored {
-        draft.edit_service().rollout = Some(rollout);
+        draft.edit_service().rollout = Some(Box::new(rollout));
     }
     let goal = |slot: Slot, progress: Progress| match progress {
         Progress::Waiting { .. } if !selected.contains(&slot) => keep(draft, slot, to),
@@ -221,7 +221,7 @@ fn is_trial(rollout: &Rollout, slots: &[(Slot, Progress)]) -> bool {
 
 /// For people: what the second batch waits for.
 pub(crate) fn trial(service: &Service) -> Option<String> {
-    let rollout = service.rollout.as_ref().filter(|rollout| rollout.is_running())?;
+    let rollout = service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let config = config_of(&service.spec, rollout.kind);
     let waits = !rollout.proven && rollout.batch_done_at.is_some() && rollout.kind == RolloutKind::Update;
     (waits && config.monitor > config.delay).then(|| {
@@ -399,7 +399,7 @@ fn how_it_failed(draft: &Draft<'_>, id: ReplicaId) -> Option<String> {
     // What it says while it runs is about its start, and not about its end.
     let is_about_the_end = replica.observed.phase.is_terminal() || replica.observed.health == Health::Unhealthy;
     let said = Some(&replica.observed.message).filter(|said| !said.is_empty() && is_about_the_end);
-    let how = said.cloned().or_else(|| last_exit(replica))?;
+    let how = said.map(ToString::to_string).or_else(|| last_exit(replica))?;
     Some(format!("{}: {how}", replica.name()))
 }
 
@@ -419,7 +419,7 @@ fn give_up(draft: &mut Draft<'_>, mut rollout: Rollout, config: &UpdateConfig, m
     rollout.state = RolloutState::Paused;
     rollout.ended_at = Some(now);
     rollout.message = message;
-    draft.edit_service().rollout = Some(rollout);
+    draft.edit_service().rollout = Some(Box::new(rollout));
 }
 
 fn roll_back(draft: &mut Draft<'_>, failed: &Rollout, message: String) {
@@ -433,7 +433,7 @@ fn roll_back(draft: &mut Draft<'_>, failed: &Rollout, message: String) {
     service.revision = failed.from;
     service.updated_at = now;
     let back = Rollout::new(failed.to, failed.from, RolloutKind::Rollback, begins_at);
-    service.rollout = Some(Rollout { message, ..back });
+    service.rollout = Some(Box::new(Rollout { message, ..back }));
 }
 
 /// When a rollout to a former revision begins: by the clock, but after all replicas of the service were made, so that it is

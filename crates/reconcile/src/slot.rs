@@ -261,7 +261,7 @@ mod tests {
             node: None,
             address: None,
             desired,
-            desired_reason: String::new(),
+            desired_reason: Default::default(),
             observed: Observed {
                 phase,
                 ..Observed::default()

@@ -102,7 +102,7 @@ fn describe(rollout: &Rollout, config: &UpdateConfig, hold: Option<DurationMs>) 
 
 /// What the service's rollout waits for a person to decide, in a few words.
 pub(crate) fn awaits(service: &Service) -> Option<String> {
-    let rollout = service.rollout.as_ref().filter(|rollout| rollout.is_running())?;
+    let rollout = service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let config = config_of(&service.spec, rollout.kind);
     let hold = config.strategy.hold(rollout.stage)?;
     (hold.is_none() && rollout.stage_reached_at.is_some()).then(|| describe(rollout, config, hold))
@@ -110,13 +110,13 @@ pub(crate) fn awaits(service: &Service) -> Option<String> {
 
 /// Whether new replicas of `revision` are held back now.
 pub(crate) fn holds(service: &Service, revision: u32) -> bool {
-    let stage = service.rollout.as_ref().map(|rollout| rollout.stage);
+    let stage = service.rollout.as_deref().map(|rollout| rollout.stage);
     is_side_by_side(service, revision) && stage == Some(0)
 }
 
 /// Whether all replicas of `revision` are to stand beside the old ones before any of these goes.
 pub(crate) fn is_side_by_side(service: &Service, revision: u32) -> bool {
-    service.rollout.as_ref().is_some_and(|rollout| {
+    service.rollout.as_deref().is_some_and(|rollout| {
         let going = matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
         let strategy = &config_of(&service.spec, rollout.kind).strategy;
         let blue_green = matches!(strategy, RolloutStrategy::BlueGreen { .. });

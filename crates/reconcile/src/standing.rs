@@ -1,6 +1,6 @@
 //! Whether a replica may stay where it is.
 
-use gantry_model::object::{Availability, Node, NodeStatus, Replica};
+use gantry_model::object::{Availability, NodeStatus, Replica};
 use gantry_scheduler::may_stay;
 
 use crate::draft::Draft;
@@ -46,8 +46,7 @@ pub(crate) fn standing_by_node(draft: &Draft<'_>, replica: &Replica) -> Standing
 
 /// Whether the replica's node is there and alive.
 pub(crate) fn node_is_live(view: &View<'_>, replica: &Replica) -> bool {
-    let node: Option<&Node> = replica.node.and_then(|id| view.state.node(id));
-    node.is_some_and(|node| node.status == NodeStatus::Ready)
+    replica.node.is_some_and(|node| view.state.is_ready(node))
 }
 
 /// Whether the replica may still run: its end is not known, and its node is one of the cluster, in reach or not.

@@ -67,7 +67,7 @@ fn progress_of(state: &State, service: &Service) -> Progress {
     let wanted = u32::try_from(slots.len()).unwrap_or(u32::MAX);
     let (ready, updated) = (filled(false), filled(true));
     let at_rest = rests(service, &replicas, &slots);
-    let rollout = service.rollout.as_ref();
+    let rollout = service.rollout.as_deref();
     let rolling = rollout.is_some_and(Rollout::is_running);
     // What is on a node that is away cannot be waited for.
     let leaving = replicas
@@ -174,7 +174,7 @@ fn message(service: &Service, replicas: &[&Replica], wanted: u32, updated: u32) 
         _ if service.spec.mode.is_job() => count,
         done => format!("{count}, {done} completed"),
     };
-    let failed = service.rollout.as_ref().filter(|rollout| rolled_back(Some(rollout)));
+    let failed = service.rollout.as_deref().filter(|rollout| rolled_back(Some(rollout)));
     let complaint = newest_first.iter().find_map(|one| complaint(one));
     match (trouble.filter(|_| updated < wanted).or(complaint), failed) {
         (Some(trouble), _) => format!("{count}; {trouble}"),

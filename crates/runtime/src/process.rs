@@ -1,10 +1,9 @@
 //! The process of a container: command, environment, user, limits, privileges.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use gantry_model::spec::{ContainerSpec, Ulimit};
-use gantry_model::{Class, Problem};
+use gantry_model::{Class, Problem, SmallMap};
 use gantry_shim::plan::{CapabilitySets, ProcessPlan, UserPlan};
 
 use crate::{ImageDefaults, LaunchInput, capability, seccomp};
@@ -111,7 +110,7 @@ fn command(container: &ContainerSpec, image: &ImageDefaults) -> Result<Vec<Strin
 }
 
 /// The image's variables in their order, changed and removed by the spec's, then the spec's further ones.
-fn environment(image: &[String], spec: &BTreeMap<String, Option<String>>) -> Vec<String> {
+fn environment(image: &[String], spec: &SmallMap<String, Option<String>>) -> Vec<String> {
     let name_of = |variable: &str| variable.split('=').next().unwrap_or_default().to_string();
     let mut variables = Vec::new();
     for variable in image {

@@ -67,7 +67,7 @@ mod tests {
     fn parameters_of_the_node_are_refused() {
         let set = |name: &str, network| {
             let container = ContainerSpec {
-                sysctls: BTreeMap::from([(name.to_string(), "1".to_string())]),
+                sysctls: [(name.to_string(), "1".to_string())].into(),
                 ..ContainerSpec::default()
             };
             plan(&container, &network)

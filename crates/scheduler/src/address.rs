@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use gantry_model::ReplicaId;
+use gantry_model::id_map::mix;
 use gantry_model::net::Ipv4Net;
-
-use crate::id_map::mix;
 
 /// The first index for replicas: 0 names the network, 1 is the gateway.
 const FIRST_INDEX: u64 = 2;

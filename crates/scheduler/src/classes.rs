@@ -4,12 +4,12 @@
 //! changed since it was last used, so that its cost follows the changes.
 
 use gantry_model::ServiceId;
+use gantry_model::id_map::IdMap;
 use gantry_model::object::Node;
 use gantry_model::spec::{Placement, TaintEffect, WEIGHT_MAX};
 use std::collections::HashMap;
 
 use crate::constraint::{barrier, holds, untolerated};
-use crate::id_map::IdMap;
 use crate::nodes::{NodeIx, Nodes};
 
 /// Classes kept at most: a class of 10,000 nodes takes 1 to 21 KB.
@@ -155,9 +155,25 @@ impl Class {
 
     /// The nodes that may be used, in order of number.
     pub(crate) fn eligible(&self) -> impl Iterator<Item = NodeIx> {
+        self.eligible_among(|_| u64::MAX)
+    }
+
+    /// Whether any node is more or less welcome than others.
+    pub(crate) fn has_wishes(&self) -> bool {
+        !self.wishes.is_empty()
+    }
+
+    /// How many [`Class::eligible_among`] would give.
+    pub(crate) fn count_among(&self, among: impl Fn(usize) -> u64) -> u32 {
+        let words = self.eligible.iter().enumerate();
+        words.map(|(index, word)| (word & among(index)).count_ones()).sum()
+    }
+
+    /// As [`Class::eligible`], of the nodes whose bits `among` gives for each 64 of them.
+    pub(crate) fn eligible_among(&self, among: impl Fn(usize) -> u64) -> impl Iterator<Item = NodeIx> {
         let words = (0u32..).zip(&self.eligible);
-        words.flat_map(|(index, word)| {
-            let mut rest = *word;
+        words.flat_map(move |(index, word)| {
+            let mut rest = *word & among(index as usize);
             std::iter::from_fn(move || {
                 let bit = rest.trailing_zeros();
                 (rest != 0).then(|| {

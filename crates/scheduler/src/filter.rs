@@ -93,6 +93,16 @@ impl Ground<'_> {
             .or_else(|| self.count_refuses(node, used))
     }
 
+    /// Whether every node says the same to both: they ask the same, and nothing about where their own replicas are.
+    pub(crate) fn is_refused_like(&self, other: &Self) -> bool {
+        let placement = &self.request.spec.placement;
+        let is_impersonal =
+            self.is_plain && other.is_plain && placement.preferences.is_empty() && placement.max_replicas_per_node == 0;
+        is_impersonal
+            && *placement == other.request.spec.placement
+            && (&self.reservation, &self.platform) == (&other.reservation, &other.platform)
+    }
+
     fn record_refuses(&self, used: &NodeUse) -> Option<Miss> {
         let Some(node) = &used.node else {
             return Some(Miss::Removed);
@@ -165,9 +175,7 @@ impl Ground<'_> {
             return false;
         };
         let needed = &self.reservation;
-        (needed.cpu.0 == 0 || needed.cpu.0 <= hot.cpu_free)
-            && (needed.memory.0 == 0 || needed.memory.0 <= hot.memory_free)
-            && hot.addresses_free > 0
+        hot.has_room((needed.cpu, needed.memory))
             && !self.is_full(node)
             && (!needed.is_rare() || nodes.get(node).is_some_and(|used| has_rare(used, needed)))
     }

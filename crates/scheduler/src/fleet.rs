@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use gantry_model::id_map::IdMap;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{ConstraintKey, NeighbourRule, PortSpec, ServiceSpec, Strategy};
@@ -14,7 +15,6 @@ use gantry_state::{Change, Key, Object, State};
 use crate::classes::Classes;
 use crate::held::{Held, ServiceUse};
 use crate::holdings::Holdings;
-use crate::id_map::IdMap;
 use crate::image::Image;
 use crate::nodes::Nodes;
 use crate::place::{Decision, Placed, Request};
@@ -31,7 +31,7 @@ pub struct Fleet {
     pub(crate) strategy: Strategy,
     pub(crate) held: Holdings,
     pub(crate) services: IdMap<ServiceId, ServiceUse>,
-    specs: BTreeMap<(ServiceId, u32), Arc<ServiceSpec>>,
+    specs: IdMap<(ServiceId, u32), Arc<ServiceSpec>>,
     reservations: BTreeMap<(ServiceId, u32), Arc<Reservation>>,
     pub(crate) known: BTreeMap<ServiceId, Known>,
     /// How many services have which priority.
@@ -199,6 +199,8 @@ impl Fleet {
             failed_at: failed.then_some(replica.observed.at),
         };
         match before {
+            // As it was decided.
+            Some(before) if before == held => {}
             // Most reports of agents change nothing of what is taken.
             Some(before)
                 if Held {
@@ -304,7 +306,11 @@ impl Fleet {
         self.set_shy(id, false);
         if let Some(known) = self.known.remove(&id) {
             self.forget_priority(&known);
-            self.names.remove(&(known.namespace, known.name));
+            // One that was only hoped for may have lost its name to another.
+            let name = (known.namespace, known.name);
+            if self.names.get(&name) == Some(&id) {
+                self.names.remove(&name);
+            }
         }
         self.forget_reservations(id);
     }

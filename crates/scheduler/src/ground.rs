@@ -4,10 +4,11 @@
 
 use std::sync::Arc;
 
-use gantry_model::spec::{ConstraintKey, Mode, NeighbourRule, Strategy};
+use gantry_model::spec::{ConstraintKey, Mode, NeighbourRule};
 use gantry_model::{ServiceId, Timestamp};
 
 use crate::Fleet;
+use crate::counts::{CountAt, Counts};
 use crate::held::Count;
 use crate::nodes::NodeIx;
 use crate::place::Request;
@@ -34,18 +35,24 @@ pub(crate) struct Ground<'a> {
     pub(crate) fresh: Vec<NodeIx>,
     /// Whether a node has the image, by number.
     image_on: Arc<[bool]>,
-    counts: Vec<CountAt>,
+    counts: Counts,
 }
 
-/// Replicas of the service on a node.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct CountAt {
-    /// Wanted, of the same revision.
-    pub(crate) same: u32,
-    /// Wanted.
-    pub(crate) all: u32,
-    /// Holding resources.
-    pub(crate) holding: u32,
+/// What becomes of empty nodes that need not come into use. A cluster that fills has thousands, and mostly none of them is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Spare {
+    Ranked,
+    /// Where packing alone decides; only before the first replica of a group is placed.
+    Counted,
+}
+
+/// The nodes that a group may get.
+pub(crate) struct Shortlist {
+    pub(crate) best: Vec<Candidate>,
+    /// How many would do.
+    pub(crate) fitting: u32,
+    /// Otherwise it is good for as long as its best [beats spare nodes](crate::score::NodeKey::beats_spare).
+    pub(crate) is_whole: bool,
 }
 
 /// One rule about another service, seen from each node.
@@ -72,7 +79,7 @@ impl NeighbourView {
 
 impl Ground<'_> {
     pub(crate) fn count(&self, node: NodeIx) -> CountAt {
-        self.counts.get(node as usize).copied().unwrap_or_default()
+        self.counts.of(node)
     }
 
     pub(crate) fn has_image(&self, node: NodeIx) -> bool {
@@ -81,26 +88,24 @@ impl Ground<'_> {
 
     /// One more replica of the service is on the node.
     pub(crate) fn note_placed(&mut self, node: NodeIx) {
-        if let Some(count) = self.counts.get_mut(node as usize) {
-            count.same += 1;
-            count.all += 1;
-            count.holding += 1;
-        }
+        let count = self.counts.edit(node);
+        count.same += 1;
+        count.all += 1;
+        count.holding += 1;
     }
 
     /// A replica of the service is thought away from the node.
     pub(crate) fn note_left(&mut self, node: NodeIx) {
-        if let Some(count) = self.counts.get_mut(node as usize) {
-            count.same = count.same.saturating_sub(1);
-            count.all = count.all.saturating_sub(1);
-            count.holding = count.holding.saturating_sub(1);
-        }
+        let count = self.counts.edit(node);
+        count.same = count.same.saturating_sub(1);
+        count.all = count.all.saturating_sub(1);
+        count.holding = count.holding.saturating_sub(1);
     }
 
     /// Replicas per group of a topology: of this revision in the upper half, of all in the lower.
     pub(crate) fn counts_in(&self, topology: &Topology) -> Vec<u64> {
         let mut counts = vec![0; topology.len()];
-        for (node, count) in (0..).zip(&self.counts).filter(|(_, count)| count.all > 0) {
+        for (node, count) in self.counts.iter().filter(|(_, count)| count.all > 0) {
             for domain in topology.chain(topology.leaf(node)) {
                 counts[domain as usize] += u64::from(count.same) << 32 | u64::from(count.all);
             }
@@ -154,9 +159,8 @@ impl Fleet {
 
     /// The empty nodes that come into use for this group, since the batch cannot do with fewer than `needed`.
     pub(crate) fn fresh_for(&mut self, ground: &Ground<'_>, needed: u64) -> Vec<NodeIx> {
-        let packs = ground.scale.weighted && ground.scale.strategy == Strategy::Binpack;
         let more = usize::try_from(needed.saturating_sub(self.nodes.in_use())).unwrap_or(usize::MAX);
-        if !packs || more == 0 {
+        if !ground.scale.packs() || more == 0 {
             return Vec::new();
         }
         let placement = &ground.request.spec.placement;
@@ -164,27 +168,21 @@ impl Fleet {
         let class = self
             .classes
             .of(service, placement, ground.platform.as_deref(), &self.nodes);
-        let hot = self.nodes.hot();
-        let empty = |node: &NodeIx| hot.get(*node as usize).is_some_and(|hot| hot.replicas == 0);
-        let mut fresh: Vec<(u64, NodeIx)> = class
-            .eligible()
-            .filter(empty)
-            .map(|node| (hot[node as usize].id, node))
+        let mut fresh: Vec<NodeIx> = self
+            .nodes
+            .empty()
+            .filter(|node| class.is_eligible(*node))
+            .take(more)
             .collect();
-        if more < fresh.len() {
-            fresh.select_nth_unstable(more);
-        }
-        fresh.truncate(more);
-        let mut fresh: Vec<NodeIx> = fresh.into_iter().map(|(_, node)| node).collect();
         fresh.sort_unstable();
         fresh
     }
 
-    fn counts_of(&self, request: &Request) -> Vec<CountAt> {
-        let mut counts = vec![CountAt::default(); self.nodes.len()];
+    fn counts_of(&self, request: &Request) -> Counts {
+        let mut counts = Counts::default();
         let used = self.services.get(&request.service);
         for ((node, revision), count) in used.iter().flat_map(|used| &used.counts) {
-            let at = &mut counts[*node as usize];
+            let at = counts.edit(*node);
             at.holding += count.holding;
             at.all += count.wanted;
             if *revision == request.revision {
@@ -274,17 +272,17 @@ impl Fleet {
     /// The nodes that would do, with their rank.
     pub(crate) fn candidates(&mut self, ground: &Ground<'_>) -> Vec<Candidate> {
         let mut candidates = Vec::new();
-        self.each_candidate(ground, |candidate| candidates.push(candidate));
+        self.each_candidate(ground, Spare::Ranked, |candidate| candidates.push(candidate));
         candidates
     }
 
     /// The nodes that so many replicas may get, and how many would do. Without groups to spread over these are as many of the best: a node
     /// keeps its rank until it gets one.
-    pub(crate) fn shortlist(&mut self, ground: &Ground<'_>, replicas: usize) -> (Vec<Candidate>, u32) {
+    pub(crate) fn shortlist(&mut self, ground: &Ground<'_>, replicas: usize, spare: Spare) -> Shortlist {
         let is_spread = !ground.request.spec.placement.preferences.is_empty();
         let rank = |one: &Candidate| (one.tier, one.key);
         let (mut best, mut fitting, mut too_bad) = (Vec::new(), 0, None);
-        self.each_candidate(ground, |candidate| {
+        let unranked = self.each_candidate(ground, spare, |candidate| {
             fitting += 1;
             if too_bad.is_some_and(|too_bad| rank(&candidate) > too_bad) {
                 return;
@@ -295,10 +293,15 @@ impl Fleet {
                 best.truncate(replicas);
             }
         });
-        (best, fitting)
+        Shortlist {
+            best,
+            fitting: fitting + unranked,
+            is_whole: unranked == 0,
+        }
     }
 
-    fn each_candidate(&mut self, ground: &Ground<'_>, mut found: impl FnMut(Candidate)) {
+    /// Returns how many more would do that were only counted.
+    fn each_candidate(&mut self, ground: &Ground<'_>, spare: Spare, mut found: impl FnMut(Candidate)) -> u32 {
         let placement = &ground.request.spec.placement;
         let keys: Vec<ConstraintKey> = placement.preferences.iter().map(|one| one.key().clone()).collect();
         let service = (ground.request.service, ground.request.revision);
@@ -306,20 +309,31 @@ impl Fleet {
             .classes
             .of(service, placement, ground.platform.as_deref(), &self.nodes);
         let topology = (!keys.is_empty()).then(|| self.topologies.of(&keys, &self.nodes));
-        for node in class.eligible() {
-            let allowed = ground.still_fits(node, &self.nodes) && ground.accepts_company(node);
-            if !allowed {
-                continue;
-            }
-            let Some(hot) = self.nodes.hot().get(node as usize) else {
-                continue;
-            };
+        self.nodes.look_for((ground.reservation.cpu, ground.reservation.memory));
+        let nodes = &self.nodes;
+        let fits = |node: &NodeIx| ground.still_fits(*node, nodes) && ground.accepts_company(*node);
+        let mut rank = |node: NodeIx| {
             found(Candidate {
                 tier: ground.tier(node, class.wish(node)),
                 leaf: topology.map_or(ROOT, |topology| topology.leaf(node)),
-                key: ground.key(node, hot),
+                key: ground.key(node, &nodes.hot()[node as usize]),
             });
+        };
+        let is_by_packing_alone = ground.scale.packs() && ground.is_plain && keys.is_empty() && !class.has_wishes();
+        if spare == Spare::Ranked || !is_by_packing_alone || ground.reservation.is_rare() {
+            class.eligible().filter(fits).for_each(rank);
+            return 0;
         }
+        class
+            .eligible_among(|word| nodes.room_among(word) & nodes.in_use_among(word))
+            .filter(fits)
+            .for_each(&mut rank);
+        let mut unranked = class.count_among(|word| nodes.room_among(word) & !nodes.in_use_among(word));
+        for node in ground.fresh.iter().copied().filter(fits) {
+            unranked -= 1;
+            rank(node);
+        }
+        unranked
     }
 }
 

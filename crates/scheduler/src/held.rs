@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use gantry_model::{ServiceId, Timestamp};
+use gantry_model::{ServiceId, SmallMap, Timestamp};
 
 use crate::nodes::NodeIx;
 use crate::reservation::Reservation;
@@ -41,7 +41,7 @@ pub(crate) struct Count {
 /// Where the replicas of one service are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServiceUse {
-    pub(crate) counts: BTreeMap<(NodeIx, u32), Count>,
+    pub(crate) counts: SmallMap<(NodeIx, u32), Count>,
     failures: BTreeMap<(NodeIx, Timestamp), u32>,
 }
 
@@ -71,7 +71,7 @@ impl ServiceUse {
             *self.failures.entry((held.node, at)).or_default() += 1;
         }
         if held.holds {
-            let count = self.counts.entry((held.node, held.revision)).or_default();
+            let count = self.counts.or_insert((held.node, held.revision), Count::default());
             count.holding += 1;
             count.wanted += u32::from(held.wanted);
         }

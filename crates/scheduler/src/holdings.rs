@@ -1,21 +1,19 @@
-//! What all placed replicas take, in half of the memory that each would for itself: most of it is the same for a whole service.
+//! What all placed replicas take, in a third of the memory that each would for itself: most of it is the same for a whole service.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gantry_model::{ReplicaId, ServiceId, Timestamp};
+use gantry_state::Trie;
 
 use crate::held::Held;
-use crate::nodes::NodeIx;
 use crate::reservation::Reservation;
 
 /// See the module.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Holdings {
     /// By [`ReplicaId::by_kin`].
-    replicas: BTreeMap<u64, Packed>,
+    replicas: Trie<Packed>,
     /// Of the replica that came last: those of a service come in a row.
     latest: Option<Arc<Common>>,
 }
@@ -23,44 +21,37 @@ pub(crate) struct Holdings {
 #[derive(Debug, Clone)]
 struct Packed {
     common: Arc<Common>,
-    node: NodeIx,
-    revision: u32,
-    address: Option<Ipv4Addr>,
-    holds: bool,
-    wanted: bool,
-    serves: bool,
+    address: Ipv4Addr,
+    /// The number of its node, followed by a bit each: it has an address, holds, is wanted, serves.
+    bits: u32,
 }
 
-const _: () = assert!(size_of::<Packed>() <= 24);
+const _: () = assert!(size_of::<Packed>() <= 16);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Common {
     service: ServiceId,
+    revision: u32,
     reservation: Arc<Reservation>,
     failed_at: Option<Timestamp>,
 }
 
 impl Holdings {
     pub(crate) fn get(&self, id: ReplicaId) -> Option<Held> {
-        self.replicas.get(&id.by_kin()).map(Packed::held)
+        self.replicas.get(id.by_kin()).map(Packed::held)
     }
 
     /// Returns what it took before.
     pub(crate) fn insert(&mut self, id: ReplicaId, held: Held) -> Option<Held> {
-        match self.replicas.entry(id.by_kin()) {
-            Entry::Vacant(entry) => {
-                entry.insert(Packed::of(held, &mut self.latest));
-                None
-            }
-            Entry::Occupied(mut entry) => {
-                let packed = Packed::of(held, &mut Some(entry.get().common.clone()));
-                Some(entry.insert(packed).held())
-            }
-        }
+        let packed = match self.replicas.get(id.by_kin()) {
+            Some(before) => Packed::of(held, &mut Some(before.common.clone())),
+            None => Packed::of(held, &mut self.latest),
+        };
+        self.replicas.insert(id.by_kin(), packed).as_ref().map(Packed::held)
     }
 
     pub(crate) fn remove(&mut self, id: ReplicaId) -> Option<Held> {
-        self.replicas.remove(&id.by_kin()).as_ref().map(Packed::held)
+        self.replicas.remove(id.by_kin()).as_ref().map(Packed::held)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ReplicaId, Held)> {
@@ -84,34 +75,35 @@ impl Packed {
             serves,
             failed_at,
         } = held;
+        // Services come in order of size, and many have the same.
+        let known = like.as_ref().filter(|like| like.reservation == reservation);
+        let reservation = known.map_or(reservation, |like| like.reservation.clone());
         let common = Common {
             service,
+            revision,
             reservation,
             failed_at,
         };
         like.take_if(|like| **like != common);
-        let common = like.get_or_insert_with(|| Arc::new(common)).clone();
+        let flags = [address.is_some(), holds, wanted, serves];
         Self {
-            common,
-            node,
-            revision,
-            address,
-            holds,
-            wanted,
-            serves,
+            common: like.get_or_insert_with(|| Arc::new(common)).clone(),
+            address: address.unwrap_or(Ipv4Addr::UNSPECIFIED),
+            bits: flags.into_iter().fold(node, |bits, flag| bits * 2 + u32::from(flag)),
         }
     }
 
     fn held(&self) -> Held {
+        let [has_address, holds, wanted, serves] = [8, 4, 2, 1].map(|bit| self.bits & bit != 0);
         Held {
-            node: self.node,
+            node: self.bits >> 4,
             service: self.common.service,
-            revision: self.revision,
-            address: self.address,
+            revision: self.common.revision,
+            address: has_address.then_some(self.address),
             reservation: self.common.reservation.clone(),
-            holds: self.holds,
-            wanted: self.wanted,
-            serves: self.serves,
+            holds,
+            wanted,
+            serves,
             failed_at: self.common.failed_at,
         }
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::object::Node;
-use gantry_model::{ByteSize, MilliCpu, NodeId};
+use gantry_model::{ByteSize, MilliCpu, NodeId, SmallMap};
 
 use crate::address::{self, AddressBook};
 use crate::held::Held;
@@ -23,7 +23,7 @@ pub(crate) struct NodeUse {
     /// Of `taken`, what is on its way out: told to end, not yet ended.
     pub(crate) leaving: Taken,
     /// Of `taken`, what stays, by priority.
-    by_priority: BTreeMap<i32, Taken>,
+    by_priority: SmallMap<i32, Taken>,
     pub(crate) ports: BTreeMap<HostPort, u32>,
     pub(crate) addresses: AddressBook,
 }
@@ -72,6 +72,14 @@ pub(crate) struct Hot {
     pub(crate) addresses_free: u32,
 }
 
+impl Hot {
+    /// Whether it has so much processor time and memory free, and an address.
+    #[inline]
+    pub(crate) const fn has_room(&self, (cpu, memory): (MilliCpu, ByteSize)) -> bool {
+        (cpu.0 <= self.cpu_free) & (memory.0 <= self.memory_free) & (self.addresses_free > 0)
+    }
+}
+
 impl NodeUse {
     pub(crate) fn new(id: NodeId) -> Self {
         Self {
@@ -81,7 +89,7 @@ impl NodeUse {
             memory_allocatable: ByteSize::ZERO,
             taken: Taken::default(),
             leaving: Taken::default(),
-            by_priority: BTreeMap::new(),
+            by_priority: SmallMap::new(),
             ports: BTreeMap::new(),
             addresses: AddressBook::default(),
         }
@@ -126,7 +134,7 @@ impl NodeUse {
 
     /// What replicas of a priority below `priority` take, those not counted that leave anyway.
     pub(crate) fn taken_below(&self, priority: i32) -> (MilliCpu, ByteSize, u32) {
-        let below = self.by_priority.range(..priority);
+        let below = self.by_priority.iter().take_while(|(own, _)| **own < priority);
         below.fold(
             (MilliCpu::ZERO, ByteSize::ZERO, 0),
             |(cpu, memory, count), (_, taken)| (cpu + taken.cpu, memory + taken.memory, count + taken.replicas),
@@ -159,8 +167,7 @@ impl NodeUse {
         self.taken.add(reservation);
         if held.wanted {
             self.by_priority
-                .entry(reservation.priority)
-                .or_default()
+                .or_insert(reservation.priority, Taken::default())
                 .add(reservation);
         } else {
             self.leaving.add(reservation);

@@ -3,12 +3,12 @@
 //! **Invariant:** the number of a node never changes while anything is known of it; it may be given again afterwards, which the
 //! log of changed records shows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::NodeId;
+use gantry_model::id_map::IdMap;
 use gantry_model::object::Node;
+use gantry_model::{ByteSize, MilliCpu, NodeId};
 
-use crate::id_map::IdMap;
 use crate::node_use::{Hot, NodeUse};
 
 /// The number of a node within one fleet.
@@ -21,8 +21,13 @@ pub(crate) struct Nodes {
     used: Vec<Option<NodeUse>>,
     hot: Vec<Hot>,
     free: Vec<NodeIx>,
-    /// Nodes with replicas.
-    in_use: u64,
+    /// Nodes without replicas, in order of id.
+    empty: BTreeSet<(NodeId, NodeIx)>,
+    /// One bit per node: it has replicas.
+    in_use: Vec<u64>,
+    /// One bit per node: it has room for the size that was asked for last. Batches are in order of size.
+    room: Vec<u64>,
+    size: (MilliCpu, ByteSize),
     /// What the nodes that take replicas have together, and how many they are.
     capacity: Capacity,
     /// Numbers whose record changed, in order; what follows from records catches up with it.
@@ -105,8 +110,34 @@ impl Nodes {
     }
 
     /// How many nodes have replicas.
-    pub(crate) const fn in_use(&self) -> u64 {
-        self.in_use
+    pub(crate) fn in_use(&self) -> u64 {
+        (self.numbers.len() - self.empty.len()) as u64
+    }
+
+    /// Which of the 64 nodes from `64 * word` on have replicas, a bit each.
+    pub(crate) fn in_use_among(&self, word: usize) -> u64 {
+        self.in_use.get(word).copied().unwrap_or(0)
+    }
+
+    /// Makes [`Nodes::room_among`] speak of this size.
+    pub(crate) fn look_for(&mut self, size: (MilliCpu, ByteSize)) {
+        if std::mem::replace(&mut self.size, size) != size {
+            for (word, nodes) in self.room.iter_mut().zip(self.hot.chunks(64)) {
+                *word = nodes
+                    .iter()
+                    .rfold(0, |word, hot| word << 1 | u64::from(hot.has_room(size)));
+            }
+        }
+    }
+
+    /// Which of the 64 nodes from `64 * word` on have room, a bit each.
+    pub(crate) fn room_among(&self, word: usize) -> u64 {
+        self.room.get(word).copied().unwrap_or(0)
+    }
+
+    /// Those that have no replicas, in order of id.
+    pub(crate) fn empty(&self) -> impl Iterator<Item = NodeIx> {
+        self.empty.iter().map(|(_, node)| *node)
     }
 
     pub(crate) const fn capacity(&self) -> Capacity {
@@ -144,6 +175,9 @@ impl Nodes {
             }
         };
         self.numbers.insert(id, number);
+        self.empty.insert((id, number));
+        self.in_use.resize(self.used.len().div_ceil(64), 0);
+        self.room.resize(self.in_use.len(), 0);
         number
     }
 
@@ -162,8 +196,15 @@ impl Nodes {
             let (before, was_used) = (Capacity::of(used), used.taken.replicas > 0);
             change(used);
             self.capacity.replace(before, Capacity::of(used));
-            self.in_use = self.in_use + u64::from(used.taken.replicas > 0) - u64::from(was_used);
+            if was_used != (used.taken.replicas > 0) {
+                self.in_use[index / 64] ^= 1 << (index % 64);
+                if !self.empty.remove(&(used.id, node)) {
+                    self.empty.insert((used.id, node));
+                }
+            }
             self.hot[index] = used.hot();
+            let (word, bit) = (&mut self.room[index / 64], index % 64);
+            *word = *word & !(1 << bit) | u64::from(self.hot[index].has_room(self.size)) << bit;
         }
     }
 
@@ -173,6 +214,7 @@ impl Nodes {
             self.used[index] = None;
             self.hot[index] = Hot::default();
             self.numbers.remove(&id);
+            self.empty.remove(&(id, node));
             self.free.push(node);
         }
     }

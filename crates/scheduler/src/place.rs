@@ -4,13 +4,14 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gantry_model::explain::{Explanation, Refusal};
+use gantry_model::id_map::IdMap;
 use gantry_model::object::Slot;
 use gantry_model::spec::{ServiceSpec, Strategy, VolumeRule};
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Op, State};
 
 use crate::Fleet;
-use crate::ground::Ground;
+use crate::ground::{Ground, Shortlist, Spare};
 use crate::nodes::NodeIx;
 use crate::queue::{Groups, Queue, best_of};
 use crate::score::Candidate;
@@ -57,7 +58,7 @@ pub struct Placed {
 }
 
 /// Why a node was chosen, in numbers; [`Why::explain`] says it in words.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Why {
     /// Nodes that would have done.
     pub fitting: u32,
@@ -73,7 +74,7 @@ pub struct Why {
 pub const FILES_STAY: &str = "volumes";
 
 /// The rule by which a node was chosen among equals.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Rule {
     /// It is the node the replica is for.
     OnePerNode,
@@ -106,8 +107,12 @@ impl Why {
             Rule::Emptiest => "the emptiest",
             Rule::FewestReplicas => "the one with the fewest replicas",
         };
+        let mut summary =
+            format!("placed here: {fitting} node(s) would do, {others} of the service ran here; then {rule}");
+        // It is kept for as long as the replica is.
+        summary.shrink_to_fit();
         Explanation {
-            summary: format!("placed here: {fitting} node(s) would do, {others} of the service ran here; then {rule}"),
+            summary,
             remedy: String::new(),
             refusals: files_on.map(files_stay).into_iter().collect(),
         }
@@ -132,16 +137,31 @@ pub struct Decision {
     pub result: Result<Placed, Explanation>,
 }
 
+/// Reasons that have been put into words.
+#[derive(Debug, Default)]
+pub struct Reasons(IdMap<Why, Arc<Explanation>>);
+
 impl Decision {
     /// The operation that writes it down; none when `state` says the same already.
     #[must_use]
     pub fn op(&self, state: &State) -> Option<Op> {
+        self.op_among(state, &mut Reasons::default())
+    }
+
+    /// The same for one of many, which share the words for their few reasons.
+    pub fn op_among(&self, state: &State, reasons: &mut Reasons) -> Option<Op> {
         match &self.result {
             Ok(placed) => Some(Op::Assign {
                 replica: self.replica,
                 node: placed.node,
                 address: placed.address,
-                explanation: Some(Arc::new(placed.why.explain())),
+                explanation: Some(
+                    reasons
+                        .0
+                        .entry(placed.why)
+                        .or_insert_with(|| Arc::new(placed.why.explain()))
+                        .clone(),
+                ),
             }),
             Err(explanation) => {
                 let known = state
@@ -167,7 +187,7 @@ enum Search {
 
 impl Fleet {
     /// Decides the requests and reserves what it gives, so that later decisions see earlier ones. Decisions come in the order
-    /// of the requests, and do not depend on it: higher priority goes first, then the largest, then by service and slot.
+    /// of the requests, and do not depend on it: higher priority goes first, then the largest, then by namespace, service and slot.
     pub fn place(&mut self, requests: &[Request], now: Timestamp) -> Vec<Decision> {
         self.place_by(requests, now, Search::Queue)
     }
@@ -181,15 +201,15 @@ impl Fleet {
         let mut order: Vec<&Request> = requests.iter().collect();
         // Most batches come in order: then this is one walk.
         order.sort_by_cached_key(|request| sort_key(request));
-        let mut decided = crate::id_map::IdMap::default();
+        let mut decided = IdMap::with_capacity_and_hasher(requests.len(), Default::default());
         let (cpu, memory) = demand(&order);
         let needed = self.nodes.capacity().nodes_needed(cpu, memory);
-        let mut rest = order.as_slice();
+        let (mut rest, mut refused) = (order.as_slice(), None);
         while let Some(first) = rest.first() {
             let like = rest.iter().take_while(|other| are_alike(first, other)).count();
             let (group, later) = rest.split_at(like);
             let outlook = Outlook { now, needed };
-            self.place_group(group, outlook, search, &mut decided);
+            refused = self.place_group(group, outlook, search, refused, &mut decided);
             rest = later;
         }
         let decision = |request: &Request| {
@@ -202,32 +222,50 @@ impl Fleet {
         requests.iter().filter_map(decision).collect()
     }
 
-    fn place_group(&mut self, group: &[&Request], outlook: Outlook, search: Search, decided: &mut Decided) {
-        let Some(first) = group.first().copied() else { return };
+    /// Returns why its last replicas found no node; `before` is the same of the group before it.
+    fn place_group<'a>(
+        &mut self,
+        group: &[&'a Request],
+        outlook: Outlook,
+        search: Search,
+        before: Option<Refused<'a>>,
+        decided: &mut Decided,
+    ) -> Option<Refused<'a>> {
+        let first = group.first().copied()?;
         let mut ground = self.survey(first, outlook.now);
         if let Some(node) = first.node {
             let result = self.place_fixed(node, &ground);
             self.note(first, &ground, result, decided);
-            return;
+            return None;
         }
         ground.fresh = self.fresh_for(&ground, outlook.needed);
-        let (candidates, mut fitting) = self.shortlist(&ground, group.len());
+        let Shortlist {
+            best,
+            mut fitting,
+            mut is_whole,
+        } = self.shortlist(&ground, group.len(), Spare::Counted);
         let groups = self.groups(&ground);
-        if search == Search::Scan || must_scan(&ground, &candidates, &groups) {
+        if search == Search::Scan || must_scan(&ground, &best, &groups) {
             let fresh = ground.fresh;
             for request in group {
                 self.place_anew(request, outlook.now, &fresh, decided);
             }
-            return;
+            return None;
         }
-        let mut queue = Queue::new(candidates, groups);
+        let mut queue = Queue::new(best, groups);
         for (index, request) in group.iter().enumerate() {
+            if !is_whole && !queue.peek().is_some_and(|(_, key)| key.beats_spare()) {
+                let all = self.shortlist(&ground, group.len() - index, Spare::Ranked);
+                (queue, is_whole) = (Queue::new(all.best, Groups::none()), true);
+            }
             let Some((leaf, key)) = queue.peek() else {
-                let why = self.explain_refusal(&ground);
+                // It takes a close look at every node, and a full cluster refuses service after service.
+                let known = before.filter(|(other, _)| index == 0 && ground.is_refused_like(other));
+                let why = known.map_or_else(|| self.explain_refusal(&ground), |(_, why)| why);
                 for request in &group[index..] {
                     decided.insert(request.replica, Err(why.clone()));
                 }
-                return;
+                return Some((ground, why));
             };
             let result = self.grant(request, key.node, &ground, fitting);
             let placed = result.is_ok();
@@ -240,6 +278,7 @@ impl Fleet {
             fitting -= u32::from(again.is_none());
             queue.settle(leaf, again.map(|hot| ground.key(key.node, hot)));
         }
+        None
     }
 
     /// One replica, decided by looking at all nodes.
@@ -343,7 +382,9 @@ fn demand(requests: &[&Request]) -> (u64, u64) {
     })
 }
 
-type Decided = crate::id_map::IdMap<ReplicaId, Result<Placed, Explanation>>;
+type Refused<'a> = (Ground<'a>, Explanation);
+
+type Decided = IdMap<ReplicaId, Result<Placed, Explanation>>;
 
 /// The queue does not see rules that a service makes about itself, nor what a spent tier means for the groups.
 fn must_scan(ground: &Ground<'_>, candidates: &[Candidate], groups: &Groups) -> bool {
@@ -367,12 +408,14 @@ fn rule(ground: &Ground<'_>) -> Rule {
     }
 }
 
-/// Higher priority first, then the largest, so that the small ones fill what is left.
+/// Higher priority first, then the largest, so that the small ones fill what is left. Of one size, application by application:
+/// a node is told of all services on the networks that it takes part in.
 fn sort_key(request: &Request) -> impl Ord + use<> {
     let (cpu, memory) = request.spec.reserved();
     let size = cpu.0.max(memory.0 >> 22);
     (
         std::cmp::Reverse((request.spec.placement.priority, size)),
+        request.namespace.clone(),
         request.service,
         request.revision,
         request.slot,

@@ -14,7 +14,8 @@
 use gantry_model::spec::Strategy;
 use gantry_model::{DurationMs, NodeId};
 
-use crate::ground::{CountAt, Ground};
+use crate::counts::CountAt;
+use crate::ground::Ground;
 use crate::node_use::Hot;
 use crate::nodes::NodeIx;
 use crate::reservation::Reservation;
@@ -57,6 +58,13 @@ pub(crate) struct NodeKey {
     pub(crate) node: NodeIx,
 }
 
+impl NodeKey {
+    /// Whether it is packed better than any empty node of its tier and group that need not come into use.
+    pub(crate) const fn beats_spare(self) -> bool {
+        self.level == 0 && self.packing < FRESH
+    }
+}
+
 /// A node that would do.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidate {
@@ -85,6 +93,11 @@ impl Scale {
             share: if packed { replicas.div_ceil(SHARES).max(1) } else { 1 },
             weighted,
         }
+    }
+
+    /// Whether nodes are filled one after the other.
+    pub(crate) fn packs(self) -> bool {
+        self.weighted && self.strategy == Strategy::Binpack
     }
 
     fn level(self, count: CountAt) -> u64 {

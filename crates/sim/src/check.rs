@@ -152,6 +152,9 @@ impl Checker {
                 }
                 (_, Some(Object::Replica(after))) => {
                     self.made_by.insert(after.id, index);
+                    if let Some(node) = after.node {
+                        self.check_placement(now, after, node);
+                    }
                     touched.insert(after.service);
                 }
                 (_, _) => {}
@@ -309,7 +312,7 @@ impl Checker {
         }
 
         let same = |former: &Service| {
-            let target = |one: &Service| one.rollout.as_ref().map(|rollout| (rollout.to, rollout.started_at));
+            let target = |one: &Service| one.rollout.as_deref().map(|rollout| (rollout.to, rollout.started_at));
             former.spec == service.spec && target(former) == target(service)
         };
         if !matches!(before, Some(Object::Service(former)) if same(former)) {
@@ -454,7 +457,7 @@ impl Checker {
         let Some(service) = self.state.service(id).cloned() else {
             return;
         };
-        let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_running()) else {
+        let Some(rollout) = service.rollout.as_deref().filter(|rollout| rollout.is_running()) else {
             self.retired.remove(&id);
             self.batches.remove(&id);
             return;

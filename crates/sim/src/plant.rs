@@ -138,7 +138,7 @@ pub(crate) fn diverging(plant: Option<Plant>, server: usize, write: &Transaction
     let mut other = write.clone();
     for op in &mut other.ops {
         if let Op::Observe { observed, .. } = op {
-            observed.message.push('!');
+            observed.message = format!("{}!", observed.message).into();
         }
     }
     Some(other)

@@ -112,12 +112,12 @@ fn behave(spec: &mut ServiceSpec, dice: &mut Dice) {
     let word = Some(conduct.word().to_string());
     spec.container.environment.insert(CONDUCT.to_string(), word);
     if conduct == Conduct::Ill || dice.one_in(3) {
-        spec.container.healthcheck = Some(HealthCheck {
+        spec.container.healthcheck = Some(Box::new(HealthCheck {
             interval: DurationMs(1_000),
             timeout: DurationMs(1_000),
             retries: 2,
             ..HealthCheck::with_defaults(HealthTest::Shell("true".to_string()))
-        });
+        }));
     }
     if dice.one_in(3) {
         let conditions = [RestartCondition::None, RestartCondition::OnFailure];
@@ -216,14 +216,14 @@ pub fn wish_data_and_scale(spec: &mut ServiceSpec, name: &str, dice: &mut Dice) 
     }
     if name == "web" && is_replicated && dice.one_in(3) {
         let min = dice.between(1, 3) as u32;
-        spec.autoscale = Some(Autoscale {
+        spec.autoscale = Some(Box::new(Autoscale {
             min,
             max: min + dice.below(5) as u32,
             cpu: Some(ScaleTarget::Each(MilliCpu(100))),
             memory: None,
             requests_per_second: None,
             schedule: Vec::new(),
-        });
+        }));
     }
 }
 
@@ -235,11 +235,11 @@ pub fn nightly(dice: &mut Dice) -> ServiceSpec {
     });
     let schedule = "* * * * *".parse().expect("a valid schedule");
     let policies = [Concurrency::Allow, Concurrency::Forbid, Concurrency::Replace];
-    spec.cron = Some(CronSpec {
+    spec.cron = Some(Box::new(CronSpec {
         concurrency: dice.pick(&policies).unwrap_or_default(),
         starting_deadline: dice.one_in(3).then_some(DurationMs::secs(20)),
         ..CronSpec::with_defaults(schedule)
-    });
+    }));
     spec.job = JobSpec {
         backoff_limit: Some(1),
         ..JobSpec::default()

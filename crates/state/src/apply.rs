@@ -1,15 +1,18 @@
 //! The one place where the state changes.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use gantry_model::explain::Event;
+use gantry_model::explain::Explanation;
+use gantry_model::id_map::IdMap;
 use gantry_model::object::{ImageRecord, Node, NodeStatus, Relocation, Replica};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{NodeId, ReplicaId, Timestamp};
 
+use crate::history::Happening;
+use crate::newborn::Newborn;
 use crate::share::Explanations;
-use crate::state::EVENTS_KEPT;
 use crate::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, Refusal, State, Stored, Transaction};
 
 impl State {
@@ -29,10 +32,7 @@ impl State {
         if let Some(refusal) = transaction.require.iter().find_map(|one| self.refusal(one, term)) {
             return (Outcome::Refused(refusal), Vec::new());
         }
-        let (mut changes, mut said) = (Vec::with_capacity(transaction.ops.len()), Explanations::default());
-        for op in &transaction.ops {
-            self.apply_op(op, transaction.at, &mut said, &mut changes);
-        }
+        let changes = self.apply_ops(&transaction.ops, transaction.at);
         debug_assert_eq!(
             self.violations_of(&changes),
             Vec::new(),
@@ -70,6 +70,52 @@ impl State {
         }
     }
 
+    fn apply_ops(&mut self, ops: &[Op], at: Timestamp) -> Vec<Change> {
+        let (mut changes, mut said) = (Vec::with_capacity(ops.len()), Explanations::default());
+        let (mut newborn, mut fetched) = (Newborn::default(), IdMap::default());
+        for op in ops {
+            if let Op::Put(object) = op
+                && let Object::Replica(replica) = object.as_ref()
+            {
+                newborn.add(replica);
+                continue;
+            }
+            if let Some(id) = op.replica() {
+                fetched.entry(id.kin()).or_insert_with(|| self.objects.fetch_beside(id));
+            }
+            match (op.replica().and_then(|id| newborn.take(id)), op) {
+                (
+                    Some(new),
+                    Op::Assign {
+                        node,
+                        address,
+                        explanation,
+                        ..
+                    },
+                ) if is_unplaced(new) && self.replica(new.id).is_none() => {
+                    let mut placed = new.clone();
+                    place(&mut placed, (*node, *address), explanation.clone(), at);
+                    self.share_replica(&mut placed, &mut said);
+                    self.store_step(placed, at, &mut changes);
+                    continue;
+                }
+                (Some(new), _) => self.create(new, at, &mut said, &mut changes),
+                (None, _) => {}
+            }
+            self.apply_op(op, at, &mut said, &mut changes);
+        }
+        for new in newborn.rest() {
+            self.create(new, at, &mut said, &mut changes);
+        }
+        changes
+    }
+
+    fn create(&mut self, replica: &Replica, at: Timestamp, said: &mut Explanations, changes: &mut Vec<Change>) {
+        let mut replica = replica.clone();
+        self.share_replica(&mut replica, said);
+        self.put(Object::Replica(replica), at, changes);
+    }
+
     fn apply_op(&mut self, op: &Op, at: Timestamp, said: &mut Explanations, changes: &mut Vec<Change>) {
         match op {
             Op::Put(object) => {
@@ -86,16 +132,7 @@ impl State {
             } => {
                 let explanation = said.share(explanation.as_ref());
                 self.edit_replica(*replica, at, changes, |edited| {
-                    // One that was seen beyond pending (stopped before it was placed, say) would fall back.
-                    if edited.node.is_some() || edited.observed.phase != Phase::Pending {
-                        return false;
-                    }
-                    edited.node = Some(*node);
-                    edited.address = Some(*address);
-                    edited.assigned_at = Some(at);
-                    edited.explanation = explanation;
-                    edited.observed.phase = Phase::Assigned;
-                    true
+                    place(edited, (*node, *address), explanation, at)
                 });
             }
             Op::Desire {
@@ -142,7 +179,7 @@ impl State {
                 return false;
             }
             edited.desired = desired;
-            reason.clone_into(&mut edited.desired_reason);
+            edited.desired_reason = reason.into();
             edited.desired_since = Some(at);
             true
         });
@@ -256,40 +293,29 @@ impl State {
         changes: &mut Vec<Change>,
         edit: impl FnOnce(&mut Replica) -> bool,
     ) {
-        let Some(stored) = self.get(&Key::Replica(id)) else {
-            return;
-        };
-        let before = stored.object.clone();
-        let Object::Replica(replica) = before.as_ref() else {
-            return;
-        };
+        let Some(replica) = self.replica(id) else { return };
         let mut edited = replica.clone();
         if !edit(&mut edited) {
             return;
         }
         let (was, is) = (&replica.observed, &edited.observed);
         if is.phase != was.phase {
-            let message = self.phase_message(&edited);
-            self.record(NewEvent::new(edited.object(), is.phase.to_string(), message), at);
-        } else if is.restarts > was.restarts {
+            return self.store_step(edited, at, changes);
+        }
+        if is.restarts > was.restarts {
             let reason = restart_reason(was, is);
             self.record(NewEvent::new(edited.object(), "restarted", reason), at);
         }
         self.store(Key::Replica(id), Arc::new(Object::Replica(edited)), changes);
     }
 
-    fn phase_message(&self, replica: &Replica) -> String {
-        let observed = &replica.observed;
-        if !observed.message.is_empty() {
-            return observed.message.clone();
-        }
-        match (observed.phase, replica.node) {
-            (Phase::Assigned, Some(id)) => {
-                let node = self.node(id).map_or_else(|| id.to_string(), |node| node.name.clone());
-                format!("placed on {node}")
-            }
-            _ => String::new(),
-        }
+    /// Stores a replica that has come to another phase.
+    fn store_step(&mut self, replica: Replica, at: Timestamp, changes: &mut Vec<Change>) {
+        let node = replica.node.filter(|_| replica.observed.phase == Phase::Assigned);
+        let node = node.and_then(|id| Some(self.get(&Key::Node(id))?.object.clone()));
+        let (key, replica) = (Key::Replica(replica.id), Arc::new(Object::Replica(replica)));
+        self.store(key, replica.clone(), changes);
+        self.history.record(at, Happening::Step { replica, node });
     }
 
     fn record_node_transition(&mut self, node: &gantry_model::object::Node, at: Timestamp) {
@@ -312,18 +338,31 @@ impl State {
     }
 
     fn record(&mut self, event: NewEvent, at: Timestamp) {
-        self.events_recorded += 1;
-        self.events.push_back(Arc::new(Event {
-            sequence: self.events_recorded,
-            at,
-            object: event.object,
-            kind: event.kind,
-            message: event.message,
-        }));
-        while self.events.len() > EVENTS_KEPT {
-            self.events.pop_front();
-        }
+        self.history.record(at, Happening::Told(Arc::new(event)));
     }
+}
+
+/// One that was seen beyond pending (stopped before it was placed, say) would fall back.
+fn is_unplaced(replica: &Replica) -> bool {
+    replica.node.is_none() && replica.observed.phase == Phase::Pending
+}
+
+/// Says whether that changed anything.
+fn place(
+    replica: &mut Replica,
+    (node, address): (NodeId, Ipv4Addr),
+    why: Option<Arc<Explanation>>,
+    at: Timestamp,
+) -> bool {
+    if !is_unplaced(replica) {
+        return false;
+    }
+    replica.node = Some(node);
+    replica.address = Some(address);
+    replica.assigned_at = Some(at);
+    replica.explanation = why;
+    replica.observed.phase = Phase::Assigned;
+    true
 }
 
 /// Says whether that changed anything.
@@ -349,7 +388,7 @@ fn restart_reason(before: &Observed, after: &Observed) -> String {
         .into_iter()
         .find(|said| !said.is_empty());
     match (said, after.last_exit) {
-        (Some(said), _) => said.clone(),
+        (Some(said), _) => said.to_string(),
         (None, Some(exit)) if exit.oom_killed => "it was killed for lack of memory".to_string(),
         (None, Some(exit)) => format!("it ended with exit status {}", exit.code),
         (None, None) => String::new(),
@@ -431,7 +470,7 @@ mod tests {
             node: Some(NodeId(1)),
             address: None,
             desired: Desired::Run,
-            desired_reason: String::new(),
+            desired_reason: Default::default(),
             held: false,
             relocation: None,
             observed: Observed::default(),
@@ -465,7 +504,7 @@ mod tests {
             Some(Exit { code, oom_killed, at })
         };
         let observed = |message: &str, last_exit| Observed {
-            message: message.to_string(),
+            message: message.to_string().into(),
             last_exit,
             ..Observed::default()
         };

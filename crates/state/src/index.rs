@@ -1,13 +1,15 @@
 //! Secondary indexes, kept in step with the tables by `apply`, rebuilt when a snapshot is loaded.
 
-use gantry_model::object::{ImageRecord, Replica, Service};
+use std::sync::Arc;
+
+use gantry_model::object::{ImageRecord, NodeStatus, Replica, Service};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, ServiceId};
 use imbl::{OrdMap, OrdSet};
 
 use crate::taken::Taken;
-use crate::{Census, Object};
+use crate::{Census, Object, Trie};
 
 type Counts = OrdMap<String, u64>;
 type DataName = (DataKind, Name, Name);
@@ -22,10 +24,12 @@ pub(crate) struct Indexes {
     node_by_name: OrdSet<(String, NodeId)>,
     /// Replicas that do not lie with their service in the table, as those that earlier builds made.
     strays: OrdSet<(ServiceId, ReplicaId)>,
-    replicas_by_node: OrdSet<(NodeId, ReplicaId)>,
+    /// In order, none empty: a node has hundreds at most, and to copy them costs less than a path through a tree of all.
+    replicas_by_node: Trie<Arc<Vec<ReplicaId>>>,
     data_by_name: OrdSet<(DataName, u32, DataId)>,
     /// By the name of what they wait for.
     waiting_for: OrdSet<(QualifiedName, ServiceId)>,
+    pub(crate) nodes_ready: Trie<()>,
     pub(crate) taken: Taken,
     pub(crate) census: Census,
     pub(crate) under_way: OrdSet<ReplicaId>,
@@ -64,6 +68,9 @@ impl Indexes {
             Object::Revision(revision) => count_images(&mut self.images_kept, &revision.spec, 1),
             Object::Node(node) => {
                 self.node_by_name.insert((node.name.clone(), node.id));
+                if node.status == NodeStatus::Ready {
+                    self.nodes_ready.insert(node.id.0, ());
+                }
             }
             Object::Replica(replica) => self.replace_replica(None, Some(replica)),
             Object::Data(data) => {
@@ -94,6 +101,7 @@ impl Indexes {
             Object::Revision(revision) => count_images(&mut self.images_kept, &revision.spec, -1),
             Object::Node(node) => {
                 self.node_by_name.remove(&(node.name.clone(), node.id));
+                self.nodes_ready.remove(node.id.0);
             }
             Object::Replica(replica) => self.replace_replica(Some(replica), None),
             Object::Data(data) => {
@@ -128,8 +136,28 @@ impl Indexes {
         exchange(&mut self.strays, both, |one| {
             (one.id.of_service(one.service) != one.id).then_some((one.service, one.id))
         });
-        exchange(&mut self.replicas_by_node, both, |one| Some((one.node?, one.id)));
         exchange(&mut self.under_way, both, |one| is_under_way(one).then_some(one.id));
+        let [was, is] = both.map(|one| Some((one?.node?, one?.id)));
+        if was == is {
+            return;
+        }
+        if let Some((node, id)) = was
+            && let Some(there) = self.replicas_by_node.get_mut(node.0)
+        {
+            Arc::make_mut(there).retain(|other| *other != id);
+            if there.is_empty() {
+                self.replicas_by_node.remove(node.0);
+            }
+        }
+        if let Some((node, id)) = is {
+            match self.replicas_by_node.get_mut(node.0).map(Arc::make_mut) {
+                Some(there) => {
+                    there.reserve_exact(1);
+                    there.insert(there.partition_point(|other| *other < id), id);
+                }
+                None => drop(self.replicas_by_node.insert(node.0, Arc::new(vec![id]))),
+            }
+        }
     }
 
     /// Manifests that name a digest so.
@@ -171,8 +199,10 @@ impl Indexes {
     }
 
     pub(crate) fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> + '_ {
-        let range = (node, ReplicaId(0))..=(node, ReplicaId(u64::MAX));
-        self.replicas_by_node.range(range).map(|(_, replica)| *replica)
+        self.replicas_by_node
+            .get(node.0)
+            .into_iter()
+            .flat_map(|there| there.iter().copied())
     }
 
     pub(crate) fn newest_data(&self, kind: DataKind, namespace: &Name, name: &Name) -> Option<DataId> {

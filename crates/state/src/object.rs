@@ -21,7 +21,7 @@ pub enum Object {
     /// A node.
     Node(Box<Node>),
     /// A service.
-    Service(Box<Service>),
+    Service(Service),
     /// A revision of a service.
     Revision(RevisionRecord),
     /// A replica.
@@ -38,7 +38,7 @@ pub enum Object {
     Registry(RegistryObject),
 }
 
-const _: () = assert!(size_of::<Object>() <= size_of::<Replica>() + size_of::<u64>());
+const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
 
 impl From<Node> for Object {
     fn from(node: Node) -> Self {
@@ -48,7 +48,7 @@ impl From<Node> for Object {
 
 impl From<Service> for Object {
     fn from(service: Service) -> Self {
-        Self::Service(Box::new(service))
+        Self::Service(service)
     }
 }
 

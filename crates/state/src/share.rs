@@ -31,15 +31,18 @@ impl Explanations {
 }
 
 impl State {
+    /// As [`State::share`].
+    pub(crate) fn share_replica(&self, replica: &mut Replica, said: &mut Explanations) {
+        replica.explanation = said.share(replica.explanation.as_ref());
+        if let Some(service) = self.service(replica.service) {
+            share_names(replica, service);
+        }
+    }
+
     /// Uses what is stored already for equal parts of an object that is about to be stored.
     pub(crate) fn share(&self, object: &mut Object, said: &mut Explanations) {
         match object {
-            Object::Replica(replica) => {
-                replica.explanation = said.share(replica.explanation.as_ref());
-                if let Some(service) = self.service(replica.service) {
-                    share_names(replica, service);
-                }
-            }
+            Object::Replica(replica) => self.share_replica(replica, said),
             Object::Service(service) => {
                 if let Some(revision) = self.revision_of(service.id, service.revision) {
                     share(&mut service.spec, &revision.spec);

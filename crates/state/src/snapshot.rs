@@ -5,6 +5,7 @@ use std::sync::Arc;
 use gantry_model::explain::Event;
 use serde::{Deserialize, Serialize};
 
+use crate::history::History;
 use crate::share::Explanations;
 use crate::{Key, Object, State, Stored};
 
@@ -29,7 +30,7 @@ struct Saved {
     revision: u64,
     events_recorded: u64,
     objects: Vec<(u64, Arc<Object>)>,
-    events: Vec<Arc<Event>>,
+    events: Vec<Event>,
 }
 
 impl Serialize for State {
@@ -37,13 +38,13 @@ impl Serialize for State {
         Saved {
             format: SNAPSHOT_FORMAT,
             revision: self.revision,
-            events_recorded: self.events_recorded,
+            events_recorded: self.history.recorded(),
             objects: self
                 .objects
                 .iter()
                 .map(|stored| (stored.modified, stored.object.clone()))
                 .collect(),
-            events: self.events.iter().cloned().collect(),
+            events: self.events().collect(),
         }
         .serialize(serializer)
     }
@@ -57,8 +58,7 @@ impl<'de> Deserialize<'de> for State {
         }
         let mut state = Self {
             revision: saved.revision,
-            events_recorded: saved.events_recorded,
-            events: saved.events.into_iter().collect(),
+            history: History::of(saved.events, saved.events_recorded),
             ..Self::default()
         };
         let mut said = Explanations::default();
@@ -79,7 +79,7 @@ impl State {
     pub fn fingerprint(&self) -> u64 {
         let mut hash = Fnv(0xcbf2_9ce4_8422_2325);
         hash.add(self.revision);
-        hash.add(self.events_recorded);
+        hash.add(self.history.recorded());
         for stored in self.objects.iter() {
             hash.add_key(&stored.object.key());
             hash.add(stored.modified);

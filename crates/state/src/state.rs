@@ -1,21 +1,16 @@
 //! The tables, and how they are read.
 
-use std::sync::Arc;
-
 use gantry_model::explain::Event;
 use gantry_model::object::{
     ClusterRecord, DataRecord, ImageRecord, Node, Replica, RevisionRecord, Service, TagRecord, TokenRecord,
 };
 use gantry_model::spec::DataKind;
 use gantry_model::{DataId, Name, NodeId, QualifiedName, ReplicaId, ServiceId, TokenId};
-use imbl::Vector;
 
+use crate::history::History;
 use crate::index::Indexes;
 use crate::tables::Tables;
 use crate::{Census, Key, Object, Stored, Table};
-
-/// Events kept; older ones are dropped. 10,000 of about 200 bytes are 2 MB, and days of history in a quiet cluster.
-pub const EVENTS_KEPT: usize = 10_000;
 
 /// Everything the cluster remembers. Clones are cheap and independent.
 #[derive(Debug, Clone, Default)]
@@ -23,8 +18,7 @@ pub struct State {
     /// Index of the last entry applied.
     pub(crate) revision: u64,
     pub(crate) objects: Tables,
-    pub(crate) events: Vector<Arc<Event>>,
-    pub(crate) events_recorded: u64,
+    pub(crate) history: History,
     pub(crate) indexes: Indexes,
 }
 
@@ -220,6 +214,12 @@ impl State {
         self.data(self.indexes.newest_data(kind, namespace, name)?)
     }
 
+    /// Whether a node is there and has its lease. Asked of every endpoint, and faster than a look at its record.
+    #[must_use]
+    pub fn is_ready(&self, node: NodeId) -> bool {
+        self.indexes.nodes_ready.get(node.0).is_some()
+    }
+
     /// A node by name.
     #[must_use]
     pub fn node_named(&self, name: &str) -> Option<&Node> {
@@ -227,7 +227,7 @@ impl State {
     }
 
     /// The events kept, oldest first.
-    pub fn events(&self) -> impl DoubleEndedIterator<Item = &Arc<Event>> {
-        self.events.iter()
+    pub fn events(&self) -> impl DoubleEndedIterator<Item = Event> {
+        self.history.events()
     }
 }

@@ -12,12 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::{Claim, Key, Object};
 
 /// One entry of the log. It carries every time and id it needs: applying it reads no clock and makes nothing up.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Transaction {
     /// The proposer's wall clock, recorded in events.
     pub at: Timestamp,
     /// All must hold, or nothing is done.
-    #[serde(default)]
     pub require: Vec<Precondition>,
     /// Done in this order.
     pub ops: Vec<Op>,
@@ -140,6 +139,26 @@ pub enum Op {
 }
 
 impl Op {
+    /// The replica that it changes or removes.
+    pub(crate) const fn replica(&self) -> Option<ReplicaId> {
+        match self {
+            Self::Delete(Key::Replica(replica))
+            | Self::Assign { replica, .. }
+            | Self::Desire { replica, .. }
+            | Self::GiveUp { replica, .. }
+            | Self::Admit { replica }
+            | Self::Relocate { replica, .. }
+            | Self::Observe { replica, .. }
+            | Self::Explain { replica, .. } => Some(*replica),
+            Self::Put(_)
+            | Self::Delete(_)
+            | Self::Hold { .. }
+            | Self::Release { .. }
+            | Self::TakeDown { .. }
+            | Self::Record(_) => None,
+        }
+    }
+
     /// Creates or replaces an object.
     pub fn put(object: impl Into<Object>) -> Self {
         Self::Put(Box::new(object.into()))

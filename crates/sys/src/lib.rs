@@ -8,6 +8,7 @@
 pub mod bpf;
 pub mod capability;
 pub mod loopback;
+#[cfg(feature = "memory")]
 pub mod memory;
 pub mod mount;
 pub mod path;

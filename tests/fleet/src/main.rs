@@ -34,6 +34,9 @@ enum Role {
     Drive(drive::Options),
 }
 
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let threads = match &arguments.role {

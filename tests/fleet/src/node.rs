@@ -3,13 +3,13 @@
 //! **Invariant:** a node keeps its replicas from session to session, as machines do, and reports all of them at the beginning
 //! of each; a set that does not follow the one it has changes nothing.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 
-use gantry_api::v1::{Assignments, Status};
-use gantry_api::{decode, encode, kind, parse_id};
+use gantry_api::v1::{Assignments, Document, Status};
+use gantry_api::{decode, encode, kind, parse_id, rows};
 use gantry_model::assignment::ItemKey;
-use gantry_model::object::Slot;
+use gantry_model::id_map::IdMap;
 use gantry_model::outline::{Outline, Shelves};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{Class, Name, Problem, ReplicaId, ServiceId, Timestamp};
@@ -28,18 +28,26 @@ const STATUSES_PER_MESSAGE: usize = 1000;
 struct Seen {
     item: Kind,
     id: Option<String>,
-    namespace: Option<Name>,
-    service_name: Option<Name>,
-    slot: Option<Slot>,
-    desired: Option<Desired>,
+}
+
+/// The same of a service.
+#[derive(Deserialize)]
+struct Service {
+    id: ServiceId,
+    namespace: Name,
+}
+
+/// And of what replicas have in common.
+#[derive(Deserialize)]
+struct Revision {
+    namespace: Name,
+    service_name: Name,
 }
 
 #[derive(Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 enum Kind {
     Node,
-    Replica,
-    Service,
     Peer,
     Data,
 }
@@ -55,8 +63,6 @@ impl Seen {
         let id = self.id.as_deref().unwrap_or_default();
         Ok(match self.item {
             Kind::Node => ItemKey::Node,
-            Kind::Replica => ItemKey::Replica(parse_id("replica", id)?),
-            Kind::Service => ItemKey::Service(parse_id("service", id)?),
             Kind::Peer => ItemKey::Peer(parse_id("node", id)?),
             Kind::Data => ItemKey::Data(parse_id("data", id)?),
         })
@@ -92,12 +98,12 @@ pub struct Node {
     watched: String,
     set: u64,
     /// Of all items that it holds: no other trace is kept of those that are no replicas.
-    prints: HashMap<ItemKey, u64>,
+    prints: IdMap<ItemKey, u64>,
     peers: Peers,
     outline: Outline,
     /// The service that every node routes to.
     open: Option<ServiceId>,
-    replicas: HashMap<ReplicaId, Held>,
+    replicas: IdMap<ReplicaId, Held>,
     board: BTreeMap<ReplicaId, Option<Phase>>,
     starting: VecDeque<(u64, ReplicaId)>,
 }
@@ -131,11 +137,11 @@ impl Node {
             delay,
             watched,
             set: 0,
-            prints: HashMap::new(),
+            prints: IdMap::default(),
             peers: Peers::default(),
             outline: Outline::default(),
             open: None,
-            replicas: HashMap::new(),
+            replicas: IdMap::default(),
             board: BTreeMap::new(),
             starting: VecDeque::new(),
         }
@@ -212,7 +218,9 @@ impl Node {
         let documents = set.put.iter().chain(&set.change);
         add(
             &self.ledger.item_bytes,
-            documents.map(|document| document.json.len()).sum(),
+            documents
+                .map(|document| document.json.len() + document.rows.len())
+                .sum(),
         );
         let mut named = HashSet::new();
         if is_complete {
@@ -221,36 +229,15 @@ impl Node {
         }
         let mut prints = set.prints.iter().copied();
         for document in &set.put {
-            let print = prints.next();
-            if self.take_known(print) {
-                continue;
-            }
-            let seen: Seen = decode(document, kind::ITEM)?;
-            let key = seen.key()?;
-            if let ItemKey::Service(id) = key
-                && seen
-                    .namespace
-                    .as_ref()
-                    .is_some_and(|namespace| namespace.as_str() == OPEN)
-            {
-                self.open = Some(id);
-            }
-            if let (ItemKey::Service(id), Some(print)) = (key, print)
-                && self.open != Some(id)
-            {
-                self.ledger.directory().services.insert(print, id);
-            }
-            self.told(key, print);
-            self.hold(key, print);
-            if seen.item == Kind::Replica {
-                named.extend(self.put(seen)?);
+            if document.kind == kind::REPLICA_ROWS {
+                let taken = self.take_replicas(document, &mut prints)?;
+                named.extend(taken.filter(|_| is_complete));
+            } else {
+                self.take_item(document, prints.next())?;
             }
         }
         for document in &set.change {
-            let Changed { id } = decode(document, kind::SERVICE_CHANGE)?;
-            let print = prints.next();
-            self.told(ItemKey::Service(id), print);
-            self.hold(ItemKey::Service(id), print);
+            self.take_item(document, prints.next())?;
         }
         for document in &set.remove {
             let key = decode(document, kind::ITEM_KEY)?;
@@ -267,6 +254,31 @@ impl Node {
         Ok(Taken::Applied(self.set))
     }
 
+    fn take_item(&mut self, document: &Document, print: Option<u64>) -> Result<(), Problem> {
+        if self.take_known(print) {
+            return Ok(());
+        }
+        let key = match document.kind.as_str() {
+            kind::SERVICE_ROWS => {
+                let Service { id, namespace } = decode(document, kind::SERVICE_ROWS)?;
+                if namespace.as_str() == OPEN {
+                    self.open = Some(id);
+                }
+                ItemKey::Service(id)
+            }
+            kind::SERVICE_CHANGE => ItemKey::Service(decode::<Changed>(document, kind::SERVICE_CHANGE)?.id),
+            _ => decode::<Seen>(document, kind::ITEM)?.key()?,
+        };
+        if let (ItemKey::Service(id), Some(print)) = (key, print)
+            && self.open != Some(id)
+        {
+            self.ledger.directory().services.insert(print, id);
+        }
+        self.told(key, print);
+        self.hold(key, print);
+        Ok(())
+    }
+
     /// Takes an item in that another agent of the process has read already, if it is one.
     fn take_known(&mut self, print: Option<u64>) -> bool {
         let Some(known) = print else { return false };
@@ -280,47 +292,51 @@ impl Node {
         service.map(|id| self.hold(ItemKey::Service(id), print)).is_some()
     }
 
-    fn put(&mut self, seen: Seen) -> Result<Option<ReplicaId>, Problem> {
-        let (Some(id), Some(desired)) = (seen.id, seen.desired) else {
-            return Ok(None);
-        };
-        let id: ReplicaId = parse_id("replica", &id)?;
-        let Some(held) = self.replicas.get(&id).copied() else {
-            self.replicas.insert(
-                id,
-                Held {
-                    desired,
-                    phase: Phase::Preparing,
-                    sequence: 0,
-                },
-            );
+    fn take_replicas(
+        &mut self,
+        document: &Document,
+        prints: &mut dyn Iterator<Item = u64>,
+    ) -> Result<impl Iterator<Item = ReplicaId> + use<>, Problem> {
+        let Revision {
+            namespace,
+            service_name,
+        } = decode(document, kind::REPLICA_ROWS)?;
+        let is_watched = [self.watched.as_str(), OPEN].contains(&namespace.as_str());
+        let rows = rows::of_replicas(document)?;
+        for (row, desired) in &rows {
+            self.hold(ItemKey::Replica(row.id), prints.next());
+            if self.put(row.id, *desired) && is_watched {
+                let replica = format!("{service_name}.{}", row.slot);
+                self.ledger.arrived(Arrival { replica, at: micros() });
+            }
+        }
+        Ok(rows.into_iter().map(|(row, _)| row.id))
+    }
+
+    /// Returns whether it is new here.
+    fn put(&mut self, id: ReplicaId, desired: Desired) -> bool {
+        let Some(held) = self.replicas.get_mut(&id) else {
+            let held = Held {
+                desired,
+                phase: Phase::Preparing,
+                sequence: 0,
+            };
+            self.replicas.insert(id, held);
             if wanted(desired) {
                 add(&self.ledger.wanted, 1);
                 add(&self.ledger.assigned, 1);
             }
-            self.note(seen.namespace, seen.service_name, seen.slot);
             self.follow(id, desired);
-            return Ok(Some(id));
+            return true;
         };
         if held.desired != desired {
             if wanted(held.desired) && !wanted(desired) {
                 subtract(&self.ledger.wanted, 1);
             }
-            if let Some(held) = self.replicas.get_mut(&id) {
-                held.desired = desired;
-            }
+            held.desired = desired;
             self.follow(id, desired);
         }
-        Ok(Some(id))
-    }
-
-    fn note(&self, namespace: Option<Name>, service: Option<Name>, slot: Option<Slot>) {
-        if let (Some(namespace), Some(service), Some(slot)) = (namespace, service, slot)
-            && [self.watched.as_str(), OPEN].contains(&namespace.as_str())
-        {
-            let replica = format!("{service}.{slot}");
-            self.ledger.arrived(Arrival { replica, at: micros() });
-        }
+        false
     }
 
     /// Does what is desired of a replica, as far as it takes no time.
@@ -416,7 +432,6 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_api::v1::Document;
     use std::sync::atomic::Ordering;
 
     fn node(delay: u64) -> (Node, Arc<Ledger>) {
@@ -425,11 +440,13 @@ mod tests {
     }
 
     fn replica(id: u64, namespace: &str, desired: &str) -> Document {
+        let spec = gantry_model::spec::ServiceSpec::default();
         let item = serde_json::json!({
             "item": "replica", "id": ReplicaId(id), "service": ReplicaId(9), "namespace": namespace, "service_name": "s",
-            "slot": { "index": id }, "revision": 1, "address": "10.0.0.1", "desired": desired, "spec": { "any": ["thing"] },
+            "slot": { "index": id }, "revision": 1, "address": "10.0.0.1", "desired": desired, "spec": spec,
         });
-        encode(kind::ITEM, &item)
+        let item = serde_json::from_value(item).expect("an item");
+        rows::replicas(rows::revision(&item), [&item].into_iter())
     }
 
     fn set(applies_to: u64, put: Vec<Document>, remove: &[u64]) -> Assignments {

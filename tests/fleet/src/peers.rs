@@ -1,19 +1,18 @@
 //! The other nodes as one agent knows them. Each agent is told of all, which is the square of their number in a process that plays them
 //! all: so it reads each item once, and an agent keeps a number for it.
 
-use std::collections::HashMap;
-
 use gantry_model::ServiceId;
 use gantry_model::assignment::ItemKey;
+use gantry_model::id_map::IdMap;
 
 /// The nodes that any agent of the process was told of.
 #[derive(Debug, Default)]
 pub struct Directory {
     keys: Vec<ItemKey>,
-    places: HashMap<ItemKey, usize>,
-    by_print: HashMap<u64, usize>,
+    places: IdMap<ItemKey, usize>,
+    by_print: IdMap<u64, usize>,
     /// Services, too, are the same for many agents: by the prints of their items.
-    pub services: HashMap<u64, ServiceId>,
+    pub services: IdMap<u64, ServiceId>,
 }
 
 impl Directory {

@@ -165,8 +165,9 @@ impl Edits {
         let mut container = container.clone();
         for variable in &self.env {
             let (name, value) = variable.split_once('=').unwrap_or((variable, ""));
-            let entry = container.environment.entry(name.to_string());
-            entry.or_insert_with(|| Some(value.to_string()));
+            container
+                .environment
+                .or_insert(name.to_string(), Some(value.to_string()));
         }
         container
             .group_add

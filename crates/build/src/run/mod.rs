@@ -149,7 +149,7 @@ fn container(work: &Work<'_>, run: &Run) -> ContainerSpec {
     ContainerSpec {
         privileged: run.security == Security::Insecure,
         shm_size: work.request.spec.shm_size,
-        ulimits: work.request.spec.ulimits.clone(),
+        ulimits: work.request.spec.ulimits.clone().into(),
         ..ContainerSpec::default()
     }
 }

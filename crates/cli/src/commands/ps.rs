@@ -275,10 +275,10 @@ fn message(replica: &Replica) -> String {
         .as_ref()
         .filter(|_| replica.observed.phase == Phase::Pending);
     if !replica.observed.message.is_empty() {
-        return replica.observed.message.clone();
+        return replica.observed.message.to_string();
     }
     pending.map_or_else(
-        || replica.desired_reason.clone(),
+        || replica.desired_reason.to_string(),
         |explanation| explanation.summary.clone(),
     )
 }
@@ -312,7 +312,7 @@ mod tests {
             node: placed.then_some(NodeId(1)),
             address: None,
             desired: Desired::Run,
-            desired_reason: String::new(),
+            desired_reason: Default::default(),
             observed,
             explanation: Some(std::sync::Arc::new(Explanation {
                 summary: "no suitable node: 1 node is drained".to_string(),
@@ -340,7 +340,7 @@ mod tests {
         let failed = Observed {
             phase: Phase::Failed,
             restarts: 3,
-            message: "gave up".to_string(),
+            message: "gave up".into(),
             last_exit: Some(Exit {
                 code: 1,
                 oom_killed: false,

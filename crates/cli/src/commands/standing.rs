@@ -217,7 +217,7 @@ fn text(service: &Service, counts: &Counts, wanted: Option<u32>) -> String {
             parts.push(format!("{number} {word}"));
         }
     }
-    let rollout = service.rollout.as_ref().filter(|rollout| rollout.is_running());
+    let rollout = service.rollout.as_deref().filter(|rollout| rollout.is_running());
     if let Some(rollout) = rollout {
         let word = match rollout.kind {
             RolloutKind::Update => "rolling out",
@@ -262,8 +262,8 @@ mod tests {
             balance: Default::default(),
             ports: Vec::new(),
             expose: Vec::new(),
-            networks: BTreeMap::new(),
-            depends_on: BTreeMap::new(),
+            networks: Default::default(),
+            depends_on: Default::default(),
             labels: BTreeMap::new(),
             restart_generation: 0,
             ..ServiceSpec::default()
@@ -274,7 +274,7 @@ mod tests {
             name: name("web"),
             spec: Arc::new(spec),
             revision,
-            networks: BTreeMap::new(),
+            networks: Default::default(),
             ports: Vec::new(),
             rollout: None,
             deleting: false,
@@ -297,14 +297,14 @@ mod tests {
             node: None,
             address: None,
             desired,
-            desired_reason: String::new(),
+            desired_reason: Default::default(),
             observed: Observed {
                 phase,
                 ready,
                 message: if ready {
-                    String::new()
+                    String::new().into()
                 } else {
-                    "exit status 1".to_string()
+                    "exit status 1".into()
                 },
                 ..Observed::default()
             },
@@ -366,7 +366,7 @@ mod tests {
         one.observed.health = Health::Healthy;
         assert_eq!(standing(&service, &one).trial, DurationMs::ZERO);
         one.observed.health = Health::None;
-        one.observed.message = "accepts no connections on its published port(s) 80".to_string();
+        one.observed.message = "accepts no connections on its published port(s) 80".into();
         Arc::make_mut(&mut service.spec).ports = vec![PortSpec {
             target: 80,
             published: None,
@@ -395,13 +395,13 @@ mod tests {
     #[test]
     fn a_paused_or_undone_rollout_has_failed_and_says_why() {
         let mut service = service(REPLICATED, 3);
-        service.rollout = Some(rollout(RolloutKind::Update, RolloutState::Paused, 3));
+        service.rollout = Some(Box::new(rollout(RolloutKind::Update, RolloutState::Paused, 3)));
         let paused = assess(&service, [].iter(), 3, Timestamp(9_000)).state;
         assert_eq!(
             paused,
             State::Failed("the rollout is paused: replica web.1 failed".to_string())
         );
-        service.rollout = Some(rollout(RolloutKind::Rollback, RolloutState::Completed, 2));
+        service.rollout = Some(Box::new(rollout(RolloutKind::Rollback, RolloutState::Completed, 2)));
         service.revision = 2;
         let undone = assess(&service, [].iter(), 3, Timestamp(9_000)).state;
         assert_eq!(
@@ -434,10 +434,10 @@ mod tests {
         let failed = one(Phase::Failed);
         assert_eq!(assess(&service, failed.iter(), 1, Timestamp(9_000)).state, State::Going);
         service.job.revision = 1;
-        service.job.ended = Some(gantry_model::object::JobEnd {
+        service.job.ended = Some(Box::new(gantry_model::object::JobEnd {
             at: Timestamp(5),
             failure: Some("it failed 2 times".to_string()),
-        });
+        }));
         assert_eq!(
             assess(&service, failed.iter(), 1, Timestamp(9_000)).state,
             State::Failed("the job failed: it failed 2 times".to_string())

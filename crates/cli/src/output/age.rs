@@ -55,7 +55,7 @@ pub fn until(now: Timestamp, then: Timestamp) -> String {
 /// `2026-11-23T10:45:16.123Z`.
 pub fn precise(at: Timestamp) -> String {
     let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
-    jiff::Timestamp::from_millisecond(millis).map_or_else(|_| at.0.to_string(), |time| format!("{time:.3}"))
+    jiff::Timestamp::from_millisecond(millis).map_or_else(|_| at.millis().to_string(), |time| format!("{time:.3}"))
 }
 
 /// A point in time that a person named: RFC 3339, or a duration before `now` such as `10m`.

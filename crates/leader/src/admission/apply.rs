@@ -285,12 +285,12 @@ fn begin_rollout(draft: &mut Draft<'_>, existing: &Service, service: &mut Servic
         .max();
     service.revision = newest.unwrap_or(existing.revision).max(existing.revision) + 1;
     let from = came_from(draft.state, existing);
-    service.rollout = Some(Rollout::new(
+    service.rollout = Some(Box::new(Rollout::new(
         from,
         service.revision,
         RolloutKind::Update,
         service.updated_at,
-    ));
+    )));
     let message = format!("revision {} to {} ({cause})", existing.revision, service.revision);
     draft.record(service.object(), "rollout_started", message);
 }
@@ -301,7 +301,7 @@ fn came_from(state: &State, existing: &Service) -> u32 {
         let open = matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
         open && rollout.kind == RolloutKind::Update && rollout.from != 0
     };
-    let superseded = existing.rollout.as_ref().filter(open).map(|rollout| rollout.from);
+    let superseded = existing.rollout.as_deref().filter(open).map(|rollout| rollout.from);
     superseded
         .filter(|from| state.revision_of(existing.id, *from).is_some())
         .unwrap_or(existing.revision)

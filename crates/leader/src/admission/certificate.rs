@@ -121,7 +121,7 @@ pub fn answer_for(state: &State, env: &dyn Env, due: &Due, (token, answer): (&st
 pub fn given(state: &State, env: &dyn Env, due: &Due, pem: Vec<u8>, renew_at: Timestamp) -> Result<Decision, Problem> {
     let mut draft = Draft::new(state, env);
     let asked = service(state, due)?;
-    let label = (RENEW_AT.to_string(), renew_at.0.to_string());
+    let label = (RENEW_AT.to_string(), renew_at.millis().to_string());
     let id = store(&mut draft, &due.namespace, due.secret.clone(), pem, label);
     let users: Vec<Service> = state.services_in(&due.namespace).cloned().collect();
     for mut user in users.into_iter().filter(|user| !user.deleting) {
@@ -158,9 +158,9 @@ pub fn refused(state: &State, env: &dyn Env, due: &Due, reason: &str) -> Result<
     let reason = format!("no certificate for {}: {reason}", due.host);
     draft.record(service.object(), "certificate_refused", reason.clone());
     service.certificates = CertificateStatus {
-        challenges: BTreeMap::new(),
+        challenges: Default::default(),
         failures: failures.saturating_add(1),
-        reason,
+        reason: reason.into(),
         retry_at: Some(env.now().after(wait)),
     };
     put(&mut draft, service);

@@ -76,7 +76,7 @@ pub(super) fn check_ports(draft: &Draft<'_>) -> Result<(), Problem> {
     let state = draft.state;
     let decided = draft.ops.iter().filter_map(|op| match op {
         Op::Put(object) => match object.as_ref() {
-            Object::Service(service) => Some((service.id, service.as_ref())),
+            Object::Service(service) => Some((service.id, service)),
             _ => None,
         },
         _ => None,

@@ -9,7 +9,7 @@ use gantry_model::object::{Node, Service, ServiceNetwork};
 use gantry_model::spec::{
     EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMode, PortSpec, Protocol, ServiceSpec,
 };
-use gantry_model::{Class, Name, Problem, ServiceId};
+use gantry_model::{Class, Name, Problem, ServiceId, SmallMap};
 use gantry_state::State;
 
 type PortKey = (Protocol, u16, Option<IpAddr>);
@@ -133,8 +133,8 @@ impl<'a> Addresses<'a> {
         name: &Name,
         spec: &ServiceSpec,
         existing: Option<&Service>,
-    ) -> Result<BTreeMap<String, ServiceNetwork>, Problem> {
-        let mut networks = BTreeMap::new();
+    ) -> Result<SmallMap<String, ServiceNetwork>, Problem> {
+        let mut networks = SmallMap::new();
         for attachment in spec.networks.values() {
             let mut names = vec![name.to_string()];
             names.extend(attachment.aliases.iter().cloned());
@@ -326,7 +326,7 @@ mod tests {
                 ..NetworkAttachment::default()
             };
             ServiceSpec {
-                networks: BTreeMap::from([("back".parse().expect("a name"), attachment)]),
+                networks: [("back".parse().expect("a name"), attachment)].into(),
                 ..ServiceSpec::default()
             }
         };

@@ -167,7 +167,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
         RolloutKind::Rollback,
         gantry_reconcile::way_back_begins(state, service.id, rolled.updated_at),
     );
-    rolled.rollout = Some(back);
+    rolled.rollout = Some(Box::new(back));
     let message = format!("revision {} back to {}", service.revision, record.number);
     draft.record(service.object(), "rollback_started", message);
     draft.ops.push(Op::put(rolled));
@@ -177,7 +177,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
 
 /// Where the latest rollout came from, or the newest revision below the present one.
 fn previous_revision(service: &Service, kept: &[u32]) -> Option<u32> {
-    let came_from = service.rollout.as_ref().map(|rollout| rollout.from);
+    let came_from = service.rollout.as_deref().map(|rollout| rollout.from);
     came_from
         .filter(|number| *number != service.revision && kept.contains(number))
         .or_else(|| kept.iter().copied().filter(|number| *number < service.revision).max())

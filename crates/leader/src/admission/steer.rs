@@ -31,7 +31,7 @@ pub enum Steer {
 /// When there is no rollout that this could be done to.
 pub fn steer(state: &State, env: &dyn Env, service: &Service, steer: Steer) -> Result<Decision, Problem> {
     let open = |rollout: &&Rollout| matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
-    let rollout = service.rollout.as_ref().filter(open).ok_or_else(|| {
+    let rollout = service.rollout.as_deref().filter(open).ok_or_else(|| {
         Problem::new(Class::Conflict, service.object(), "has no rollout in progress")
             .remedy("see 'gantry service ls' for rollouts, 'gantry service rollback' goes back to an earlier revision")
     })?;
@@ -49,7 +49,7 @@ pub fn steer(state: &State, env: &dyn Env, service: &Service, steer: Steer) -> R
         key,
     });
     let mut changed = service.clone();
-    changed.rollout = Some(steered);
+    changed.rollout = Some(Box::new(steered));
     draft.record(service.object(), kind, message);
     draft.ops.push(Op::put(changed));
     Ok(draft.finish())

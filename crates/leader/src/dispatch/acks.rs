@@ -4,8 +4,9 @@
 //! was no endpoint any more. This is leader memory: after a failover the sessions open anew with complete sets, and their
 //! acknowledgements say the same again.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
+use gantry_model::id_map::IdMap;
 use gantry_model::{NodeId, SessionId};
 
 /// The acknowledgements of all sessions.
@@ -14,7 +15,7 @@ use gantry_model::{NodeId, SessionId};
 /// older one says would be taken for another set.
 #[derive(Debug, Default)]
 pub struct Acknowledgements {
-    nodes: BTreeMap<NodeId, NodeProgress>,
+    nodes: IdMap<NodeId, NodeProgress>,
     /// Up to here it is known whom the changes concern.
     routed: u64,
 }

@@ -3,21 +3,23 @@
 //! Deliberately not here: a clock. Whoever has one calls [`Cache::forget_unused`] now and then; what was not asked for since the last
 //! time but one is gone then.
 
-use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::hash::Hash;
+
+use gantry_model::id_map::IdMap;
 
 /// See the module.
 #[derive(Debug)]
 pub struct Cache<K, V> {
-    newer: HashMap<K, V>,
-    older: HashMap<K, V>,
+    newer: IdMap<K, V>,
+    older: IdMap<K, V>,
 }
 
 impl<K, V> Default for Cache<K, V> {
     fn default() -> Self {
         Self {
-            newer: HashMap::new(),
-            older: HashMap::new(),
+            newer: IdMap::default(),
+            older: IdMap::default(),
         }
     }
 }
@@ -25,10 +27,10 @@ impl<K, V> Default for Cache<K, V> {
 impl<K: Copy + Eq + Hash, V> Cache<K, V> {
     /// What is there under the key.
     pub fn get(&mut self, key: &K) -> Option<&V> {
-        if let Some(value) = self.older.remove(key) {
-            self.newer.insert(*key, value);
+        match self.newer.entry(*key) {
+            Entry::Occupied(entry) => Some(entry.into_mut()),
+            Entry::Vacant(entry) => Some(entry.insert(self.older.remove(key)?)),
         }
-        self.newer.get(key)
     }
 
     /// Takes the place of what is there under the key.
@@ -39,8 +41,7 @@ impl<K: Copy + Eq + Hash, V> Cache<K, V> {
 
     /// Forgets what is there under the key, and returns it.
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        let older = self.older.remove(key);
-        self.newer.remove(key).or(older)
+        self.newer.remove(key).or_else(|| self.older.remove(key))
     }
 
     /// Forgets what was not asked for since the last time.

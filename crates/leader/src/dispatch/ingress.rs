@@ -16,7 +16,12 @@ pub fn of(state: &State, service: &Service) -> Option<ServiceIngress> {
             .autoscale
             .as_ref()
             .is_some_and(|autoscale| autoscale.requests_per_second.is_some()),
-        challenges: service.certificates.challenges.clone(),
+        challenges: service
+            .certificates
+            .challenges
+            .iter()
+            .map(|(token, answer)| (token.clone(), answer.clone()))
+            .collect(),
         earlier: earlier(state, service),
     })
 }
@@ -49,7 +54,7 @@ fn split(state: &State, service: &Service) -> Option<TrafficSplit> {
         let open = matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
         open && rollout.kind == RolloutKind::Update
     };
-    let rollout = service.rollout.as_ref().filter(open)?;
+    let rollout = service.rollout.as_deref().filter(open)?;
     let RolloutStrategy::Canary { steps } = &service.spec.update.strategy else {
         return None;
     };

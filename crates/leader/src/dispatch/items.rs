@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use gantry_model::assignment::{EarlierPort, Endpoint, Item, ItemKey, NodeItem, PeerItem, ReplicaItem, ServiceItem};
-use gantry_model::object::{Node, NodeStatus, Replica, Service};
+use gantry_model::object::{Node, Replica, Service};
 use gantry_model::spec::{PortMode, ServiceSpec};
 use gantry_model::{DataId, Name, NodeId, ReplicaId};
 use gantry_state::{Change, Key, Object, State};
@@ -20,10 +20,7 @@ pub fn item(state: &State, shared: &mut Shared, node: NodeId, networks: &Network
     match key {
         ItemKey::Node => node_item(state, node).map(|item| Made::new(Item::Node(item))),
         ItemKey::Replica(id) => replica_item(state, node, *id).map(|item| Made::new(Item::Replica(item))),
-        ItemKey::Service(id) => {
-            let service = state.service(*id)?;
-            is_routed_from(networks, service).then(|| shared.item(state, key))?
-        }
+        ItemKey::Service(id) => shared.is_routed_from(networks, *id).then(|| shared.item(state, key))?,
         ItemKey::Peer(id) => (*id != node).then(|| shared.item(state, key))?,
         ItemKey::Data(id) => {
             let used = replicas_on(state, node)
@@ -58,8 +55,8 @@ pub fn all_keys(state: &State, shared: &Shared, node: NodeId, networks: &Network
     );
     keys.extend(
         networks
-            .iter()
-            .flat_map(|network| shared.on(network))
+            .keys()
+            .flat_map(|network| shared.members.on(*network))
             .map(ItemKey::Service),
     );
     for replica in replicas_on(state, node) {
@@ -225,13 +222,10 @@ fn replica_item(state: &State, node: NodeId, id: ReplicaId) -> Option<ReplicaIte
 }
 
 fn service_item(state: &State, service: &Service) -> ServiceItem {
-    let mut endpoints: Vec<Endpoint> = state
-        .replicas_of(service.id)
-        .filter_map(|replica| endpoint(state, service, replica))
-        .collect();
-    endpoints.sort();
+    let replicas: Vec<&Replica> = state.replicas_of(service.id).collect();
     // Kept for as long as the service does not change, for all nodes that route to it.
-    endpoints.shrink_to_fit();
+    let mut endpoints = Vec::with_capacity(replicas.iter().filter(|one| one.is_endpoint()).count());
+    endpoints.extend(replicas.iter().filter_map(|replica| endpoint(state, service, replica)));
     ServiceItem {
         id: service.id,
         namespace: service.namespace.clone(),
@@ -241,18 +235,20 @@ fn service_item(state: &State, service: &Service) -> ServiceItem {
         networks: service.networks.clone(),
         ports: service.ports.clone(),
         endpoints,
-        members: members(state, service),
+        members: members(state, service, &replicas),
         policy: service.spec.policy.clone(),
         ingress: ingress::of(state, service),
     }
 }
 
 /// Addresses of the service's replicas that may be alive, by network of their own revision.
-fn members(state: &State, service: &Service) -> BTreeMap<String, Vec<Ipv4Addr>> {
+fn members(state: &State, service: &Service, replicas: &[&Replica]) -> BTreeMap<String, Vec<Ipv4Addr>> {
     let mut by_revision: BTreeMap<u32, Vec<Ipv4Addr>> = BTreeMap::new();
-    let replicas = state.replicas_of(service.id);
-    for replica in replicas.filter(|replica| !replica.observed.phase.is_terminal()) {
-        by_revision.entry(replica.revision).or_default().extend(replica.address);
+    for replica in replicas.iter().filter(|replica| !replica.observed.phase.is_terminal()) {
+        by_revision
+            .entry(replica.revision)
+            .or_insert_with(|| Vec::with_capacity(replicas.len()))
+            .extend(replica.address);
     }
     let mut members: BTreeMap<String, Vec<Ipv4Addr>> = BTreeMap::new();
     for (revision, addresses) in by_revision {
@@ -275,24 +271,13 @@ pub fn is_routed_everywhere(service: &Service) -> bool {
     service.ports.iter().any(|port| port.mode == PortMode::Ingress) || !service.spec.ingress.is_empty()
 }
 
-/// Whether a node that takes part in `networks` can get traffic for the service: it publishes a port, or shares one of them.
-fn is_routed_from(networks: &Networks, service: &Service) -> bool {
-    is_routed_everywhere(service)
-        || service
-            .networks
-            .keys()
-            .any(|network| networks.contains(network.as_str()))
-}
-
 /// A ready replica on a node that is there: a node without a lease gets no traffic.
 fn endpoint(state: &State, service: &Service, replica: &Replica) -> Option<Endpoint> {
-    let node = state.node(replica.node.filter(|_| replica.is_endpoint())?)?;
-    if node.status != NodeStatus::Ready {
-        return None;
-    }
     Some(Endpoint {
         replica: replica.id,
-        node: node.id,
+        node: replica
+            .node
+            .filter(|node| replica.is_endpoint() && state.is_ready(*node))?,
         address: replica.address?,
         slot: replica.slot,
         earlier_ports: earlier_ports(state, service, replica).unwrap_or_default(),

@@ -6,10 +6,11 @@
 //! **Invariant:** a node of which nothing is pending has been told all that concerns it up to [`Routes::state`], except of nodes
 //! that came lately.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_model::assignment::ItemKey;
+use gantry_model::id_map::IdMap;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::{NodeId, ReplicaId, ServiceId};
 use gantry_state::{Change, Object, State};
@@ -44,7 +45,7 @@ pub struct Routes {
     state: State,
     /// Items that many nodes have alike.
     shared: Shared,
-    sessions: BTreeMap<NodeId, Listener>,
+    sessions: IdMap<NodeId, Listener>,
     newcomers: Newcomers,
     /// The place among newcomers up to which sessions were asked to tell of them.
     introduced: u64,
@@ -255,7 +256,7 @@ impl Routes {
 
     /// All nodes that route to the service look at it.
     fn tell_routers(&self, service: ServiceId, news: &mut News) {
-        if self.state.service(service).is_some_and(is_routed_everywhere) {
+        if self.shared.is_routed_everywhere(service) {
             news.everyone.insert(ItemKey::Service(service));
             return;
         }
@@ -277,8 +278,12 @@ impl Routes {
             if let Some(listener) = self.sessions.get_mut(&node)
                 && !one.is_empty()
             {
-                // Not `append`, which makes the whole set anew: a node that is slow to be told has much in it.
-                listener.pending.keys.extend(one.keys);
+                if listener.pending.keys.is_empty() {
+                    listener.pending.keys = one.keys;
+                } else {
+                    // Not `append`, which makes the whole set anew: a node that is slow to be told has much in it.
+                    listener.pending.keys.extend(one.keys);
+                }
                 listener.pending.networks |= one.networks;
                 listener.pending.left |= one.left;
                 concerned.insert(node);
@@ -312,7 +317,7 @@ fn replica_in(object: &Option<Arc<Object>>) -> Option<&Replica> {
 /// What a batch of changes means for whom.
 #[derive(Debug, Default)]
 struct News {
-    nodes: BTreeMap<NodeId, Pending>,
+    nodes: IdMap<NodeId, Pending>,
     everyone: BTreeSet<ItemKey>,
     /// For all nodes that route to them.
     services: BTreeSet<ServiceId>,

@@ -3,13 +3,13 @@
 //! Each node has here its replicas, and all services of the networks that these are on: in a large cluster nothing else that the
 //! leader keeps has as many entries. Hence a map for each kind of item, with small keys, and a number for the content of each.
 
-use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use gantry_model::assignment::{Endpoint, Item, ItemKey, ServiceItem};
+use gantry_model::id_map::{IdHasher, mix};
 use gantry_model::phase::Desired;
-use gantry_model::{ReplicaId, ServiceId};
+use gantry_model::{ServiceId, SmallMap};
 
 /// An item as it is to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +66,8 @@ fn hash_service(service: &ServiceItem, hasher: &mut DefaultHasher) {
         ingress,
     } = service;
     (id, namespace, name, members).hash(hasher);
+    // Numbers that the cluster gave need no hash that stands up to an adversary.
+    let mut all = 0;
     for Endpoint {
         replica,
         node,
@@ -74,8 +76,11 @@ fn hash_service(service: &ServiceItem, hasher: &mut DefaultHasher) {
         earlier_ports,
     } in endpoints
     {
-        (replica, node, address, slot, earlier_ports).hash(hasher);
+        let one =
+            BuildHasherDefault::<IdHasher>::default().hash_one((replica, node, address.to_bits(), slot, earlier_ports));
+        all = mix(all ^ one);
     }
+    hasher.write_u64(all);
     let rest = (endpoint_mode, balance, networks, ports, policy, ingress);
     hash_json(serde_json::to_vec(&rest), hasher);
 }
@@ -94,10 +99,11 @@ pub enum Need {
 /// See the module.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Sent {
-    replicas: BTreeMap<ReplicaId, Desired>,
-    services: BTreeMap<ServiceId, u64>,
+    /// By the bytes of the id, which need no padding.
+    replicas: SmallMap<[u8; 8], Desired>,
+    services: SmallMap<ServiceId, u64>,
     /// The node itself, configs and secrets.
-    others: BTreeMap<ItemKey, u64>,
+    others: SmallMap<ItemKey, u64>,
 }
 
 impl Sent {
@@ -109,7 +115,9 @@ impl Sent {
         let print = made.print;
         let is_new = match made.item.as_ref() {
             Item::Peer(_) => true,
-            Item::Replica(replica) => self.replicas.insert(replica.id, replica.desired) != Some(replica.desired),
+            Item::Replica(replica) => {
+                self.replicas.insert(replica.id.0.to_be_bytes(), replica.desired) != Some(replica.desired)
+            }
             Item::Service(service) => match self.services.insert(service.id, print) {
                 Some(former) if former != print => return Need::ChangeFrom(former),
                 former => former.is_none(),
@@ -123,7 +131,7 @@ impl Sent {
     pub fn remove(&mut self, key: &ItemKey) -> bool {
         match key {
             ItemKey::Peer(_) => true,
-            ItemKey::Replica(id) => self.replicas.remove(id).is_some(),
+            ItemKey::Replica(id) => self.replicas.remove(&id.0.to_be_bytes()).is_some(),
             ItemKey::Service(id) => self.services.remove(id).is_some(),
             ItemKey::Node | ItemKey::Data(_) => self.others.remove(key).is_some(),
         }

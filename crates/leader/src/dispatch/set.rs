@@ -8,7 +8,7 @@ use gantry_model::outline::{Outline, Shelves};
 use gantry_state::{Change, State};
 
 use super::items::{affected, all_keys, item, may_alter_networks};
-use super::members::Networks;
+use super::members::{NetworkId, Networks};
 use super::routes::Pending;
 use super::sent::{Made, Need, Sent};
 use super::shared::Shared;
@@ -106,7 +106,10 @@ impl NodeSet {
             pending.networks |= may_alter_networks(self.node, change);
         }
         pending.left = pending.networks;
-        self.refresh(state, &mut Shared::of(state), pending)
+        let mut shared = Shared::of(state);
+        // It numbers the networks anew.
+        self.networks = shared.members.networks_of(self.node).cloned().unwrap_or_default();
+        self.refresh(state, &mut shared, pending)
     }
 
     /// The increment for the keys that changes concerned since the last one.
@@ -114,12 +117,12 @@ impl NodeSet {
         let mut keys = pending.keys;
         if pending.networks {
             let networks = shared.members.networks_of(self.node).cloned().unwrap_or_default();
-            let is_other = |network: &&Arc<str>| pending.left || !self.networks.contains(*network);
-            for network in networks.iter().filter(is_other) {
-                keys.extend(shared.on(network).map(ItemKey::Service));
+            let is_other = |network: &&NetworkId| pending.left || !self.networks.contains_key(*network);
+            for network in networks.keys().filter(is_other) {
+                keys.extend(shared.members.on(*network).map(ItemKey::Service));
             }
             // A service that is on none of them any more.
-            if pending.left || !networks.is_superset(&self.networks) {
+            if pending.left || self.networks.keys().any(|one| !networks.contains_key(one)) {
                 keys.extend(self.sent.services().map(ItemKey::Service));
             }
             self.networks = networks;

@@ -1,4 +1,4 @@
-//! Items that many nodes have alike, made once, and which services there are on a network.
+//! Items that many nodes have alike, made once.
 //!
 //! **Invariant:** an item that is kept was made from the state that is asked with, or nothing has changed in it since.
 
@@ -13,7 +13,7 @@ use gantry_state::{Change, Key, Object, State};
 
 use super::cache::Cache;
 use super::items::{changes_peer, common_item, is_routed_everywhere};
-use super::members::Members;
+use super::members::{Members, Networks};
 use super::sent::Made;
 
 /// Nodes are told at different times, and of a service that changes without a pause each may know another state.
@@ -33,7 +33,6 @@ pub struct Shared {
     /// All nodes as others see them: every complete set has them.
     peers: BTreeMap<NodeId, Made>,
     outline_of_peers: Outline,
-    by_network: BTreeMap<String, BTreeSet<ServiceId>>,
     everywhere: BTreeSet<ServiceId>,
     /// Which nodes are on which networks; kept by [`super::Routes`], which tells them of changes.
     pub members: Members,
@@ -51,9 +50,19 @@ impl Shared {
         shared
     }
 
-    /// The services on a network.
-    pub fn on(&self, network: &str) -> impl Iterator<Item = ServiceId> + '_ {
-        self.by_network.get(network).into_iter().flatten().copied()
+    /// Whether a node that takes part in `networks` can get traffic for the service: it publishes a port, or shares one of them.
+    pub fn is_routed_from(&self, networks: &Networks, service: ServiceId) -> bool {
+        self.is_routed_everywhere(service)
+            || self
+                .members
+                .of_service(service)
+                .iter()
+                .any(|one| networks.contains_key(one))
+    }
+
+    /// Whether every node can.
+    pub fn is_routed_everywhere(&self, service: ServiceId) -> bool {
+        self.everywhere.contains(&service)
     }
 
     /// The services that every node routes to.
@@ -98,7 +107,7 @@ impl Shared {
     /// The state went on: `state` is that after the change, and maybe after further ones. Whoever knows which services it concerns has them forgotten.
     pub fn changed(&mut self, state: &State, change: &Change) {
         if let Some(Object::Service(before)) = change.before.as_deref() {
-            self.remove(before);
+            self.everywhere.remove(&before.id);
         }
         if let Some(Object::Service(after)) = change.after.as_deref() {
             self.insert(after);
@@ -131,7 +140,10 @@ impl Shared {
     /// A service is about to change that may have been at rest for so long that its item was forgotten. Nodes have it as this state does,
     /// and without that each would be sent all its endpoints for the one that is different.
     pub fn recall(&mut self, state: &State, service: ServiceId) {
-        if self.former.get(&service).is_none() && state.replicas_of(service).nth(RECALLED_MIN - 1).is_some() {
+        if self.former.get(&service).is_none()
+            && self.items.get(&ItemKey::Service(service)).is_none()
+            && state.replicas_of(service).nth(RECALLED_MIN - 1).is_some()
+        {
             self.item(state, &ItemKey::Service(service));
         }
     }
@@ -168,23 +180,8 @@ impl Shared {
     }
 
     fn insert(&mut self, service: &Service) {
-        for network in service.networks.keys() {
-            self.by_network.entry(network.clone()).or_default().insert(service.id);
-        }
         if is_routed_everywhere(service) {
             self.everywhere.insert(service.id);
         }
-    }
-
-    fn remove(&mut self, service: &Service) {
-        for network in service.networks.keys() {
-            if let Some(services) = self.by_network.get_mut(network) {
-                services.remove(&service.id);
-                if services.is_empty() {
-                    self.by_network.remove(network);
-                }
-            }
-        }
-        self.everywhere.remove(&service.id);
     }
 }

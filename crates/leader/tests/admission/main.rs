@@ -98,7 +98,7 @@ impl Cluster {
     }
 
     fn rollout(&self, service: &str) -> Rollout {
-        self.service(service).rollout.expect("it has a rollout")
+        *self.service(service).rollout.expect("it has a rollout")
     }
 
     fn steer(&mut self, service: &str, steer: Steer) -> Result<(), Problem> {
@@ -128,7 +128,7 @@ fn application(services: &[(&str, ServiceSpec)]) -> Application {
     Application {
         namespace: name("shop"),
         services: services.iter().map(|(key, spec)| (name(key), spec.clone())).collect(),
-        networks: BTreeMap::new(),
+        networks: Default::default(),
         volumes: BTreeMap::new(),
         configs: BTreeMap::new(),
         secrets: BTreeMap::new(),
@@ -259,7 +259,7 @@ fn an_external_network_has_to_be_there() {
             network: "yard".to_string(),
             ..NetworkAttachment::default()
         };
-        one.networks = BTreeMap::from([(name(network), attachment)]);
+        one.networks = [(name(network), attachment)].into();
         let mut application = application(&[("web", one)]);
         let yard = NetworkSpec {
             external,
@@ -403,7 +403,9 @@ fn cron() -> ServiceSpec {
         completions: 1,
         parallelism: 1,
     };
-    job.cron = Some(CronSpec::with_defaults("0 3 * * *".parse().expect("a valid schedule")));
+    job.cron = Some(Box::new(CronSpec::with_defaults(
+        "0 3 * * *".parse().expect("a valid schedule"),
+    )));
     job
 }
 

@@ -30,7 +30,7 @@ impl Machine {
                 message: reason.to_string(),
             });
         };
-        self.observed.message = format!("{reason}; starts again after {delay}");
+        self.observed.message = format!("{reason}; starts again after {delay}").into();
         self.state = State::Backoff {
             until: now.after(delay),
         };
@@ -53,7 +53,7 @@ impl Machine {
             });
         }
         let delay = DurationMs(PREPARE_RETRY.0 << (failures - 1));
-        self.observed.message = format!("{}; tries again after {delay}", failure.reason);
+        self.observed.message = format!("{}; tries again after {delay}", failure.reason).into();
         self.state = State::Preparing {
             failures,
             retry_at: Some(now.after(delay)),

@@ -85,7 +85,7 @@ impl Machine {
     /// A container runs that the saved machine has not started: its disk is behind. Nothing is known of its health, so it
     /// makes way for one that is watched.
     fn kill_stranger(&mut self, now: Timestamp) -> Vec<Action> {
-        self.observed.message = "a container was found that was not on record".to_string();
+        self.observed.message = "a container was found that was not on record".into();
         self.state = State::Stopping {
             cause: StopCause::Unhealthy,
             kill_at: now.after(KILL_AGAIN),

@@ -45,7 +45,7 @@ const SIGNAL_MAX: i64 = 64;
 pub(crate) fn container(service: &Cursor<'_>, name: &Name, context: &Context<'_>) -> ContainerSpec {
     let mut container = ContainerSpec {
         image: image::name(service, name, context),
-        environment: environment::environment(service, context),
+        environment: environment::environment(service, context).into(),
         labels: environment::label_files(service, context),
         mounts: mounts::mounts(service, context),
         configs: data::data_mounts(service, DataKind::Config, context),
@@ -67,7 +67,7 @@ pub(crate) fn container(service: &Cursor<'_>, name: &Name, context: &Context<'_>
 fn process(service: &Cursor<'_>, container: &mut ContainerSpec) {
     container.entrypoint = service.read("entrypoint", command_line);
     container.command = service.read("command", command_line);
-    container.user = service.read("user", user);
+    container.user = service.read("user", user).map(Box::new);
     container.group_add = service.read("group_add", texts).unwrap_or_default();
     container.working_dir = service.read("working_dir", |at| {
         let path = some_text(at)?;
@@ -81,7 +81,7 @@ fn process(service: &Cursor<'_>, container: &mut ContainerSpec) {
     container.init = flag(service, "init");
     container.tty = flag(service, "tty");
     container.stdin_open = flag(service, "stdin_open");
-    container.healthcheck = service.read("healthcheck", health::healthcheck);
+    container.healthcheck = service.read("healthcheck", health::healthcheck).map(Box::new);
     container.stop_signal = service.read("stop_signal", signal);
     container.stop_grace_period = service.read("stop_grace_period", parsed);
     container.log = service.read("logging", logging::logging).unwrap_or_default();
@@ -241,7 +241,10 @@ fn capabilities(at: &Cursor<'_>) -> Option<Vec<String>> {
 }
 
 fn kernel(service: &Cursor<'_>, container: &mut ContainerSpec) {
-    container.ulimits = service.read("ulimits", |at| Some(ulimits(at))).unwrap_or_default();
+    container.ulimits = service
+        .read("ulimits", |at| Some(ulimits(at)))
+        .unwrap_or_default()
+        .into();
     container.shm_size = service.read("shm_size", parsed);
     let adjustment = service.read("oom_score_adj", |at| integer(at, -1000, 1000));
     container.oom_score_adj = adjustment.and_then(|value| i32::try_from(value).ok());

@@ -57,7 +57,7 @@ fn wait_for_hosts(drafts: &mut [Draft], guest: &Draft, host: usize) {
         let waits = draft.spec.depends_on.remove(&guest.name);
         let site = draft.depends_on.remove(&guest.name);
         if let Some(waits) = waits.filter(|_| index != host) {
-            draft.spec.depends_on.entry(host_name.clone()).or_insert(waits);
+            draft.spec.depends_on.or_insert(host_name.clone(), waits);
             draft
                 .depends_on
                 .entry(host_name.clone())
@@ -79,7 +79,7 @@ fn move_in(host: &mut Draft, guest: Draft) {
     for (name, dependency) in further {
         let site = guest.depends_on.get(&name).cloned().unwrap_or_default();
         host.depends_on.entry(name.clone()).or_insert(site);
-        host.spec.depends_on.entry(name).or_insert(dependency);
+        host.spec.depends_on.or_insert(name, dependency);
     }
     host.spec.companions.push(Companion {
         name: guest.name,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::Name;
+use gantry_model::SmallMap;
 use gantry_model::spec::{EndpointMode, NetworkAttachment, NetworkSpec, ServiceSpec};
 
 use super::scalar::{boolean, key_name, labels, name, some_text, texts};
@@ -88,7 +89,7 @@ pub(crate) fn shared(at: &Cursor<'_>, key: &Name) -> (bool, Option<Name>) {
 }
 
 /// What a service is attached to: its `networks`, `default` when there are none, nothing with `network_mode` `none` and `host`.
-pub(crate) fn attachments(service: &Cursor<'_>, context: &Context<'_>) -> BTreeMap<Name, NetworkAttachment> {
+pub(crate) fn attachments(service: &Cursor<'_>, context: &Context<'_>) -> SmallMap<Name, NetworkAttachment> {
     let list = service.get("networks");
     if let Some(mode) = service.get("network_mode") {
         if let (Some(list), Some(word)) = (&list, some_text(&mode)) {
@@ -98,7 +99,7 @@ pub(crate) fn attachments(service: &Cursor<'_>, context: &Context<'_>) -> BTreeM
             );
         }
         if !joins_default(&mode) {
-            return BTreeMap::new();
+            return SmallMap::new();
         }
     }
     let Some(list) = list else { return default_only(context) };
@@ -124,7 +125,7 @@ pub(crate) fn attachments(service: &Cursor<'_>, context: &Context<'_>) -> BTreeM
     if attachments.is_empty() {
         default_only(context)
     } else {
-        attachments
+        attachments.into()
     }
 }
 
@@ -148,15 +149,15 @@ fn aliases(at: &Cursor<'_>) -> Vec<String> {
     texts(&list).unwrap_or_default()
 }
 
-fn default_only(context: &Context<'_>) -> BTreeMap<Name, NetworkAttachment> {
+fn default_only(context: &Context<'_>) -> SmallMap<Name, NetworkAttachment> {
     let Some((name, spec)) = context
         .networks
         .iter()
         .find(|(name, _)| name.as_str() == NETWORK_DEFAULT)
     else {
-        return BTreeMap::new();
+        return SmallMap::new();
     };
-    BTreeMap::from([(name.clone(), attachment(name, Some(spec), Vec::new(), context))])
+    SmallMap::from([(name.clone(), attachment(name, Some(spec), Vec::new(), context))])
 }
 
 /// What the top level says of the network goes with every service on it.

@@ -99,7 +99,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> Draft {
         expose: ports::expose(at),
         networks: network::attachments(at, context),
         host_network: at.read("network_mode", network::is_host).unwrap_or(false),
-        depends_on,
+        depends_on: depends_on.into(),
         labels: at
             .read("deploy", |deploy| deploy.read("labels", labels))
             .unwrap_or_default(),

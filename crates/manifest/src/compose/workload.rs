@@ -27,7 +27,7 @@ pub(crate) fn extend(extension: &Cursor<'_>, spec: &mut ServiceSpec) {
         job(&at, spec);
     }
     if let Some(at) = extension.get("cron") {
-        spec.cron = cron(&at, spec);
+        spec.cron = cron(&at, spec).map(Box::new);
     }
     if let Some(at) = extension.get("stateful") {
         spec.stateful = stateful(&at, spec);
@@ -36,7 +36,7 @@ pub(crate) fn extend(extension: &Cursor<'_>, spec: &mut ServiceSpec) {
         rollout(&at, spec);
     }
     if let Some(at) = extension.get("autoscale") {
-        spec.autoscale = autoscale::autoscale(&at, spec);
+        spec.autoscale = autoscale::autoscale(&at, spec).map(Box::new);
     }
 }
 
@@ -135,9 +135,7 @@ fn job(at: &Cursor<'_>, spec: &mut ServiceSpec) {
     if at.read("indexed", boolean).unwrap_or(false) {
         let variable = INDEX_VARIABLE.to_string();
         let environment = &mut spec.container.environment;
-        environment
-            .entry(variable)
-            .or_insert(Some("{{.Task.Index}}".to_string()));
+        environment.or_insert(variable, Some("{{.Task.Index}}".to_string()));
     }
     spec.job = JobSpec {
         backoff_limit: at.read("backoff_limit", count),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
-use crate::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
+use crate::{Name, NodeId, ReplicaId, ServiceId, Text, Timestamp};
 
 /// The stable position that successive replicas fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -67,8 +67,8 @@ pub struct Replica {
     #[serde(default)]
     pub desired: Desired,
     /// Why the leader wants it stopped or removed, such as `scaled in` or `node alpha drained`.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub desired_reason: String,
+    #[serde(default, skip_serializing_if = "Text::is_empty")]
+    pub desired_reason: Text,
     /// It runs without traffic until its rollout switches over.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
@@ -90,6 +90,9 @@ pub struct Replica {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relocation: Option<Box<Relocation>>,
 }
+
+// With the counts of an `Arc` it fills a block of 224 bytes; the next size that allocators have is 256.
+const _: () = assert!(size_of::<Replica>() <= 208);
 
 /// A replica's slot is to be filled on a better node; it serves until its successor does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

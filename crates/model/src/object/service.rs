@@ -1,6 +1,5 @@
 //! A workload and its revisions.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
@@ -8,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Rollout;
 use crate::spec::{PolicyRule, PortSpec, ServiceSpec};
-use crate::{Name, ServiceId, Timestamp};
+use crate::{Name, ServiceId, SmallMap, Text, Timestamp};
 
 /// How many revisions of a service are kept, as Kubernetes' Deployment does (`revisionHistoryLimit` 10).
 pub const HISTORY_REVISIONS: usize = 10;
@@ -28,13 +27,13 @@ pub struct Service {
     pub revision: u32,
     /// How it is reached, per network of the cluster.
     #[serde(default)]
-    pub networks: BTreeMap<String, ServiceNetwork>,
+    pub networks: SmallMap<String, ServiceNetwork>,
     /// Its ports, with those published automatically filled in.
     #[serde(default)]
     pub ports: Vec<PortSpec>,
     /// The latest rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rollout: Option<Rollout>,
+    pub rollout: Option<Box<Rollout>>,
     /// Being deleted: replicas are removed, then the record.
     #[serde(default)]
     pub deleting: bool,
@@ -66,13 +65,13 @@ impl Service {
 pub struct CertificateStatus {
     /// What the ingress of every node answers an authority that asks for a token, by token.
     #[serde(default)]
-    pub challenges: BTreeMap<String, String>,
+    pub challenges: SmallMap<String, String>,
     /// Tries that failed in a row.
     #[serde(default)]
     pub failures: u32,
     /// Why the last one did.
     #[serde(default)]
-    pub reason: String,
+    pub reason: Text,
     /// There is none before that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at: Option<Timestamp>,
@@ -97,7 +96,7 @@ pub struct JobStatus {
     pub started_at: Option<Timestamp>,
     /// How and when it ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ended: Option<JobEnd>,
+    pub ended: Option<Box<JobEnd>>,
     /// Of a cron job: the time for which it last started or skipped a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_due: Option<Timestamp>,

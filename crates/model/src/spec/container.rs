@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{DataMount, HealthCheck, Mount};
-use crate::{ByteSize, DurationMs};
+use crate::{ByteSize, DurationMs, SmallMap};
 
 /// The default grace between the stop signal and SIGKILL, as in Docker and Swarm.
 pub const STOP_GRACE_DEFAULT: DurationMs = DurationMs::secs(10);
@@ -25,11 +25,11 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<Vec<String>>,
     /// Added to the image's environment. `None` removes a variable of the image.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub environment: BTreeMap<String, Option<String>>,
+    #[serde(default, skip_serializing_if = "SmallMap::is_empty")]
+    pub environment: SmallMap<String, Option<String>>,
     /// Runs as this user instead of the image's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user: Option<User>,
+    pub user: Option<Box<User>>,
     /// Supplementary groups, names or numbers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub group_add: Vec<String>,
@@ -80,7 +80,7 @@ pub struct ContainerSpec {
     pub secrets: Vec<DataMount>,
     /// Overrides the image's health check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub healthcheck: Option<HealthCheck>,
+    pub healthcheck: Option<Box<HealthCheck>>,
     /// A name (`SIGTERM`) or number; the image's, or SIGTERM, when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,
@@ -88,11 +88,11 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_grace_period: Option<DurationMs>,
     /// Resource limits of the process, by name without `RLIMIT_` in lower case (`nofile`).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub ulimits: BTreeMap<String, Ulimit>,
+    #[serde(default, skip_serializing_if = "SmallMap::is_empty")]
+    pub ulimits: SmallMap<String, Ulimit>,
     /// Kernel parameters of the container's own namespaces.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub sysctls: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "SmallMap::is_empty")]
+    pub sysctls: SmallMap<String, String>,
     /// Lines for `/etc/hosts`: name and address (`host-gateway` is the node).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub extra_hosts: Vec<(String, String)>,

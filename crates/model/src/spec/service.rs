@@ -10,7 +10,7 @@ use super::{
     PortMode, PortSpec, RestartPolicy, Stateful, UpdateConfig,
 };
 use crate::net::Ipv4Net;
-use crate::{ByteSize, MilliCpu, Name};
+use crate::{ByteSize, MilliCpu, Name, SmallMap};
 
 /// What the user asked for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub struct ServiceSpec {
     pub expose: Vec<String>,
     /// Networks it is attached to, by key in the application's `networks`. Empty only with `network_mode` `none` and `host`.
     #[serde(default)]
-    pub networks: BTreeMap<Name, NetworkAttachment>,
+    pub networks: SmallMap<Name, NetworkAttachment>,
     /// Its replicas have no network of their own, but that of their node (`network_mode: host`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_network: bool,
@@ -59,8 +59,8 @@ pub struct ServiceSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<Vec<PolicyRule>>,
     /// Services that must have come so far before a replica of this one starts.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub depends_on: BTreeMap<Name, Dependency>,
+    #[serde(default, skip_serializing_if = "SmallMap::is_empty")]
+    pub depends_on: SmallMap<Name, Dependency>,
     /// Labels of the service (Compose's `deploy.labels`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
@@ -72,10 +72,10 @@ pub struct ServiceSpec {
     pub job: JobSpec,
     /// The job is run by the clock, each run as a job of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cron: Option<CronSpec>,
+    pub cron: Option<Box<CronSpec>>,
     /// The cluster decides how many replicas there are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub autoscale: Option<Autoscale>,
+    pub autoscale: Option<Box<Autoscale>>,
     /// Its replicas are not interchangeable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stateful: Option<Stateful>,
@@ -83,6 +83,9 @@ pub struct ServiceSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<IngressRule>,
 }
+
+// With the counts of an `Arc` it fills a block of 1,792 bytes; what is large and mostly absent lies in a box.
+const _: () = assert!(size_of::<ServiceSpec>() <= 1776);
 
 impl ServiceSpec {
     /// All containers of a replica, the service's own first.

@@ -64,7 +64,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> ServiceItem {
         name: name(format!("s{number}")),
         endpoint_mode: EndpointMode::Vip,
         balance: Default::default(),
-        networks: BTreeMap::from([(network_of(number), attached)]),
+        networks: [(network_of(number), attached)].into(),
         ports: Vec::new(),
         endpoints,
         members: BTreeMap::from([(network_of(number), members)]),

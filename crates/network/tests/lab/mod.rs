@@ -509,7 +509,7 @@ fn everyone(nodes: u8) -> ServiceItem {
     let addresses =
         (1..=nodes).flat_map(|node| hosts.clone().map(move |host| Ipv4Addr::new(10, 128, node, host as u8)));
     let mut everyone = service(EVERYONE, "everyone", &[]);
-    everyone.networks = BTreeMap::from([(NETWORK.to_string(), ServiceNetwork::default())]);
+    everyone.networks = [(NETWORK.to_string(), ServiceNetwork::default())].into();
     everyone.members = BTreeMap::from([(NETWORK.to_string(), addresses.collect())]);
     everyone
 }
@@ -690,7 +690,7 @@ pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> ServiceItem {
         name: Name::new(name).expect("a name"),
         endpoint_mode: EndpointMode::Vip,
         balance: Default::default(),
-        networks: BTreeMap::from([(NETWORK.to_string(), network)]),
+        networks: [(NETWORK.to_string(), network)].into(),
         ports: Vec::new(),
         endpoints: endpoints.iter().map(|replica| replica.endpoint()).collect(),
         members: BTreeMap::new(),

@@ -68,14 +68,14 @@ async fn refused(dir: &Path) -> (OpenError, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_layout_of_a_later_version_is_refused_with_a_remedy() {
     let dir = folder(3, |_| ()).await;
-    fs::write(dir.path().join("FORMAT"), "2\n").unwrap();
+    fs::write(dir.path().join("FORMAT"), "3\n").unwrap();
     let (error, shown) = refused(dir.path()).await;
     assert!(
         matches!(
             error,
             OpenError::Newer {
-                found: 2,
-                supported: 1,
+                found: 3,
+                supported: 2,
                 ..
             }
         ),

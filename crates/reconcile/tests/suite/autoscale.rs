@@ -25,7 +25,7 @@ impl Stage {
         let mut spec = replicated(replicas);
         spec.resources.cpu_reservation = MilliCpu(100);
         spec.resources.memory_reservation = ByteSize::mib(64);
-        spec.autoscale = Some(autoscale);
+        spec.autoscale = Some(Box::new(autoscale));
         let service = world.apply_spec("web", spec);
         world.rounds(6);
         Self {

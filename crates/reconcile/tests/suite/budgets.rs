@@ -164,7 +164,7 @@ fn what_remains_on_a_drained_node_says_what_it_waits_for() {
         phase: Phase::Running,
         sequence: 1,
         restarts: 3,
-        message: "exit status 1".to_string(),
+        message: "exit status 1".into(),
         ..successor.observed
     };
     world.write(vec![Op::Observe {

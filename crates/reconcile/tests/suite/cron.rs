@@ -20,7 +20,7 @@ fn cron(edit: impl FnOnce(&mut CronSpec)) -> ServiceSpec {
     });
     let mut cron = CronSpec::with_defaults("*/10 * * * *".parse().expect("a valid schedule"));
     edit(&mut cron);
-    spec.cron = Some(cron);
+    spec.cron = Some(Box::new(cron));
     spec
 }
 

@@ -29,7 +29,7 @@ fn fail_all(world: &mut World, id: ServiceId) {
         let observed = Observed {
             phase: Phase::Failed,
             sequence: before.sequence + 1,
-            message: "exit status 3".to_string(),
+            message: "exit status 3".into(),
             at: world.now,
             ..before
         };

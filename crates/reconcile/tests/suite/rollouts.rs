@@ -387,7 +387,7 @@ fn a_first_rollout_that_fails_pauses_since_there_is_nothing_to_go_back_to() {
     world.broken.insert((id, 1));
     let now = world.now;
     world.edit_service(id, |service| {
-        service.rollout = Some(Rollout::new(0, 1, RolloutKind::Update, now));
+        service.rollout = Some(Box::new(Rollout::new(0, 1, RolloutKind::Update, now)));
     });
     world.control_until_quiet();
     assert_eq!(

@@ -155,7 +155,7 @@ fn assert_converged(world: &mut World, id: ServiceId) {
     let progress = converged(&world.state, id);
     let context = || format!("{progress:?} {:#?}", world.describe());
     assert!(progress.done && !progress.failed, "{}", context());
-    let rollout = service.rollout.as_ref().map(|rollout| rollout.state);
+    let rollout = service.rollout.as_deref().map(|rollout| rollout.state);
     assert_eq!(rollout, Some(RolloutState::Completed), "{}", context());
     let wanted: u32 = progress.wanted;
     let run: Vec<_> = world

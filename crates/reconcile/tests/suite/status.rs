@@ -73,7 +73,7 @@ fn a_replica_killed_for_lack_of_memory_says_so() {
         phase: Phase::Failed,
         sequence: replica.observed.sequence + 1,
         ready: false,
-        message: "gave up after 3 restarts".to_string(),
+        message: "gave up after 3 restarts".into(),
         last_exit: Some(exit),
         restarts: 3,
         ..replica.observed.clone()

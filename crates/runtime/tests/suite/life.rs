@@ -99,10 +99,10 @@ fn failures_name_the_step_and_leave_nothing_running() {
         assert!(matches!(lab.open().state(), Err(HandleError::NotFound { .. })));
     }
     let mut lab = Lab::script("true");
-    lab.container.user = Some(gantry_model::spec::User {
+    lab.container.user = Some(Box::new(gantry_model::spec::User {
         user: "stranger".into(),
         group: None,
-    });
+    }));
     let error = lab.try_start().map(|(launched, _)| launched).expect_err("unknown user");
     assert!(
         matches!(&error, LaunchError::Step(failure) if failure.reason.contains("'stranger'")),

@@ -1,6 +1,5 @@
 //! Who a container's processes are, and what they may do.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use gantry_model::spec::{Propagation, Ulimit, User};
@@ -42,10 +41,10 @@ fn capabilities_are_dockers() {
     }
     let mut lab = Lab::script(status);
     lab.container.no_new_privileges = true;
-    lab.container.user = Some(User {
+    lab.container.user = Some(Box::new(User {
         user: "app".into(),
         group: None,
-    });
+    }));
     let (_, output) = lab.run();
     for line in ["CapEff:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"] {
         assert!(output.contains(line), "{line} is not in\n{output}");
@@ -125,10 +124,10 @@ fn users_groups_and_homes_resolve_in_the_image() {
     }
     let script = "id -u; id -g; id -G; echo $HOME; echo hello > /dev/stdout";
     let mut lab = Lab::script(script);
-    lab.container.user = Some(User {
+    lab.container.user = Some(Box::new(User {
         user: "app".into(),
         group: None,
-    });
+    }));
     lab.container.group_add = vec!["99".to_string()];
     let (exit, output) = lab.run();
     assert_eq!(output, "1000\n1001\n1001 50 99\n/home/app\nhello\n");
@@ -146,10 +145,11 @@ fn environment_host_name_and_folder() {
     }
     let mut lab = Lab::script("env | sort; hostname; pwd");
     lab.image.env = vec!["FROM=image".to_string(), "GONE=1".to_string()];
-    lab.container.environment = BTreeMap::from([
+    lab.container.environment = [
         ("GONE".to_string(), None),
         ("MORE".to_string(), Some("a b".to_string())),
-    ]);
+    ]
+    .into();
     lab.container.working_dir = Some("/made/on the way".to_string());
     let (_, output) = lab.run();
     let path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -175,11 +175,11 @@ fn limits_of_the_process_and_kernel_parameters_of_its_namespaces() {
     let mut lab = Lab::script(
         "ulimit -n; ulimit -Hn; cat /proc/sys/net/core/somaxconn /proc/sys/net/ipv4/ip_unprivileged_port_start; cat /proc/sys/net/ipv4/tcp_max_tw_buckets /proc/self/oom_score_adj",
     );
-    lab.container.ulimits = BTreeMap::from([("nofile".to_string(), Ulimit { soft: 100, hard: 200 })]);
-    lab.container.sysctls = BTreeMap::from([("net.core.somaxconn".to_string(), "77".to_string())]);
+    lab.container.ulimits = [("nofile".to_string(), Ulimit { soft: 100, hard: 200 })].into();
+    lab.container.sysctls = [("net.core.somaxconn".to_string(), "77".to_string())].into();
     lab.container.oom_score_adj = Some(300);
     assert_eq!(lab.run().1, "100\n200\n77\n0\n0\n300\n");
-    lab.container.sysctls = BTreeMap::from([("kernel.panic".to_string(), "1".to_string())]);
+    lab.container.sysctls = [("kernel.panic".to_string(), "1".to_string())].into();
     let refused = lab.try_start().map(|(launched, _)| launched);
     assert!(matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains("kernel.panic")));
 }

@@ -193,10 +193,10 @@ fn users_execs_terminals_and_init_work_inside() {
         return;
     }
     let mut lab = lab("id -u; tty; echo ready; read line; echo $line");
-    lab.container.user = Some(User {
+    lab.container.user = Some(Box::new(User {
         user: "app".into(),
         group: None,
-    });
+    }));
     lab.container.tty = true;
     lab.container.init = true;
     let (_, handle) = lab.start();

@@ -106,9 +106,9 @@ pub fn spec(replicas: u64, cpu: u64, mib: u64) -> ServiceSpec {
         balance: Default::default(),
         ports: Vec::new(),
         expose: Vec::new(),
-        networks: BTreeMap::new(),
-        depends_on: BTreeMap::new(),
-        labels: BTreeMap::new(),
+        networks: Default::default(),
+        depends_on: Default::default(),
+        labels: Default::default(),
         restart_generation: 0,
         ..ServiceSpec::default()
     }

@@ -32,9 +32,9 @@ pub fn spec() -> ServiceSpec {
         endpoint_mode: EndpointMode::Vip,
         ports: Vec::new(),
         expose: Vec::new(),
-        networks: BTreeMap::new(),
-        depends_on: BTreeMap::new(),
-        labels: BTreeMap::new(),
+        networks: Default::default(),
+        depends_on: Default::default(),
+        labels: Default::default(),
         restart_generation: 0,
         ..ServiceSpec::default()
     }
@@ -109,7 +109,7 @@ pub fn replica(id: u64, service: u64, node: &Node, phase: Phase) -> Replica {
         node: Some(node.id),
         address: node.subnet.address(2 + id % 250),
         desired: Desired::Run,
-        desired_reason: String::new(),
+        desired_reason: Default::default(),
         observed: Observed {
             phase,
             at: NOW,
@@ -141,7 +141,7 @@ pub fn service(id: u64, title: &str, spec: &ServiceSpec) -> Object {
         name: name(title),
         spec: Arc::new(spec.clone()),
         revision: 1,
-        networks: BTreeMap::new(),
+        networks: Default::default(),
         ports: Vec::new(),
         rollout: None,
         deleting: false,

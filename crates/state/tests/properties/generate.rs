@@ -162,7 +162,7 @@ fn replica() -> impl Strategy<Value = Object> {
             node: None,
             address: None,
             desired: Desired::Run,
-            desired_reason: String::new(),
+            desired_reason: Default::default(),
             observed: Observed::default(),
             explanation: None,
             created_at: Timestamp(7),
@@ -182,6 +182,7 @@ fn assign(replica: u64, node: u64) -> Op {
         address: Ipv4Addr::new(10, 0, node as u8, replica as u8),
         explanation: Some(Arc::new(Explanation {
             summary: "it fits".to_string(),
+            remedy: format!("ask node {node}"),
             ..Explanation::default()
         })),
     }
@@ -354,7 +355,7 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
             container: ContainerSpec {
                 image: format!("image:{id}"),
                 image_digest: Some(format!("sha256:{}", replicas % 3)),
-                environment: BTreeMap::from([("KEY".to_string(), None)]),
+                environment: [("KEY".to_string(), None)].into(),
                 ..ContainerSpec::default()
             },
             resources: Default::default(),
@@ -365,10 +366,10 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
             endpoint_mode: Default::default(),
             ports: Vec::new(),
             expose: Vec::new(),
-            networks: BTreeMap::new(),
-            depends_on: BTreeMap::from([(awaited, dependency)]),
+            networks: Default::default(),
+            depends_on: [(awaited, dependency)].into(),
             ingress: vec![IngressRule::new(host(replicas), PathPattern::all(), Some(80))],
-            labels: BTreeMap::new(),
+            labels: Default::default(),
             restart_generation: 0,
             ..ServiceSpec::default()
         });
@@ -389,7 +390,7 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
             name,
             spec,
             revision: number,
-            networks: BTreeMap::from([("net".to_string(), network)]),
+            networks: [("net".to_string(), network)].into(),
             ports: vec![published(replicas)],
             rollout: None,
             deleting: false,

@@ -83,6 +83,33 @@ proptest! {
     }
 
     #[test]
+    fn a_transaction_is_read_as_it_was_written_now_or_by_earlier_builds(history in history(), last in transaction()) {
+        #[derive(serde::Serialize)]
+        struct Earlier<'a> {
+            at: gantry_model::Timestamp,
+            require: &'a [Precondition],
+            ops: &'a [Op],
+        }
+        // Each twice, so that there is something to be like.
+        let ops = history.into_iter().flat_map(|(_, one)| one.ops).flat_map(|op| [op.clone(), op]).collect();
+        let all = Transaction { ops, ..last };
+        let earlier = Earlier { at: all.at, require: &all.require, ops: &all.ops };
+        for written in [rmp_serde::to_vec_named(&all)?, rmp_serde::to_vec_named(&earlier)?] {
+            prop_assert_eq!(&rmp_serde::from_slice::<Transaction>(&written)?, &all);
+        }
+    }
+
+    #[test]
+    fn operations_do_together_what_they_do_one_by_one(history in history()) {
+        let entry = |ops| (1, Transaction::new(gantry_model::Timestamp(9), ops));
+        let ops: Vec<Op> = history.into_iter().flat_map(|(_, one)| one.ops).collect();
+        let singly = applied(&ops.iter().map(|op| entry(vec![op.clone()])).collect::<Vec<_>>());
+        let together = applied(&[entry(ops)]);
+        prop_assert_eq!(model::objects(&together), model::objects(&singly));
+        prop_assert!(together.events().eq(singly.events()));
+    }
+
+    #[test]
     fn a_snapshot_is_the_state(history in history()) {
         let state = applied(&history);
         let copy = loaded(&state);

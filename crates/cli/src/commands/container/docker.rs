@@ -7,6 +7,7 @@ mod host;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use gantry_model::SmallMap;
 use gantry_model::Timestamp;
 use gantry_model::container::{AnonymousVolume, Container, ContainerState, ContainerStatus, HealthResult, NetworkMode};
 use gantry_model::phase::Health;
@@ -90,7 +91,7 @@ fn network_names(mode: &NetworkMode) -> String {
 }
 
 /// The environment of its image, with what is said by the container itself.
-fn environment(own: &BTreeMap<String, Option<String>>, image: &Value) -> Vec<String> {
+fn environment(own: &SmallMap<String, Option<String>>, image: &Value) -> Vec<String> {
     let of_image = image["Env"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_string();
     let of_image = of_image.filter(|pair| !own.contains_key(&name(pair)));
@@ -154,7 +155,7 @@ pub fn inspected(found: &Container, around: &Around) -> Value {
             "OpenStdin": container.stdin_open,
             "StopSignal": container.stop_signal,
             "StopTimeout": container.stop_grace_period.map(|grace| grace.0 / 1000),
-            "Healthcheck": or_image(container.healthcheck.as_ref().and_then(host::health_check), image, "Healthcheck"),
+            "Healthcheck": or_image(container.healthcheck.as_deref().and_then(host::health_check), image, "Healthcheck"),
         },
         "HostConfig": host::config(found),
         "Mounts": mounts(found, &around.volumes),

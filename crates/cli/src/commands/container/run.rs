@@ -160,7 +160,7 @@ async fn start_new(global: &Global, args: &RunArgs) -> Outcome {
 /// Docker's configuration may name proxies for all containers; what the command line says of them counts more.
 fn with_proxies(mut spec: RunSpec) -> RunSpec {
     for (name, value) in super::proxies() {
-        spec.container.environment.entry(name).or_insert(Some(value));
+        spec.container.environment.or_insert(name, Some(value));
     }
     spec
 }

@@ -203,7 +203,7 @@ fn ended(replica: &Replica, phase: Phase) -> Observed {
     Observed {
         phase,
         ready: false,
-        message: format!("it is {phase}"),
+        message: format!("it is {phase}").into(),
         ..replica.observed.clone()
     }
 }

@@ -287,6 +287,6 @@ impl World {
 
     pub fn rollout(&self, service: ServiceId) -> gantry_model::object::Rollout {
         let stored = self.state.service(service).expect("the service exists");
-        stored.rollout.clone().expect("it has a rollout")
+        *stored.rollout.clone().expect("it has a rollout")
     }
 }

@@ -1,6 +1,5 @@
 //! What people do: services applied, scaled, updated, rolled back, deleted.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_model::object::{RevisionRecord, Rollout, RolloutKind, Service};
@@ -30,9 +29,9 @@ pub fn plain(mode: Mode) -> ServiceSpec {
         endpoint_mode: EndpointMode::Vip,
         ports: Vec::new(),
         expose: Vec::new(),
-        networks: BTreeMap::new(),
-        depends_on: BTreeMap::new(),
-        labels: BTreeMap::new(),
+        networks: Default::default(),
+        depends_on: Default::default(),
+        labels: Default::default(),
         restart_generation: 0,
         ..ServiceSpec::default()
     }
@@ -161,7 +160,7 @@ impl World {
             ports: spec.ports.clone(),
             spec: spec.clone(),
             revision: 1,
-            networks: BTreeMap::new(),
+            networks: Default::default(),
             rollout: None,
             deleting: false,
             owner: None,
@@ -181,7 +180,7 @@ impl World {
         service.spec = spec.clone();
         service.revision = to;
         service.updated_at = self.now;
-        service.rollout = Some(Rollout::new(present.revision, to, kind, self.now));
+        service.rollout = Some(Box::new(Rollout::new(present.revision, to, kind, self.now)));
         self.write(vec![revision(&service, to, spec, self.now), Op::put(service)]);
     }
 

@@ -42,7 +42,7 @@ pub struct EnvironmentOptions {
 
 impl EnvironmentOptions {
     pub(super) fn apply(&self, container: &mut ContainerSpec) -> Result<(), Problem> {
-        container.environment = variables(&self.env_file, &self.env)?;
+        container.environment = variables(&self.env_file, &self.env)?.into();
         for path in &self.label_file {
             container.labels.extend(pairs("--label-file", &lines(path)?)?);
         }

@@ -46,7 +46,7 @@ impl HealthOptions {
             *slot = text.as_deref().map(|text| duration(option, text)).transpose()?;
         }
         if self.no_healthcheck {
-            container.healthcheck = Some(HealthCheck::with_defaults(HealthTest::Disabled));
+            container.healthcheck = Some(Box::new(HealthCheck::with_defaults(HealthTest::Disabled)));
             return Ok(());
         }
         let mut check = match &self.health_cmd {
@@ -61,7 +61,7 @@ impl HealthOptions {
         take(&mut check.start_period, start_period);
         take(&mut check.start_interval, start_interval);
         check.retries = self.health_retries.unwrap_or(check.retries);
-        container.healthcheck = Some(check);
+        container.healthcheck = Some(Box::new(check));
         Ok(())
     }
 }

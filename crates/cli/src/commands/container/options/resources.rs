@@ -95,7 +95,7 @@ impl ResourceOptions {
         container.shm_size = bytes("--shm-size", self.shm_size.as_deref())?.filter(|size| size.0 > 0);
         container.oom_score_adj = self.oom_score_adj.map(oom_score).transpose()?;
         container.ulimits = self.ulimit.iter().map(|text| ulimit(text)).collect::<Result<_, _>>()?;
-        container.sysctls = pairs("--sysctl", &self.sysctl)?;
+        container.sysctls = pairs("--sysctl", &self.sysctl)?.into();
         self.limits()
     }
 

@@ -22,6 +22,7 @@ mod log_store;
 mod machine;
 mod members;
 mod network;
+mod notices;
 mod options;
 mod proposal;
 mod propose;

@@ -9,20 +9,23 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{Either, select};
+use futures::future::{BoxFuture, Either, select};
+use futures::stream::{BoxStream, Stream};
 use gantry_model::ServerId;
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
-use openraft::network::{RPCOption, RaftNetworkFactory};
+use openraft::network::{RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::codec::{decode, encode};
+use crate::notices::{LINGER, thinned};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::transport::{Method, Peer, Transport, TransportError};
 use crate::types::{ServerAddress, TypeConfig, Vote};
@@ -37,15 +40,20 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for an answer to a vote: the follower writes it to its disk first.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
+type Appended<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+
 /// Makes one [`Link`] per server and purpose.
 #[derive(Clone)]
 pub struct Network {
     pub transport: Arc<dyn Transport>,
+    /// The entry that a follower may be waiting to hear of.
+    pub awaited: watch::Receiver<u64>,
 }
 
 /// The way to one server.
 pub struct Link {
     transport: Arc<dyn Transport>,
+    awaited: watch::Receiver<u64>,
     peer: Peer,
 }
 
@@ -55,6 +63,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     async fn new_client(&mut self, target: u64, node: &ServerAddress) -> Link {
         Link {
             transport: self.transport.clone(),
+            awaited: self.awaited.clone(),
             peer: Peer {
                 id: ServerId(target),
                 address: node.address.clone(),
@@ -94,6 +103,18 @@ impl RaftNetworkV2<TypeConfig> for Link {
             APPEND_TIMEOUT
         };
         self.ask(Method::Append, request, timeout).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<Appended<'s>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let input = Box::pin(thinned(input, self.awaited.clone(), LINGER));
+        stream_append_sequential(self, input, option)
     }
 
     async fn vote(

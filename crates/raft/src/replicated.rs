@@ -53,6 +53,8 @@ pub struct Inner {
     closing: Mutex<Closing>,
     /// How often a leader was heard of.
     pub heard: AtomicU64,
+    /// The entry that a follower may be waiting to hear of, since it was answered by a state that has it.
+    pub awaited: watch::Sender<u64>,
     /// Reads that wait for a majority.
     pub rounds: Rounds<Confirmed>,
     /// Dropped last: Raft runs on it.
@@ -79,7 +81,9 @@ impl Replicated {
         let feed = Arc::new(Feed::new(stores.loaded.state.clone()));
         let snapshots = Arc::new(stores.snapshots);
         let machine = Machine::new(stores.loaded, snapshots.clone(), feed.clone(), stores.log.store.hold());
+        let awaited = watch::Sender::new(0);
         let network = Network {
+            awaited: awaited.subscribe(),
             transport: transport.clone(),
         };
         let OpenedLog {
@@ -112,6 +116,7 @@ impl Replicated {
             counters,
             leadership,
             closing: Mutex::new(closing),
+            awaited,
             recent,
             heard: AtomicU64::default(),
             rounds: Rounds::default(),

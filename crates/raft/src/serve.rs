@@ -88,7 +88,9 @@ impl Inner {
     async fn attempt_for<R: LeaderRequest>(&self, payload: &[u8]) -> Result<Vec<u8>, HandleError> {
         let forwarded: Forwarded<R> = self.open(payload)?;
         let timeout = Duration::from_millis(forwarded.timeout_ms);
-        answer(&forwarded.request.attempt(self, timeout).await)
+        let attempt = forwarded.request.attempt(self, timeout).await;
+        self.awaited.send_replace(self.feed.shared_state().revision());
+        answer(&attempt)
     }
 
     /// Stores the frames in a temporary file that goes away if it is not installed.

@@ -65,7 +65,14 @@ impl Context {
             return Ok(None);
         };
         let write = decision.transaction.clone().requiring(Precondition::Term(term));
-        Ok(match self.raft.propose(write).await?.outcome {
+        let proposed = if let Some(term) = self.term.load_full()
+            && let Some(proposed) = term.desk.offer(&write, state.revision()).await
+        {
+            proposed?
+        } else {
+            self.raft.propose(write).await?
+        };
+        Ok(match proposed.outcome {
             Outcome::Committed { revision } => Some(Committed { decision, revision }),
             Outcome::Refused(_) => None,
         })

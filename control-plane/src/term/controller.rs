@@ -5,15 +5,15 @@
 use std::cell::LazyCell;
 use std::sync::Arc;
 
-use gantry_env::FreshIds;
 use gantry_leader::{Controller, Failed, Memory, Moment, Verdict};
 use gantry_model::object::NodeStatus;
-use gantry_model::{DurationMs, Problem};
-use gantry_raft::{ChangeFeed, FeedError, Proposed, Update};
-use gantry_state::{Op, Outcome};
+use gantry_model::{DurationMs, Problem, ReplicaId};
+use gantry_raft::{ChangeFeed, FeedError, ProposeError, Proposed, Update};
+use gantry_state::{Op, Outcome, Transaction};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use super::desk::{Answer, Errand};
 use super::lateness::Lateness;
 use super::shared::TermHandle;
 use super::standby::{Prepared, Standby};
@@ -22,6 +22,9 @@ use crate::context::Context;
 
 /// Longest time between two looks at leases and wake-ups.
 const TICK_MAX: DurationMs = DurationMs(100);
+
+/// Ids that are drawn with one call to the kernel.
+const IDS_AT_ONCE: usize = 64;
 
 /// Leads until the term ends. Returns when leadership or the server is gone.
 pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::Receiver<Vec<Op>>, standby: Standby) {
@@ -41,6 +44,7 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
         feed,
         reports,
         proposal: None,
+        errand: None,
         lateness: Lateness::default(),
     };
     tracing::info!(term = driver.term.term, "leading");
@@ -55,7 +59,9 @@ struct Driver {
     feed: ChangeFeed,
     reports: mpsc::Receiver<Vec<Op>>,
     /// The transaction in flight.
-    proposal: Option<JoinHandle<Result<Proposed, gantry_raft::ProposeError>>>,
+    proposal: Option<JoinHandle<Result<Proposed, Problem>>>,
+    /// What has just come to the desk.
+    errand: Option<Errand>,
     lateness: Lateness,
 }
 
@@ -64,6 +70,7 @@ enum Event {
     Feed(Result<Update, FeedError>),
     Reports(Option<Vec<Op>>),
     Proposed(Result<Proposed, Problem>),
+    Errand(Errand),
     Acknowledged,
     Tick,
     TermEnded,
@@ -84,16 +91,18 @@ impl Driver {
 
     async fn select(&mut self) -> Event {
         let until_tick = self.until_tick();
+        let is_idle = self.controller.is_idle(self.context.env.now());
         tokio::select! {
             biased;
             () = self.term.ended.cancelled() => Event::TermEnded,
             event = self.feed.next() => Event::Feed(event),
             result = async { self.proposal.as_mut().expect("guarded by is_some").await }, if self.proposal.is_some() => {
                 Event::Proposed(match result {
-                    Ok(outcome) => outcome.map_err(Problem::from),
+                    Ok(outcome) => outcome,
                     Err(error) => Err(Problem::new(gantry_model::Class::Internal, "controller", error.to_string())),
                 })
             }
+            Some(errand) = self.term.desk.attend(), if is_idle => Event::Errand(errand),
             ops = self.reports.recv() => Event::Reports(ops),
             () = self.term.acknowledged.notified() => Event::Acknowledged,
             () = tokio::time::sleep(until_tick.to_std()) => Event::Tick,
@@ -129,6 +138,7 @@ impl Driver {
                 self.proposal = None;
                 return self.proposed(result);
             }
+            Event::Errand(errand) => self.errand = Some(errand),
             Event::Acknowledged => self.controller.acknowledged(),
             Event::Tick => {}
         }
@@ -180,17 +190,44 @@ impl Driver {
             applied: &|node| self.term.acks().revision(node),
             promised: &|node| self.term.leases().promised(node),
         };
-        let state = LazyCell::new(|| self.context.raft.state());
+        let state = LazyCell::new(|| self.context.raft.shared_state());
+        let mut drawn = Vec::new();
         let mut unused_id = |service| loop {
-            let id = env.replica_id().of_service(service);
+            let Some(bytes) = drawn.pop() else {
+                drawn = vec![[0; 8]; IDS_AT_ONCE];
+                env.fill_random(drawn.as_flattened_mut());
+                continue;
+            };
+            let id = ReplicaId(u64::from_le_bytes(bytes)).of_service(service);
             if state.replica(id).is_none() {
                 break id;
             }
         };
-        let proposal = self.controller.propose(moment, memory, &mut unused_id);
-        if let Some(transaction) = proposal {
-            let raft = self.context.raft.clone();
-            self.proposal = Some(tokio::spawn(async move { raft.propose(transaction).await }));
+        if let Some(Errand {
+            write,
+            decided_at,
+            answer,
+        }) = self.errand.take()
+            && let Some(both) = self
+                .controller
+                .escort((&write, decided_at), moment, memory, &mut unused_id)
+        {
+            self.proposal = Some(tokio::spawn(propose(self.context.clone(), both, Some(answer))));
+        } else if let Some(transaction) = self.controller.propose(moment, memory, &mut unused_id) {
+            self.proposal = Some(tokio::spawn(propose(self.context.clone(), transaction, None)));
         }
     }
+}
+
+/// It answers the writer itself, since the term may end before.
+async fn propose(context: Arc<Context>, transaction: Transaction, writer: Option<Answer>) -> Result<Proposed, Problem> {
+    let result = context.raft.propose(transaction).await;
+    // Without the replicas it may fit.
+    let writer = writer.filter(|_| !matches!(result, Err(ProposeError::TooLarge { .. })));
+    let result = result.map_err(Problem::from);
+    if let Some(writer) = writer {
+        // Who does not wait any more has given up.
+        drop(writer.send(result.clone()));
+    }
+    result
 }

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod controller;
+mod desk;
 mod encoded;
 mod joining;
 mod lateness;

@@ -11,6 +11,7 @@ use gantry_state::{Change, Op, State};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::desk::Desk;
 use super::encoded::Encoded;
 use super::joining::Joining;
 use super::lateness::SessionsLateness;
@@ -34,6 +35,8 @@ pub struct TermHandle {
     pub joining: Joining,
     /// Items of sets as they are sent.
     pub encoded: Encoded,
+    /// Writes of people on their way to the controller.
+    pub desk: Desk,
     /// Whose set is made next.
     pub turns: Turns,
     /// How long heartbeats may wait to be read.
@@ -108,6 +111,7 @@ impl TermHandle {
             acknowledged: Notify::new(),
             joining: Joining::default(),
             encoded: Encoded::default(),
+            desk: Desk::default(),
             turns: Turns::default(),
             lateness: SessionsLateness::default(),
             leases: Mutex::default(),

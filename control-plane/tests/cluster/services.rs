@@ -7,6 +7,7 @@ use gantry_api::v1::cluster_client::ClusterClient;
 use gantry_api::v1::{
     ApplyReply, ApplyRequest, DeleteRequest, PlanReply, PlanRequest, ScaleServiceRequest, UpdateServiceRequest, change,
 };
+use gantry_model::explain::Event;
 use gantry_model::object::{Replica, RolloutState, Service};
 use gantry_model::spec::{Application, ContainerSpec, Mode, NetworkAttachment, ServiceSpec};
 use gantry_model::{Class, Name, Problem};
@@ -352,4 +353,28 @@ async fn of_applications_that_come_at_once_one_gets_the_port() {
             .all(|one| one.reason.contains("port 8080/tcp is published by")),
         "{refusals:?}"
     );
+}
+
+/// A controller that is busy at that moment places it with an entry of its own, so it may take a few tries.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_more_is_placed_by_the_entry_that_asks_for_it() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let mut was_placed_at_once = false;
+    for count in 1..=8 {
+        cluster
+            .apply(&application(count, "app:v1"))
+            .await
+            .expect("it is applied");
+        let replicas = cluster.ready(count as usize).await;
+        let events = cluster.read("event").await.expect("they are read").items;
+        let events = events
+            .iter()
+            .map(|one| gantry_api::decode::<Event>(one, "event").expect("an event"));
+        let asked = events
+            .filter(|event| event.kind == "updated")
+            .map(|event| event.at)
+            .max();
+        was_placed_at_once |= replicas.iter().any(|replica| replica.assigned_at == asked);
+    }
+    assert!(was_placed_at_once);
 }

@@ -7,6 +7,8 @@
 //!
 //! **Invariant:** nothing here outlives the term, and nothing that matters is only here.
 
+mod escort;
+
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,7 +16,7 @@ use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::phase::Desired;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{Acks, View, reconcile};
-use gantry_scheduler::{Fleet, Request};
+use gantry_scheduler::{Fleet, Reasons, Request};
 use gantry_state::{Change, Key, Object, Op, Outcome, Precondition, Refusal, State, Transaction};
 
 use crate::autoscale::{Autoscaler, Figure};
@@ -106,6 +108,8 @@ struct Decided {
     services: Vec<ServiceId>,
     /// Replicas that the fleet has as if the transaction were committed.
     replicas: Vec<ReplicaId>,
+    /// Other objects that it has so.
+    others: Vec<Key>,
 }
 
 /// Acknowledgements as `reconcile` asks for them.
@@ -361,6 +365,15 @@ impl Controller {
             self.pending.push_front(report);
         }
         self.fleet.restore(&self.state, &decided.replicas);
+        for key in decided.others {
+            let after = self.state.get(&key).map(|stored| stored.object.clone());
+            self.fleet.apply(&Change {
+                revision: self.state.revision(),
+                key,
+                before: None,
+                after,
+            });
+        }
         self.work.put_back(decided.services.into_iter());
     }
 
@@ -402,8 +415,9 @@ impl Controller {
     /// well together is packed together. What is refused may have others of lower priority give way.
     fn place(&mut self, homeless: &[Request], transaction: &mut Transaction) {
         let requests: BTreeMap<ReplicaId, &Request> = homeless.iter().map(|one| (one.replica, one)).collect();
+        let mut reasons = Reasons::default();
         for decision in self.fleet.place(homeless, transaction.at) {
-            transaction.ops.extend(decision.op(&self.state));
+            transaction.ops.extend(decision.op_among(&self.state, &mut reasons));
             let refused = requests.get(&decision.replica).filter(|_| decision.result.is_err());
             let Some(request) = refused else { continue };
             self.work.lacks_room(request.service);
@@ -469,24 +483,24 @@ mod tests {
     use gantry_model::phase::{Observed, Phase};
 
     /// A leader that has heard of nobody.
-    const NOTHING: Memory<'_> = Memory {
+    pub(super) const NOTHING: Memory<'_> = Memory {
         applied: &|_| 0,
         promised: &|_| DurationMs(u64::MAX),
     };
 
-    fn moment(ms: u64) -> Moment {
+    pub(super) fn moment(ms: u64) -> Moment {
         Moment {
             now: Timestamp(ms),
             monotonic: DurationMs(ms),
         }
     }
 
-    fn next(controller: &mut Controller, ms: u64) -> Option<Transaction> {
+    pub(super) fn next(controller: &mut Controller, ms: u64) -> Option<Transaction> {
         controller.propose(moment(ms), NOTHING, &mut |_| ReplicaId(ms))
     }
 
     /// A state with a node and a service of one replica, by way of the log.
-    fn state() -> State {
+    pub(super) fn state() -> State {
         let node = serde_json::from_value::<Node>(serde_json::json!({
             "id": NodeId(1), "name": "alpha", "address": "192.0.2.1:7420", "subnet": "10.128.0.0/24", "status": "ready",
             "status_since": 1, "joined_at": 1,

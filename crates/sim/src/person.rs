@@ -127,7 +127,10 @@ impl World {
                 }
                 task.proposed = true;
                 self.tasks.insert(id, task);
-                self.propose(server, Origin::Task(id), write);
+                match self.decided(server, Some((&write, view.revision()))) {
+                    Some((stretch, both)) => self.propose(server, Origin::Escorted(stretch, id), both),
+                    None => self.propose(server, Origin::Task(id), write),
+                };
             }
             Err(problem) => {
                 self.trace
@@ -159,7 +162,7 @@ impl World {
     }
 
     pub(crate) fn task_lost(&mut self, origin: Origin) {
-        if let Origin::Task(id) = origin
+        if let Origin::Task(id) | Origin::Escorted(_, id) = origin
             && let Some(task) = self.tasks.remove(&id)
         {
             self.task_fails(task);

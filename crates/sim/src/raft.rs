@@ -95,6 +95,8 @@ pub enum Origin {
     Controller(u64),
     /// A task.
     Task(TaskId),
+    /// Both: the controller has added replicas to what the task writes.
+    Escorted(u64, TaskId),
 }
 
 fn last(log: &Log) -> (u64, usize) {
@@ -359,6 +361,10 @@ impl World {
         match proposal.origin {
             Origin::Controller(stretch) => self.controller_answered(server, stretch, outcome),
             Origin::Task(task) => self.task_answered(task, outcome),
+            Origin::Escorted(stretch, task) => {
+                self.controller_answered(server, stretch, outcome.clone());
+                self.task_answered(task, outcome);
+            }
         }
     }
 

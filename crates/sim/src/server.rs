@@ -369,14 +369,19 @@ impl World {
 
     /// Lets the controller decide.
     pub(crate) fn pump(&mut self, server: usize) {
+        if let Some((stretch, write)) = self.decided(server, None) {
+            self.propose(server, Origin::Controller(stretch), write);
+        }
+    }
+
+    /// What the controller of which stretch writes next, by itself or along with a person's write.
+    pub(crate) fn decided(&mut self, server: usize, along: Option<(&Transaction, u64)>) -> Option<(u64, Transaction)> {
         let moment = Moment {
             now: self.wall(server),
             monotonic: DurationMs(self.now),
         };
         let (plant, mut dice) = (self.plant, crate::dice::Dice::new(self.dice.roll()));
-        let Some(leader) = &mut self.servers[server].leader else {
-            return;
-        };
+        let leader = self.servers[server].leader.as_mut()?;
         let (acks, leases) = (&leader.acks, &leader.leases);
         let memory = Memory {
             applied: &|node| match plant {
@@ -386,12 +391,12 @@ impl World {
             promised: &|node| leases.promised(node),
         };
         let mut ids = |service| ReplicaId(dice.roll() | 1 << 63).of_service(service);
-        let Some(mut write) = leader.controller.propose(moment, memory, &mut ids) else {
-            return;
+        let mut write = match along {
+            Some(write) => leader.controller.escort(write, moment, memory, &mut ids)?,
+            None => leader.controller.propose(moment, memory, &mut ids)?,
         };
         plant::spoil(plant, &mut write, leader.controller.state());
-        let origin = Origin::Controller(leader.stretch);
-        self.propose(server, origin, write);
+        Some((leader.stretch, write))
     }
 
     pub(crate) fn controller_answered(&mut self, server: usize, stretch: u64, outcome: Option<Outcome>) {

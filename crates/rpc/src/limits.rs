@@ -60,6 +60,10 @@ pub(crate) const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// Handshakes at once; each costs about 1 ms of processor time, so more would only queue in the kernel's stead.
 pub(crate) const HANDSHAKES_MAX: usize = 256;
 
+/// Connections to a server that have not said who they are, with some 5 KiB each. After a failover all agents come at once, and a person is
+/// not to wait for those of them that are slow to speak.
+pub(crate) const ARRIVALS_MAX: usize = 16_384;
+
 /// Concurrent calls on one connection. A whole machine shares one, with its log streams.
 pub(crate) const STREAMS_MAX: u32 = 4096;
 

@@ -16,6 +16,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{Backlog, listen};
 use rustls::server::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
@@ -29,9 +30,9 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::limits::{
-    CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
-    HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, REPLACED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, STREAM_WINDOW_BYTES,
-    STREAMS_MAX,
+    ARRIVALS_MAX, CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HANDSHAKE_TIMEOUT,
+    HANDSHAKES_MAX, HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, REPLACED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE,
+    STREAM_WINDOW_BYTES, STREAMS_MAX,
 };
 use crate::tls::{ALPN_AGENT, ALPN_HTTP2};
 use crate::{Caller, Credentials, Crowd};
@@ -49,6 +50,7 @@ struct Shared {
     cut: CancellationToken,
     connections: TaskTracker,
     crowd: Option<Arc<Crowd>>,
+    handshakes: Arc<Semaphore>,
 }
 
 impl Shared {
@@ -83,13 +85,18 @@ pub async fn serve_with_crowd(
     let shared = Shared {
         connections: connections.clone(),
         crowd: crowd.map(Arc::new),
+        handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
         credentials,
         router: routes.prepare().into_axum_router(),
         shutdown,
         cut: CancellationToken::new(),
     };
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    while let Some((stream, remote, permit)) = next(&listener, &handshakes, &shared.shutdown).await {
+    let places = Arc::new(Semaphore::new(if shared.crowd.is_some() {
+        arrivals_max()
+    } else {
+        HANDSHAKES_MAX
+    }));
+    while let Some((stream, remote, permit)) = next(&listener, &places, &shared.shutdown).await {
         shared.spawn(&Handle::current(), receive(stream, remote, permit, shared.clone()));
     }
     drop(listener);
@@ -101,13 +108,21 @@ pub async fn serve_with_crowd(
     }
 }
 
+/// They leave most descriptors to the others, and to the log.
+fn arrivals_max() -> usize {
+    let share = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft / 3);
+    usize::try_from(share)
+        .unwrap_or(usize::MAX)
+        .clamp(HANDSHAKES_MAX, ARRIVALS_MAX)
+}
+
 async fn next(
     listener: &TcpListener,
-    handshakes: &Arc<Semaphore>,
+    places: &Arc<Semaphore>,
     shutdown: &CancellationToken,
 ) -> Option<(TcpStream, SocketAddr, OwnedSemaphorePermit)> {
     let accepted = async {
-        let permit = handshakes
+        let permit = places
             .clone()
             .acquire_owned()
             .await
@@ -137,7 +152,10 @@ async fn receive(stream: TcpStream, remote: SocketAddr, permit: OwnedSemaphorePe
         .alpn()
         .is_some_and(|mut offers| offers.any(|one| one == ALPN_AGENT));
     let Some(crowd) = shared.crowd.as_ref().filter(|_| is_agent) else {
-        return Box::pin(connection(begun, remote, permit, shared)).await;
+        let turn = tokio::time::timeout(HANDSHAKE_TIMEOUT, shared.handshakes.clone().acquire_owned());
+        let turn = turn.await.ok()?.ok()?;
+        drop(permit);
+        return Box::pin(connection(begun, remote, turn, shared)).await;
     };
     drop(permit);
     // A socket wakes the threads that it is known to.

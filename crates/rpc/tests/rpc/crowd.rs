@@ -4,7 +4,7 @@ use gantry_api::v1::enrollment_server::{Enrollment, EnrollmentServer};
 use gantry_api::v1::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_model::object::Role;
 use gantry_rpc::{Credentials, Crowd, serve_with_crowd};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -40,6 +40,11 @@ async fn agents_have_their_own_threads_and_are_checked_as_everybody_is() {
     );
     let crowd = Crowd::start().expect("threads");
     let serving = tokio::spawn(serve_with_crowd(listener, own, routes, Some(crowd), stop.clone()));
+    // More than there may be handshakes at a time: nobody waits for them to speak.
+    let mut silent = Vec::new();
+    for _ in 0..300 {
+        silent.push(TcpStream::connect(&address).await.expect("it listens"));
+    }
     for role in [Role::Agent, Role::Server] {
         let thread = whoami(&mut client(&address, &credentials(&authority, role))).await;
         assert_eq!(thread.expect("it is let in") == "agents", role == Role::Agent, "{role}");
@@ -48,6 +53,7 @@ async fn agents_have_their_own_threads_and_are_checked_as_everybody_is() {
     whoami(&mut client(&address, &late))
         .await
         .expect_err("its certificate has expired");
+    drop(silent);
     stop.cancel();
     serving.await.expect("it ends");
 }

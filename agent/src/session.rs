@@ -45,7 +45,7 @@ impl Introduction {
             address: self.address.clone(),
             facts: Some(gantry_api::encode(gantry_api::kind::NODE_FACTS, &facts)),
             will_say_what_it_holds: true,
-            reads_rows: true,
+            reads_rows: gantry_api::rows::VERSION,
         })
     }
 }

@@ -117,7 +117,11 @@ impl SessionService {
         let mut incoming = request.into_inner();
         let hello = hello(node, incoming.next().await).map_err(|problem| from_problem(&problem))?;
         let will_say = hello.will_say_what_it_holds;
-        let form = if hello.reads_rows { Form::Rows } else { Form::Plain };
+        let form = if hello.reads_rows >= gantry_api::rows::VERSION {
+            Form::Rows
+        } else {
+            Form::Plain
+        };
         let introduction = introduced(node, hello).map_err(|problem| from_problem(&problem))?;
         let registered = self.register(&term, &introduction).await;
         if !term

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_api::v1::{Assignments, Document};
 use gantry_api::{encode, kind, rows};
-use gantry_leader::dispatch::{Cache, Increment};
+use gantry_leader::dispatch::{Cache, Increment, Page};
 use gantry_model::ServiceId;
 use gantry_model::assignment::{Item, ItemKey, ReplicaItem, ServiceChange};
 use gantry_model::spec::ServiceSpec;
@@ -25,6 +25,7 @@ pub struct Encoded(Mutex<Kept>);
 #[derive(Debug, Default)]
 struct Kept {
     items: Documents<(ItemKey, Form), Item>,
+    pages: Documents<u64, Page>,
     changes: Documents<ServiceId, ServiceChange>,
     revisions: Documents<(ServiceId, u32), ServiceSpec>,
 }
@@ -44,6 +45,15 @@ impl Encoded {
             ..Assignments::default()
         };
         let (mut kept, mut replicas) = (self.kept(), Vec::new());
+        for page in &increment.pages {
+            match form {
+                Form::Plain => message.put.extend(page.items().map(|made| kept.item(&made.item, form))),
+                Form::Rows => message.put.push(once(&mut kept.pages, page.number(), page, || {
+                    rows::packed(&page.items().map(|made| made.item.as_ref()).collect::<Vec<_>>())
+                })),
+            }
+            message.prints.extend(page.items().map(|made| made.print));
+        }
         for made in &increment.put {
             if let (Item::Replica(replica), Form::Rows) = (made.item.as_ref(), form) {
                 replicas.push((replica, made.print));
@@ -76,6 +86,7 @@ impl Encoded {
     pub fn forget_unused(&self) {
         let mut kept = self.kept();
         kept.items.forget_unused();
+        kept.pages.forget_unused();
         kept.changes.forget_unused();
         kept.revisions.forget_unused();
     }
@@ -119,7 +130,11 @@ fn once<K: Copy + Eq + std::hash::Hash, T>(
 
 #[cfg(test)]
 mod tests {
+    use gantry_leader::Session;
     use gantry_leader::dispatch::Made;
+    use gantry_model::object::{Node, NodeFacts};
+    use gantry_model::{DurationMs, NodeId, SessionId, Timestamp};
+    use gantry_state::{Op, State, Transaction};
     use serde_json::{from_value, json};
 
     use super::*;
@@ -144,6 +159,7 @@ mod tests {
             applies_to: 1,
             results_in: 2,
             kept: Default::default(),
+            pages: Vec::new(),
             put,
             change: Vec::new(),
             remove: Vec::new(),
@@ -173,6 +189,49 @@ mod tests {
                 .collect();
             got.sort_by_key(|made| made.item.key());
             assert_eq!(got, put);
+        }
+    }
+
+    /// The complete set of the first of 200 nodes.
+    fn crowd(port: u16) -> Increment {
+        let node = |id: u64| {
+            let node = json!({
+                "id": id, "name": format!("n{id}"), "address": format!("10.0.0.{id}:{port}"), "status": "ready",
+                "subnet": format!("10.1.{id}.0/24"), "status_since": 0, "joined_at": 0, "facts": NodeFacts::default(),
+            });
+            Op::put(from_value::<Node>(node).expect("a node"))
+        };
+        let (mut state, mut acks) = (State::default(), Default::default());
+        state.apply(1, 1, &Transaction::new(Timestamp(1), (1..=200).map(node).collect()));
+        Session::open(
+            NodeId(1),
+            SessionId(1),
+            DurationMs(1),
+            &mut Default::default(),
+            &mut acks,
+        )
+        .complete(&state, &mut acks)
+    }
+
+    #[test]
+    fn a_page_is_one_document_for_who_reads_that_and_is_never_out_of_date() {
+        let encoded = Encoded::default();
+        for (form, port, packed) in [(Form::Rows, 1, 2), (Form::Rows, 2, 2), (Form::Plain, 2, 0)] {
+            let increment = crowd(port);
+            let message = encoded.assignments(&increment, form);
+            let items = rows::items(&message.put).expect("items");
+            assert!(items.iter().eq(increment.items().map(|made| made.item.as_ref())));
+            assert!(increment.prints().eq(message.prints));
+            let pages: Vec<_> = message
+                .put
+                .into_iter()
+                .filter(|one| one.kind == kind::PACKED_ITEMS)
+                .collect();
+            assert_eq!(pages.len(), packed);
+            for mut page in pages {
+                page.rows.truncate(page.rows.len() - 1);
+                assert!(rows::items(&[page]).is_err());
+            }
         }
     }
 

@@ -117,7 +117,7 @@ impl Session {
             // It keeps nothing from one session to the next.
             will_say_what_it_holds: false,
             // As an agent of an earlier release.
-            reads_rows: false,
+            reads_rows: 0,
         };
         let image = ImageInfo {
             digest: IMAGE_DIGEST.into(),

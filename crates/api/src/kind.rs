@@ -40,6 +40,8 @@ pub const OBSERVED: &str = "observed";
 pub const ITEM: &str = "item";
 /// Items of replicas of one revision: see [`crate::rows`].
 pub const REPLICA_ROWS: &str = "replica_rows";
+/// How many items there are, compressed, in its rows: see [`crate::rows::packed`].
+pub const PACKED_ITEMS: &str = "packed_items";
 /// The item of a service, its endpoints in rows.
 pub const SERVICE_ROWS: &str = "service_rows";
 /// `assignment::ServiceChange`

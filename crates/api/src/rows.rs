@@ -6,6 +6,7 @@
 //!
 //! **Invariant:** [`items`] gives back what was written, in its order.
 
+use std::io::Read;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -19,6 +20,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::v1::Document;
 use crate::{decode, encode, kind};
+
+/// Rises with each kind of document that is added here; an agent says which it reads.
+pub const VERSION: u32 = 2;
+
+/// Packed items are not read beyond so many bytes of JSON.
+const UNPACKED_BYTES_MAX: u64 = 64 << 20;
 
 /// Bytes of the row of an endpoint with an index for its slot.
 const ENDPOINT_BYTES: usize = 25;
@@ -145,6 +152,34 @@ pub fn service(item: &ServiceItem) -> Document {
     }
 }
 
+/// Items that go to very many nodes alike: their number, and for rows their JSON compressed with Zstandard.
+///
+/// # Panics
+/// When the compressor finds no memory.
+#[must_use]
+pub fn packed(items: &[&Item]) -> Document {
+    let json = encode(kind::PACKED_ITEMS, &items).json;
+    let rows = zstd::bulk::compress(&json, 1).expect("any bytes can be compressed");
+    Document {
+        rows: rows.into(),
+        ..encode(kind::PACKED_ITEMS, &items.len())
+    }
+}
+
+fn unpacked(document: &Document) -> Result<Vec<Item>, Problem> {
+    let mut json = Vec::new();
+    zstd::Decoder::with_buffer(document.rows.as_ref())
+        .and_then(|decoder| decoder.take(UNPACKED_BYTES_MAX).read_to_end(&mut json))
+        .map_err(|error| Problem::new(Class::Invalid, "packed items", error.to_string()))?;
+    decode(
+        &Document {
+            json: json.into(),
+            ..document.clone()
+        },
+        kind::PACKED_ITEMS,
+    )
+}
+
 /// The items that documents stand for, whether or not they have rows.
 ///
 /// # Errors
@@ -166,6 +201,7 @@ pub fn items(documents: &[Document]) -> Result<Vec<Item>, Problem> {
                 service.endpoints.extend(read(document, endpoint)?);
                 items.push(Item::Service(Arc::new(service)));
             }
+            kind::PACKED_ITEMS => items.extend(unpacked(document)?),
             _ => items.push(decode(document, kind::ITEM)?),
         }
     }

@@ -92,7 +92,7 @@ fn update(increment: Increment) -> Box<Update> {
         results_in: increment.results_in,
         kept: increment.kept,
         prints: increment.prints().collect(),
-        put: increment.put.iter().map(|made| made.item.as_ref().clone()).collect(),
+        put: increment.items().map(|made| made.item.as_ref().clone()).collect(),
         change: increment
             .change
             .iter()

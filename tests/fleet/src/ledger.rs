@@ -68,6 +68,8 @@ ledger! {
     running,
     /// Replicas that agents were told to run, so far.
     assigned,
+    /// Other nodes that agents came to know, so far.
+    peers,
     /// Complete sets.
     complete,
     /// Increments.

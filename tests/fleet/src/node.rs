@@ -100,6 +100,8 @@ pub struct Node {
     /// Of all items that it holds: no other trace is kept of those that are no replicas.
     prints: IdMap<ItemKey, u64>,
     peers: Peers,
+    /// Of these, how many are new and not in the ledger yet.
+    met: usize,
     outline: Outline,
     /// The service that every node routes to.
     open: Option<ServiceId>,
@@ -139,6 +141,7 @@ impl Node {
             set: 0,
             prints: IdMap::default(),
             peers: Peers::default(),
+            met: 0,
             outline: Outline::default(),
             open: None,
             replicas: IdMap::default(),
@@ -165,6 +168,9 @@ impl Node {
     }
 
     fn exchange(&mut self, key: ItemKey, former: Option<u64>, print: Option<u64>) {
+        if let (ItemKey::Peer(_), None, Some(_)) = (key, former, print) {
+            self.met += 1;
+        }
         if let Some(print) = print {
             self.outline.add(&key, print);
         }
@@ -232,6 +238,9 @@ impl Node {
             if document.kind == kind::REPLICA_ROWS {
                 let taken = self.take_replicas(document, &mut prints)?;
                 named.extend(taken.filter(|_| is_complete));
+            } else if document.kind == kind::PACKED_ITEMS {
+                let prints: Vec<u64> = prints.by_ref().take(decode(document, kind::PACKED_ITEMS)?).collect();
+                self.take_packed(document, &prints)?;
             } else {
                 self.take_item(document, prints.next())?;
             }
@@ -250,6 +259,7 @@ impl Node {
             let gone: Vec<ReplicaId> = self.replicas.keys().filter(|id| !named.contains(id)).copied().collect();
             gone.into_iter().for_each(|id| self.forget(id));
         }
+        add(&self.ledger.peers, std::mem::take(&mut self.met));
         self.set = set.results_in;
         Ok(Taken::Applied(self.set))
     }
@@ -276,6 +286,23 @@ impl Node {
         }
         self.told(key, print);
         self.hold(key, print);
+        Ok(())
+    }
+
+    fn take_packed(&mut self, document: &Document, prints: &[u64]) -> Result<(), Problem> {
+        let directory = self.ledger.directory();
+        let known: Option<Vec<_>> = prints.iter().map(|print| directory.find(*print)).collect();
+        drop(directory);
+        if let Some(known) = known {
+            for ((place, key), print) in known.into_iter().zip(prints) {
+                let former = self.peers.hold(place, Some(*print));
+                self.exchange(key, former, Some(*print));
+            }
+        } else {
+            for (item, print) in rows::items(std::slice::from_ref(document))?.iter().zip(prints) {
+                self.hold(item.key(), Some(*print));
+            }
+        }
         Ok(())
     }
 

@@ -262,7 +262,7 @@ impl Cluster {
             let encode = |item| serde_json::to_vec::<Item>(item).map_or(0, |json| json.len());
             self.watch.time("encode items", || {
                 let changes = increment.change.iter().map(|(change, _)| serde_json::to_vec(change));
-                let put = increment.put.iter().map(|made| &made.item);
+                let put = increment.items().map(|made| &made.item);
                 let changes = changes.map(|json| json.map_or(0, |json| json.len())).sum::<usize>();
                 changes + put.filter(own).map(|item| encode(item)).sum::<usize>()
             });

@@ -7,7 +7,7 @@ mod cache;
 mod ingress;
 mod items;
 mod members;
-mod newcomers;
+mod peers;
 mod routes;
 mod sent;
 mod set;
@@ -15,6 +15,7 @@ mod shared;
 
 pub use acks::Acknowledgements;
 pub use cache::Cache;
+pub use peers::Page;
 pub use routes::{Pending, Routes};
 pub use sent::Made;
 pub use set::Increment;

@@ -17,7 +17,6 @@ use gantry_state::{Change, Object, State};
 
 use super::ingress;
 use super::items::{changes_peer, changes_set, changes_status, data_keys, is_routed_everywhere};
-use super::newcomers::Newcomers;
 use super::shared::Shared;
 
 /// What changes since the last increment may have altered for one node.
@@ -29,6 +28,8 @@ pub struct Pending {
     pub networks: bool,
     /// It left one, and may be back: of what changed there meanwhile it was not told.
     pub left: bool,
+    /// It knows no other node from this place on in the order in which they came.
+    pub newcomers: Option<u64>,
     /// Anything may have changed: only a complete set says it.
     pub everything: bool,
 }
@@ -46,7 +47,6 @@ pub struct Routes {
     /// Items that many nodes have alike.
     shared: Shared,
     sessions: IdMap<NodeId, Listener>,
-    newcomers: Newcomers,
     /// The place among newcomers up to which sessions were asked to tell of them.
     introduced: u64,
 }
@@ -83,7 +83,7 @@ impl Routes {
     pub fn open(&mut self, node: NodeId) {
         let listener = Listener {
             pending: Pending::default(),
-            met: self.newcomers.end(),
+            met: self.shared.peers.end(),
         };
         self.sessions.insert(node, listener);
     }
@@ -99,10 +99,8 @@ impl Routes {
             return Pending::default();
         };
         let mut pending = std::mem::take(&mut listener.pending);
-        pending
-            .keys
-            .extend(self.newcomers.since(listener.met).map(ItemKey::Peer));
-        listener.met = self.newcomers.end();
+        let end = self.shared.peers.end();
+        pending.newcomers = Some(std::mem::replace(&mut listener.met, end)).filter(|met| *met < end);
         pending
     }
 
@@ -117,15 +115,13 @@ impl Routes {
     /// Whether there are newcomers that nobody was woken for.
     #[must_use]
     pub fn has_newcomers(&self) -> bool {
-        self.newcomers.end() > self.introduced
+        self.shared.peers.end() > self.introduced
     }
 
     /// The nodes with a session that do not know all newcomers: to be woken once for many of these.
     pub fn introduce(&mut self) -> BTreeSet<NodeId> {
-        let end = self.newcomers.end();
+        let end = self.shared.peers.end();
         self.introduced = end;
-        let least = self.sessions.values().map(|one| one.met).min();
-        self.newcomers.forget(least.unwrap_or(end));
         let uninformed = self.sessions.iter().filter(|(_, one)| one.met < end);
         uninformed.map(|(node, _)| *node).collect()
     }
@@ -144,6 +140,7 @@ impl Routes {
     /// The state is another, and what changed is not known: all sessions need complete sets.
     pub fn start_over(&mut self, state: State) {
         self.shared = Shared::of(&state);
+        self.introduced = self.shared.peers.end();
         self.state = state;
         for listener in self.sessions.values_mut() {
             listener.pending.everything = true;
@@ -182,12 +179,8 @@ impl Routes {
                     .attach(node_in(&change.before), node_in(&change.after));
                 pending.networks |= elsewhere;
                 pending.left |= elsewhere;
-                match changes_peer(change) {
-                    true if change.before.is_none() => self.newcomers.add(node.id),
-                    true => {
-                        news.everyone.insert(ItemKey::Peer(node.id));
-                    }
-                    false => {}
+                if change.before.is_some() && changes_peer(change) {
+                    news.everyone.insert(ItemKey::Peer(node.id));
                 }
                 if changes_status(change) {
                     news.services

@@ -9,6 +9,7 @@ use gantry_state::{Change, State};
 
 use super::items::{affected, all_keys, item, may_alter_networks};
 use super::members::{NetworkId, Networks};
+use super::peers::Page;
 use super::routes::Pending;
 use super::sent::{Made, Need, Sent};
 use super::shared::Shared;
@@ -32,7 +33,9 @@ pub struct Increment {
     pub results_in: u64,
     /// Of a complete set: the node has what lies there, and keeps it.
     pub kept: Shelves,
-    /// New and changed items; what many nodes have alike is one item.
+    /// Items of other nodes that come by the page.
+    pub pages: Vec<Arc<Page>>,
+    /// All other new and changed items; what many nodes have alike is one item.
     pub put: Vec<Made>,
     /// Services that the node knows, and whose replicas came or went; each with the print of the item that it leads to.
     pub change: Vec<(Arc<ServiceChange>, u64)>,
@@ -41,9 +44,14 @@ pub struct Increment {
 }
 
 impl Increment {
-    /// Prints of what is put, and then of what changes lead to.
+    /// All new and changed items.
+    pub fn items(&self) -> impl Iterator<Item = &Made> {
+        self.pages.iter().flat_map(|page| page.items()).chain(&self.put)
+    }
+
+    /// Prints of [`Increment::items`], and then of what changes lead to.
     pub fn prints(&self) -> impl Iterator<Item = u64> + '_ {
-        let put = self.put.iter().map(|made| made.print);
+        let put = self.items().map(|made| made.print);
         put.chain(self.change.iter().map(|(_, print)| *print))
     }
 }
@@ -66,19 +74,21 @@ impl NodeSet {
             }
         }
         let kept = held.map_or_else(Shelves::default, |held| {
-            let mut wanted = shared.outline_of_peers(node);
+            let mut wanted = shared.peers.outline_without(node);
             put.iter().for_each(|made| wanted.add(&made.item.key(), made.print));
             held.alike(&wanted)
         });
         put.retain(|made| !kept.hold(&made.item.key()));
-        if !kept.are_all() {
-            let peers = shared.peers_of(node).filter(|(id, _)| !kept.hold(&ItemKey::Peer(**id)));
-            put.extend(peers.map(|(_, peer)| peer.clone()));
-        }
+        let from = if kept.are_all() { shared.peers.end() } else { 0 };
+        let (pages, peers) = shared
+            .peers
+            .since(from, |id| id != node && !kept.hold(&ItemKey::Peer(id)));
+        put.extend(peers);
         let increment = Increment {
             applies_to: 0,
             results_in: number,
             kept,
+            pages,
             put,
             change: Vec::new(),
             remove: Vec::new(),
@@ -127,7 +137,12 @@ impl NodeSet {
             }
             self.networks = networks;
         }
-        let (mut put, mut change, mut remove) = (Vec::new(), Vec::new(), Vec::new());
+        let is_untold = |id| id != self.node && !keys.contains(&ItemKey::Peer(id));
+        let (pages, mut put) = pending
+            .newcomers
+            .map(|place| shared.peers.since(place, is_untold))
+            .unwrap_or_default();
+        let (mut change, mut remove) = (Vec::new(), Vec::new());
         for key in keys {
             match item(state, shared, self.node, &self.networks, &key) {
                 Some(made) => match self.sent.put(&made) {
@@ -145,7 +160,7 @@ impl NodeSet {
                 }
             }
         }
-        if put.is_empty() && change.is_empty() && remove.is_empty() {
+        if pages.is_empty() && put.is_empty() && change.is_empty() && remove.is_empty() {
             return None;
         }
         let applies_to = self.number;
@@ -154,6 +169,7 @@ impl NodeSet {
             applies_to,
             results_in: self.number,
             kept: Shelves::default(),
+            pages,
             put,
             change,
             remove,
@@ -168,6 +184,7 @@ mod tests {
     use super::super::Routes;
     use super::*;
     use gantry_model::assignment::Item;
+    use gantry_model::id_map::mix;
     use gantry_model::object::{Node, Replica, Service};
     use gantry_model::phase::{Desired, Observed, Phase};
     use gantry_model::{ReplicaId, ServiceId, Timestamp};
@@ -483,6 +500,68 @@ mod tests {
         }
     }
 
+    fn next(set: &mut NodeSet, routes: &mut Routes) -> Option<Increment> {
+        let pending = routes.take(HERE);
+        let (state, shared) = routes.parts();
+        set.refresh(state, shared, pending)
+    }
+
+    /// Nodes come, move and go in no order, and some come back.
+    #[test]
+    fn a_crowd_is_told_of_by_the_page_and_each_of_it_once() {
+        for every in [1, 7, 300, 1_000] {
+            let mut state = State::default();
+            apply(&mut state, 1, vec![node(1, "ready")]);
+            let mut routes = Routes::of(state.clone());
+            routes.open(HERE);
+            let (mut set, mut held, mut pages) = (fresh(&state), BTreeMap::new(), 0);
+            for index in 2..=1_000 {
+                let id = 2 + if index < 200 { index } else { mix(index) % 250 };
+                let op = match state.node(NodeId(id)).filter(|_| index > 300) {
+                    None => node(id, "ready"),
+                    Some(_) if index % 2 == 0 => Op::Delete(Key::Node(NodeId(id))),
+                    Some(known) => Op::put(Node {
+                        address: format!("10.0.0.{id}:{index}"),
+                        ..known.clone()
+                    }),
+                };
+                let changes = apply(&mut state, index, vec![op]);
+                routes.changed(state.clone(), &changes);
+                if index % every != 0 {
+                    continue;
+                }
+                if let Some(told) = next(&mut set, &mut routes) {
+                    pages += told.pages.len();
+                    held.extend(prints_of_peers(&told));
+                    held.retain(|key, _| !told.remove.contains(key));
+                }
+                let others = state
+                    .nodes()
+                    .filter(|one| one.id != HERE)
+                    .map(|one| ItemKey::Peer(one.id));
+                assert!(held.keys().copied().eq(others), "step {index}");
+                let (_, whole) = NodeSet::complete(&state, routes.parts().1, (HERE, None), 1);
+                assert_eq!(held, prints_of_peers(&whole), "step {index}");
+            }
+            let (_, anew) = NodeSet::complete(&state, &mut Shared::of(&state), (HERE, None), 1);
+            let (_, kept_up) = NodeSet::complete(&state, routes.parts().1, (HERE, None), 1);
+            assert_eq!(prints_of_peers(&kept_up), prints_of_peers(&anew));
+            assert_eq!(
+                routes.parts().1.peers.outline_without(HERE),
+                Shared::of(&state).peers.outline_without(HERE)
+            );
+            assert!(!anew.pages.is_empty() && (every != 300 || pages > 0));
+        }
+    }
+
+    fn prints_of_peers(increment: &Increment) -> BTreeMap<ItemKey, u64> {
+        let mut prints = BTreeMap::new();
+        for made in increment.items().filter(|made| matches!(*made.item, Item::Peer(_))) {
+            assert_eq!(prints.insert(made.item.key(), made.print), None, "told twice");
+        }
+        prints
+    }
+
     #[test]
     fn newcomers_come_with_other_news_or_all_at_once() {
         let mut state = State::default();
@@ -495,18 +574,19 @@ mod tests {
         };
         let keys = |ids: &[u64]| ids.iter().map(|id| ItemKey::Peer(NodeId(*id))).collect::<BTreeSet<_>>();
         let nobody = BTreeSet::new();
+        let mut set = fresh(routes.state());
         assert_eq!(step(&mut routes, 2, vec![node(2, "ready")]), nobody);
         assert_eq!(step(&mut routes, 3, vec![node(3, "ready")]), nobody);
         assert!(routes.has_newcomers());
         assert_eq!(routes.introduce(), BTreeSet::from([HERE]));
         assert!(!routes.has_newcomers(), "everybody was asked to look");
-        assert_eq!(routes.take(HERE).keys, keys(&[2, 3]));
+        assert_eq!(peers(&next(&mut set, &mut routes).expect("news")), keys(&[2, 3]));
         assert_eq!(routes.introduce(), nobody, "they are known");
 
         step(&mut routes, 4, vec![node(4, "ready")]);
         let replica = vec![service(1, &["x"], &json!([])), replica(1, 1), assign(1, 1)];
         assert_eq!(step(&mut routes, 5, replica), BTreeSet::from([HERE]));
-        assert!(routes.take(HERE).keys.is_superset(&keys(&[4])));
+        assert_eq!(peers(&next(&mut set, &mut routes).expect("news")), keys(&[4]));
         routes.open(NodeId(4));
         assert_eq!(
             routes.introduce(),

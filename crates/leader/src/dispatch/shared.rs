@@ -2,18 +2,18 @@
 //!
 //! **Invariant:** an item that is kept was made from the state that is asked with, or nothing has changed in it since.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use gantry_model::assignment::{Item, ItemKey, ServiceChange};
 use gantry_model::object::Service;
-use gantry_model::outline::Outline;
 use gantry_model::{NodeId, ServiceId};
 use gantry_state::{Change, Key, Object, State};
 
 use super::cache::Cache;
 use super::items::{changes_peer, common_item, is_routed_everywhere};
 use super::members::{Members, Networks};
+use super::peers::Peers;
 use super::sent::Made;
 
 /// Nodes are told at different times, and of a service that changes without a pause each may know another state.
@@ -31,8 +31,7 @@ pub struct Shared {
     /// What made one state of a service of another, by their prints; none where the whole item is shorter.
     changes: Cache<(ServiceId, u64, u64), Option<Arc<ServiceChange>>>,
     /// All nodes as others see them: every complete set has them.
-    peers: BTreeMap<NodeId, Made>,
-    outline_of_peers: Outline,
+    pub peers: Peers,
     everywhere: BTreeSet<ServiceId>,
     /// Which nodes are on which networks; kept by [`super::Routes`], which tells them of changes.
     pub members: Members,
@@ -70,24 +69,10 @@ impl Shared {
         self.everywhere.iter().copied()
     }
 
-    /// All nodes but one, as that one sees them.
-    pub fn peers_of(&self, node: NodeId) -> impl Iterator<Item = (&NodeId, &Made)> {
-        self.peers.iter().filter(move |(id, _)| **id != node)
-    }
-
-    /// What these come to.
-    pub fn outline_of_peers(&self, node: NodeId) -> Outline {
-        let mut outline = self.outline_of_peers.clone();
-        if let Some(own) = self.peers.get(&node) {
-            outline.remove(&ItemKey::Peer(node), own.print);
-        }
-        outline
-    }
-
     /// An item that is the same for all nodes that have it, as the state has it.
     pub fn item(&mut self, state: &State, key: &ItemKey) -> Option<Made> {
         if let ItemKey::Peer(id) = key {
-            return self.peers.get(id).cloned();
+            return self.peers.get(*id).cloned();
         }
         if let Some(item) = self.items.get(key) {
             return Some(item.clone());
@@ -124,17 +109,8 @@ impl Shared {
 
     /// A node is new, has changed, or is gone.
     fn meet(&mut self, state: &State, node: NodeId) {
-        let key = ItemKey::Peer(node);
-        let former = match common_item(state, &key).map(Made::new) {
-            Some(peer) => {
-                self.outline_of_peers.add(&key, peer.print);
-                self.peers.insert(node, peer)
-            }
-            None => self.peers.remove(&node),
-        };
-        if let Some(former) = former {
-            self.outline_of_peers.remove(&key, former.print);
-        }
+        self.peers
+            .set(node, common_item(state, &ItemKey::Peer(node)).map(Made::new));
     }
 
     /// A service is about to change that may have been at rest for so long that its item was forgotten. Nodes have it as this state does,

@@ -8,8 +8,8 @@
 //! Packed best is, among the nodes in use, the one whose free resources are most in the proportion that is asked for, since a node
 //! whose memory is full and whose processor idles is a waste of the latter; of several the fullest. Empty nodes come into use
 //! when nothing else fits, or when a batch as a whole cannot do with fewer: then it may mix from the start what goes well
-//! together. On mixes of sizes from real clusters that comes within 1.2 % of a lower bound, where first-fit-decreasing is
-//! 10 to 14 % above it (`examples/scale`).
+//! together. On mixes of sizes from real clusters one batch comes within 1.5 % of a lower bound, where first-fit-decreasing is
+//! up to 16 % above it (`examples/scale`).
 
 use gantry_model::spec::Strategy;
 use gantry_model::{DurationMs, NodeId};

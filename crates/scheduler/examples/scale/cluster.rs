@@ -125,7 +125,7 @@ pub fn requests(service: u64, spec: &Arc<ServiceSpec>, count: u64) -> Vec<Reques
 
 pub fn request(service: u64, replica: u64, spec: &Arc<ServiceSpec>) -> Request {
     Request {
-        replica: ReplicaId(replica.wrapping_mul(0x9E37_79B9_7F4A_7C15)),
+        replica: ReplicaId(Dice(replica).next()).of_service(ServiceId(service + 1)),
         service: ServiceId(service + 1),
         namespace: Name::new("bench").expect("a valid name"),
         service_name: Name::new(format!("s{service}")).expect("a valid name"),

@@ -3,12 +3,13 @@
 //! `cargo run --release -p gantry-scheduler --example scale [speed [NODES [SERVICES [REPLICAS]]] | quality]`
 //!
 //! `speed` fills a cluster with services that have constraints and a spread, batch by batch, and prints placements per second
-//! for each twentieth of them: the last should be as fast as the first. `quality` packs published mixes of sizes and compares
+//! for each twentieth of them: the last should be as fast as the first. `quality` packs counted and estimated mixes of sizes and compares
 //! the nodes used with first-fit-decreasing and with a lower bound that nobody can beat.
 
 mod cluster;
 mod mixes;
 mod quality;
+mod traces;
 
 use gantry_env::{Env, System};
 use gantry_model::Timestamp;

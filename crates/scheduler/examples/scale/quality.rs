@@ -9,18 +9,30 @@ use gantry_scheduler::Request;
 use crate::NOW;
 use crate::cluster::{self, Dice};
 use crate::mixes::{self, Mix};
+use crate::traces;
 
 const REPLICAS: u64 = 20_000;
+/// About the new replicas that the leader places at once, however many wait.
+const PASS: usize = 1_000;
 const NODES: u64 = 6_000;
 
-/// Packs each mix on nodes of one size, once as one batch and once service by service.
+/// Packs each mix on nodes of one size, as one batch, in passes, and service by service.
 pub fn run() {
-    let cases: [(&str, Mix, u64, u64); 5] = [
-        ("google 2011, 64 cores 256 GiB", mixes::GOOGLE_TASKS, 64, 256),
-        ("google 2011, 32 cores 128 GiB", mixes::GOOGLE_TASKS, 32, 128),
-        ("azure 2017, 64 cores 128 GiB", mixes::AZURE_MACHINES, 64, 128),
-        ("azure 2017, 40 cores 96 GiB", mixes::AZURE_MACHINES, 40, 96),
-        ("alibaba 2018, 96 cores 256 GiB", mixes::ALIBABA_CONTAINERS, 96, 256),
+    let cases: [(&str, Mix, u64, u64); 9] = [
+        ("azure 2019, 64 cores 256 GiB", traces::AZURE_2019, 64, 256),
+        ("azure 2019, 48 cores 384 GiB", traces::AZURE_2019, 48, 384),
+        ("alibaba 2023, 96 cores 384 GiB", traces::ALIBABA_2023, 96, 384),
+        ("alibaba 2023, 104 cores 512 GiB", traces::ALIBABA_2023, 104, 512),
+        ("like google 2011, 64 cores 256 GiB", mixes::GOOGLE_TASKS, 64, 256),
+        ("like google 2011, 32 cores 128 GiB", mixes::GOOGLE_TASKS, 32, 128),
+        ("like azure 2017, 64 cores 128 GiB", mixes::AZURE_MACHINES, 64, 128),
+        ("like azure 2017, 40 cores 96 GiB", mixes::AZURE_MACHINES, 40, 96),
+        (
+            "like alibaba 2018, 96 cores 256 GiB",
+            mixes::ALIBABA_CONTAINERS,
+            96,
+            256,
+        ),
     ];
     for (name, mix, cores, gib) in cases {
         let (cpu, memory) = (MilliCpu::cores(cores), ByteSize::mib(gib << 10));
@@ -36,14 +48,16 @@ pub fn run() {
         let bound = lower_bound(&all, cpu, memory);
         let first_fit = first_fit_decreasing(&all, cpu, memory);
         let batch = used(std::slice::from_ref(&all), cpu, memory);
+        let passes = used(&all.chunks(PASS).map(<[_]>::to_vec).collect::<Vec<_>>(), cpu, memory);
         let one_by_one = used(&services, cpu, memory);
         let above = |nodes: u64| (nodes as f64 / bound as f64 - 1.0) * 100.0;
         println!(
             "{name}: {} replicas, at least {bound} nodes; first fit decreasing {first_fit} (+{:.1} %), one batch {batch} \
-             (+{:.1} %), service by service {one_by_one} (+{:.1} %)",
+             (+{:.1} %), in passes {passes} (+{:.1} %), service by service {one_by_one} (+{:.1} %)",
             all.len(),
             above(first_fit),
             above(batch),
+            above(passes),
             above(one_by_one)
         );
     }

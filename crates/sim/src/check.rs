@@ -7,7 +7,7 @@ use gantry_linearizable::History;
 use gantry_model::object::{Node as NodeRecord, NodeStatus, Replica, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Concurrency, Mode, Rebalance, ServiceSpec, VolumeRule};
-use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
+use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Change, Object, State};
 
 use crate::node::{Node, Routes};
@@ -65,6 +65,8 @@ pub struct Checker {
     nodes_changed: BTreeMap<NodeId, u64>,
     homes: BTreeMap<ReplicaId, usize>,
     retired: BTreeMap<ServiceId, BTreeSet<Slot>>,
+    /// When the newest replica of each slot was made that has served; its record may have gone with its node.
+    served: BTreeMap<(ServiceId, Slot), Timestamp>,
     /// How many slots their rollouts may replace at once.
     batches: BTreeMap<ServiceId, usize>,
     /// Since when a person wants every position of a service to be filled once at most.
@@ -136,7 +138,13 @@ impl Checker {
         let mut touched = BTreeSet::new();
         for change in changes {
             match (change.before.as_deref(), change.after.as_deref()) {
-                (before, Some(Object::Node(node))) => self.node_changed(now, index, before, node),
+                (before, Some(Object::Node(node))) => {
+                    self.node_changed(now, index, before, node);
+                    // A rollout goes on without it, and it may be back before that is written.
+                    if node.status == NodeStatus::Down {
+                        touched.extend(self.state.replicas_on(node.id).map(|one| one.service));
+                    }
+                }
                 // What was on it is given up, although the machine may join again.
                 (Some(Object::Node(node)), None) => self.data.retain(|_, (home, ..)| *home != node.id),
                 (Some(Object::Replica(before)), Some(Object::Replica(after))) => {
@@ -145,6 +153,8 @@ impl Checker {
                 }
                 (before, Some(Object::Service(service))) => {
                     self.service_changed(before, index, service);
+                    // The slots of a rollout are counted as it begins.
+                    touched.insert(service.id);
                     match before {
                         Some(Object::Service(before)) => self.check_scale(now, before, service),
                         Some(_) | None => self.check_run(now, service),
@@ -191,6 +201,10 @@ impl Checker {
         }
         if before.desired <= Desired::Drain && after.desired > Desired::Drain {
             self.check_stop(now, after, nodes);
+        }
+        if after.observed.ready_since.is_some() {
+            let newest = self.served.entry((after.service, after.slot)).or_default();
+            *newest = after.created_at.max(*newest);
         }
         if before.relocation.is_none() && after.relocation.is_some() {
             self.check_move(now, after);
@@ -285,12 +299,8 @@ impl Checker {
 
     /// Who moves to a better node serves until its successor has.
     fn check_successor(&mut self, now: u64, replica: &Replica) {
-        let is_later = |one: &Replica| one.slot == replica.slot && one.created_at > replica.created_at;
-        let served = self
-            .state
-            .replicas_of(replica.service)
-            .any(|one| is_later(one) && one.observed.ready_since.is_some());
-        if !served {
+        let newest = self.served.get(&(replica.service, replica.slot));
+        if newest.is_none_or(|made| *made <= replica.created_at) {
             let message = format!("{} moves before its successor serves", replica.object());
             self.violation(now, "availability", message);
         }

@@ -16,7 +16,7 @@ use gantry_model::outline::Outline;
 
 use super::sent::Made;
 
-/// Places on a page. A message has up to three pages in part, whose nodes go one by one.
+/// Places on a page. Few, since the nodes of a page that is wanted only in part go one by one.
 const PAGE_PLACES: u64 = 64;
 
 /// See the module.

@@ -3,7 +3,7 @@
 use crate::mixes::Mix;
 
 /// Azure Public Dataset V2 (2019): all its virtual machines but the 10,923 of the open-ended largest bucket, each with the size that its buckets
-/// are named after. Counted by github.com/chrislowzhengxi/vm-project (`results/01_core_memory_crosstab.csv`). The trace names no size of hosts.
+/// are named after. Counted by github.com/chrislowzhengxi/vm-project (`results/01_core_memory_crosstab.csv`). The sizes of its hosts are our choice.
 pub const AZURE_2019: Mix = &[
     (847_083, (2_000, 8_192)),
     (656_044, (4_000, 32_768)),

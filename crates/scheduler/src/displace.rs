@@ -168,22 +168,34 @@ impl Fleet {
             let node = one.node.and_then(|node| state.node(node));
             one.is_endpoint() && node.is_some_and(|node| node.status == NodeStatus::Ready)
         };
-        let mut wanted: BTreeSet<Slot> = BTreeSet::new();
-        let mut serving: BTreeSet<Slot> = BTreeSet::new();
-        for one in state.replicas_of(service).filter(|one| one.is_active()).filter(stays) {
-            wanted.insert(one.slot);
-            if up(one) {
-                serving.insert(one.slot);
+        let active = || state.replicas_of(service).filter(|one| one.is_active());
+        let serving: BTreeSet<Slot> = active()
+            .filter(stays)
+            .filter(|one| up(one))
+            .map(|one| one.slot)
+            .collect();
+        // By what is wanted, not by what is left: a slot whose replica has given way is still one.
+        let mut slots: BTreeSet<Slot> = match spec.mode {
+            Mode::Replicated { replicas } => (1..=replicas).map(Slot::Index).collect(),
+            Mode::Global => {
+                let image = spec
+                    .container
+                    .image_digest
+                    .as_deref()
+                    .and_then(|digest| state.image(digest));
+                let platform = image.map(|image| image.platform.as_str());
+                let nodes = state
+                    .nodes()
+                    .filter(|node| node.takes_replicas() && crate::eligible(node, spec, platform).is_ok());
+                nodes.map(|node| Slot::Node(node.id)).collect()
             }
-        }
-        let count = |slots: &BTreeSet<Slot>| u32::try_from(slots.len()).unwrap_or(u32::MAX);
-        let wanted = match spec.mode {
-            Mode::Replicated { replicas } => replicas,
-            Mode::Global => count(&wanted),
             Mode::ReplicatedJob { .. } | Mode::GlobalJob => return None,
         };
-        let least = wanted.saturating_sub(budget.of(wanted));
-        Some(count(&serving).saturating_sub(least))
+        let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+        let allowed = budget.of(count(slots.len()));
+        // What is on a node that is down is away, too.
+        slots.extend(active().map(|one| one.slot).filter(|slot| slot.index().is_none()));
+        Some(allowed.saturating_sub(count(slots.difference(&serving).count())))
     }
 
     /// The nodes on which one more replica would put their group too far ahead of the others.

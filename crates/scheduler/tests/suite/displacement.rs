@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::object::{Node, NodeStatus};
+use gantry_model::object::{Node, NodeStatus, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Amount, Mode, Preference, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId};
@@ -31,8 +31,14 @@ fn cluster(nodes: &[Node], running: &[(u64, u64, ServiceSpec)]) -> State {
         objects.push(service(number, &format!("s{number}"), spec));
         objects.push(revision(number, 1, spec));
     }
-    for (id, (at, number, _)) in (1..).zip(running) {
+    for (id, (at, number, spec)) in (1..).zip(running) {
         let mut one = replica(id, *number, &node(*at), Phase::Running);
+        let earlier = running[..id as usize].iter().filter(|(_, other, _)| other == number);
+        one.slot = if spec.mode == Mode::Global {
+            Slot::Node(NodeId(*at))
+        } else {
+            Slot::Index(earlier.count() as u32)
+        };
         one.observed.ready = true;
         objects.push(Object::Replica(one));
     }
@@ -150,6 +156,27 @@ fn a_budget_counts_what_serves_on_nodes_that_are_there_in_global_services_too() 
             found, expected,
             "{mode:?}, {budget} may be away, other node down: {is_down}"
         );
+    }
+}
+
+#[test]
+fn who_has_given_way_counts_against_the_budget_and_who_is_scaled_in_not_for_it() {
+    for mode in [Mode::Global, Mode::Replicated { replicas: 2 }] {
+        let mut spec = sized(4000, 0);
+        spec.mode = mode;
+        spec.placement.max_unavailable = Some(Amount::Count(1));
+        let mut state = cluster(&[1, 2, 3].map(node), &[1, 2, 3].map(|at| (at, 10, spec.clone())));
+        let on = |at: u64| {
+            let mut wants = sized(1000, 10);
+            wants
+                .placement
+                .constraints
+                .push(format!("node.id=={}", NodeId(at)).parse().expect("a constraint"));
+            wants
+        };
+        let ops = displace(&state, &on(1)).expect("one may go").ops(&state);
+        write(&mut state, ops);
+        assert_eq!(displace(&state, &on(2)), None, "{mode:?}");
     }
 }
 

@@ -173,35 +173,52 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        let panics = self.panics();
+        if std::thread::panicking() || !panics.is_empty() {
             self.show_logs();
         }
         let down = self.run(&["down"]);
         if down.code != 0 {
             eprintln!("the lab {} is not quite gone: {}", self.name, down.err);
         }
+        assert!(std::thread::panicking() || panics.is_empty(), "{}", panics.join("\n"));
     }
 }
 
 impl Lab {
+    /// Every log of every host, with its place.
+    fn logs(&self) -> impl Iterator<Item = (PathBuf, String)> {
+        let within = |folder: PathBuf| {
+            std::fs::read_dir(folder)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path())
+        };
+        let files = within(Path::new("/run/gantry-lab").join(&self.name)).flat_map(within);
+        files
+            .filter(|file| file.extension().is_some_and(|extension| extension == "log"))
+            .map(|log| {
+                let text = String::from_utf8_lossy(&std::fs::read(&log).unwrap_or_default()).into_owned();
+                (log, text)
+            })
+    }
+
+    /// A debug build says so when an invariant is broken. That ends one task, and the cluster may well get over it unseen.
+    fn panics(&self) -> Vec<String> {
+        let first = |(log, text): (PathBuf, String)| {
+            let lines: Vec<&str> = text[text.find("panicked at ")?..].lines().take(4).collect();
+            Some(format!("{}: {}", log.display(), lines.join("\n")))
+        };
+        self.logs().filter_map(first).collect()
+    }
+
     /// The end of every log, for a test that failed.
     fn show_logs(&self) {
-        let Ok(hosts) = std::fs::read_dir(Path::new("/run/gantry-lab").join(&self.name)) else {
-            return;
-        };
-        for host in hosts.flatten() {
-            let Ok(files) = std::fs::read_dir(host.path()) else {
-                continue;
-            };
-            let logs = files
-                .flatten()
-                .filter(|file| file.path().extension().is_some_and(|extension| extension == "log"));
-            for log in logs {
-                let text = std::fs::read_to_string(log.path()).unwrap_or_default();
-                let lines: Vec<&str> = text.lines().collect();
-                let tail = &lines[lines.len().saturating_sub(40)..];
-                eprintln!("--- {} ---\n{}", log.path().display(), tail.join("\n"));
-            }
+        for (log, text) in self.logs() {
+            let lines: Vec<&str> = text.lines().collect();
+            let tail = &lines[lines.len().saturating_sub(40)..];
+            eprintln!("--- {} ---\n{}", log.display(), tail.join("\n"));
         }
     }
 }

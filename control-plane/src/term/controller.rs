@@ -178,7 +178,8 @@ impl Driver {
 
     /// Starts the next transaction, if there is something to write and nothing in flight.
     fn pump(&mut self) {
-        let env = &self.context.env;
+        let context = self.context.clone();
+        let env = &context.env;
         let moment = Moment {
             now: env.now(),
             monotonic: env.monotonic(),
@@ -190,7 +191,7 @@ impl Driver {
             applied: &|node| self.term.acks().revision(node),
             promised: &|node| self.term.leases().promised(node),
         };
-        let state = LazyCell::new(|| self.context.raft.shared_state());
+        let state = LazyCell::new(|| context.raft.shared_state());
         let mut drawn = Vec::new();
         let mut unused_id = |service| loop {
             let Some(bytes) = drawn.pop() else {
@@ -212,10 +213,19 @@ impl Driver {
                 .controller
                 .escort((&write, decided_at), moment, memory, &mut unused_id)
         {
-            self.proposal = Some(tokio::spawn(propose(self.context.clone(), both, Some(answer))));
+            self.send(both, Some(answer));
         } else if let Some(transaction) = self.controller.propose(moment, memory, &mut unused_id) {
-            self.proposal = Some(tokio::spawn(propose(self.context.clone(), transaction, None)));
+            self.send(transaction, None);
         }
+    }
+
+    fn send(&mut self, transaction: Transaction, writer: Option<Answer>) {
+        debug_assert_eq!(
+            self.controller.breaches(&transaction),
+            [],
+            "a decision breaks a promise"
+        );
+        self.proposal = Some(tokio::spawn(propose(self.context.clone(), transaction, writer)));
     }
 }
 

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::phase::Desired;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_reconcile::{Acks, View, reconcile};
+use gantry_reconcile::{Acks, Breach, View, breaches, reconcile};
 use gantry_scheduler::{Fleet, Reasons, Request};
 use gantry_state::{Change, Key, Object, Op, Outcome, Precondition, Refusal, State, Transaction};
 
@@ -297,6 +297,13 @@ impl Controller {
         }
         self.proposing = true;
         Some(transaction)
+    }
+
+    /// The promises broken by the transaction that it has just made; for the simulator and debug builds.
+    #[must_use]
+    pub fn breaches(&self, made: &Transaction) -> Vec<Breach> {
+        let decided = made.ops.len().saturating_sub(self.in_flight.len());
+        breaches(&self.state, &made.ops[..decided], made.at)
     }
 
     /// Looks whether all nodes have in effect what a draining replica waits for. There is an acknowledgement of each node, and the

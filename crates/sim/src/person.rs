@@ -174,7 +174,7 @@ impl World {
         let Some((server, _)) = task.server else { return };
         match outcome {
             Some(Outcome::Committed { revision }) => {
-                self.check.acknowledged(revision, id);
+                self.check.acknowledged(revision);
                 let view = self.servers[server].state.clone();
                 self.task_done(task, &view, server);
             }

@@ -1,8 +1,9 @@
 //! Defects that are put in on purpose, to see that they are found: each breaks another promise at another place.
 
+use gantry_model::ReplicaId;
 use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::phase::Desired;
-use gantry_state::{Op, Precondition, State, Transaction};
+use gantry_state::{Object, Op, Precondition, State, Transaction};
 
 /// A defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,11 +34,15 @@ pub enum Plant {
     StaleBoot,
     /// Nothing is kept of a replica that is scaled in, not even where its data is.
     Forgetful,
+    /// With one replica all others of its service are drained.
+    AllAtOnce,
+    /// A successor is made as soon as its predecessor drains.
+    Hasty,
 }
 
 impl Plant {
     /// All of them, with their names.
-    pub const ALL: [(&'static str, Self); 13] = [
+    pub const ALL: [(&'static str, Self); 15] = [
         ("ack-early", Self::AckEarly),
         ("skip-drain", Self::SkipDrain),
         ("overbook", Self::Overbook),
@@ -51,6 +56,8 @@ impl Plant {
         ("unfenced", Self::Unfenced),
         ("stale-boot", Self::StaleBoot),
         ("forgetful", Self::Forgetful),
+        ("all-at-once", Self::AllAtOnce),
+        ("hasty", Self::Hasty),
     ];
 
     /// A defect by its name.
@@ -79,6 +86,25 @@ pub(crate) fn spoil(plant: Option<Plant>, write: &mut Transaction, state: &State
         Some(Plant::NoFence) => write.require.retain(|one| !matches!(one, Precondition::Term(_))),
         Some(Plant::StaleNode) => stale_node(write, state),
         Some(Plant::Forgetful) => forget(write),
+        Some(Plant::AllAtOnce) => with_a_drain(write, state, |drained, reason| {
+            let drain = |one: &Replica| Op::Desire {
+                replica: one.id,
+                desired: Desired::Drain,
+                reason: reason.to_string(),
+            };
+            state.replicas_of(drained.service).map(drain).collect()
+        }),
+        Some(Plant::Hasty) => with_a_drain(write, state, |drained, _| {
+            let id = ReplicaId(!drained.id.0).of_service(drained.service);
+            let successor = Replica {
+                id,
+                node: None,
+                address: None,
+                observed: Default::default(),
+                ..drained.clone()
+            };
+            vec![Op::put(Object::Replica(successor))]
+        }),
         Some(
             Plant::AckEarly
             | Plant::Diverge
@@ -91,6 +117,22 @@ pub(crate) fn spoil(plant: Option<Plant>, write: &mut Transaction, state: &State
         )
         | None => {}
     }
+}
+
+/// Does more where a replica is drained for a reason.
+fn with_a_drain(write: &mut Transaction, state: &State, more: impl Fn(&Replica, &str) -> Vec<Op>) {
+    let more = write.ops.iter().find_map(|op| {
+        let Op::Desire {
+            replica,
+            desired: Desired::Drain,
+            reason,
+        } = op
+        else {
+            return None;
+        };
+        Some(more(state.replica(*replica)?, reason))
+    });
+    write.ops.splice(..0, more.unwrap_or_default());
 }
 
 fn forget(write: &mut Transaction) {

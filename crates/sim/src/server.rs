@@ -396,6 +396,9 @@ impl World {
             None => leader.controller.propose(moment, memory, &mut ids)?,
         };
         plant::spoil(plant, &mut write, leader.controller.state());
+        for breach in leader.controller.breaches(&write) {
+            self.check.violation(self.now, breach.promise, breach.message);
+        }
         Some((leader.stretch, write))
     }
 

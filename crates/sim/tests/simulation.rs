@@ -61,6 +61,8 @@ fn defects_that_are_put_in_are_found() {
         (Plant::Forgetful, "placement", 30),
         (Plant::NoFence, "surge", 10),
         (Plant::StaleNode, "linearizable", 850),
+        (Plant::AllAtOnce, "budget", 0),
+        (Plant::Hasty, "exclusive", 0),
     ];
     for (plant, promise, first) in expected {
         let breaks = |seed| {

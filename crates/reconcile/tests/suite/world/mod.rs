@@ -171,6 +171,12 @@ impl World {
         // Placing mutates the fleet before anything is committed: a refused write has to leave no trace.
         self.fleet.undo(&decisions);
         ops.extend(decisions.iter().filter_map(|decision| decision.op(&self.state)));
+        assert_eq!(
+            gantry_reconcile::breaches(&self.state, &ops, self.now),
+            [],
+            "{:#?}",
+            self.describe()
+        );
         if ops.is_empty() || lost {
             return !ops.is_empty();
         }

@@ -87,6 +87,14 @@ pub fn random_spec(dice: &mut Dice) -> ServiceSpec {
             exclusive: dice.one_in(2),
         });
     }
+    if spec.is_exclusive() {
+        // No manifest may say both.
+        for config in [&mut spec.update, &mut spec.rollback] {
+            if matches!(config.strategy, RolloutStrategy::BlueGreen { .. }) {
+                config.strategy = RolloutStrategy::Rolling;
+            }
+        }
+    }
     if spec.mode.is_job() && dice.one_in(2) {
         spec.job.backoff_limit = Some(dice.below(8) as u32);
         spec.job.deadline = dice.one_in(3).then(|| DurationMs::secs(300));

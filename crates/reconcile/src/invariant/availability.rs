@@ -1,0 +1,25 @@
+//! A rollout takes no more slots out of service at once than a batch holds.
+
+use std::collections::BTreeSet;
+
+use gantry_model::object::{Replica, Slot};
+
+use super::Step;
+use crate::rollout::config_of;
+
+pub(super) fn check(step: &Step<'_>) -> Option<String> {
+    let rollout = step.service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
+    let lost = &step.serving(step.before) - &step.serving(step.after);
+    let is_replaced =
+        |one: &&&Replica| lost.contains(&one.slot) && one.desired_reason.starts_with("replaced by revision");
+    let taken: BTreeSet<Slot> = step.changed.iter().filter(is_replaced).map(|one| one.slot).collect();
+    let slots: BTreeSet<Slot> = step.before.replicas_of(step.service.id).map(|one| one.slot).collect();
+    let batch = config_of(&step.service.spec, rollout.kind).batch(slots.len());
+    (taken.len() > batch).then(|| {
+        format!(
+            "{} slots of {} are taken out of service at once, {batch} may be",
+            taken.len(),
+            step.service.object()
+        )
+    })
+}

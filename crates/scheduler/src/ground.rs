@@ -11,6 +11,7 @@ use crate::Fleet;
 use crate::counts::{CountAt, Counts};
 use crate::held::Count;
 use crate::nodes::NodeIx;
+use crate::packing::Demand;
 use crate::place::Request;
 use crate::reservation::Reservation;
 use crate::score::{Candidate, FAILURE_WINDOW, FAILURES_MAX, Scale};
@@ -31,11 +32,20 @@ pub(crate) struct Ground<'a> {
     pub(crate) neighbours: Vec<NeighbourView>,
     /// All nodes are of one tier unless somebody wishes otherwise.
     pub(crate) is_plain: bool,
-    /// Empty nodes that may come into use, in order.
-    pub(crate) fresh: Vec<NodeIx>,
+    pub(crate) demand: Demand,
+    pub(crate) fresh: Fresh,
     /// Whether a node has the image, by number.
     image_on: Arc<[bool]>,
     counts: Counts,
+}
+
+/// Empty nodes that may come into use, each list in order.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Fresh {
+    /// The batch cannot do without them.
+    pub(crate) needed: Vec<NodeIx>,
+    /// They are better than to strand much on others.
+    pub(crate) ahead: Vec<NodeIx>,
 }
 
 /// What becomes of empty nodes that need not come into use. A cluster that fills has thousands, and mostly none of them is taken.
@@ -145,7 +155,8 @@ impl Fleet {
             volumes_on: numbers(&request.volumes_on),
             neighbours: Vec::new(),
             is_plain: true,
-            fresh: Vec::new(),
+            demand: Demand::of(self.nodes.capacity(), (0, 0)),
+            fresh: Fresh::default(),
             image_on,
             counts: self.counts_of(request),
         };
@@ -157,25 +168,26 @@ impl Fleet {
         ground
     }
 
-    /// The empty nodes that come into use for this group, since the batch cannot do with fewer than `needed`.
-    pub(crate) fn fresh_for(&mut self, ground: &Ground<'_>, needed: u64) -> Vec<NodeIx> {
-        let more = usize::try_from(needed.saturating_sub(self.nodes.in_use())).unwrap_or(usize::MAX);
-        if !ground.scale.packs() || more == 0 {
-            return Vec::new();
+    /// The empty nodes that may come into use for a group of so many replicas.
+    pub(crate) fn fresh_for(&mut self, ground: &Ground<'_>, replicas: usize) -> Fresh {
+        let up_to = |nodes: u64| usize::try_from(nodes.saturating_sub(self.nodes.in_use())).unwrap_or(usize::MAX);
+        let Demand { needed, ahead, .. } = ground.demand;
+        let (needed, all) = (up_to(needed), up_to(needed.saturating_add(ahead)));
+        if !ground.scale.packs() || all == 0 {
+            return Fresh::default();
         }
         let placement = &ground.request.spec.placement;
         let service = (ground.request.service, ground.request.revision);
         let class = self
             .classes
             .of(service, placement, ground.platform.as_deref(), &self.nodes);
-        let mut fresh: Vec<NodeIx> = self
-            .nodes
-            .empty()
-            .filter(|node| class.is_eligible(*node))
-            .take(more)
-            .collect();
-        fresh.sort_unstable();
-        fresh
+        let mut empty = self.nodes.empty().filter(|node| class.is_eligible(*node));
+        let [needed, ahead] = [needed, replicas.min(all - needed)].map(|count| {
+            let mut nodes: Vec<NodeIx> = empty.by_ref().take(count).collect();
+            nodes.sort_unstable();
+            nodes
+        });
+        Fresh { needed, ahead }
     }
 
     fn counts_of(&self, request: &Request) -> Counts {
@@ -329,7 +341,14 @@ impl Fleet {
             .filter(fits)
             .for_each(&mut rank);
         let mut unranked = class.count_among(|word| nodes.room_among(word) & !nodes.in_use_among(word));
-        for node in ground.fresh.iter().copied().filter(fits) {
+        for node in ground
+            .fresh
+            .needed
+            .iter()
+            .chain(&ground.fresh.ahead)
+            .copied()
+            .filter(fits)
+        {
             unranked -= 1;
             rank(node);
         }

@@ -24,6 +24,7 @@ mod holdings;
 mod image;
 mod node_use;
 mod nodes;
+mod packing;
 mod place;
 mod queue;
 mod refusal;

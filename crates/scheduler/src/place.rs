@@ -11,8 +11,9 @@ use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Op, State};
 
 use crate::Fleet;
-use crate::ground::{Ground, Shortlist, Spare};
+use crate::ground::{Fresh, Ground, Shortlist, Spare};
 use crate::nodes::NodeIx;
+use crate::packing::Demand;
 use crate::queue::{Groups, Queue, best_of};
 use crate::score::Candidate;
 
@@ -202,13 +203,12 @@ impl Fleet {
         // Most batches come in order: then this is one walk.
         order.sort_by_cached_key(|request| sort_key(request));
         let mut decided = IdMap::with_capacity_and_hasher(requests.len(), Default::default());
-        let (cpu, memory) = demand(&order);
-        let needed = self.nodes.capacity().nodes_needed(cpu, memory);
+        let demand = Demand::of(self.nodes.capacity(), asked(&order));
         let (mut rest, mut refused) = (order.as_slice(), None);
         while let Some(first) = rest.first() {
             let like = rest.iter().take_while(|other| are_alike(first, other)).count();
             let (group, later) = rest.split_at(like);
-            let outlook = Outlook { now, needed };
+            let outlook = Outlook { now, demand };
             refused = self.place_group(group, outlook, search, refused, &mut decided);
             rest = later;
         }
@@ -238,7 +238,8 @@ impl Fleet {
             self.note(first, &ground, result, decided);
             return None;
         }
-        ground.fresh = self.fresh_for(&ground, outlook.needed);
+        ground.demand = outlook.demand;
+        ground.fresh = self.fresh_for(&ground, group.len());
         let Shortlist {
             best,
             mut fitting,
@@ -248,7 +249,7 @@ impl Fleet {
         if search == Search::Scan || must_scan(&ground, &best, &groups) {
             let fresh = ground.fresh;
             for request in group {
-                self.place_anew(request, outlook.now, &fresh, decided);
+                self.place_anew(request, outlook, &fresh, decided);
             }
             return None;
         }
@@ -282,9 +283,9 @@ impl Fleet {
     }
 
     /// One replica, decided by looking at all nodes.
-    fn place_anew(&mut self, request: &Request, now: Timestamp, fresh: &[NodeIx], decided: &mut Decided) {
-        let mut ground = self.survey(request, now);
-        ground.fresh = fresh.to_vec();
+    fn place_anew(&mut self, request: &Request, outlook: Outlook, fresh: &Fresh, decided: &mut Decided) {
+        let mut ground = self.survey(request, outlook.now);
+        (ground.demand, ground.fresh) = (outlook.demand, fresh.clone());
         let candidates = self.candidates(&ground);
         let groups = self.groups(&ground);
         let fitting = u32::try_from(candidates.len()).unwrap_or(u32::MAX);
@@ -370,12 +371,11 @@ impl Fleet {
 #[derive(Debug, Clone, Copy)]
 struct Outlook {
     now: Timestamp,
-    /// Nodes without which the cluster and the batch cannot have room.
-    needed: u64,
+    demand: Demand,
 }
 
 /// What the requests ask for in all.
-fn demand(requests: &[&Request]) -> (u64, u64) {
+fn asked(requests: &[&Request]) -> (u64, u64) {
     requests.iter().fold((0, 0), |(cpu, memory), request| {
         let reserved = request.spec.reserved();
         (cpu.saturating_add(reserved.0.0), memory.saturating_add(reserved.1.0))

@@ -3,13 +3,7 @@
 //! In this order: nodes where the service has not been failing; nodes that have not just refused this very slot; the node of
 //! the slot's volumes; the most wishes fulfilled; an even spread over the preferences; the fewest replicas of the service, in
 //! steps of a tenth of it; then, by the strategy, the emptiest node or the one that is packed best; the fewest replicas in all;
-//! the lowest id.
-//!
-//! Packed best is, among the nodes in use, the one whose free resources are most in the proportion that is asked for, since a node
-//! whose memory is full and whose processor idles is a waste of the latter; of several the fullest. Empty nodes come into use
-//! when nothing else fits, or when a batch as a whole cannot do with fewer: then it may mix from the start what goes well
-//! together. On mixes of sizes from real clusters one batch comes within 1.5 % of a lower bound, where first-fit-decreasing is
-//! up to 16 % above it (`examples/scale`).
+//! the lowest id. What is packed best is said by [`crate::packing`].
 
 use gantry_model::spec::Strategy;
 use gantry_model::{DurationMs, NodeId};
@@ -18,6 +12,7 @@ use crate::counts::CountAt;
 use crate::ground::Ground;
 use crate::node_use::Hot;
 use crate::nodes::NodeIx;
+use crate::packing::AHEAD_COST;
 use crate::reservation::Reservation;
 use crate::topology::DomainIx;
 
@@ -38,8 +33,11 @@ const IMAGE_WORTH_PERMILLE: u32 = 20;
 /// The scale of fullness.
 pub(crate) const FULL: u32 = 1 << 20;
 
-/// Steps in which the match of proportions is told apart; within one step the fullest node is best. 16 to 256 pack alike.
-const MATCH_STEPS: f64 = 64.0;
+/// A cost of packing of 1 on that scale: between an empty node and a full one lies a hundredth.
+const COST_SCALE: f64 = 100.0 * FULL as f64;
+
+/// Costs beyond this, either way, are not told apart, so that all stay below [`FRESH`].
+const COST_MAX: f64 = 4.0;
 
 /// Added for an empty node that need not come into use.
 const FRESH: u32 = 1 << 30;
@@ -136,8 +134,12 @@ impl Ground<'_> {
             0
         };
         let full = (fullness(hot, &self.reservation) + bonus).min(FULL);
-        let fresh = hot.replicas == 0 && self.fresh.binary_search(&node).is_err();
-        (u32::from(fresh) * FRESH) | (mismatch(hot, &self.reservation) << 22) | (FULL - full)
+        let is_among = |nodes: &[NodeIx]| hot.replicas == 0 && nodes.binary_search(&node).is_ok();
+        let is_ahead = is_among(&self.fresh.ahead);
+        let is_spare = hot.replicas == 0 && !is_ahead && !is_among(&self.fresh.needed);
+        let cost = self.demand.cost(hot, &self.reservation) + if is_ahead { AHEAD_COST } else { 0.0 };
+        let cost = (cost.clamp(-COST_MAX, COST_MAX) + COST_MAX) * COST_SCALE;
+        u32::from(is_spare) * FRESH + cost as u32 + (FULL - full)
     }
 
     /// What puts a node before or behind whole groups of others.
@@ -178,23 +180,4 @@ pub(crate) fn fullness(hot: &Hot, reservation: &Reservation) -> u32 {
     let cpu = (hot.cpu_taken + reservation.cpu.0) as f64 * hot.cpu_scale;
     let memory = (hot.memory_taken + reservation.memory.0) as f64 * hot.memory_scale;
     ((cpu + memory) * 0.5 * f64::from(FULL)) as u32
-}
-
-/// How far the proportion of what is free is from that of what is asked for: the cosine of the angle between them, in steps, 0
-/// where they are the same.
-fn mismatch(hot: &Hot, reservation: &Reservation) -> u32 {
-    let (cpu, memory) = (
-        reservation.cpu.0 as f64 * hot.cpu_scale,
-        reservation.memory.0 as f64 * hot.memory_scale,
-    );
-    let (cpu_free, memory_free) = (
-        hot.cpu_free as f64 * hot.cpu_scale,
-        hot.memory_free as f64 * hot.memory_scale,
-    );
-    let lengths = (cpu * cpu + memory * memory) * (cpu_free * cpu_free + memory_free * memory_free);
-    if lengths <= 0.0 {
-        return MATCH_STEPS as u32;
-    }
-    let cosine = (cpu * cpu_free + memory * memory_free) / lengths.sqrt();
-    (MATCH_STEPS as u32).saturating_sub((cosine * MATCH_STEPS) as u32)
 }

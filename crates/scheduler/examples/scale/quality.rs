@@ -15,6 +15,8 @@ const REPLICAS: u64 = 20_000;
 /// About the new replicas that the leader places at once, however many wait.
 const PASS: usize = 1_000;
 const NODES: u64 = 6_000;
+/// Seeds of the services of each mix: a few large ones at the end make a difference of several percent.
+const DRAWS: [u64; 5] = [7, 8, 9, 10, 11];
 
 /// Packs each mix on nodes of one size, as one batch, in passes, and service by service.
 pub fn run() {
@@ -34,33 +36,42 @@ pub fn run() {
             256,
         ),
     ];
+    println!(
+        "Nodes used, in percent above the lower bound: median (least–most) of {} draws\n",
+        DRAWS.len()
+    );
+    println!("| mix | first-fit-decreasing | one batch | in passes | service by service |\n|---|---|---|---|---|");
     for (name, mix, cores, gib) in cases {
         let (cpu, memory) = (MilliCpu::cores(cores), ByteSize::mib(gib << 10));
-        let mut dice = Dice(7);
-        let services: Vec<Vec<Request>> = (0..REPLICAS / 20)
-            .map(|service| {
-                let count = dice.pick(&[(50, 2), (30, 8), (15, 40), (5, 190)]);
-                let (cpu, mib) = dice.pick(mix);
-                cluster::requests(service, &Arc::new(cluster::spec(count, cpu, mib)), count)
-            })
-            .collect();
-        let all: Vec<Request> = services.iter().flatten().cloned().collect();
-        let bound = lower_bound(&all, cpu, memory);
-        let first_fit = first_fit_decreasing(&all, cpu, memory);
-        let batch = used(std::slice::from_ref(&all), cpu, memory);
-        let passes = used(&all.chunks(PASS).map(<[_]>::to_vec).collect::<Vec<_>>(), cpu, memory);
-        let one_by_one = used(&services, cpu, memory);
-        let above = |nodes: u64| (nodes as f64 / bound as f64 - 1.0) * 100.0;
-        println!(
-            "{name}: {} replicas, at least {bound} nodes; first fit decreasing {first_fit} (+{:.1} %), one batch {batch} \
-             (+{:.1} %), in passes {passes} (+{:.1} %), service by service {one_by_one} (+{:.1} %)",
-            all.len(),
-            above(first_fit),
-            above(batch),
-            above(passes),
-            above(one_by_one)
-        );
+        let draws = DRAWS.map(|seed| above_bound(mix, cpu, memory, Dice(seed)));
+        let [first_fit, batch, passes, one_by_one] = std::array::from_fn(|way| {
+            let mut figures = draws.map(|draw| draw[way]);
+            figures.sort_by(f64::total_cmp);
+            let [least, _, median, _, most] = figures;
+            format!("{median:.1} ({least:.1}–{most:.1})")
+        });
+        println!("| {name} | {first_fit} | {batch} | {passes} | {one_by_one} |");
     }
+}
+
+/// Percent above the lower bound, by each way to pack.
+fn above_bound(mix: Mix, cpu: MilliCpu, memory: ByteSize, mut dice: Dice) -> [f64; 4] {
+    let services: Vec<Vec<Request>> = (0..REPLICAS / 20)
+        .map(|service| {
+            let count = dice.pick(&[(50, 2), (30, 8), (15, 40), (5, 190)]);
+            let (cpu, mib) = dice.pick(mix);
+            cluster::requests(service, &Arc::new(cluster::spec(count, cpu, mib)), count)
+        })
+        .collect();
+    let all: Vec<Request> = services.iter().flatten().cloned().collect();
+    let bound = lower_bound(&all, cpu, memory);
+    let nodes = [
+        first_fit_decreasing(&all, cpu, memory),
+        used(std::slice::from_ref(&all), cpu, memory),
+        used(&all.chunks(PASS).map(<[_]>::to_vec).collect::<Vec<_>>(), cpu, memory),
+        used(&services, cpu, memory),
+    ];
+    nodes.map(|nodes| (nodes as f64 / bound as f64 - 1.0) * 100.0)
 }
 
 fn used(batches: &[Vec<Request>], cpu: MilliCpu, memory: ByteSize) -> u64 {

@@ -8,10 +8,15 @@ use serde::de::DeserializeOwned;
 
 use crate::v1::Document;
 
+/// Most documents are shorter, and are written without being moved four times on the way.
+const USUAL_BYTES: usize = 2048;
+
 /// A value of the model as a document of that kind.
 #[must_use]
 pub fn encode<T: Serialize>(kind: &str, value: &T) -> Document {
-    let json = serde_json::to_vec(value).expect("types of the model have text keys and no failing serializers");
+    let mut json = Vec::with_capacity(USUAL_BYTES);
+    serde_json::to_writer(&mut json, value).expect("types of the model have text keys and no failing serializers");
+    json.shrink_to_fit();
     Document {
         kind: kind.to_string(),
         json: json.into(),

@@ -9,9 +9,9 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use aws_lc_rs::constant_time::verify_slices_are_equal;
-use aws_lc_rs::hmac;
 use gantry_api::v1;
+use hmac::{Hmac, Mac};
+use sha2::Sha256;
 use tokio::net::{UdpSocket, lookup_host};
 
 /// What a new leader sends to the address of an agent that has not come to it. Anybody can send that: an agent asks the server that it has a
@@ -27,15 +27,18 @@ pub const DATAGRAM_BYTES: usize = CONTENT_BYTES + TAG_BYTES;
 const CONTENT_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 
-/// Seals the heartbeats of one session, and opens them.
+/// Seals the heartbeats of one session, and opens them. Not by AWS-LC, whose key is over a KiB that is read for each heartbeat.
 #[derive(Debug, Clone)]
-pub struct PulseKey(hmac::Key);
+pub struct PulseKey(Hmac<Sha256>);
 
 impl PulseKey {
     /// From what the server has drawn.
+    ///
+    /// # Panics
+    /// Never: a key may have any length.
     #[must_use]
     pub fn new(secret: &[u8]) -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
+        Self(Hmac::new_from_slice(secret).expect("a key may have any length"))
     }
 
     /// The datagram for a heartbeat.
@@ -44,17 +47,18 @@ impl PulseKey {
         let mut datagram = [0; DATAGRAM_BYTES];
         datagram[..8].copy_from_slice(&number.to_be_bytes());
         datagram[8..CONTENT_BYTES].copy_from_slice(&sent_ms.to_be_bytes());
-        let tag = hmac::sign(&self.0, &datagram[..CONTENT_BYTES]);
-        datagram[CONTENT_BYTES..].copy_from_slice(&tag.as_ref()[..TAG_BYTES]);
+        let tag = self.0.clone().chain_update(&datagram[..CONTENT_BYTES]).finalize();
+        datagram[CONTENT_BYTES..].copy_from_slice(&tag.into_bytes()[..TAG_BYTES]);
         datagram
     }
 
     /// When a datagram was sent, on the agent's clock; none unless the agent has sealed it.
     #[must_use]
     pub fn open(&self, datagram: &[u8]) -> Option<u64> {
-        let (content, tag) = datagram.split_at_checked(CONTENT_BYTES)?;
-        let expected = hmac::sign(&self.0, content);
-        verify_slices_are_equal(&expected.as_ref()[..TAG_BYTES], tag).ok()?;
+        let (content, tag) = datagram
+            .split_at_checked(CONTENT_BYTES)
+            .filter(|(_, tag)| tag.len() == TAG_BYTES)?;
+        self.0.clone().chain_update(content).verify_truncated_left(tag).ok()?;
         Some(u64::from_be_bytes(content[8..].try_into().ok()?))
     }
 }
@@ -114,6 +118,11 @@ mod tests {
     fn only_what_was_sealed_by_the_same_key_is_opened() {
         let key = PulseKey::new(&[7; KEY_BYTES]);
         let datagram = key.seal(3, 1_000);
+        // As Python's `hmac` has it.
+        assert_eq!(
+            datagram[CONTENT_BYTES..],
+            0x9eec95ac_e83383fc_bc6a6267_684e0161_u128.to_be_bytes()
+        );
         assert_eq!((number_of(&datagram), key.open(&datagram)), (Some(3), Some(1_000)));
         assert_eq!(PulseKey::new(&[8; KEY_BYTES]).open(&datagram), None);
         for index in 0..DATAGRAM_BYTES {

@@ -9,6 +9,7 @@ use gantry_model::{DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, Servi
 use imbl::{OrdMap, OrdSet};
 
 use crate::taken::Taken;
+use crate::trie::reserve_snugly;
 use crate::{Census, Object, Trie};
 
 type Counts = OrdMap<String, u64>;
@@ -152,7 +153,7 @@ impl Indexes {
         if let Some((node, id)) = is {
             match self.replicas_by_node.get_mut(node.0).map(Arc::make_mut) {
                 Some(there) => {
-                    there.reserve_exact(1);
+                    reserve_snugly(there);
                     there.insert(there.partition_point(|other| *other < id), id);
                 }
                 None => drop(self.replicas_by_node.insert(node.0, Arc::new(vec![id]))),

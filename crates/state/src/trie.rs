@@ -30,8 +30,29 @@ const fn way(key: u64, depth: u32) -> usize {
     (key << (depth * BITS) >> (u64::BITS - BITS)) as usize
 }
 
+/// In two rounds of reads that do not depend on each other. Lists are seldom in the cache, and halving waits for memory at each step.
 fn search<V>(list: &[(u64, V)], key: u64) -> Result<usize, usize> {
-    list.binary_search_by_key(&key, |(own, _)| *own)
+    const STRIDE: usize = LIST_MAX.isqrt();
+    let from = STRIDE
+        * list
+            .chunks_exact(STRIDE)
+            .filter(|part| part[STRIDE - 1].0 < key)
+            .count();
+    let place = from + list[from..].iter().take(STRIDE).filter(|(own, _)| *own < key).count();
+    if list.get(place).is_some_and(|(own, _)| *own == key) {
+        Ok(place)
+    } else {
+        Err(place)
+    }
+}
+
+/// Makes room for one more, and for as many as an allocator with four sizes for each doubling sets aside anyway (jemalloc(3)).
+pub(crate) fn reserve_snugly<T>(list: &mut Vec<T>) {
+    if list.len() == list.capacity() {
+        let bytes = (list.len() + 1) * size_of::<T>();
+        let step = bytes.next_power_of_two().div_ceil(8);
+        list.reserve_exact(bytes.next_multiple_of(step) / size_of::<T>() - list.len());
+    }
 }
 
 impl<V> Trie<V> {
@@ -127,7 +148,7 @@ impl<V: Clone> Part<V> {
             Ok(place) => return Some(std::mem::replace(&mut list[place].1, value)),
             Err(place) => place,
         };
-        list.reserve_exact(1);
+        reserve_snugly(list);
         list.insert(place, (key, value));
         if list.len() > LIST_MAX {
             let all = std::mem::take(list);

@@ -4,7 +4,7 @@ use gantry_model::Timestamp;
 use gantry_model::object::{Replica, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::UpdateOrder;
-use gantry_scheduler::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE};
+use gantry_scheduler::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE, eligible};
 
 use crate::draft::{Draft, Fate};
 use crate::standing::{Standing, node_is_live, standing, standing_by_node};
@@ -158,10 +158,16 @@ fn hand_over(draft: &mut Draft<'_>, keeper: &Replica, stayers: &[&Replica], leav
     let (taken_over, in_the_way) = (keeper.is_endpoint(), !side_by_side && stands_in_the_way(keeper));
     for leaver in leavers {
         let free = taken_over || !leaver.replica.is_endpoint();
-        if free || (in_the_way && draft.may_disrupt(leaver.replica)) {
+        if free || (in_the_way && would_make_room(draft, leaver.replica, keeper) && draft.may_disrupt(leaver.replica)) {
             draft.retire(leaver.replica, &leaver.reason, Fate::Stop);
         }
     }
+}
+
+/// Whether the successor may have the leaver's node. Otherwise nothing is gained by its end, and its slot would serve nobody.
+fn would_make_room(draft: &Draft<'_>, leaver: &Replica, successor: &Replica) -> bool {
+    let node = leaver.node.and_then(|id| draft.view.state.node(id));
+    node.is_some_and(|node| node.takes_replicas() && eligible(node, draft.spec_of(successor.revision), None).is_ok())
 }
 
 /// Whether `successor` finds no node because of what is bound to nodes one by one, such as its predecessor's port; where the

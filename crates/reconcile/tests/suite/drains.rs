@@ -45,6 +45,41 @@ fn a_drained_node_keeps_what_fits_nowhere_else() {
 }
 
 #[test]
+fn a_drained_node_keeps_what_the_others_have_enough_of() {
+    let (mut world, nodes) = World::with_nodes(2);
+    let mut spec = replicated(2);
+    spec.placement.max_replicas_per_node = 1;
+    let id = world.apply_spec("web", spec);
+    world.rounds(6);
+    world.edit_node(nodes[0], |node| node.availability = Availability::Drain);
+    world.rounds(20);
+    assert_eq!(world.endpoints(id).len(), 2, "{:#?}", world.describe());
+    world.join("gamma", &Default::default());
+    world.rounds(10);
+    let serving = world.endpoints(id);
+    assert!(serving.len() == 2 && serving.iter().all(|one| one.node != Some(nodes[0])));
+}
+
+#[test]
+fn only_the_strongest_taint_drives_out_what_runs() {
+    for (effect, moves) in [("no_schedule", false), ("no_execute", true)] {
+        let (mut world, _) = World::with_nodes(2);
+        let id = world.apply_spec("web", replicated(1));
+        world.rounds(6);
+        let home = world.endpoints(id)[0].node;
+        world.edit_node(home.expect("it is placed"), |node| {
+            node.labels
+                .insert("gantry.taint.repair".to_string(), effect.to_string());
+        });
+        for _ in 0..10 {
+            world.rounds(1);
+            assert!(!world.endpoints(id).is_empty(), "{:#?}", world.describe());
+        }
+        assert_eq!(world.endpoints(id)[0].node != home, moves, "{effect}");
+    }
+}
+
+#[test]
 fn a_replica_whose_port_is_in_the_way_leaves_first() {
     let (mut world, nodes) = World::with_nodes(2);
     let mut spec = replicated(2);

@@ -80,7 +80,7 @@ impl Fleet {
             if elsewhere || too_far_ahead.contains(&number) || ground.is_full(number) {
                 continue;
             }
-            match room(&ground, number, used, priority) {
+            match room(&ground, number, used, || self.once_left(state, used)) {
                 Room::Coming => return None,
                 Room::None => {}
                 Room::Below { lacks } => lacking.push((lacks, number)),
@@ -124,9 +124,7 @@ impl Fleet {
             let size = held.reservation.cpu.0.max(held.reservation.memory.0 >> 22);
             (held.reservation.priority, held.serves, std::cmp::Reverse(size), *id)
         });
-        let mut what_if = used.clone();
-        let leaving = here.iter().filter(|(_, held)| held.holds && !held.wanted);
-        leaving.for_each(|(_, held)| what_if.give_back(held));
+        let mut what_if = self.once_left(state, used);
         let mut gone: Vec<(ReplicaId, &Held)> = Vec::new();
         let mut disrupted: BTreeMap<ServiceId, u32> = BTreeMap::new();
         for (id, held) in below {
@@ -157,6 +155,16 @@ impl Fleet {
             node: used.id,
             replicas: gone.into_iter().map(|(id, _)| id).collect(),
         })
+    }
+
+    /// The node without those that are on their way out.
+    fn once_left(&self, state: &State, used: &NodeUse) -> NodeUse {
+        let mut what_if = used.clone();
+        let here = state.replicas_on(used.id).filter_map(|one| self.held.get(one.id));
+        for held in here.filter(|held| held.holds && !held.wanted) {
+            what_if.give_back(&held);
+        }
+        what_if
     }
 
     /// How many replicas of the service its disruption budget lets go now; none when it has no budget.
@@ -234,7 +242,8 @@ enum Room {
     Below { lacks: u64 },
 }
 
-fn room(ground: &Ground<'_>, number: NodeIx, used: &NodeUse, priority: i32) -> Room {
+fn room(ground: &Ground<'_>, number: NodeIx, used: &NodeUse, once_left: impl FnOnce() -> NodeUse) -> Room {
+    let priority = ground.request.spec.placement.priority;
     if used.leaving.replicas == 0 && used.taken_below(priority).2 == 0 {
         return Room::None;
     }
@@ -248,8 +257,8 @@ fn room(ground: &Ground<'_>, number: NodeIx, used: &NodeUse, priority: i32) -> R
         used.cpu_free() + used.leaving.cpu,
         used.memory_free() + used.leaving.memory,
     );
-    let rare = needed.is_rare();
-    if needed.cpu <= cpu && needed.memory <= memory && !rare && used.leaving.replicas > 0 {
+    let is_enough = used.leaving.replicas > 0 && needed.cpu <= cpu && needed.memory <= memory;
+    if is_enough && (!needed.is_rare() || fits(&once_left(), needed)) {
         return Room::Coming;
     }
     let (cpu_below, memory_below, count) = used.taken_below(priority);

@@ -11,7 +11,7 @@ use gantry_state::{Object, Op, State};
 use proptest::prelude::{Just, ProptestConfig, prop_assert, prop_oneof, proptest};
 use proptest::strategy::Strategy;
 
-use crate::support::{NOW, labelled, node, put, replica, request, revision, service, spec, write};
+use crate::support::{NOW, host_port, labelled, node, put, replica, request, revision, service, spec, write};
 
 fn sized(milli: u64, priority: i32) -> ServiceSpec {
     let mut spec = spec();
@@ -157,6 +157,18 @@ fn a_budget_counts_what_serves_on_nodes_that_are_there_in_global_services_too() 
             "{mode:?}, {budget} may be away, other node down: {is_down}"
         );
     }
+}
+
+#[test]
+fn one_gives_way_for_a_port_however_long_it_takes_to_go() {
+    let with_port = |priority| ServiceSpec {
+        ports: vec![host_port(8080)],
+        ..sized(100, priority)
+    };
+    let mut state = cluster(&[1, 2].map(node), &[1, 2].map(|at| (at, 10, with_port(0))));
+    let ops = displace(&state, &with_port(10)).expect("one may go").ops(&state);
+    write(&mut state, ops);
+    assert_eq!(displace(&state, &with_port(10)), None);
 }
 
 #[test]

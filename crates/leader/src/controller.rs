@@ -435,7 +435,7 @@ impl Controller {
     }
 
     /// What the service needs, and replicas that need a place. None when somebody else has written a record in this pass that it would
-    /// write too: made from the same state, the later one would undo the earlier.
+    /// write too: made from the same state, the later one would undo the earlier. So it is with a port or an address that both found free.
     fn decide_service(
         &mut self,
         service: ServiceId,
@@ -450,7 +450,9 @@ impl Controller {
         };
         let mut plan = reconcile(&view, service, &mut || ids(service));
         let records: BTreeSet<ServiceId> = plan.ops.iter().filter_map(service_record).collect();
-        if !records.is_disjoint(written) {
+        let is_claimed =
+            |one: &Precondition| matches!(one, Precondition::Unclaimed { .. }) && transaction.require.contains(one);
+        if !records.is_disjoint(written) || plan.require.iter().any(is_claimed) {
             return None;
         }
         written.extend(records);

@@ -12,6 +12,7 @@ mod autoscale;
 mod backoff;
 mod budget;
 mod calendar;
+pub mod claims;
 mod cron;
 mod delete;
 mod depends;
@@ -36,6 +37,7 @@ mod stage;
 mod standing;
 mod stateful;
 mod status;
+mod way_back;
 
 pub use autoscale::{
     EVENT_SCALED, Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleHistory,
@@ -48,7 +50,7 @@ pub use depends::dependants;
 pub use evacuate::{Remaining, remaining};
 pub use explain::{Answer, PAUSED_BY_HAND, Target, explain};
 pub use invariant::{Breach, breaches};
-pub use plan::{Acks, ServicePlan, View, reconcile};
+pub use plan::{Acks, ServicePlan, Unheard, View, reconcile};
 pub use reap::HISTORY_PER_SLOT;
-pub use rollout::way_back_begins;
 pub use status::{Progress, converged};
+pub use way_back::way_back;

@@ -24,6 +24,16 @@ pub trait Acks {
     }
 }
 
+/// Nothing was heard, as by a server that does not lead.
+#[derive(Debug, Clone, Copy)]
+pub struct Unheard;
+
+impl Acks for Unheard {
+    fn drained(&self, _: &Replica) -> bool {
+        false
+    }
+}
+
 /// What a plan is made from.
 #[derive(Clone, Copy)]
 pub struct View<'a> {

@@ -11,19 +11,18 @@
 //! **Invariant:** a rollout ends: what does not settle within its deadline has failed (see `failures`).
 //! **Invariant:** all progress is in [`Rollout`] and the replicas; batches are timed by the leader's clock.
 
-use std::sync::Arc;
-
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
 use gantry_model::phase::{Desired, Health};
-use gantry_model::spec::{FailureAction, Mode, PortSpec, ServiceSpec, UpdateConfig, UpdateOrder};
-use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
-use gantry_state::State;
+use gantry_model::spec::{FailureAction, ServiceSpec, UpdateConfig, UpdateOrder};
+use gantry_model::{DurationMs, ReplicaId, Timestamp};
 
+use crate::claims::unclaimed;
 use crate::draft::Draft;
 use crate::explain::last_exit;
 use crate::replicated::was_scaled_in;
 use crate::slot::Goal;
 use crate::standing::node_is_live;
+use crate::way_back::way_back;
 use crate::{budget, failures, stage, stateful};
 
 /// How far one slot is.
@@ -404,16 +403,16 @@ fn how_it_failed(draft: &Draft<'_>, id: ReplicaId) -> Option<String> {
 }
 
 /// Pauses the rollout, or starts the way back.
-fn give_up(draft: &mut Draft<'_>, mut rollout: Rollout, config: &UpdateConfig, message: String) {
-    let now = draft.view.now;
+fn give_up(draft: &mut Draft<'_>, mut rollout: Rollout, config: &UpdateConfig, mut message: String) {
+    let (state, now, from) = (draft.view.state, draft.view.now, rollout.from);
     draft.wake(now);
-    let possible =
-        rollout.kind == RolloutKind::Update && rollout.from != rollout.to && draft.has_revision(rollout.from);
-    if config.failure_action == FailureAction::Rollback && possible {
-        let message = format!("{message}, rolling back to revision {}", rollout.from);
-        draft.record("rollback_started", message.clone());
-        roll_back(draft, &rollout, message);
-        return;
+    let goes_back =
+        config.failure_action == FailureAction::Rollback && rollout.kind == RolloutKind::Update && from != rollout.to;
+    let former = state.revision_of(draft.service.id, from).filter(|_| goes_back);
+    match former.map(|former| way_back(state, draft.service, former, now)) {
+        Some(Ok(back)) => return roll_back(draft, back, format!("{message}, rolling back to revision {from}")),
+        Some(Err(problem)) => message = format!("{message}; no way back to revision {from}: {}", problem.reason),
+        None => {}
     }
     draft.record("rollout_paused", message.clone());
     rollout.state = RolloutState::Paused;
@@ -422,47 +421,11 @@ fn give_up(draft: &mut Draft<'_>, mut rollout: Rollout, config: &UpdateConfig, m
     draft.edit_service().rollout = Some(Box::new(rollout));
 }
 
-fn roll_back(draft: &mut Draft<'_>, failed: &Rollout, message: String) {
-    let now = draft.view.now;
-    let begins_at = way_back_begins(draft.view.state, draft.service.id, now);
-    let mut spec = ServiceSpec::clone(draft.spec_of(failed.from));
-    let service = draft.edit_service();
-    spec.mode = keep_scale(spec.mode, service.spec.mode);
-    service.ports = keep_numbers(&spec.ports, &service.ports);
-    service.spec = Arc::new(spec);
-    service.revision = failed.from;
-    service.updated_at = now;
-    let back = Rollout::new(failed.to, failed.from, RolloutKind::Rollback, begins_at);
-    service.rollout = Some(Box::new(Rollout { message, ..back }));
-}
-
-/// When a rollout to a former revision begins: by the clock, but after all replicas of the service were made, so that it is
-/// not judged by those that the revision had before.
-#[must_use]
-pub fn way_back_begins(state: &State, service: ServiceId, now: Timestamp) -> Timestamp {
-    let made = state.replicas_of(service).map(|one| Timestamp(one.created_at.0 + 1));
-    made.fold(now, Timestamp::max)
-}
-
-/// Scaling is not part of a revision: the way back keeps the present count.
-fn keep_scale(former: Mode, present: Mode) -> Mode {
-    match (former, present) {
-        (Mode::Replicated { .. }, Mode::Replicated { replicas }) => Mode::Replicated { replicas },
-        (Mode::ReplicatedJob { .. }, Mode::ReplicatedJob { .. }) => present,
-        (Mode::Replicated { .. } | Mode::ReplicatedJob { .. } | Mode::Global | Mode::GlobalJob, _) => former,
+fn roll_back(draft: &mut Draft<'_>, mut back: Service, message: String) {
+    draft.record("rollback_started", message.clone());
+    unclaimed(draft.view.state, &back).for_each(|condition| draft.require(condition));
+    if let Some(rollout) = &mut back.rollout {
+        rollout.message = message;
     }
-}
-
-/// Ports published automatically keep their number.
-fn keep_numbers(ports: &[PortSpec], numbered: &[PortSpec]) -> Vec<PortSpec> {
-    let number = |port: &PortSpec| {
-        let same =
-            |one: &&PortSpec| one.target == port.target && one.protocol == port.protocol && one.mode == port.mode;
-        port.published.or_else(|| numbered.iter().find(same)?.published)
-    };
-    let with_number = |port: &PortSpec| PortSpec {
-        published: number(port),
-        ..port.clone()
-    };
-    ports.iter().map(with_number).collect()
+    *draft.edit_service() = back;
 }

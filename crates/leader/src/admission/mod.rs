@@ -11,13 +11,12 @@ mod diff;
 mod external;
 mod images;
 mod ingress;
-mod network;
 mod operate;
 mod steer;
 
 use gantry_env::Env;
-use gantry_model::object::Service;
-use gantry_state::{Claim, NewEvent, Object, Op, Precondition, State, Transaction};
+use gantry_reconcile::claims::{Addresses, Routes, unclaimed};
+use gantry_state::{NewEvent, Object, Op, Precondition, State, Transaction};
 
 pub use apply::{Doomed, apply, delete};
 pub use cron::{SteerCron, steer_cron};
@@ -71,8 +70,8 @@ pub(crate) struct Draft<'a> {
     pub(crate) require: Vec<Precondition>,
     pub(crate) ops: Vec<Op>,
     pub(crate) changes: Vec<Change>,
-    pub(crate) network: network::Addresses<'a>,
-    pub(crate) ingress: ingress::Taken<'a>,
+    pub(crate) network: Addresses<'a>,
+    pub(crate) ingress: Routes<'a>,
 }
 
 impl<'a> Draft<'a> {
@@ -83,8 +82,8 @@ impl<'a> Draft<'a> {
             require: Vec::new(),
             ops: Vec::new(),
             changes: Vec::new(),
-            network: network::Addresses::of(state),
-            ingress: ingress::Taken::of(state),
+            network: Addresses::of(state),
+            ingress: Routes::of(state),
         }
     }
 
@@ -92,19 +91,12 @@ impl<'a> Draft<'a> {
         self.ops.push(Op::Record(NewEvent::new(object, kind, message)));
     }
 
-    /// What was found to be free has to be so still: whoever decides at the same time finds the same.
     fn require_claims(&mut self) {
-        let since = self.state.revision();
         for op in &self.ops {
             if let Op::Put(object) = op
                 && let Object::Service(service) = object.as_ref()
-                && !self
-                    .state
-                    .service(service.id)
-                    .is_some_and(|stored| claim_alike(stored, service))
             {
-                self.require
-                    .extend(Claim::of(service).map(|claim| Precondition::Unclaimed { claim, since }));
+                self.require.extend(unclaimed(self.state, service));
             }
         }
     }
@@ -120,8 +112,4 @@ impl<'a> Draft<'a> {
             changes: self.changes,
         }
     }
-}
-
-fn claim_alike(one: &Service, other: &Service) -> bool {
-    one.ports == other.ports && Claim::of(one).eq(Claim::of(other))
 }

@@ -1,9 +1,7 @@
 //! What a person does to one service: scale, update, roll back, restart.
 
-use std::sync::Arc;
-
 use gantry_env::Env;
-use gantry_model::object::{Rollout, RolloutKind, Service};
+use gantry_model::object::Service;
 use gantry_model::spec::{Constraint, Mode, ServiceSpec, UpdateConfig};
 use gantry_model::{Class, Problem};
 use gantry_state::{Key, Op, Precondition, State};
@@ -150,24 +148,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
         modified: state.modified(&key),
         key,
     });
-    let mut rolled = service.clone();
-    let mut spec = ServiceSpec::clone(&record.spec);
-    // As in Swarm and Kubernetes, going back changes what runs, not how many.
-    spec.mode = service.spec.mode;
-    rolled.ports = draft.network.ports(&service.object(), service.id, &spec.ports)?;
-    rolled.networks = draft
-        .network
-        .attach(&service.object(), &service.name, &spec, Some(service))?;
-    rolled.spec = Arc::new(spec);
-    rolled.revision = record.number;
-    rolled.updated_at = env.now();
-    let back = Rollout::new(
-        service.revision,
-        record.number,
-        RolloutKind::Rollback,
-        gantry_reconcile::way_back_begins(state, service.id, rolled.updated_at),
-    );
-    rolled.rollout = Some(Box::new(back));
+    let rolled = gantry_reconcile::way_back(state, service, record, env.now())?;
     let message = format!("revision {} back to {}", service.revision, record.number);
     draft.record(service.object(), "rollback_started", message);
     draft.ops.push(Op::put(rolled));

@@ -240,7 +240,8 @@ impl<'a> Addresses<'a> {
 }
 
 /// The key under which a port of the mesh is taken cluster-wide; host ports are the scheduler's business.
-pub(super) fn mesh_key(port: &PortSpec) -> Option<PortKey> {
+#[must_use]
+pub fn mesh_key(port: &PortSpec) -> Option<PortKey> {
     match (port.mode, port.published) {
         (PortMode::Ingress, Some(published)) => Some((port.protocol, published, port.host_ip)),
         (PortMode::Ingress | PortMode::Host, _) => None,

@@ -1,0 +1,46 @@
+//! A service on its way back to a revision that is kept, whether a person or a failed rollout sends it there.
+
+use std::sync::Arc;
+
+use gantry_model::object::{RevisionRecord, Rollout, RolloutKind, Service};
+use gantry_model::spec::{Mode, ServiceSpec};
+use gantry_model::{Problem, Timestamp};
+use gantry_state::State;
+
+use crate::claims::{Addresses, Routes};
+
+/// The service as it is to be stored, under the preconditions of [`crate::claims::unclaimed`]. As in Swarm and Kubernetes, going back
+/// changes what runs, not how many.
+///
+/// # Errors
+/// When another service has taken a port, an address or a route of that revision since.
+pub fn way_back(state: &State, service: &Service, to: &RevisionRecord, now: Timestamp) -> Result<Service, Problem> {
+    let spec = ServiceSpec {
+        mode: keep_scale(to.spec.mode, service.spec.mode),
+        ..ServiceSpec::clone(&to.spec)
+    };
+    let (object, mut addresses) = (service.object(), Addresses::of(state));
+    Routes::of(state).take(&object, service.id, &spec.ingress)?;
+    // After all replicas of the service were made, so that it is not judged by those that the revision had before.
+    let made = state.replicas_of(service.id).map(|one| Timestamp(one.created_at.0 + 1));
+    let begins_at = made.fold(now, Timestamp::max);
+    let back = Rollout::new(service.revision, to.number, RolloutKind::Rollback, begins_at);
+    Ok(Service {
+        ports: addresses.ports(&object, service.id, &spec.ports)?,
+        networks: addresses.attach(&object, &service.name, &spec, Some(service))?,
+        spec: Arc::new(spec),
+        revision: to.number,
+        rollout: Some(Box::new(back)),
+        updated_at: now,
+        ..service.clone()
+    })
+}
+
+/// Scaling is not part of a revision: the way back keeps the present count.
+fn keep_scale(former: Mode, present: Mode) -> Mode {
+    match (former, present) {
+        (Mode::Replicated { .. }, Mode::Replicated { replicas }) => Mode::Replicated { replicas },
+        (Mode::ReplicatedJob { .. }, Mode::ReplicatedJob { .. }) => present,
+        (Mode::Replicated { .. } | Mode::ReplicatedJob { .. } | Mode::Global | Mode::GlobalJob, _) => former,
+    }
+}

@@ -7,7 +7,7 @@ use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slo
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_model::{Class, NodeId, Problem, ReplicaId, Timestamp};
-use gantry_reconcile::{Target, remaining};
+use gantry_reconcile::{Target, remaining, request_for};
 use gantry_scheduler::{Fleet, Loss, NodeAnswer, Request, RoomFor};
 use gantry_state::{Key, State};
 
@@ -73,9 +73,17 @@ pub async fn explain(context: &Context, request: &ExplainRequest) -> Result<Expl
         Target::Service(id) => state.service(id),
         Target::Replica(id) => state.replica(id).and_then(|replica| state.service(replica.service)),
     };
-    let service = service.filter(|_| request.nodes);
+    let like = service.filter(|_| request.nodes).map(|service| {
+        let is_meant = |one: &&Replica| [Target::Service(service.id), Target::Replica(one.id)].contains(&target);
+        let pending = state
+            .replicas_of(service.id)
+            .filter(|one| one.node.is_none())
+            .find(is_meant);
+        let waiting = pending.and_then(|one| request_for(&state, one, context.env.now()));
+        waiting.unwrap_or_else(|| one_more(service))
+    });
     Ok(ExplainReply {
-        nodes: service.map_or_else(Vec::new, |service| verdicts(context, &state, service)),
+        nodes: like.map_or_else(Vec::new, |like| verdicts(context, &state, &like)),
         object: answer.object,
         summary: answer.summary,
         reasons,
@@ -116,9 +124,9 @@ fn still_routed(context: &Context, state: &State, replica: &Replica) -> Option<S
     }
 }
 
-/// What each node says to one more replica of the service.
-fn verdicts(context: &Context, state: &State, service: &Service) -> Vec<NodeVerdict> {
-    let answers = Fleet::from_state(state).ask_nodes(&one_more(service), context.env.now());
+/// What each node says to a replica: the one that waits, or one more.
+fn verdicts(context: &Context, state: &State, like: &Request) -> Vec<NodeVerdict> {
+    let answers = Fleet::from_state(state).ask_nodes(like, context.env.now());
     let verdict = |answer: NodeAnswer| NodeVerdict {
         node: node_name(state, answer.node),
         refusal: answer.refusal.unwrap_or_default(),

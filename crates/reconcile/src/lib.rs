@@ -50,7 +50,7 @@ pub use depends::dependants;
 pub use evacuate::{Remaining, remaining};
 pub use explain::{Answer, PAUSED_BY_HAND, Target, explain};
 pub use invariant::{Breach, breaches};
-pub use plan::{Acks, ServicePlan, Unheard, View, reconcile};
+pub use plan::{Acks, ServicePlan, Unheard, View, reconcile, request_for};
 pub use reap::HISTORY_PER_SLOT;
 pub use status::{Progress, converged};
 pub use way_back::way_back;

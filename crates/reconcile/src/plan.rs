@@ -102,6 +102,18 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
     draft.finish_plan()
 }
 
+/// What the scheduler is asked for a replica that has no node; none when it waits for something else, or for nothing.
+#[must_use]
+pub fn request_for(state: &State, replica: &Replica, now: Timestamp) -> Option<Request> {
+    let view = View {
+        state,
+        now,
+        acks: &Unheard,
+    };
+    let plan = reconcile(&view, replica.service, &mut || ReplicaId(!replica.id.0));
+    plan.place.into_iter().find(|request| request.replica == replica.id)
+}
+
 /// The slots a service should fill, and those to leave as they are.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {

@@ -77,14 +77,18 @@ impl Fleet {
         self.nodes.sorted().into_values().filter_map(miss).collect()
     }
 
-    /// What every node says to a replica like this one: first those that would do, then those that lack least.
+    /// What every node says to a replica like this one: first those that would do, then those that lack least. Where its slot is a
+    /// node, that one alone is asked.
     #[must_use]
     pub fn ask_nodes(&self, like: &Request, now: Timestamp) -> Vec<NodeAnswer> {
         let mut what_if = self.clone();
         let ground = what_if.survey(like, now);
         let misses = what_if.misses(&ground);
         let answer = |(number, miss): (NodeIx, Option<Miss>)| {
-            let used = what_if.nodes.get(number)?;
+            let used = what_if
+                .nodes
+                .get(number)
+                .filter(|used| like.node.is_none_or(|node| node == used.id))?;
             let Some(miss) = miss else {
                 return Some((
                     0,

@@ -19,7 +19,7 @@ pub struct ExplainArgs {
     /// Service, SERVICE.SLOT, id of a replica, or node
     #[arg(add = ArgValueCompleter::new(complete::replicas))]
     object: String,
-    /// What each node says to one more replica: which would do, and what the others lack
+    /// What each node says to the replica that waits, or to one more: which would do, and what the others lack
     #[arg(long)]
     nodes: bool,
 }

@@ -96,3 +96,28 @@ fn a_successor_that_finds_no_room_on_its_node_lets_the_old_one_go_first() {
     let progress = converged(&world.state, id);
     assert!(progress.done && progress.updated == 3, "{:#?}", world.describe());
 }
+
+#[test]
+fn nodes_are_asked_about_the_very_replica_that_waits() {
+    let (mut world, _) = World::with_nodes(1);
+    let small = crate::world::agents::Shape {
+        cpu: MilliCpu(100),
+        ..Default::default()
+    };
+    let small = world.join("small", &small);
+    let mut spec = plain(Mode::Global);
+    spec.resources.cpu_reservation = MilliCpu(500);
+    let id = world.apply_spec("agent", spec);
+    world.rounds(6);
+    let waits = world
+        .state
+        .replicas_of(id)
+        .find(|one| one.node.is_none())
+        .expect("one finds no room");
+    let request = gantry_reconcile::request_for(&world.state, waits, world.now).expect("it is to be placed");
+    let answers = world.fleet.ask_nodes(&request, world.now);
+    assert!(
+        matches!(&answers[..], [one] if one.node == small && one.refusal.is_some()),
+        "{answers:?}"
+    );
+}

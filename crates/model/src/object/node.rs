@@ -166,8 +166,8 @@ impl Node {
     pub fn allocatable_generic(&self, kind: &str) -> u64 {
         let facts = self.facts.generic.iter().filter(|one| one.kind == kind);
         let has = self.overcommitted(kind, facts.map(|one| one.value).sum());
-        let reserved = self.label(&format!("{LABEL_RESERVED}{kind}")).unwrap_or(0);
-        has.saturating_sub(reserved)
+        let reserved = self.labels.get(&format!("{LABEL_RESERVED}{kind}"));
+        has.saturating_sub(reserved.and_then(|value| amount(kind, value)).unwrap_or(0))
     }
 
     fn overcommitted(&self, kind: &str, has: u64) -> u64 {
@@ -209,7 +209,7 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
         match kind {
             "cpu" => value.parse::<MilliCpu>().is_ok(),
             "memory" => value.parse::<ByteSize>().is_ok(),
-            _ => value.parse::<u64>().is_ok(),
+            _ => amount(kind, value).is_some(),
         }
     } else if key.starts_with(LABEL_OVERCOMMIT) {
         value.parse::<MilliCpu>().is_ok_and(|ratio| ratio <= OVERCOMMIT_MAX)
@@ -227,6 +227,14 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
         "write an amount, such as 0.5 cores, 2g or 3"
     };
     Err(format!("'{value}' does not fit {key}: {hint}"))
+}
+
+/// Of a generic resource: a size for `disk`, a number for anything else.
+fn amount(kind: &str, value: &str) -> Option<u64> {
+    match kind {
+        "disk" => value.parse().ok().map(|size: ByteSize| size.0),
+        _ => value.parse().ok(),
+    }
 }
 
 fn taint(key: &str, value: &str) -> Option<Taint> {
@@ -260,6 +268,7 @@ mod tests {
             ("gantry.reserved.cpu", "0.5", true),
             ("gantry.reserved.cpu", "half", false),
             ("gantry.reserved.memory", "2g", true),
+            ("gantry.reserved.disk", "10g", true),
             ("gantry.reserved.gpu", "1", true),
             ("gantry.reserved.gpu", "1.5", false),
             ("gantry.overcommit.cpu", "1.5", true),

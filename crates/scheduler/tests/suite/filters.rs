@@ -111,6 +111,17 @@ fn each_filter_refuses_with_its_reason() {
             "generic_resource",
             "needs 8 GiB of disk, 5 GiB free",
         ),
+        (
+            with_node(|one| {
+                one.facts.generic = vec![disk(5)];
+                let labels = [("gantry.overcommit.disk", "2"), ("gantry.reserved.disk", "3g")];
+                one.labels
+                    .extend(labels.map(|(key, value)| (key.to_string(), value.to_string())));
+            }),
+            wish(|spec| spec.resources.generic_reservations = vec![disk(8)]),
+            "generic_resource",
+            "needs 8 GiB of disk, 7 GiB free",
+        ),
         (busy(&port), port.clone(), "host_port", "port 8080/tcp is taken"),
         (
             busy(&one_each),

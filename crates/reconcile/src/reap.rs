@@ -65,7 +65,10 @@ fn reap_revisions(draft: &mut Draft<'_>) {
         .revisions_of(draft.service.id)
         .map(|one| one.number)
         .collect();
-    let old = numbers.len().saturating_sub(HISTORY_REVISIONS);
+    let kept = draft.service.spec.revisions_kept;
+    let old = numbers
+        .len()
+        .saturating_sub(kept.map_or(HISTORY_REVISIONS, |kept| kept.get().into()));
     if old == 0 {
         return;
     }

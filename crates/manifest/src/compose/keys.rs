@@ -507,6 +507,7 @@ pub(crate) const AUTOSCALE_SCHEDULE: &[Key] = &[("from", Read), ("time_zone", Re
 pub(crate) const ROLLOUT: &[Key] = &[
     ("batch", Read),
     ("progress_deadline", Read),
+    ("history", Read),
     ("canary", Read),
     ("blue_green", Read),
 ];

@@ -56,6 +56,9 @@ fn rollout(at: &Cursor<'_>, spec: &mut ServiceSpec) {
         spec.update.progress_deadline = deadline;
         spec.rollback.progress_deadline = deadline;
     }
+    spec.revisions_kept = at.read("history", |at| {
+        u8::try_from(integer(at, 1, u8::MAX.into())?).ok()?.try_into().ok()
+    });
     if let Some(list) = at.get("canary") {
         let steps: Vec<CanaryStep> = list.items().iter().filter_map(canary_step).collect();
         if steps.windows(2).any(|pair| pair[0].percent >= pair[1].percent) {

@@ -9,7 +9,7 @@ use super::Rollout;
 use crate::spec::{PolicyRule, PortSpec, ServiceSpec};
 use crate::{Name, ServiceId, SmallMap, Text, Timestamp};
 
-/// How many revisions of a service are kept, as Kubernetes' Deployment does (`revisionHistoryLimit` 10).
+/// How many revisions of a service are kept unless it says otherwise, as Kubernetes' Deployment does (`revisionHistoryLimit` 10).
 pub const HISTORY_REVISIONS: usize = 10;
 
 /// A service as stored.

@@ -67,6 +67,9 @@ pub struct ServiceSpec {
     /// Raised by `gantry service restart`: a new value is a new revision with the same content.
     #[serde(default)]
     pub restart_generation: u64,
+    /// How many of its revisions are kept to go back to; [`crate::object::HISTORY_REVISIONS`] when absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revisions_kept: Option<std::num::NonZeroU8>,
     /// Limits of a job.
     #[serde(default, skip_serializing_if = "JobSpec::is_default")]
     pub job: JobSpec,

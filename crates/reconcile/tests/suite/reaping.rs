@@ -27,6 +27,11 @@ fn a_slot_keeps_its_last_replicas_and_a_service_its_last_revisions() {
     let revisions: Vec<u32> = world.state.revisions_of(id).map(|one| one.number).collect();
     assert_eq!(revisions.len(), HISTORY_REVISIONS);
     assert_eq!(revisions.last(), Some(&21));
+
+    spec.revisions_kept = 7.try_into().ok();
+    world.apply_spec("web", spec);
+    world.rounds(20);
+    assert_eq!(world.state.revisions_of(id).count(), 7);
 }
 
 #[test]

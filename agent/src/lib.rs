@@ -177,6 +177,7 @@ impl Agent {
             standing: watch::Sender::new(Standing {
                 tunnels,
                 volumes: volumes.last_used(),
+                devices: drivers::cdi::names(),
                 ..Standing::default()
             }),
         });
@@ -233,6 +234,12 @@ impl Agent {
         let measuring = usage::measure(Arc::clone(&self.shared), self.containers.clone(), scope.clone());
         parts.spawn(async move {
             measuring.await;
+            Ok(())
+        });
+        let (shared, stop) = (Arc::clone(&self.shared), scope.clone());
+        parts.spawn(async move {
+            stop.run_until_cancelled(standing::follow_devices(&shared.standing))
+                .await;
             Ok(())
         });
         self.spawn_services(&mut parts, listener, sessions, &scope);

@@ -22,6 +22,8 @@ pub const OPEN_TIMEOUT: DurationMs = DurationMs(5_000);
 pub const ACCEPT_TIMEOUT: DurationMs = DurationMs(300);
 /// How many hints at another leader are followed at once, before a wait.
 pub const LEADER_HINTS_MAX: u32 = 3;
+/// Between two looks at the CDI specifications of the machine.
+pub const DEVICES_LOOK_EVERY: DurationMs = DurationMs(5_000);
 /// The set is written to disk at most this often; it is needed only when the agent starts while no server answers.
 pub const SET_SAVE_INTERVAL: DurationMs = DurationMs(1_000);
 /// Writing it takes at most one part in so many of the time: a set of 10,000 services is some 20 MB.

@@ -1,4 +1,4 @@
-//! What a node says of itself that changes while its agent runs: keys of its tunnels, its volumes, and containers run by hand that are on
+//! What a node says of itself that changes while its agent runs: keys of its tunnels, its volumes and devices, and containers run by hand that are on
 //! networks of the cluster. The session tells the leader whenever it does.
 
 use std::collections::BTreeMap;
@@ -7,6 +7,19 @@ use gantry_model::container::Attached;
 use gantry_model::object::NodeFacts;
 use gantry_model::{ReplicaId, Timestamp};
 use gantry_network::TunnelStanding;
+use tokio::sync::watch;
+
+use crate::drivers::{blocking, cdi};
+use crate::limits::DEVICES_LOOK_EVERY;
+
+/// Keeps the devices up to date, for ever: a vendor's toolkit may write their specification after the agent has started.
+pub(crate) async fn follow_devices(standing: &watch::Sender<Standing>) {
+    loop {
+        tokio::time::sleep(DEVICES_LOOK_EVERY.to_std()).await;
+        let devices = blocking(cdi::names).await;
+        standing.send_if_modified(|standing| std::mem::replace(&mut standing.devices, devices) != standing.devices);
+    }
+}
 
 /// See the module.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,6 +30,8 @@ pub struct Standing {
     pub attached: BTreeMap<(ReplicaId, String), Attached>,
     /// Named volumes, with when a replica last began to use each, or when it was made: a service that comes back finds its files.
     pub volumes: BTreeMap<String, Timestamp>,
+    /// By their CDI names.
+    pub devices: Vec<String>,
 }
 
 impl Standing {
@@ -42,6 +57,7 @@ impl Standing {
             tunnel_renewed_in: self.tunnels.renewed_in,
             attached: self.attached.values().cloned().collect(),
             volumes: self.volumes.clone(),
+            devices: Some(self.devices.clone()),
             ..facts.clone()
         }
     }

@@ -2,7 +2,7 @@
 //! services.
 
 use gantry_tests::{Cluster, Shape, until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const SHAPE: Shape = Shape {
     servers: 1,
@@ -22,6 +22,7 @@ fn workloads_are_steered_by_hand() {
     slots_of_a_stateful_service_keep_their_volumes(&cluster);
     a_plan_says_how_many_more_fit_and_who_would_be_missed(&cluster);
     disk_is_reserved_like_memory(&cluster);
+    gpus_are_given_one_each_and_to_what_matters_more(&cluster);
     a_drain_says_what_it_waits_for(&cluster);
     a_replica_that_ends_says_who_may_still_ask_it(&cluster);
     a_service_is_scaled_by_what_it_uses(&cluster);
@@ -294,6 +295,57 @@ fn disk_is_reserved_like_memory(cluster: &Cluster) {
     });
     let _ = apply(cluster, "vast", &services.replace("900tb", "1mb"), &["--wait"]).ok();
     delete(cluster, "vast");
+}
+
+/// Two GPUs on one of the nodes, which appear while its agent runs.
+fn gpus_are_given_one_each_and_to_what_matters_more(cluster: &Cluster) {
+    let device = |name: &str| json!({ "name": name, "containerEdits": { "env": [format!("GPU={name}")] } });
+    let specification =
+        json!({ "cdiVersion": "0.6.0", "kind": "nvidia.com/gpu", "devices": (["0", "1", "all"].map(device)) });
+    let file = cluster.manifest("gpu.json", &specification.to_string());
+    let place = format!("mkdir -p /var/run/cdi && mount -t tmpfs none /var/run/cdi && cp {file} /var/run/cdi/gpu.json");
+    let _ = cluster.lab.exec("h3", &["sh", "-c", &place]).ok();
+    let gpu_of = |replica: &str| {
+        cluster
+            .gantry(&["exec", replica, "--", "sh", "-c", "echo -n $GPU"])
+            .ok()
+    };
+
+    let train = "services:\n  train: { <<: *base, gpus: [{ count: 1 }], deploy: { replicas: 2 } }\n";
+    let _ = apply(cluster, "gpu", train, &["--wait"]).ok();
+    assert!(
+        cluster
+            .until_ready("train", 2)
+            .iter()
+            .all(|one| cluster.host_of(one) == "h3")
+    );
+    assert_ne!(gpu_of("train.1"), gpu_of("train.2"));
+
+    let serve = "  serve: { <<: *base, gpus: [{ count: 1 }], x-gantry: { placement: { priority: 10 } } }\n";
+    let _ = apply(cluster, "gpu", &format!("{train}{serve}"), &[]).ok();
+    let _ = cluster.until_ready("serve", 1);
+    let replicas = cluster.replicas("train").expect("its replicas");
+    let left: Vec<&Value> = replicas.iter().filter(|one| one["observed"]["ready"] == true).collect();
+    let [left] = left[..] else {
+        panic!("one gives way: {replicas:?}")
+    };
+    assert_ne!(gpu_of(left["id"].as_str().expect("an id")), gpu_of("serve.1"));
+    until("the other one says what it lacks", || {
+        let why = cluster.gantry(&["explain", "gpu/train", "--nodes"]).ok();
+        why.contains("needs 1 nvidia.com/gpu, 0 free").then_some(()).ok_or(why)
+    });
+    delete(cluster, "gpu");
+    let _ = cluster
+        .lab
+        .exec(
+            "h3",
+            &[
+                "sh",
+                "-c",
+                "umount /var/run/cdi && rmdir --ignore-fail-on-non-empty /var/run/cdi",
+            ],
+        )
+        .ok();
 }
 
 /// An agent that hangs confirms nothing until its lease is over.

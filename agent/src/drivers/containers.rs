@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt;
@@ -27,6 +27,7 @@ use nix::unistd::Pid;
 use tokio::io::{AsyncRead, AsyncReadExt, Interest};
 use tokio::net::unix::pipe;
 
+use super::cdi::share;
 use super::user_ids::UserRanges;
 use super::{
     Attached, AttachedOutput, FileKind, Launch, LaunchFailure, LaunchNetwork, PlacedFile, ReadyMount, ReadySource,
@@ -50,6 +51,8 @@ struct Inner {
     /// Of containers that do not say.
     userns: UserNamespace,
     user_ids: Arc<UserRanges>,
+    /// Held from when devices are chosen for a container until it runs.
+    choosing: Mutex<()>,
     handles: Mutex<HashMap<ReplicaId, Arc<Handle>>>,
     /// Waits for the next container; locked while it is made.
     spare: Arc<Mutex<Option<Shim>>>,
@@ -79,6 +82,7 @@ impl Containers {
                 cgroup_parent,
                 userns,
                 user_ids: Arc::default(),
+                choosing: Mutex::default(),
                 handles: Mutex::default(),
                 spare: Arc::default(),
             }),
@@ -96,6 +100,7 @@ impl Containers {
                 cgroup_parent: inner.cgroup_parent.clone(),
                 userns: inner.userns,
                 user_ids: Arc::clone(&inner.user_ids),
+                choosing: Mutex::default(),
                 handles: Mutex::default(),
                 spare: Arc::clone(&inner.spare),
             }),
@@ -243,7 +248,20 @@ impl Inner {
         fs::create_dir_all(&folder).map_err(|error| io("make", &folder, error))?;
         let image = image_defaults(launch);
         let invalid = |problem| refused(LaunchError::Invalid(problem));
-        let devices = cdi::resolve(&launch.container.cdi_devices).map_err(invalid)?;
+        let mut names = launch.container.cdi_devices.clone();
+        let reserves_devices = launch.resources.generic_reservations.iter().any(share::is_device);
+        let _choosing = reserves_devices.then(|| self.choosing.lock().unwrap_or_else(PoisonError::into_inner));
+        if reserves_devices {
+            let chosen = share::choose(
+                &launch.resources.generic_reservations,
+                &cdi::names(),
+                &self.devices_in_use(),
+            );
+            let file = self.folder(replica).join(share::FILE);
+            fs::write(&file, chosen.join("\n")).map_err(|error| io("write", &file, error))?;
+            names.extend(chosen);
+        }
+        let devices = cdi::resolve(&names).map_err(invalid)?;
         let container = self.with_user_ids(devices.environment(&launch.container));
         let user_ids = self
             .user_ids
@@ -261,6 +279,21 @@ impl Inner {
             pid: launched.pid,
             started_at: launched.started_at,
         })
+    }
+
+    /// The reserved devices of all containers that run, or are about to.
+    fn devices_in_use(&self) -> Vec<String> {
+        let runs = |folder: &Path| {
+            let state = Handle::open(&folder.join("bundle"), &self.layout).and_then(|handle| handle.state());
+            !matches!(state, Ok(State::Exited(_)) | Err(HandleError::NotFound { .. }))
+        };
+        let folders = fs::read_dir(&self.replicas)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        let holders = folders.filter(|folder| folder.join(share::FILE).exists() && runs(folder));
+        holders.flat_map(|folder| share::given(&folder)).collect()
     }
 
     /// Whose ids it has when it does not say. One that is privileged needs the node's.

@@ -1,15 +1,15 @@
 //! Which nodes a kind of service may use by their records alone, kept so that it is not asked again for every replica.
 //!
-//! Services with the same constraints, tolerations, wishes and platform share a class. A class catches up with the records that
+//! Services with the same constraints, tolerations, wishes, devices and platform share a class. A class catches up with the records that
 //! changed since it was last used, so that its cost follows the changes.
 
 use gantry_model::ServiceId;
 use gantry_model::id_map::IdMap;
 use gantry_model::object::Node;
-use gantry_model::spec::{Placement, TaintEffect, WEIGHT_MAX};
+use gantry_model::spec::{Placement, ServiceSpec, TaintEffect, WEIGHT_MAX};
 use std::collections::HashMap;
 
-use crate::constraint::{barrier, holds, untolerated};
+use crate::constraint::{barrier, holds, lacking, untolerated};
 use crate::nodes::{NodeIx, Nodes};
 
 /// Classes kept at most: a class of 10,000 nodes takes 1 to 21 KB.
@@ -27,6 +27,7 @@ pub(crate) struct Classes {
 #[derive(Debug, Clone)]
 pub(crate) struct Class {
     placement: Placement,
+    devices: Vec<String>,
     platform: Option<String>,
     /// One bit per node: it may be used.
     eligible: Vec<u64>,
@@ -45,16 +46,16 @@ impl Classes {
     pub(crate) fn of(
         &mut self,
         key: (ServiceId, u32),
-        placement: &Placement,
+        spec: &ServiceSpec,
         platform: Option<&str>,
         nodes: &Nodes,
     ) -> &Class {
         let known = self.by_service.get(&key).copied();
-        let same = known.filter(|index| self.classes[*index].is_for(placement, platform));
+        let same = known.filter(|index| self.classes[*index].is_for(spec, platform));
         let index = match same {
             Some(index) => index,
             None => {
-                let index = self.find(placement, platform);
+                let index = self.find(spec, platform);
                 self.by_service.insert(key, index);
                 index
             }
@@ -64,12 +65,13 @@ impl Classes {
         class
     }
 
-    fn find(&mut self, placement: &Placement, platform: Option<&str>) -> usize {
+    fn find(&mut self, spec: &ServiceSpec, platform: Option<&str>) -> usize {
         if self.classes.len() >= CLASSES_MAX {
             *self = Self::default();
         }
+        let (placement, devices) = (&spec.placement, spec.named_devices().cloned().collect());
         let content = format!(
-            "{:?} {:?} {:?} {platform:?}",
+            "{:?} {:?} {:?} {devices:?} {platform:?}",
             placement.constraints, placement.tolerations, placement.affinities
         );
         if let Some(index) = self.by_content.get(&content) {
@@ -82,6 +84,7 @@ impl Classes {
                 affinities: placement.affinities.clone(),
                 ..Placement::default()
             },
+            devices,
             platform: platform.map(str::to_string),
             eligible: Vec::new(),
             wishes: Vec::new(),
@@ -94,10 +97,12 @@ impl Classes {
 }
 
 impl Class {
-    fn is_for(&self, placement: &Placement, platform: Option<&str>) -> bool {
+    fn is_for(&self, spec: &ServiceSpec, platform: Option<&str>) -> bool {
+        let placement = &spec.placement;
         self.placement.constraints == placement.constraints
             && self.placement.tolerations == placement.tolerations
             && self.placement.affinities == placement.affinities
+            && self.devices.iter().eq(spec.named_devices())
             && self.platform.as_deref() == platform
     }
 
@@ -144,7 +149,9 @@ impl Class {
 
     fn admits(&self, record: &Node) -> bool {
         let platform = self.platform.as_deref();
-        record.takes_replicas() && barrier(record, &self.placement, platform, TaintEffect::NoSchedule).is_none()
+        record.takes_replicas()
+            && barrier(record, &self.placement, platform, TaintEffect::NoSchedule).is_none()
+            && lacking(record, self.devices.iter()).is_none()
     }
 
     /// Whether the node may be used.

@@ -1,4 +1,4 @@
-//! What of a node's record keeps a service away: constraints, taints, the image's platform.
+//! What of a node's record keeps a service away: constraints, taints, the image's platform, devices.
 //!
 //! Values are compared as Swarm does it, without regard to case; a missing label equals nothing.
 
@@ -70,6 +70,14 @@ pub(crate) enum Barrier {
     Taint(Taint),
     /// The image is for another platform.
     Platform,
+    /// It has no device of this CDI name.
+    Device(String),
+}
+
+/// The first of these devices that the node is known not to have.
+pub(crate) fn lacking<'a>(node: &Node, mut devices: impl Iterator<Item = &'a String>) -> Option<Barrier> {
+    let has = node.facts.devices.as_ref()?;
+    devices.find(|name| !has.contains(name)).cloned().map(Barrier::Device)
 }
 
 /// The first barrier there is; `least` is the mildest taint that counts.
@@ -104,6 +112,7 @@ pub(crate) fn describe(barrier: &Barrier, node: &Node, placement: &Placement, pl
             None => "does not satisfy a constraint".to_string(),
         },
         Barrier::Taint(taint) => format!("has the taint {taint}"),
+        Barrier::Device(name) => format!("has no device {name}"),
         Barrier::Platform => format!(
             "image is for {}, node is {}/{}",
             platform.unwrap_or_default(),
@@ -113,29 +122,27 @@ pub(crate) fn describe(barrier: &Barrier, node: &Node, placement: &Placement, pl
     }
 }
 
-/// Whether the node may get new replicas of `spec`, whatever is running there: constraints, taints and the image's platform.
+/// Whether the node may get new replicas of `spec`, whatever is running there: constraints, taints, devices and the image's platform.
 /// `platform` is the image's, such as `linux/amd64`, when it is known.
 ///
 /// # Errors
 /// The reason in words.
 pub fn eligible(node: &Node, spec: &ServiceSpec, platform: Option<&str>) -> Result<(), String> {
-    refuse(node, spec, platform, TaintEffect::NoSchedule)
+    let barrier = barrier(node, &spec.placement, platform, TaintEffect::NoSchedule);
+    let barrier = barrier.or_else(|| lacking(node, spec.named_devices()));
+    barrier.map_or(Ok(()), |barrier| {
+        Err(describe(&barrier, node, &spec.placement, platform))
+    })
 }
 
 /// Whether a replica of `spec` that runs on the node may stay there: constraints, and taints that drive replicas out. The
-/// image's platform does not matter: it runs already.
+/// image's platform and devices do not matter: it runs already.
 ///
 /// # Errors
 /// The reason in words.
 pub fn may_stay(node: &Node, spec: &ServiceSpec) -> Result<(), String> {
-    refuse(node, spec, None, TaintEffect::NoExecute)
-}
-
-fn refuse(node: &Node, spec: &ServiceSpec, platform: Option<&str>, least: TaintEffect) -> Result<(), String> {
-    match barrier(node, &spec.placement, platform, least) {
-        Some(barrier) => Err(describe(&barrier, node, &spec.placement, platform)),
-        None => Ok(()),
-    }
+    let barrier = barrier(node, &spec.placement, None, TaintEffect::NoExecute);
+    barrier.map_or(Ok(()), |barrier| Err(describe(&barrier, node, &spec.placement, None)))
 }
 
 /// A platform is `os/arch` or `os/arch/variant`; what is empty on either side matches.

@@ -7,7 +7,7 @@ use gantry_model::spec::{NeighbourRule, TaintEffect, VolumeRule};
 use gantry_model::{ByteSize, MilliCpu};
 
 use crate::address;
-use crate::constraint::{Barrier, barrier};
+use crate::constraint::{Barrier, barrier, lacking};
 use crate::ground::Ground;
 use crate::node_use::NodeUse;
 use crate::nodes::{NodeIx, Nodes};
@@ -60,6 +60,7 @@ impl Miss {
             Self::Barrier(Barrier::Constraint(_)) => "constraint",
             Self::Barrier(Barrier::Taint(_)) => "taint",
             Self::Barrier(Barrier::Platform) => "platform",
+            Self::Barrier(Barrier::Device(_)) => "device",
             Self::Volume => "volume",
             Self::Neighbour(_) => "neighbour",
             Self::Cpu { .. } => "cpu",
@@ -100,6 +101,7 @@ impl Ground<'_> {
             self.is_plain && other.is_plain && placement.preferences.is_empty() && placement.max_replicas_per_node == 0;
         is_impersonal
             && *placement == other.request.spec.placement
+            && self.request.spec.named_devices().eq(other.request.spec.named_devices())
             && (&self.reservation, &self.platform) == (&other.reservation, &other.platform)
     }
 
@@ -120,14 +122,11 @@ impl Ground<'_> {
 
     /// Why the node would not do even if it were up and active.
     pub(crate) fn lasting(&self, used: &NodeUse) -> Option<Miss> {
-        let placement = &self.request.spec.placement;
-        let barrier = barrier(
-            used.node.as_ref()?,
-            placement,
-            self.platform.as_deref(),
-            TaintEffect::NoSchedule,
-        );
-        barrier.map(Miss::Barrier)
+        let (node, spec) = (used.node.as_ref()?, &self.request.spec);
+        let barrier = barrier(node, &spec.placement, self.platform.as_deref(), TaintEffect::NoSchedule);
+        barrier
+            .or_else(|| lacking(node, spec.named_devices()))
+            .map(Miss::Barrier)
     }
 
     /// Whether volumes and neighbours allow the node.

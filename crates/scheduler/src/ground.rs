@@ -176,11 +176,10 @@ impl Fleet {
         if !ground.scale.packs() || all == 0 {
             return Fresh::default();
         }
-        let placement = &ground.request.spec.placement;
         let service = (ground.request.service, ground.request.revision);
         let class = self
             .classes
-            .of(service, placement, ground.platform.as_deref(), &self.nodes);
+            .of(service, &ground.request.spec, ground.platform.as_deref(), &self.nodes);
         let mut empty = self.nodes.empty().filter(|node| class.is_eligible(*node));
         let [needed, ahead] = [needed, replicas.min(all - needed)].map(|count| {
             let mut nodes: Vec<NodeIx> = empty.by_ref().take(count).collect();
@@ -267,7 +266,7 @@ impl Fleet {
         let keys: Vec<ConstraintKey> = placement.preferences.iter().map(|one| one.key().clone()).collect();
         let service = (ground.request.service, ground.request.revision);
         let platform = ground.platform.as_deref();
-        let class = self.classes.of(service, placement, platform, &self.nodes);
+        let class = self.classes.of(service, &ground.request.spec, platform, &self.nodes);
         let wish = class.is_eligible(node).then(|| class.wish(node))?;
         let leaf = if keys.is_empty() {
             ROOT
@@ -319,7 +318,7 @@ impl Fleet {
         let service = (ground.request.service, ground.request.revision);
         let class = self
             .classes
-            .of(service, placement, ground.platform.as_deref(), &self.nodes);
+            .of(service, &ground.request.spec, ground.platform.as_deref(), &self.nodes);
         let topology = (!keys.is_empty()).then(|| self.topologies.of(&keys, &self.nodes));
         self.nodes.look_for((ground.reservation.cpu, ground.reservation.memory));
         let nodes = &self.nodes;

@@ -319,7 +319,7 @@ impl Fleet {
         let service = (ground.request.service, ground.request.revision);
         let class = self
             .classes
-            .of(service, placement, ground.platform.as_deref(), &self.nodes);
+            .of(service, &ground.request.spec, ground.platform.as_deref(), &self.nodes);
         let topology = self.topologies.of(&keys, &self.nodes);
         let counts = ground.counts_in(topology);
         Groups::new(topology, counts, &placement.preferences, class.eligible())

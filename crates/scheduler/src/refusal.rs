@@ -287,7 +287,7 @@ fn has_verb(miss: &Miss) -> bool {
             | Miss::Down
             | Miss::Paused
             | Miss::Drained
-            | Miss::Barrier(Barrier::Constraint(_) | Barrier::Taint(_))
+            | Miss::Barrier(Barrier::Constraint(_) | Barrier::Taint(_) | Barrier::Device(_))
             | Miss::Volume
             | Miss::Neighbour(_)
     )
@@ -337,10 +337,11 @@ fn remedy(filter: &str) -> &'static str {
         "constraint" => "label a node with 'gantry node update --label-add', or change the constraint",
         "taint" => "tolerate the taint in x-gantry.placement.tolerations, or remove its label from a node",
         "platform" => "use an image for this platform, or add a node that runs it",
+        "device" => "add a node with that device, or have its vendor's toolkit write a CDI specification into /etc/cdi",
         "volume" => "make the node with the volumes available again, or set x-gantry.placement.volumes to prefer",
         "neighbour" => "change the rule in x-gantry.placement.neighbours, or add a node",
         "cpu" | "memory" => "lower the reservation, free some, or add a node",
-        "generic_resource" => "free some, or add a node that has it",
+        "generic_resource" => "free some, add a node that has it, or share it by the node label gantry.overcommit.KIND",
         "spread" => "make room where there are fewer, or raise max_skew",
         FILTER_HOST_PORT => "publish another port, publish it in ingress mode, or add a node",
         FILTER_MAX_PER_NODE => "raise max_replicas_per_node, or add a node",

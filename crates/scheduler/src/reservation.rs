@@ -28,15 +28,12 @@ pub(crate) struct HostPort {
 impl Reservation {
     /// What a replica of `spec` takes; `numbered` are the service's ports with the automatic ones filled in.
     pub(crate) fn of(spec: &ServiceSpec, numbered: &[PortSpec]) -> Self {
-        let mut generic = BTreeMap::new();
-        for resource in &spec.resources.generic_reservations {
-            *generic.entry(resource.kind.clone()).or_default() += resource.value;
-        }
+        let generic = spec.reserved_generic().into_iter();
         let (cpu, memory) = spec.reserved();
         Self {
             cpu,
             memory,
-            generic,
+            generic: generic.map(|(kind, value)| (kind.to_string(), value)).collect(),
             ports: host_ports(&spec.ports, numbered),
             priority: spec.placement.priority,
         }

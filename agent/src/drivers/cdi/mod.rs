@@ -3,8 +3,10 @@
 //! Specifications lie in `/etc/cdi` and `/var/run/cdi`, as JSON or YAML; the later folder wins. What cannot be read is left out,
 //! unless it is what was asked for.
 
+pub(super) mod share;
 mod yaml;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -70,6 +72,22 @@ struct Hook {
     timeout: Option<u32>,
 }
 
+/// The names of all devices of this node, in order.
+pub(crate) fn names() -> Vec<String> {
+    let known = FOLDERS
+        .iter()
+        .flat_map(|folder| read(Path::new(folder), &mut Vec::new()));
+    names_in(&known.collect::<Vec<_>>()).into_iter().collect()
+}
+
+fn names_in(known: &[Specification]) -> BTreeSet<String> {
+    let all = known.iter().flat_map(|specification| {
+        let name = |device: &Device| format!("{}={}", specification.kind, device.name);
+        specification.devices.iter().map(name)
+    });
+    all.collect()
+}
+
 /// What devices need, by their names `vendor.com/class=name`.
 pub(super) fn resolve(names: &[String]) -> Result<Edits, Problem> {
     if names.is_empty() {
@@ -108,11 +126,7 @@ fn resolve_in(names: &[String], folders: &[&Path]) -> Result<Edits, Problem> {
 }
 
 fn unknown(name: &str, known: &[Specification], damaged: &[String], folders: &[&Path]) -> Problem {
-    let all = known.iter().flat_map(|specification| {
-        let name = |device: &Device| format!("{}={}", specification.kind, device.name);
-        specification.devices.iter().map(name)
-    });
-    let all: Vec<String> = all.collect();
+    let all = Vec::from_iter(names_in(known));
     let folders: Vec<String> = folders.iter().map(|folder| folder.display().to_string()).collect();
     let mut reason = format!("this node has no CDI device '{name}'");
     if !damaged.is_empty() {

@@ -1,6 +1,6 @@
 //! Devices: of the node by path, and those of the container device interface, GPUs among them.
 
-use gantry_model::spec::{ContainerSpec, DeviceSpec};
+use gantry_model::spec::{ContainerSpec, DeviceSpec, GenericResource};
 
 use super::keys;
 use super::scalar::{integer, some_text, texts};
@@ -44,20 +44,51 @@ pub(crate) fn devices(service: &Cursor<'_>, container: &mut ContainerSpec) {
             );
         }
     }
-    reserved(service, container);
+    with_reserved(service, |list| reserved(list, container));
 }
 
-fn reserved(service: &Cursor<'_>, container: &mut ContainerSpec) {
-    let Some(deploy) = service.get("deploy") else { return };
-    let Some(resources) = deploy.get("resources") else {
-        return;
+/// GPUs that are asked for by count. They are reserved, and the node says which ones they are.
+pub(crate) fn counted(service: &Cursor<'_>) -> Option<GenericResource> {
+    let count = |at: &Cursor<'_>| {
+        let count = at
+            .get("count")
+            .filter(|count| !is_all(count) && at.get("device_ids").is_none())?;
+        integer(&count, 1, GPUS_MAX).map(i64::unsigned_abs)
     };
-    let Some(reservations) = resources.get("reservations") else {
-        return;
+    let mut value = 0;
+    let mut add = |list: &Cursor<'_>| {
+        if list.is_list() {
+            value += list
+                .items()
+                .iter()
+                .filter(|item| item.is_map())
+                .filter_map(count)
+                .sum::<u64>();
+        }
     };
-    let Some(list) = reservations.get("devices") else {
-        return;
-    };
+    service.get("gpus").iter().for_each(&mut add);
+    with_reserved(service, add);
+    let kind = GPU_CLASS.to_string();
+    (value > 0).then_some(GenericResource { kind, value })
+}
+
+fn is_all(count: &Cursor<'_>) -> bool {
+    matches!(some_text(count).as_deref(), Some("all" | "-1"))
+}
+
+/// Reads `deploy.resources.reservations.devices`.
+fn with_reserved(service: &Cursor<'_>, read: impl FnOnce(&Cursor<'_>)) -> Option<()> {
+    read(
+        &service
+            .get("deploy")?
+            .get("resources")?
+            .get("reservations")?
+            .get("devices")?,
+    );
+    Some(())
+}
+
+fn reserved(list: &Cursor<'_>, container: &mut ContainerSpec) {
     for item in list.items() {
         if !item.check_keys(keys::DEVICE_REQUEST) {
             item.error(format!("expected a mapping, found {}", item.node.kind()));
@@ -80,7 +111,7 @@ fn reserved(service: &Cursor<'_>, container: &mut ContainerSpec) {
     }
 }
 
-/// GPUs by count or id; an id that is a CDI name already stays as it is.
+/// GPUs by id, or all; an id that is a CDI name already stays as it is.
 fn request(at: &Cursor<'_>) -> Vec<String> {
     if let Some(driver) = at.get("driver")
         && let Some(word) = some_text(&driver)
@@ -104,14 +135,10 @@ fn request(at: &Cursor<'_>) -> Vec<String> {
         };
         return texts(&ids).unwrap_or_default().iter().map(name).collect();
     }
-    let Some(count_at) = at.get("count") else {
-        return vec![format!("{GPU_CLASS}=all")];
-    };
-    if matches!(some_text(&count_at).as_deref(), Some("all" | "-1")) {
-        return vec![format!("{GPU_CLASS}=all")];
+    if at.get("count").is_some_and(|count| !is_all(&count)) {
+        return Vec::new();
     }
-    let count = integer(&count_at, 1, GPUS_MAX).unwrap_or(0);
-    (0..count).map(|index| format!("{GPU_CLASS}={index}")).collect()
+    vec![format!("{GPU_CLASS}=all")]
 }
 
 fn is_permissions(part: &str) -> bool {

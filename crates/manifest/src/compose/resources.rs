@@ -4,7 +4,7 @@ use gantry_model::spec::{GenericResource, MEMORY_LIMIT_MIN, Resources, SwapLimit
 use gantry_model::{ByteSize, DurationMs, MilliCpu};
 
 use super::scalar::{boolean, integer, parsed, scalar, some_text};
-use super::{block_io, keys};
+use super::{block_io, devices, keys};
 use crate::yaml::cursor::Cursor;
 
 /// Docker's default period of `cpu_quota`, in microseconds.
@@ -35,6 +35,13 @@ pub(crate) fn resources(service: &Cursor<'_>) -> Resources {
             resources.generic_reservations = reservations
                 .read("generic_resources", |at| Some(generic(at)))
                 .unwrap_or_default();
+        }
+    }
+    if let Some(gpus) = devices::counted(service) {
+        let reserved = &mut resources.generic_reservations;
+        match reserved.iter_mut().find(|other| other.kind == gpus.kind) {
+            Some(other) => other.value = other.value.saturating_add(gpus.value),
+            None => reserved.push(gpus),
         }
     }
     check(service, &resources);

@@ -144,3 +144,21 @@ services:
     assert!(container.system_paths_unconfined);
     assert_eq!(container.domainname.as_deref(), Some("example.com"));
 }
+
+#[test]
+fn gpus_by_count_are_reserved_and_those_by_id_are_named() {
+    let loaded = load_texts(&["\
+services:
+  web:
+    image: a
+    gpus: [{count: 1}, {device_ids: ['3']}]
+    deploy: {resources: {reservations: {devices: [{capabilities: [gpu], count: 2}]}}}
+    x-gantry: {rollout: {history: 3}}
+"]);
+    assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
+    let application = loaded.application.expect("valid");
+    let spec = &application.services[&Name::new("web").expect("a name")];
+    assert_eq!(spec.container.cdi_devices, ["nvidia.com/gpu=3"]);
+    assert_eq!(spec.reserved_generic(), [("nvidia.com/gpu", 3)].into());
+    assert_eq!(spec.revisions_kept, 3.try_into().ok());
+}

@@ -17,6 +17,7 @@ pub use image::{BlobRef, ImageRecord, LocalImage, ManifestFacts, ManifestKind, T
 pub use network::{MadeNetwork, Network};
 pub use node::{
     Availability, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT, LABEL_ZONE, Node, NodeFacts, NodeStatus, check_label,
+    distinct_devices,
 };
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
 pub use replica::{Relocation, Replica, Slot};

@@ -56,6 +56,9 @@ pub struct NodeFacts {
     /// Further things it has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub generic: Vec<GenericResource>,
+    /// Its devices by their CDI names (`vendor.com/class=name`); none where the agent is too old to say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub devices: Option<Vec<String>>,
     /// Labels of the agent's own configuration (`engine.labels.*`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
@@ -161,11 +164,13 @@ impl Node {
         ByteSize(self.overcommitted("memory", self.facts.memory.0)) - reserved
     }
 
-    /// How much of a generic resource replicas may reserve here, likewise.
+    /// How much of a generic resource replicas may reserve here, likewise. A kind of devices is one.
     #[must_use]
     pub fn allocatable_generic(&self, kind: &str) -> u64 {
-        let facts = self.facts.generic.iter().filter(|one| one.kind == kind);
-        let has = self.overcommitted(kind, facts.map(|one| one.value).sum());
+        let said = self.facts.generic.iter().filter(|one| one.kind == kind);
+        let devices = || distinct_devices(self.facts.devices.as_deref().unwrap_or_default(), kind).len() as u64;
+        let has = said.map(|one| one.value).reduce(u64::saturating_add);
+        let has = self.overcommitted(kind, has.unwrap_or_else(devices));
         let reserved = self.labels.get(&format!("{LABEL_RESERVED}{kind}"));
         has.saturating_sub(reserved.and_then(|value| amount(kind, value)).unwrap_or(0))
     }
@@ -184,6 +189,21 @@ impl Node {
     fn label<T: FromStr>(&self, key: &str) -> Option<T> {
         self.labels.get(key)?.parse().ok()
     }
+}
+
+/// Of these CDI names, one for each device of a kind. Vendors list a device by its number and again by its serial, and all of them as `all`.
+#[must_use]
+pub fn distinct_devices<'a>(names: &'a [String], kind: &str) -> Vec<&'a String> {
+    let own = |name: &'a String| name.strip_prefix(kind)?.strip_prefix('=');
+    let is_number = |name: &&'a String| own(name).is_some_and(|own| own.parse::<u32>().is_ok());
+    let numbered: Vec<&String> = names.iter().filter(is_number).collect();
+    if !numbered.is_empty() {
+        return numbered;
+    }
+    names
+        .iter()
+        .filter(|name| own(name).is_some_and(|own| own != "all"))
+        .collect()
 }
 
 /// The label that says in which zone a node is.
@@ -276,6 +296,23 @@ mod tests {
         ] {
             assert_eq!(check_label(key, value).is_ok(), fine, "{key}={value}");
         }
+    }
+
+    #[test]
+    fn a_device_with_several_names_counts_once() {
+        let names = [
+            "a/gpu=0",
+            "a/gpu=1",
+            "a/gpu=GPU-5f",
+            "a/gpu=all",
+            "a/gpu2=0",
+            "b/fpga=left",
+            "b/fpga=all",
+        ]
+        .map(String::from);
+        assert_eq!(distinct_devices(&names, "a/gpu"), ["a/gpu=0", "a/gpu=1"]);
+        assert_eq!(distinct_devices(&names, "b/fpga"), ["b/fpga=left"]);
+        assert!(distinct_devices(&names, "disk").is_empty());
     }
 
     #[test]

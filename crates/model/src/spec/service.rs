@@ -118,6 +118,33 @@ impl ServiceSpec {
         })
     }
 
+    /// The same of generic resources, by kind.
+    #[must_use]
+    pub fn reserved_generic(&self) -> BTreeMap<&str, u64> {
+        let of = |init: bool| {
+            let companions = self
+                .companions
+                .iter()
+                .filter(move |one| (one.role == CompanionRole::Init) == init);
+            companions.flat_map(|one| &one.resources.generic_reservations)
+        };
+        let mut all: BTreeMap<&str, u64> = BTreeMap::new();
+        for one in self.resources.generic_reservations.iter().chain(of(false)) {
+            let sum = all.entry(&one.kind).or_default();
+            *sum = sum.saturating_add(one.value);
+        }
+        for one in of(true) {
+            let most = all.entry(&one.kind).or_default();
+            *most = one.value.max(*most);
+        }
+        all
+    }
+
+    /// The devices that its containers ask for by their CDI names.
+    pub fn named_devices(&self) -> impl Iterator<Item = &String> {
+        self.containers().flat_map(|container| &container.cdi_devices)
+    }
+
     /// Whether going from `self` to `other` needs new replicas: what a replica is made from differs.
     ///
     /// Counts, rollout settings, labels of the service, dependencies, placement rules and published ports of the mesh take

@@ -122,6 +122,21 @@ fn each_filter_refuses_with_its_reason() {
             "generic_resource",
             "needs 8 GiB of disk, 7 GiB free",
         ),
+        (
+            with_node(|one| one.facts.devices = Some(vec!["a.com/gpu=0".into(), "a.com/gpu=all".into()])),
+            wish(|spec| {
+                let kind = "a.com/gpu".into();
+                spec.resources.generic_reservations = vec![GenericResource { kind, value: 2 }];
+            }),
+            "generic_resource",
+            "needs 2 a.com/gpu, 1 free",
+        ),
+        (
+            with_node(|one| one.facts.devices = Some(vec!["a.com/gpu=0".into()])),
+            wish(|spec| spec.container.cdi_devices = vec!["a.com/gpu=1".into()]),
+            "device",
+            "has no device a.com/gpu=1",
+        ),
         (busy(&port), port.clone(), "host_port", "port 8080/tcp is taken"),
         (
             busy(&one_each),

@@ -16,8 +16,8 @@ pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
         let reserved = spec.reserved();
         cpu += reserved.0;
         memory += reserved.1;
-        for one in &spec.resources.generic_reservations {
-            *generic.entry(one.kind.as_str()).or_default() += one.value;
+        for (kind, value) in spec.reserved_generic() {
+            *generic.entry(kind).or_default() += value;
         }
     }
     // What is set aside or overcommitted there counts in, as it does for the scheduler.

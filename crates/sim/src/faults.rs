@@ -2,6 +2,7 @@
 
 use gantry_model::object::{Availability, NodeStatus};
 
+use crate::node::Node;
 use crate::person::Wish;
 use crate::script::{Act, Fault, LATE_NODE};
 use crate::world::{Event, World};
@@ -88,6 +89,11 @@ impl World {
         // Runs of cron jobs end by themselves.
         let lasting = state.services().filter(|service| service.owner.is_none());
         let names: Vec<String> = lasting.map(|service| service.name.to_string()).collect();
+        let is_tainted = |node: &&Node| state.node(node.id).is_some_and(|record| !record.taints().is_empty());
+        let tainted: Vec<usize> = self.nodes.iter().filter(is_tainted).map(|node| node.number).collect();
+        for node in tainted {
+            self.begin_task(Wish::Person(Act::Taint { node, effect: None }), None, until, None);
+        }
         for node in tired {
             let act = Act::Availability {
                 node,

@@ -20,6 +20,8 @@ use crate::script::{Place, SERVERS};
 use crate::specs::Conduct;
 use crate::world::{Event, World};
 
+/// How wrong the wall clocks of nodes are: not at all, by a few seconds, by a time zone.
+const SKEWS_MS: [i64; 8] = [0, 0, 0, 0, -3_000, 3_000, -3_600_000, 3_600_000];
 /// How often an agent's clock strikes.
 const TICK_MS: u64 = 100;
 /// Between heartbeats.
@@ -66,6 +68,8 @@ pub struct Node {
     pub leased_until: u64,
     /// How many thousandths more or less time passes here until its clock says that as much has.
     drift: i64,
+    /// How wrong its wall clock is, in milliseconds.
+    pub skew: i64,
 }
 
 /// A container.
@@ -142,6 +146,7 @@ impl Node {
         Self {
             leased_until: 0,
             drift: dice.between(0, 2 * DRIFT_MAX) as i64 - DRIFT_MAX as i64,
+            skew: dice.pick(&SKEWS_MS).unwrap_or(0),
             id: NodeId(0x100 + number as u64),
             number,
             gone: false,
@@ -259,7 +264,7 @@ impl World {
         self.trust_disk(node);
         self.keep_session(node, life);
         self.flush(node);
-        let (now, wall) = (self.now, self.node_wall());
+        let (now, wall) = (self.now, self.node_wall(node));
         let Some(agent) = self.agent(node) else { return };
         if agent.save_at.is_some_and(|at| at <= now) {
             agent.save_at = None;

@@ -239,6 +239,11 @@ impl World {
                 Act::Label { node, zone } => edit_node(view, now, self.nodes[*node].id, |one| {
                     one.labels.insert("zone".to_string(), zone.clone());
                 }),
+                Act::Taint { node, effect } => edit_node(view, now, self.nodes[*node].id, |one| {
+                    one.labels.remove(specs::TAINT);
+                    one.labels
+                        .extend(effect.clone().map(|effect| (specs::TAINT.to_string(), effect)));
+                }),
                 Act::Write { node, value } => edit_node(view, now, self.nodes[*node].id, |one| {
                     one.labels.insert("register".to_string(), value.to_string());
                 }),
@@ -274,6 +279,7 @@ fn introduction(number: usize, node: &crate::node::Node) -> Introduction {
             cpu: MilliCpu::cores(4),
             memory: ByteSize::mib(4096),
             labels: node_labels(number),
+            devices: Some((0..2).map(|number| format!("{}={number}", specs::GPU)).collect()),
             fences: true,
             ..NodeFacts::default()
         },
@@ -333,7 +339,11 @@ fn person(act: &Act, view: &State, env: &Seeded) -> Result<Transaction, Problem>
             admission::edit_service(view, env, service(view, name)?, &edit)
         }
         Act::Read { .. } | Act::Join { .. } | Act::Fault { .. } => return Ok(Transaction::default()),
-        Act::Availability { .. } | Act::Label { .. } | Act::Write { .. } | Act::RemoveNode { .. } => {
+        Act::Availability { .. }
+        | Act::Label { .. }
+        | Act::Taint { .. }
+        | Act::Write { .. }
+        | Act::RemoveNode { .. } => {
             return Ok(Transaction::default());
         }
     };

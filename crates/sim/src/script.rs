@@ -101,6 +101,13 @@ pub enum Act {
         /// Its zone.
         zone: String,
     },
+    /// A node gets a taint, or loses it.
+    Taint {
+        /// Which.
+        node: usize,
+        /// `prefer_no_schedule`, `no_schedule` or `no_execute`.
+        effect: Option<String>,
+    },
     /// A register (a label nobody else uses) of a node is written.
     Write {
         /// Which.
@@ -190,6 +197,7 @@ impl Script {
         rebalance(&mut steps, seed);
         wishes(&mut steps, seed);
         data_and_time(&mut steps, seed);
+        company(&mut steps, seed);
         steps.sort_by_key(|step| step.at);
         Self { seed, steps }
     }
@@ -295,6 +303,35 @@ fn data_and_time(steps: &mut Vec<Step>, seed: u64) {
     if dice.one_in(6) {
         let at = dice.between(20_000, TROUBLE_MS);
         let act = Act::Delete { service: name() };
+        steps.push(Step { at, act });
+    }
+}
+
+/// In a third of the runs: taints, devices, neighbours, and networks that come and go with revisions. By dice of its own as well.
+fn company(steps: &mut Vec<Step>, seed: u64) {
+    let mut dice = Dice::new(seed ^ 0xC0A9);
+    if !dice.one_in(3) {
+        return;
+    }
+    for step in steps.iter_mut() {
+        if let Act::Apply { service, spec } = &mut step.act
+            && specs::NAMES.contains(&service.as_str())
+        {
+            specs::wish_company(spec, service, &mut dice);
+        }
+    }
+    for _ in 0..dice.below(4) {
+        let effect = dice.pick(&[
+            None,
+            Some("prefer_no_schedule"),
+            Some("no_schedule"),
+            Some("no_execute"),
+        ]);
+        let act = Act::Taint {
+            node: dice.below(NODES as u64) as usize,
+            effect: effect.flatten().map(str::to_string),
+        };
+        let at = dice.between(3_000, TROUBLE_MS);
         steps.push(Step { at, act });
     }
 }

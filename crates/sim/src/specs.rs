@@ -1,10 +1,10 @@
 //! Specs of all kinds, and how containers made from them behave.
 
 use gantry_model::spec::{
-    Amount, Autoscale, CanaryStep, Concurrency, ConstraintKey, CronSpec, Dependency, DependencyCondition,
-    FailureAction, HealthCheck, HealthTest, JobSpec, Mode, Mount, MountKind, Placement, PortMode, PortSpec, Preference,
-    Protocol, Resources, RestartCondition, RolloutStrategy, ScaleTarget, ServiceSpec, StartOrder, Stateful,
-    UpdateConfig, UpdateOrder, VolumeRule,
+    Affinity, Amount, Autoscale, CanaryStep, Concurrency, ConstraintKey, CronSpec, Dependency, DependencyCondition,
+    FailureAction, GenericResource, HealthCheck, HealthTest, JobSpec, Mode, Mount, MountKind, Neighbour, NeighbourRule,
+    NetworkAttachment, Placement, PortMode, PortSpec, Preference, Protocol, Resources, RestartCondition,
+    RolloutStrategy, ScaleTarget, ServiceSpec, StartOrder, Stateful, Toleration, UpdateConfig, UpdateOrder, VolumeRule,
 };
 use gantry_model::{ByteSize, DurationMs, MilliCpu, Name};
 
@@ -18,6 +18,10 @@ pub const NIGHTLY: &str = "nightly";
 pub const IMAGE: &str = "docker.io/library/app:1";
 /// Its digest.
 pub const DIGEST: &str = "sha256:5c94ea7af11f0f4e1ff8a2d4e5a4b0f0a4e84f2c3f1b8ad8d2a5b5e1cbb3a111";
+/// The label of the taint that nodes may have.
+pub const TAINT: &str = "gantry.taint.repair";
+/// The devices that nodes have two of.
+pub const GPU: &str = "vendor.example/gpu";
 /// The variable that says how a container behaves.
 const CONDUCT: &str = "CONDUCT";
 
@@ -224,6 +228,44 @@ pub fn wish_data_and_scale(spec: &mut ServiceSpec, name: &str, dice: &mut Dice) 
             requests_per_second: None,
             schedule: Vec::new(),
         }));
+    }
+}
+
+/// Taints that it bears, devices, nodes and neighbours that it likes, one more network. The latest wishes.
+pub fn wish_company(spec: &mut ServiceSpec, name: &str, dice: &mut Dice) {
+    let named = |text: &str| Name::new(text).expect("a valid name");
+    let placement = &mut spec.placement;
+    placement.tolerations.extend(dice.one_in(3).then_some(Toleration {
+        key: None,
+        value: None,
+        effect: None,
+    }));
+    if dice.one_in(3) {
+        placement.affinities.push(Affinity {
+            constraint: "node.labels.zone==b".parse().expect("a valid constraint"),
+            weight: dice.pick(&[-50, 50]).unwrap_or(0),
+        });
+    }
+    if name != "db" && dice.one_in(3) {
+        let rule = dice.pick(&[NeighbourRule::With, NeighbourRule::Apart, NeighbourRule::Weight(50)]);
+        placement.neighbours.extend(rule.map(|rule| Neighbour {
+            service: named("db"),
+            within: None,
+            rule,
+        }));
+    }
+    if dice.one_in(3) {
+        let (kind, value) = (GPU.to_string(), dice.between(1, 2));
+        spec.resources
+            .generic_reservations
+            .push(GenericResource { kind, value });
+    }
+    if dice.one_in(2) {
+        let attachment = NetworkAttachment {
+            network: "shop_back".to_string(),
+            ..NetworkAttachment::default()
+        };
+        spec.networks.insert(named("back"), attachment);
     }
 }
 

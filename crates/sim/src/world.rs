@@ -253,9 +253,9 @@ impl World {
         Timestamp((self.beginning.0 + self.now).saturating_add_signed(skew))
     }
 
-    /// The wall clock of the nodes.
-    pub(crate) fn node_wall(&self) -> Timestamp {
-        Timestamp(self.beginning.0 + self.now)
+    /// The same of a node.
+    pub(crate) fn node_wall(&self, node: usize) -> Timestamp {
+        Timestamp((self.beginning.0 + self.now).saturating_add_signed(self.nodes[node].skew))
     }
 
     /// Whether messages from one place to another are stopped now.

@@ -6,6 +6,7 @@
 mod acknowledged;
 mod agreement;
 mod availability;
+mod claims;
 mod convergence;
 mod deleted;
 mod drain;
@@ -124,6 +125,7 @@ impl Checker {
                 }
                 (before, Some(Object::Service(service))) => {
                     self.service_changed(before, index, service);
+                    self.check_claims(now, service);
                     // The slots of a rollout are counted as it begins.
                     touched.insert(service.id);
                     match before {

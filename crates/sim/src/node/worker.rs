@@ -22,7 +22,7 @@ impl World {
     }
 
     pub(super) fn recover(&mut self, node: usize, item: ReplicaItem, mut machine: Machine) {
-        machine.resume(self.node_wall());
+        machine.resume(self.node_wall(node));
         let (id, observed) = (item.id, machine.observed().clone());
         if let Some(agent) = self.agent(node) {
             agent.workers.insert(id, Worker::of(item, machine));
@@ -35,7 +35,7 @@ impl World {
 
     /// Lets the machine take a step, and begins what it asks for.
     pub(super) fn worker_step(&mut self, node: usize, id: ReplicaId, happening: Happening) {
-        let now = self.node_wall();
+        let now = self.node_wall(node);
         let Some(worker) = self.worker(node, id) else { return };
         let actions = worker.machine.step(happening, now);
         worker.queue.extend(actions);
@@ -258,7 +258,7 @@ impl World {
             return self.worker_step(node, id, Happening::StartFailed { attempt, failure });
         }
         self.make_container(node, &item, attempt);
-        let at = self.node_wall();
+        let at = self.node_wall(node);
         self.worker_step(node, id, Happening::Started { attempt, pid: 1, at });
     }
 
@@ -280,7 +280,7 @@ impl World {
         let conduct = Conduct::of(&item.spec);
         let container = Container {
             attempt,
-            started_at: self.node_wall(),
+            started_at: self.node_wall(node),
             exit: None,
             conduct,
             position,
@@ -334,7 +334,7 @@ impl World {
     }
 
     pub(crate) fn container_ends(&mut self, node: usize, boot: u32, id: ReplicaId, attempt: Attempt, code: i32) {
-        let at = self.node_wall();
+        let at = self.node_wall(node);
         if self.nodes[node].boot != boot {
             return;
         }

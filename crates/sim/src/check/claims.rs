@@ -1,0 +1,20 @@
+//! A service is reached as its spec says, by ports and addresses that no other one has.
+
+use std::collections::BTreeSet;
+
+use gantry_model::object::Service;
+
+use super::Checker;
+
+impl Checker {
+    pub(super) fn check_claims(&mut self, now: u64, service: &Service) {
+        let wanted: BTreeSet<&String> = service.spec.networks.values().map(|one| &one.network).collect();
+        if !service.networks.keys().eq(wanted.iter().copied()) {
+            let message = format!("{} is not on {wanted:?}: {:?}", service.object(), service.networks);
+            self.violation(now, "claims", message);
+        }
+        for contested in self.state.contested(service) {
+            self.violation(now, "claims", contested.message);
+        }
+    }
+}

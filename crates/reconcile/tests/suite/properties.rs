@@ -1,19 +1,24 @@
 //! What holds for any plan, made for clusters that people, faults and the planner itself have brought into any state.
 //!
-//! `PROPTEST_CASES` sets how many plans are looked at: 3,000 by default, 100,000 and more for a long search.
+//! `PROPTEST_CASES` sets how many plans are looked at: 3,000 by default, 100,000 in `tests/run`.
 
-use gantry_model::ServiceId;
-use gantry_model::object::Replica;
+use gantry_model::object::{Availability, Replica};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
-use gantry_state::{Object, Op};
+use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
+use gantry_scheduler::Request;
+use gantry_state::{Key, Object, Op, Table};
 
 use crate::simulation::{disturb, heal, settle};
 use crate::world::World;
 use crate::world::agents::Shape;
+use crate::world::people::random_spec;
 
 /// Plans that one cluster gives, while it is in trouble.
 const PLANS_PER_CLUSTER: usize = 100;
+
+/// Changes that are tried on one cluster that has settled.
+const CHANGES_PER_CLUSTER: usize = 20;
 
 fn cases() -> usize {
     let asked = std::env::var("PROPTEST_CASES").ok().and_then(|text| text.parse().ok());
@@ -69,32 +74,155 @@ fn a_plan_follows_from_the_state_alone_and_breaks_nothing() {
     });
 }
 
+/// Permutation independence: the same objects, stored in another order and with other ids for the replicas, give the same plan.
+#[test]
+fn neither_ids_nor_the_order_of_writes_change_a_plan() {
+    try_clusters(PLANS_PER_CLUSTER, |seed| {
+        let mut world = troubled(seed ^ 0x0DD);
+        let mut plans = 0;
+        while plans < PLANS_PER_CLUSTER {
+            disturb(&mut world);
+            let mut twin = permuted(&mut world);
+            for service in world.service_ids() {
+                assert_eq!(
+                    deeds(&mut twin, service),
+                    deeds(&mut world, service),
+                    "{:#?}",
+                    world.describe()
+                );
+                plans += 1;
+            }
+        }
+    });
+}
+
+fn permuted(world: &mut World) -> World {
+    let mask = world.dice.next() | 1 << 63;
+    let other = |id: &mut ReplicaId| id.0 ^= mask;
+    let tables = [Table::Node, Table::Service, Table::Revision, Table::Replica];
+    let stored = tables.into_iter().flat_map(|table| world.state.table(table));
+    let mut objects: Vec<Object> = stored.map(|stored| Object::clone(&stored.object)).collect();
+    for object in &mut objects {
+        if let Object::Replica(replica) = object {
+            other(&mut replica.id);
+        } else if let Object::Service(service) = object
+            && let Some(rollout) = &mut service.rollout
+        {
+            rollout.failed.iter_mut().for_each(other);
+        }
+    }
+    objects.sort_by_cached_key(|_| world.dice.next());
+    let mut twin = World::new(0);
+    twin.now = world.now;
+    twin.acks.lease_ended = world.acks.lease_ended.clone();
+    twin.acks.drained = world.acks.drained.iter().map(|id| ReplicaId(id.0 ^ mask)).collect();
+    twin.write(objects.into_iter().map(|object| Op::Put(Box::new(object))).collect());
+    twin
+}
+
+/// What a plan does, without any id of a replica.
+fn deeds(world: &mut World, service: ServiceId) -> (Vec<String>, Option<Timestamp>) {
+    let plan = world.plan(service);
+    let who = |id: ReplicaId| world.state.replica(id).map(|one| (one.slot, one.created_at));
+    let deed = |op: &Op| match op {
+        Op::Put(object) => match object.as_ref() {
+            Object::Replica(one) => format!("make {} of {} held {}", one.slot, one.revision, one.held),
+            Object::Service(one) => {
+                let rollout = one
+                    .rollout
+                    .as_deref()
+                    .map(|one| (one.to, one.state, one.stage, one.failed.len()));
+                format!("store {} {rollout:?} {}", one.revision, one.job.ended.is_some())
+            }
+            other => format!("store {:?}", other.key()),
+        },
+        Op::Delete(Key::Replica(id)) => format!("forget {:?}", who(*id)),
+        Op::Desire { replica, desired, .. } | Op::GiveUp { replica, desired, .. } => {
+            format!("{desired:?} {:?}", who(*replica))
+        }
+        other => format!("{:?}", std::mem::discriminant(other)),
+    };
+    let place = |one: &Request| format!("place {} {:?} {:?}", one.slot, one.avoid, one.volumes_on);
+    let mut deeds: Vec<String> = plan.ops.iter().map(deed).chain(plan.place.iter().map(place)).collect();
+    deeds.sort();
+    (deeds, plan.wake_at)
+}
+
 /// Idempotence and minimal disruption: what is settled stays as it is, and a change touches what it concerns.
 #[test]
 fn a_settled_cluster_changes_as_little_as_is_asked_for() {
-    try_clusters(10 * PLANS_PER_CLUSTER, |seed| {
+    try_clusters(CHANGES_PER_CLUSTER, |seed| {
         let mut world = troubled(seed ^ 0x5E7);
+        for name in ["web", "db"] {
+            let spec = random_spec(&mut world.dice);
+            world.apply_spec(name, spec);
+        }
         for _ in 0..40 {
             disturb(&mut world);
         }
         heal(&mut world);
         settle(&mut world);
-        let services = world.service_ids();
-        for &service in &services {
-            let plan = world.plan(service);
-            assert!(plan.is_empty() && plan.wake_at.is_none(), "{plan:?}");
-        }
-        for &service in &services {
-            let stored = world.state.service(service).expect("just listed");
-            let Mode::Replicated { replicas } = stored.spec.mode else {
-                continue;
-            };
-            scale_by_one(&mut world, service, replicas);
-            for other in services.iter().filter(|other| **other != service) {
-                assert!(world.plan(*other).is_empty(), "another service is left alone");
+        for _ in 0..CHANGES_PER_CLUSTER {
+            let settled = (world.state.clone(), world.fleet.clone());
+            for service in world.service_ids() {
+                let plan = world.plan(service);
+                assert!(plan.is_empty() && plan.wake_at.is_none(), "{plan:?}");
             }
+            change_one_thing(&mut world);
+            (world.state, world.fleet) = settled;
+            let later = world.dice.below(100_000);
+            world.advance(DurationMs(later));
         }
     });
+}
+
+fn change_one_thing(world: &mut World) {
+    let (services, nodes) = (world.service_ids(), world.node_ids());
+    let node = world.dice.pick(&nodes).expect("a node that is removed has a successor");
+    let replicated = |world: &World, service| match world.state.service(service)?.spec.mode {
+        Mode::Replicated { replicas } => Some(replicas),
+        Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => None,
+    };
+    let scaled = world
+        .dice
+        .pick(&services)
+        .and_then(|id| Some((id, replicated(world, id)?)));
+    let leaves = match (world.dice.below(4), scaled) {
+        (0, Some((service, replicas))) => {
+            scale_by_one(world, service, replicas);
+            false
+        }
+        (1, _) => {
+            world.edit_node(node, |node| node.availability = Availability::Drain);
+            true
+        }
+        (2, _) => {
+            world.edit_node(node, |node| node.availability = Availability::Pause);
+            false
+        }
+        _ => {
+            world.join("late", &Shape::default());
+            false
+        }
+    };
+    for service in services {
+        if replicated(world, service).is_none() {
+            continue;
+        }
+        let there = world
+            .endpoints(service)
+            .iter()
+            .filter(|one| leaves && one.node == Some(node))
+            .count();
+        let is_exclusive = world.state.service(service).is_some_and(|one| one.spec.is_exclusive());
+        let expected = if is_exclusive { (0, there) } else { (there, 0) };
+        assert_eq!(
+            effect(world, service),
+            expected,
+            "only what is on a drained node moves: {:#?}",
+            world.describe()
+        );
+    }
 }
 
 fn scale_by_one(world: &mut World, service: ServiceId, replicas: u32) {

@@ -8,7 +8,7 @@ use gantry_model::spec::{Amount, Mode, Preference, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId};
 use gantry_scheduler::{Displacement, Fleet, Request};
 use gantry_state::{Object, Op, State};
-use proptest::prelude::{Just, ProptestConfig, prop_assert, prop_oneof, proptest};
+use proptest::prelude::{Just, prop_assert, prop_oneof, proptest};
 use proptest::strategy::Strategy;
 
 use crate::support::{NOW, host_port, labelled, node, put, replica, request, revision, service, spec, write};
@@ -260,7 +260,7 @@ fn wanted_request(milli: u64, priority: i32) -> Request {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 10_000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::properties::config())]
 
     #[test]
     fn whoever_gives_way_makes_room_and_matters_less(running in any_running(), milli in 500u64..4000, priority in -3i32..4) {

@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{Availability, Node, NodeStatus};
 use gantry_model::spec::{
-    Affinity, ConstraintKey, ConstraintOp, Mode, Neighbour, NeighbourRule, Preference, ServiceSpec, Strategy,
+    Affinity, ConstraintKey, ConstraintOp, GenericResource, Mode, Neighbour, NeighbourRule, Preference, ServiceSpec,
+    Strategy, Toleration,
 };
 use gantry_model::{ByteSize, MilliCpu, NodeId};
-use gantry_scheduler::{Decision, Fleet, Request};
+use gantry_scheduler::{Decision, Fleet, Request, eligible};
+use gantry_state::State;
 use proptest::prelude::{Just, ProptestConfig, TestCaseError, prop_assert, prop_assert_eq, prop_oneof, proptest};
 use proptest::strategy::Strategy as _;
 
-use crate::support::{NOW, fleet_for, host_port, labelled, name, request, spec};
+use crate::support::{NOW, fleet_for, host_port, labelled, name, put, request, spec, write};
 
 fn any_node(number: u64) -> impl proptest::strategy::Strategy<Value = Node> {
     let size = (0u64..5, 0u64..5, 0u8..8, prop_oneof![Just("a"), Just("b")], 28u8..=30);
@@ -21,10 +23,15 @@ fn any_node(number: u64) -> impl proptest::strategy::Strategy<Value = Node> {
         node.facts.cpu = MilliCpu::cores(cores);
         node.facts.memory = ByteSize::mib(quarters * 256);
         node.subnet = gantry_model::net::Ipv4Net::new(node.subnet.base(), prefix);
+        node.facts.generic.push(GenericResource {
+            kind: "gpu".into(),
+            value: quarters % 3,
+        });
         match mood {
             0 => node.status = NodeStatus::Down,
             1 => node.availability = Availability::Drain,
             2 => node.availability = Availability::Pause,
+            3 => drop(node.labels.insert("gantry.taint.repair".into(), "no_schedule".into())),
             _ => {}
         }
         node
@@ -32,9 +39,21 @@ fn any_node(number: u64) -> impl proptest::strategy::Strategy<Value = Node> {
 }
 
 fn any_spec() -> impl proptest::strategy::Strategy<Value = ServiceSpec> {
-    let size = (0u64..3, 0u64..3, 0u32..3, 0u8..4, 0u16..4);
-    let plain = size.prop_map(|(halves, sizes, most, zone, port)| {
+    let size = (0u64..3, 0u64..3, 0u32..3, 0u8..4, 0u16..4, 0u8..6);
+    let plain = size.prop_map(|(halves, sizes, most, zone, port, rare)| {
         let mut spec = spec();
+        match rare {
+            0 => spec.resources.generic_reservations.push(GenericResource {
+                kind: "gpu".into(),
+                value: 1,
+            }),
+            1 => spec.placement.tolerations.push(Toleration {
+                key: None,
+                value: None,
+                effect: None,
+            }),
+            _ => {}
+        }
         spec.resources.cpu_reservation = MilliCpu(halves * 500);
         spec.resources.memory_reservation = ByteSize::mib(sizes * 128);
         spec.placement.max_replicas_per_node = most;
@@ -133,6 +152,7 @@ fn by_replica(decisions: Vec<Decision>) -> BTreeMap<u64, Decision> {
 struct Given {
     cpu: u64,
     memory: u64,
+    gpus: u64,
     ports: BTreeSet<Option<u16>>,
     addresses: BTreeSet<std::net::Ipv4Addr>,
     of_service: BTreeMap<u64, u32>,
@@ -150,6 +170,9 @@ fn check_given(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> 
         let on = given.entry(node.id).or_default();
         on.cpu += request.spec.resources.cpu_reservation.0;
         on.memory += request.spec.resources.memory_reservation.0;
+        on.gpus += request.spec.reserved_generic().values().sum::<u64>();
+        prop_assert!(on.gpus <= node.facts.generic[0].value, "more devices than there are");
+        prop_assert!(node.taints().is_empty() || !request.spec.placement.tolerations.is_empty());
         *on.of_service.entry(request.service.0).or_default() += 1;
         for port in &request.spec.ports {
             prop_assert!(on.ports.insert(port.published), "a port is given twice");
@@ -169,7 +192,7 @@ fn check_given(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> 
     Ok(())
 }
 
-/// No two replicas are near each other of which one service wants to be apart from the other.
+/// No two replicas are near each other of which one service wants to be apart from the other, and who wants company has it.
 fn check_company(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> Result<(), TestCaseError> {
     let placed = || {
         let both = requests.iter().zip(decisions);
@@ -178,6 +201,14 @@ fn check_company(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -
     let zone = |id: NodeId| nodes.iter().find(|node| node.id == id).map(|node| &node.labels["zone"]);
     for (one, here) in placed() {
         let rules = one.spec.placement.neighbours.iter();
+        for rule in rules
+            .clone()
+            .filter(|rule| rule.rule == NeighbourRule::With && rule.service != one.service_name)
+        {
+            let is_near = |there| here == there || (rule.within.is_some() && zone(here) == zone(there));
+            let company = placed().any(|(two, there)| two.service_name == rule.service && is_near(there));
+            prop_assert!(company, "{} is not near {}", one.service_name, rule.service);
+        }
         for rule in rules.filter(|rule| rule.rule == NeighbourRule::Apart) {
             for (_, there) in placed().filter(|(two, _)| two.service_name == rule.service && two.replica != one.replica)
             {
@@ -189,11 +220,33 @@ fn check_company(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -
     Ok(())
 }
 
-/// Eighteen thousand cases, a hundred thousand in all with those about displacement, unless `PROPTEST_CASES` says otherwise.
-fn config() -> ProptestConfig {
+/// Zones that have a node for a service differ by no more replicas of it than it allows.
+fn check_skew(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> Result<(), TestCaseError> {
+    for request in requests {
+        let first = request.spec.placement.preferences.first();
+        let Some(most) = first.and_then(Preference::max_skew) else {
+            continue;
+        };
+        let usable = |node: &&Node| node.takes_replicas() && eligible(node, &request.spec, None).is_ok();
+        let mut zones: BTreeMap<&str, u32> = BTreeMap::new();
+        for node in nodes.iter().filter(usable) {
+            let is_here = |(one, decision): &(&Request, &Decision)| {
+                one.service == request.service && decision.result.as_ref().is_ok_and(|placed| placed.node == node.id)
+            };
+            *zones.entry(&node.labels["zone"]).or_default() +=
+                requests.iter().zip(decisions).filter(is_here).count() as u32;
+        }
+        let (least, greatest) = (zones.values().min().unwrap_or(&0), zones.values().max().unwrap_or(&0));
+        prop_assert!(greatest - least <= most, "{zones:?}");
+    }
+    Ok(())
+}
+
+/// 3,000 cases, unless `PROPTEST_CASES` says otherwise, as in `tests/run`.
+pub fn config() -> ProptestConfig {
     let asked = std::env::var("PROPTEST_CASES").ok().and_then(|text| text.parse().ok());
     ProptestConfig {
-        cases: asked.unwrap_or(18_000),
+        cases: asked.unwrap_or(3_000),
         failure_persistence: None,
         ..ProptestConfig::default()
     }
@@ -207,12 +260,20 @@ proptest! {
         let decisions = fleet_for(&nodes, &requests).place(&requests, NOW);
         check_given(&nodes, &requests, &decisions)?;
         check_company(&nodes, &requests, &decisions)?;
+        check_skew(&nodes, &requests, &decisions)?;
     }
 
     #[test]
-    fn the_order_of_a_batch_does_not_matter((nodes, requests) in any_batch(), seed: u64) {
+    fn neither_the_order_of_a_batch_nor_that_of_the_nodes_matters((nodes, requests) in any_batch(), seed: u64) {
         let straight = by_replica(fleet_for(&nodes, &requests).place(&requests, NOW));
-        let mixed = by_replica(fleet_for(&nodes, &requests).place(&shuffled(&requests, seed), NOW));
+        // The fleet numbers nodes as it hears of them.
+        let (mut fleet, mut state) = (fleet_for(&[], &requests), State::default());
+        let mut late = nodes.clone();
+        late.sort_by_key(|node| (node.id.0 ^ seed).wrapping_mul(0x9E37_79B9_7F4A_7C15));
+        for node in late {
+            write(&mut state, vec![put(node.into())]).iter().for_each(|change| fleet.apply(change));
+        }
+        let mixed = by_replica(fleet.place(&shuffled(&requests, seed), NOW));
         prop_assert_eq!(straight, mixed);
     }
 

@@ -1,5 +1,6 @@
 //! Which of several nodes is chosen.
 
+use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, RootCertificate};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Affinity, Mode, Preference, ServiceSpec, Strategy};
 use gantry_model::{ByteSize, MilliCpu, NodeId, Timestamp};
@@ -240,4 +241,52 @@ fn a_batch_mixes_what_goes_well_together() {
     used.sort_unstable();
     used.dedup();
     assert_eq!(used.len(), 4, "one of each per node: {nodes:?}");
+}
+
+#[test]
+fn of_equal_nodes_one_that_has_the_image_is_chosen() {
+    let digest = format!("sha256:{}", "1".repeat(64));
+    for mut spec in [spec(), reserving(100, 64)] {
+        spec.container.image_digest = Some(digest.clone());
+        let image = ImageRecord {
+            digest: digest.clone(),
+            nodes: [NodeId(2)].into(),
+            config_digest: digest.clone(),
+            size: ByteSize(1),
+            platform: "linux/amd64".to_string(),
+            created_at: None,
+            keepers: Default::default(),
+            leaving: None,
+            manifest: Default::default(),
+        };
+        let objects = [1, 2, 3].map(|number| Object::from(node(number)));
+        let mut fleet = fleet(objects.into_iter().chain([Object::from(image)]).collect());
+        assert_eq!(chosen(&fleet.place(&several(1, 5, &spec), NOW)), [2]);
+    }
+}
+
+#[test]
+fn the_strategy_of_the_cluster_holds_for_services_without_one() {
+    let cluster = ClusterRecord {
+        name: "test".to_string(),
+        created_at: NOW,
+        root: RootCertificate {
+            certificate_pem: String::new(),
+            key_pem: String::new(),
+        },
+        config: ClusterConfig {
+            placement: Strategy::Spread,
+            ..ClusterConfig::default()
+        },
+        subnets_given: 0,
+        networks: Default::default(),
+        tunnels: Default::default(),
+    };
+    for (own, expected) in [(None, [1, 2]), (Some(Strategy::Binpack), [1, 1])] {
+        let mut spec = reserving(500, 512);
+        spec.placement.strategy = own;
+        let mut fleet = fleet(vec![Object::Cluster(cluster.clone()), node(1).into(), node(2).into()]);
+        let requests = [1, 2].map(|service| request(service, service, &spec));
+        assert_eq!(chosen(&fleet.place(&requests, NOW)), expected, "{own:?}");
+    }
 }

@@ -39,6 +39,9 @@ pub(crate) struct Ground<'a> {
     counts: Counts,
 }
 
+/// Empty nodes beyond those that come into use, among which one that has the image is looked for.
+const EMPTY_TO_CHOOSE_FROM: usize = 32;
+
 /// Empty nodes that may come into use, each list in order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Fresh {
@@ -180,8 +183,14 @@ impl Fleet {
         let class = self
             .classes
             .of(service, &ground.request.spec, ground.platform.as_deref(), &self.nodes);
-        let mut empty = self.nodes.empty().filter(|node| class.is_eligible(*node));
-        let [needed, ahead] = [needed, replicas.min(all - needed)].map(|count| {
+        let ahead = replicas.min(all - needed);
+        let empty = self.nodes.empty().filter(|node| class.is_eligible(*node));
+        let mut empty: Vec<NodeIx> = empty
+            .take(needed.saturating_add(ahead + EMPTY_TO_CHOOSE_FROM))
+            .collect();
+        empty.sort_by_key(|node| !ground.has_image(*node));
+        let mut empty = empty.into_iter();
+        let [needed, ahead] = [needed, ahead].map(|count| {
             let mut nodes: Vec<NodeIx> = empty.by_ref().take(count).collect();
             nodes.sort_unstable();
             nodes

@@ -217,8 +217,9 @@ impl<'a> Draft<'a> {
         (node.status == NodeStatus::Down).then_some(node.status_since)
     }
 
-    /// Marks a replica as gone with its node.
+    /// Marks a replica as gone with its node, and as not to run: the machine may join again, and would start it.
     pub(crate) fn lose(&mut self, replica: &Replica, message: String) {
+        self.desire(replica, Desired::Stop, &message);
         let observed = Observed {
             phase: Phase::Lost,
             sequence: replica.observed.sequence.saturating_add(1),

@@ -74,7 +74,7 @@ pub struct UpdateArgs {
 pub struct RemoveArgs {
     #[command(flatten)]
     nodes: NodeArgs,
-    /// Also a node that is not down
+    /// Also a node that is not down. Exclusive replicas start elsewhere at once, so its machine has to be off
     #[arg(long)]
     force: bool,
 }

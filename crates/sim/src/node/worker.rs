@@ -309,6 +309,10 @@ impl World {
 
     /// Nowhere, except on machines that a person said are gone, does another one run that fills the same position.
     fn check_exclusive(&mut self, node: usize, id: ReplicaId, position: (ServiceId, Slot)) {
+        // Who removes a node by force says that it is off, whichever of the two starts last.
+        if self.check.state.node(self.nodes[node].id).is_none() {
+            return;
+        }
         let others = self.nodes.iter().filter(|one| !one.gone);
         let known = others.filter(|one| self.check.state.node(one.id).is_some());
         let twin = known

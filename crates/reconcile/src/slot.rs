@@ -196,7 +196,9 @@ fn replace(draft: &mut Draft<'_>, slot: Slot, replicas: &[&Replica], leavers: &[
     let stop_first = goal.replacing == Some(UpdateOrder::StopFirst) && leavers.iter().any(|leaver| leaver.stale);
     if stop_first || draft.is_exclusive() {
         for leaver in leavers {
-            if draft.may_disrupt(leaver.replica) {
+            // One of the right revision that only has to move serves until its successor does, whatever stands beside it.
+            let goes_first = leaver.stale || !leaver.replica.is_endpoint() || draft.is_exclusive();
+            if goes_first && draft.may_disrupt(leaver.replica) {
                 draft.retire(leaver.replica, &leaver.reason, Fate::Stop);
             }
         }

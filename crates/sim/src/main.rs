@@ -122,10 +122,12 @@ fn campaign(seeds: std::ops::Range<u64>, options: &Options) -> ExitCode {
         .threads
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let failures = run_all(seeds.clone(), options.plant, threads, FAILURES_MAX);
+    let planted = Plant::ALL.iter().find(|(_, plant)| Some(*plant) == options.plant);
+    let plant = planted.map_or_else(String::new, |(name, _)| format!(" --plant {name}"));
     for (seed, violation) in &failures {
         let first = violation.message.lines().next().unwrap_or_default();
         println!("seed {seed}: {} at {} ms: {first}", violation.promise, violation.at);
-        println!("  replay: cargo run --profile sim -p gantry-sim -- --seed {seed} --trace");
+        println!("  replay: cargo run --profile sim -p gantry-sim -- --seed {seed}{plant} --trace");
     }
     println!("seeds {}..{}: {} failed", seeds.start, seeds.end, failures.len());
     if failures.is_empty() {

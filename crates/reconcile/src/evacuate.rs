@@ -42,7 +42,7 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<Remaining> {
 
 fn stopping(replica: &Replica) -> String {
     match replica.observed.message.as_str() {
-        "" => "is stopping".to_string(),
+        "" | "stopping" => "is stopping".to_string(),
         message => format!("is stopping: {message}"),
     }
 }

@@ -469,7 +469,12 @@ impl SessionTask {
             Some(agent_message::Message::Inventory(inventory)) => {
                 let now = self.context.env.now();
                 let ops = report::inventory(&state, self.node, self.inventory.as_ref(), &inventory, now);
-                self.inventory = Some(report::held(&inventory));
+                self.inventory = Some(report::remembered(
+                    &state,
+                    self.node,
+                    self.inventory.as_ref(),
+                    &inventory,
+                ));
                 self.report(ops).await
             }
             Some(agent_message::Message::Holds(holds)) => {

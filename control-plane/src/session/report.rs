@@ -40,14 +40,29 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
     ops
 }
 
-/// What a node said it holds: digests, and whether it keeps them for the cluster.
-pub type Held = BTreeMap<String, bool>;
+/// What a node said it holds: digests, and whether it keeps them for the cluster; none for what it may hold and has not said.
+pub type Held = BTreeMap<String, Option<bool>>;
 
 /// What an inventory says.
 #[must_use]
 pub fn held(inventory: &Inventory) -> Held {
     let images = inventory.images.iter();
-    images.map(|image| (image.digest.clone(), image.kept)).collect()
+    images.map(|image| (image.digest.clone(), Some(image.kept))).collect()
+}
+
+/// What the next inventory of the session is compared with: this one, and what the node may have got since it looked. An image is entered by
+/// whoever brings it, which can overtake an inventory from before; so one that no inventory has named is missed only by the second.
+#[must_use]
+pub fn remembered(state: &State, node: NodeId, before: Option<&Held>, inventory: &Inventory) -> Held {
+    let mut held = held(inventory);
+    let Some(before) = before else { return held };
+    let there = state
+        .images()
+        .filter(|image| image.nodes.contains(&node) && image.leaving.is_none());
+    for image in there.filter(|image| !before.contains_key(&image.digest)) {
+        held.entry(image.digest.clone()).or_default();
+    }
+    held
 }
 
 /// What the node measured; what is malformed, or of replicas that are not its own, is left out.
@@ -76,7 +91,7 @@ pub fn measured(state: &State, node: NodeId, measured: &Measured) -> Vec<Figure>
 /// led to may still be on its way into the state.
 #[must_use]
 pub fn inventory(state: &State, node: NodeId, before: Option<&Held>, inventory: &Inventory, now: Timestamp) -> Vec<Op> {
-    let held = held(inventory);
+    let held = remembered(state, node, before, inventory);
     let known = state.images().filter(|image| image.nodes.contains(&node));
     let known = known.map(|image| &image.digest);
     let gone: BTreeSet<&String> = known
@@ -90,7 +105,7 @@ pub fn inventory(state: &State, node: NodeId, before: Option<&Held>, inventory: 
     let mut ops: Vec<Op> = gone.into_iter().map(release).collect();
     for image in &inventory.images {
         let record = record_of(image, Some(node));
-        let changed = before.is_some_and(|before| before.get(&image.digest) != Some(&image.kept));
+        let changed = before.is_some_and(|before| before.get(&image.digest) != Some(&Some(image.kept)));
         let is_news = state.image(&image.digest).is_none_or(|known| {
             !known.nodes.contains(&node)
                 || known.keepers.contains(&node) != image.kept

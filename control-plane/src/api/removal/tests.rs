@@ -11,7 +11,7 @@ use gantry_model::{ByteSize, DurationMs, NodeId};
 use super::*;
 use crate::api::record::{holds, settle};
 use crate::registry::copies::{Ask, plan};
-use crate::session::report::{Held, held, inventory};
+use crate::session::report::{Held, held, inventory, remembered};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 const WEB: &str = "docker.io/library/web:1";
@@ -292,4 +292,17 @@ fn names_made_while_no_server_could_be_told_are_entered_unless_they_mean_somethi
     put(&mut state, vec![Object::Tag(tag("docker.io/library/new:1", 9))]);
     let (transaction, reply) = settle(&state, NodeId(1), &request, NOW);
     assert_eq!((transaction.ops, reply.recorded), (Vec::new(), vec![WEB.to_string()]));
+}
+
+#[test]
+fn an_inventory_from_before_an_image_came_does_not_take_it_away() {
+    let mut state = State::default();
+    let _ = state.apply(1, 1, &Transaction::new(NOW, vec![Op::put(Object::from(image(&[1])))]));
+    let (first, without) = (Held::new(), Inventory::default());
+    assert_eq!(inventory(&state, NodeId(1), Some(&first), &without, NOW), []);
+    let second = remembered(&state, NodeId(1), Some(&first), &without);
+    for before in [None, Some(&second)] {
+        let ops = inventory(&state, NodeId(1), before, &without, NOW);
+        assert!(matches!(ops[..], [Op::Release { .. }]), "{ops:?}");
+    }
 }

@@ -248,18 +248,11 @@ impl Inner {
         fs::create_dir_all(&folder).map_err(|error| io("make", &folder, error))?;
         let image = image_defaults(launch);
         let invalid = |problem| refused(LaunchError::Invalid(problem));
-        let mut names = launch.container.cdi_devices.clone();
         let reserves_devices = launch.resources.generic_reservations.iter().any(share::is_device);
         let _choosing = reserves_devices.then(|| self.choosing.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut names = launch.container.cdi_devices.clone();
         if reserves_devices {
-            let chosen = share::choose(
-                &launch.resources.generic_reservations,
-                &cdi::names(),
-                &self.devices_in_use(),
-            );
-            let file = self.folder(replica).join(share::FILE);
-            fs::write(&file, chosen.join("\n")).map_err(|error| io("write", &file, error))?;
-            names.extend(chosen);
+            names.extend(self.take_devices(launch).map_err(refused)?);
         }
         let devices = cdi::resolve(&names).map_err(invalid)?;
         let container = self.with_user_ids(devices.environment(&launch.container));
@@ -279,6 +272,15 @@ impl Inner {
             pid: launched.pid,
             started_at: launched.started_at,
         })
+    }
+
+    /// Chooses the devices that a container has reserved, and writes them into its folder.
+    fn take_devices(&self, launch: &Launch) -> Result<Vec<String>, LaunchError> {
+        let reserved = &launch.resources.generic_reservations;
+        let chosen = share::choose(reserved, &cdi::names(), &self.devices_in_use());
+        let (act, path) = ("write", self.folder(launch.id).join(share::FILE));
+        fs::write(&path, chosen.join("\n")).map_err(|source| LaunchError::Io { act, path, source })?;
+        Ok(chosen)
     }
 
     /// The reserved devices of all containers that run, or are about to.

@@ -69,19 +69,10 @@ pub async fn explain(context: &Context, request: &ExplainRequest) -> Result<Expl
             .clone()
             .filter_map(|replica| still_routed(context, &state, replica)),
     );
-    let service = match target {
-        Target::Service(id) => state.service(id),
-        Target::Replica(id) => state.replica(id).and_then(|replica| state.service(replica.service)),
-    };
-    let like = service.filter(|_| request.nodes).map(|service| {
-        let is_meant = |one: &&Replica| [Target::Service(service.id), Target::Replica(one.id)].contains(&target);
-        let pending = state
-            .replicas_of(service.id)
-            .filter(|one| one.node.is_none())
-            .find(is_meant);
-        let waiting = pending.and_then(|one| request_for(&state, one, context.env.now()));
-        waiting.unwrap_or_else(|| one_more(service))
-    });
+    let like = request
+        .nodes
+        .then(|| asked_about(&state, target, context.env.now()))
+        .flatten();
     Ok(ExplainReply {
         nodes: like.map_or_else(Vec::new, |like| verdicts(context, &state, &like)),
         object: answer.object,
@@ -124,7 +115,18 @@ fn still_routed(context: &Context, state: &State, replica: &Replica) -> Option<S
     }
 }
 
-/// What each node says to a replica: the one that waits, or one more.
+/// The replica that nodes are asked about: the one that waits, or one more of the service.
+fn asked_about(state: &State, target: Target, now: Timestamp) -> Option<Request> {
+    let is_pending = |one: &&Replica| one.node.is_none();
+    let (service, pending) = match target {
+        Target::Service(id) => (id, state.replicas_of(id).find(is_pending)),
+        Target::Replica(id) => (state.replica(id)?.service, state.replica(id).filter(is_pending)),
+    };
+    let waiting = pending.and_then(|one| request_for(state, one, now));
+    waiting.or_else(|| state.service(service).map(one_more))
+}
+
+/// What each node says to such a replica.
 fn verdicts(context: &Context, state: &State, like: &Request) -> Vec<NodeVerdict> {
     let answers = Fleet::from_state(state).ask_nodes(like, context.env.now());
     let verdict = |answer: NodeAnswer| NodeVerdict {

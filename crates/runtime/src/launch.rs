@@ -73,12 +73,16 @@ impl Shim {
     /// `cgroup_parent`.
     ///
     /// # Errors
-    /// When the program does not run, or the group cannot be made.
+    /// When the program does not run, or the group cannot be made. One that ends at once is not [waiting](Shim::is_waiting), and
+    /// [`Shim::launch`] says how it ended.
     pub fn spare(program: &Path, layout: &Layout, cgroup_parent: &str) -> Result<Self, LaunchError> {
         let procs = shim_group(layout, cgroup_parent)?;
         let shim = Self::spawn(program, WAITING, Stdio::inherit())?;
-        shim.tell(&Word::Leave(procs))?;
-        Ok(shim)
+        match shim.tell(&Word::Leave(procs)) {
+            // As one that ends a moment later.
+            Err(LaunchError::Spawn { source, .. }) if is_hung_up(&source) => Ok(shim),
+            told => told.map(|()| shim),
+        }
     }
 
     fn spawn(program: &Path, id: &str, errors: Stdio) -> Result<Self, LaunchError> {
@@ -172,7 +176,7 @@ impl Shim {
         let mut buffer = vec![0; MESSAGE_LENGTH_MAX];
         let received = match delivered {
             // One that has ended already may have said why; otherwise its status says more.
-            Err(error) if !matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {
+            Err(error) if !is_hung_up(&error) => {
                 return Err(self.spawn_failed(error));
             }
             Ok(()) | Err(_) => match socket::receive(&line, &mut buffer) {
@@ -201,6 +205,10 @@ impl Shim {
             Err(errno) => Err(silent(errno.to_string())),
         }
     }
+}
+
+fn is_hung_up(error: &std::io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 
 impl Drop for Shim {

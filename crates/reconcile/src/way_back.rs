@@ -7,13 +7,13 @@ use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::{Problem, Timestamp};
 use gantry_state::State;
 
-use crate::claims::{Addresses, Routes};
+use crate::claims::{Addresses, Routes, check_ingress};
 
 /// The service as it is to be stored, under the preconditions of [`crate::claims::unclaimed`]. As in Swarm and Kubernetes, going back
 /// changes what runs, not how many.
 ///
 /// # Errors
-/// When another service has taken a port, an address or a route of that revision since.
+/// When another service has taken a port, an address or a route of that revision since, or needs one of its ports for the ingress.
 pub fn way_back(state: &State, service: &Service, to: &RevisionRecord, now: Timestamp) -> Result<Service, Problem> {
     let spec = ServiceSpec {
         mode: keep_scale(to.spec.mode, service.spec.mode),
@@ -24,16 +24,18 @@ pub fn way_back(state: &State, service: &Service, to: &RevisionRecord, now: Time
     // After all replicas of the service were made, so that it is not judged by those that the revision had before.
     let made = state.replicas_of(service.id).map(|one| Timestamp(one.created_at.0 + 1));
     let begins_at = made.fold(now, Timestamp::max);
-    let back = Rollout::new(service.revision, to.number, RolloutKind::Rollback, begins_at);
-    Ok(Service {
+    let rollout = Rollout::new(service.revision, to.number, RolloutKind::Rollback, begins_at);
+    let back = Service {
         ports: addresses.ports(&object, service.id, &spec.ports)?,
         networks: addresses.attach(&object, &service.name, &spec, Some(service))?,
         spec: Arc::new(spec),
         revision: to.number,
-        rollout: Some(Box::new(back)),
+        rollout: Some(Box::new(rollout)),
         updated_at: now,
         ..service.clone()
-    })
+    };
+    check_ingress(state, [&back])?;
+    Ok(back)
 }
 
 /// Scaling is not part of a revision: the way back keeps the present count.

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use gantry_model::ServiceId;
 use gantry_model::object::Service;
-use gantry_model::spec::{HostPattern, PathPattern, PortMode, Protocol};
+use gantry_model::spec::{HostPattern, PathPattern, Protocol};
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +48,7 @@ impl fmt::Display for Claim {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Taken {
     vips: OrdSet<(IpAddr, ServiceId)>,
-    /// Ports of the mesh; those of single nodes are the scheduler's business.
+    /// See [`Service::exclusive_ports`].
     ports: OrdSet<(Protocol, u16, ServiceId, Option<IpAddr>)>,
     routes: OrdSet<(HostPattern, PathPattern, ServiceId)>,
 }
@@ -87,7 +87,7 @@ fn vips(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
 }
 
 fn ports(service: &Service) -> impl Iterator<Item = (Protocol, u16, ServiceId, Option<IpAddr>)> + '_ {
-    let published = service.ports.iter().filter(|port| port.mode == PortMode::Ingress);
+    let published = service.exclusive_ports();
     published.filter_map(|port| Some((port.protocol, port.published?, service.id, port.host_ip)))
 }
 
@@ -117,7 +117,7 @@ impl State {
             .filter_map(|(_, id)| self.service(*id))
     }
 
-    /// The services that publish a port on all nodes, each with the address that it is bound to, if it is to one.
+    /// The services that have a port in the whole cluster, each with the address that it is bound to, if it is to one.
     pub fn publishers(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = (&Service, Option<IpAddr>)> {
         let first = (protocol, port, ServiceId(0), None);
         let published = self.indexes.taken.ports.range(first..);

@@ -8,7 +8,7 @@ use gantry_model::spec::{Application, Mode, ServiceSpec};
 use gantry_model::{Class, Name, Problem, QualifiedName};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
-use super::{Action, Change, Decision, Draft, data, diff, external, images, ingress};
+use super::{Action, Change, Decision, Draft, data, diff, external, images};
 
 /// Decides what applying `application` does. Services of its namespace that it does not name stay, or go with `prune`.
 ///
@@ -47,7 +47,7 @@ pub fn apply(state: &State, env: &dyn Env, application: &Application, prune: boo
             });
         }
     }
-    ingress::check_ports(&draft)?;
+    gantry_reconcile::claims::check_ingress(state, draft.services())?;
     Ok(draft.finish())
 }
 

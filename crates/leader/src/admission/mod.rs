@@ -10,11 +10,11 @@ mod data;
 mod diff;
 mod external;
 mod images;
-mod ingress;
 mod operate;
 mod steer;
 
 use gantry_env::Env;
+use gantry_model::object::Service;
 use gantry_reconcile::claims::{Addresses, Routes, unclaimed};
 use gantry_state::{NewEvent, Object, Op, Precondition, State, Transaction};
 
@@ -91,18 +91,20 @@ impl<'a> Draft<'a> {
         self.ops.push(Op::Record(NewEvent::new(object, kind, message)));
     }
 
-    fn require_claims(&mut self) {
-        for op in &self.ops {
-            if let Op::Put(object) = op
-                && let Object::Service(service) = object.as_ref()
-            {
-                self.require.extend(unclaimed(self.state, service));
-            }
-        }
+    /// The services that are to be stored.
+    pub(crate) fn services(&self) -> impl Iterator<Item = &Service> {
+        self.ops.iter().filter_map(|op| match op {
+            Op::Put(object) => match object.as_ref() {
+                Object::Service(service) => Some(service),
+                _ => None,
+            },
+            _ => None,
+        })
     }
 
     pub(crate) fn finish(mut self) -> Decision {
-        self.require_claims();
+        let claims: Vec<Precondition> = self.services().flat_map(|one| unclaimed(self.state, one)).collect();
+        self.require.extend(claims);
         Decision {
             transaction: Transaction {
                 at: self.env.now(),

@@ -7,7 +7,6 @@ use gantry_model::{Class, Problem};
 use gantry_state::{Key, Op, Precondition, State};
 
 use super::apply::update_service;
-use super::ingress::check_ports;
 use super::{Decision, Draft, images};
 
 /// Largest replica count of one service: a slip of the finger should not fill a cluster.
@@ -152,7 +151,6 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
     let message = format!("revision {} back to {}", service.revision, record.number);
     draft.record(service.object(), "rollback_started", message);
     draft.ops.push(Op::put(rolled));
-    check_ports(&draft)?;
     Ok(draft.finish())
 }
 

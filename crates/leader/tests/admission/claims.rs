@@ -1,10 +1,10 @@
 //! What only one service can have: applications that are admitted at the same time, and services that go back to what they had.
 
 use gantry_env::Env;
-use gantry_leader::admission;
-use gantry_model::ReplicaId;
-use gantry_model::object::RolloutState;
+use gantry_leader::{Controller, Memory, Moment, admission};
+use gantry_model::object::{NodeFacts, RolloutState};
 use gantry_model::spec::{FailureAction, HostPattern, IngressRule, PathPattern, ServiceSpec};
+use gantry_model::{DurationMs, ReplicaId};
 use gantry_reconcile::{Unheard, View, reconcile};
 use gantry_state::{Outcome, Refusal, Transaction};
 use serde_json::{Value, json};
@@ -38,6 +38,7 @@ fn of_two_that_want_the_same_the_later_one_is_refused() {
             json!([{ "target": 80, "published": 8080, "protocol": "tcp", "mode": "ingress" }]),
         ),
         with("ports", json!([{ "target": 80, "protocol": "tcp", "mode": "ingress" }])),
+        with("ports", json!([{ "target": 80, "protocol": "tcp", "mode": "host" }])),
         with(
             "networks",
             json!({ "a": { "network": "a", "ipv4_address": "172.28.0.10" } }),
@@ -108,14 +109,18 @@ fn claiming() -> [ServiceSpec; 3] {
 /// A service that has left `former` for a revision whose first replica has failed.
 fn failing_after(former: &ServiceSpec) -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.apply(&application(&[("one", former.clone())]));
+    fail_after(&mut cluster, "one", former);
+    cluster
+}
+
+fn fail_after(cluster: &mut Cluster, service: &str, former: &ServiceSpec) {
+    cluster.apply(&application(&[(service, former.clone())]));
     let mut next = spec();
     next.update.failure_action = FailureAction::Rollback;
-    cluster.apply(&application(&[("one", next)]));
-    cluster.edit("one", |service| {
+    cluster.apply(&application(&[(service, next)]));
+    cluster.edit(service, |service| {
         service.rollout.as_mut().expect("a rollout").failed.push(ReplicaId(1));
     });
-    cluster
 }
 
 fn control(cluster: &mut Cluster) {
@@ -161,6 +166,74 @@ fn no_way_back_takes_what_another_service_has_by_now() {
             "{said}"
         );
     }
+}
+
+#[test]
+fn no_way_back_takes_the_port_of_the_ingress() {
+    let [published, _, routed] = claiming();
+    let mut cluster = failing_after(&published);
+    cluster.add_node(NodeFacts {
+        ingress: vec![8080],
+        ..NodeFacts::default()
+    });
+    cluster.apply(&application(&[("two", routed)]));
+    control(&mut cluster);
+    let rollout = cluster.rollout("one");
+    assert_eq!((rollout.state, rollout.to), (RolloutState::Paused, 2));
+    assert!(
+        rollout.message.contains("ingress rules of service shop/two"),
+        "{rollout:?}"
+    );
+}
+
+/// Each finds it free in the state that the pass is decided on.
+#[test]
+fn of_two_that_would_go_back_to_the_same_in_one_pass_one_does() {
+    for former in claiming() {
+        let mut cluster = failing_after(&former);
+        fail_after(&mut cluster, "two", &former);
+        let mut controller = Controller::begin(1, cluster.state.clone());
+        let (now, monotonic, mut ids) = (cluster.env.now(), DurationMs::ZERO, (10..).map(ReplicaId));
+        let memory = Memory {
+            applied: &|_| 0,
+            promised: &|_| DurationMs::ZERO,
+        };
+        for _ in 0..10 {
+            let mut id = |_| ids.next().expect("there is no end of them");
+            let Some(transaction) = controller.propose(Moment { now, monotonic }, memory, &mut id) else {
+                break;
+            };
+            let (outcome, changes) = cluster.state.apply(cluster.state.revision() + 1, 1, &transaction);
+            controller.changed(cluster.state.clone(), &changes);
+            controller.proposed(Ok(outcome), monotonic);
+        }
+        let mut revisions = ["one", "two"].map(|name| cluster.service(name).revision);
+        revisions.sort_unstable();
+        assert_eq!(revisions, [1, 2], "{former:?}");
+    }
+}
+
+#[test]
+fn a_port_of_the_host_that_the_cluster_numbers_is_one_services_and_stays() {
+    let port = |target: u16, mode: &str| json!({ "target": target, "protocol": "tcp", "mode": mode });
+    let on_host = with("ports", json!([port(80, "host"), port(81, "host")]));
+    let mut cluster = Cluster::new();
+    let numbers =
+        |cluster: &Cluster, name| Vec::from_iter(cluster.service(name).ports.iter().filter_map(|one| one.published));
+    cluster.apply(&application(&[("one", on_host.clone())]));
+    cluster.apply(&application(&[("two", with("ports", json!([port(80, "ingress")])))]));
+    cluster.apply(&application(&[("three", on_host.clone())]));
+    let all = ["one", "two", "three"].map(|name| numbers(&cluster, name));
+    assert_eq!(all.concat(), [30_000, 30_001, 30_002, 30_003, 30_004]);
+
+    cluster.apply(&application(&[("one", spec())]));
+    let mut changed = on_host;
+    changed.container.read_only = true;
+    cluster.apply(&application(&[("three", changed)]));
+    assert_eq!(numbers(&cluster, "three"), all[2], "although lower ones are free");
+    let back = admission::rollback(&cluster.state, &cluster.env, &cluster.service("three"), 1);
+    cluster.commit(&back.expect("it is kept").transaction);
+    assert_eq!(numbers(&cluster, "three"), all[2]);
 }
 
 #[test]

@@ -58,6 +58,14 @@ impl Service {
     pub fn object(&self) -> String {
         format!("service {}/{}", self.namespace, self.name)
     }
+
+    /// Those of its ports that no other service can have: see [`PortSpec::is_exclusive`].
+    pub fn exclusive_ports(&self) -> impl Iterator<Item = &PortSpec> {
+        self.ports.iter().enumerate().filter_map(|(place, numbered)| {
+            let asked = self.spec.ports.get(place).unwrap_or(numbered);
+            asked.is_exclusive().then_some(numbered)
+        })
+    }
 }
 
 /// How far a service is on its way to certificates that the cluster gets by itself.

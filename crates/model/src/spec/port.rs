@@ -69,6 +69,13 @@ pub enum PortMode {
 }
 
 impl PortSpec {
+    /// Whether the port, as a manifest asks for it, is one service's in the whole cluster: it is open on all nodes, or the cluster chooses its
+    /// number. Services that name the same port in host mode are kept apart by the scheduler instead.
+    #[must_use]
+    pub fn is_exclusive(&self) -> bool {
+        self.mode == PortMode::Ingress || self.published.is_none()
+    }
+
     /// Where a port that is published in the same way leads among `others`, if that is elsewhere. Of those whose numbers are given by the
     /// cluster it is not known which are the same.
     #[must_use]

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Node, Service, ServiceNetwork};
 use gantry_model::spec::{
-    EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMode, PortSpec, Protocol, ServiceSpec,
+    EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PortSpec, Protocol, ServiceSpec,
 };
 use gantry_model::{Class, Name, Problem, ServiceId, SmallMap};
 use gantry_state::State;
@@ -48,12 +48,12 @@ impl<'a> Addresses<'a> {
         let mut own = self.give_up(id);
         let mut numbered = Vec::with_capacity(ports.len());
         for port in ports {
-            let mut port = port.clone();
+            let (mut port, is_exclusive) = (port.clone(), port.is_exclusive());
             if port.published.is_none() || port.published_last.is_some() {
                 port.published = Some(self.number(object, &port, &mut own)?);
                 port.published_last = None;
             }
-            if let Some(key) = mesh_key(&port) {
+            if let Some(key) = key(&port).filter(|_| is_exclusive) {
                 self.take(object, id, key)?;
             }
             numbered.push(port);
@@ -67,8 +67,8 @@ impl<'a> Addresses<'a> {
         let mut own: Vec<PortKey> = drafted.map(|(key, _)| *key).collect();
         self.ports.retain(|_, owner| owner.0 != id);
         if self.decided.insert(id) {
-            let stored = self.state.service(id).into_iter().flat_map(|service| &service.ports);
-            own.extend(stored.filter_map(mesh_key));
+            let stored = self.state.service(id).into_iter().flat_map(Service::exclusive_ports);
+            own.extend(stored.filter_map(key));
         }
         own.sort_unstable();
         own
@@ -239,18 +239,14 @@ impl<'a> Addresses<'a> {
     }
 }
 
-/// The key under which a port of the mesh is taken cluster-wide; host ports are the scheduler's business.
-#[must_use]
-pub fn mesh_key(port: &PortSpec) -> Option<PortKey> {
-    match (port.mode, port.published) {
-        (PortMode::Ingress, Some(published)) => Some((port.protocol, published, port.host_ip)),
-        (PortMode::Ingress | PortMode::Host, _) => None,
-    }
+fn key(port: &PortSpec) -> Option<PortKey> {
+    Some((port.protocol, port.published?, port.host_ip))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use gantry_model::spec::PortMode;
 
     fn empty(state: &State) -> Addresses<'_> {
         let pool = "10.96.0.0/30".parse().expect("a valid network");

@@ -2,12 +2,14 @@
 //! and so does a rollout that goes back by itself.
 
 mod addresses;
+mod ingress;
 mod routes;
 
 use gantry_model::object::Service;
 use gantry_state::{Claim, Precondition, State};
 
-pub use addresses::{Addresses, mesh_key};
+pub use addresses::Addresses;
+pub use ingress::check_ingress;
 pub use routes::Routes;
 
 /// What has to hold when the service is stored: what was found to be free is so still. Whoever decides at the same time finds the same.

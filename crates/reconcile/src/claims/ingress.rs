@@ -3,40 +3,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::Service;
-use gantry_model::spec::Protocol;
+use gantry_model::spec::{PortMode, PortSpec, Protocol};
 use gantry_model::{Class, Problem, ServiceId};
-use gantry_reconcile::claims::mesh_key;
-use gantry_state::{Object, Op};
-
-use super::Draft;
+use gantry_state::State;
 
 /// Checks that requests get to the ingress: whoever publishes a port at which nodes take them gets all, also those that the rules of
 /// other services are about. What was so before may stay so.
 ///
 /// # Errors
-/// When what is decided on makes that happen.
-pub(super) fn check_ports(draft: &Draft<'_>) -> Result<(), Problem> {
-    let state = draft.state;
-    let decided = draft.ops.iter().filter_map(|op| match op {
-        Op::Put(object) => match object.as_ref() {
-            Object::Service(service) => Some((service.id, service)),
-            _ => None,
-        },
-        _ => None,
-    });
-    let decided: BTreeMap<ServiceId, &Service> = decided.collect();
+/// When storing the `decided` services makes that happen.
+pub fn check_ingress<'a>(state: &State, decided: impl IntoIterator<Item = &'a Service>) -> Result<(), Problem> {
+    let decided: BTreeMap<ServiceId, &Service> = decided.into_iter().map(|one| (one.id, one)).collect();
     if decided.values().all(|one| one.ports.is_empty() && !has_rules(one)) {
         return Ok(());
     }
     let ports: BTreeSet<u16> = state.nodes().flat_map(|node| &node.facts.ingress).copied().collect();
     let published = |one: &Service| -> BTreeSet<u16> {
-        let keys = one.ports.iter().filter_map(mesh_key);
-        let taken = keys.filter(|(protocol, port, address)| {
-            // What is for the node alone takes nothing from anybody.
-            let is_open = !address.is_some_and(|address| address.is_loopback());
-            *protocol == Protocol::Tcp && is_open && ports.contains(port)
-        });
-        taken.map(|(_, port, _)| port).collect()
+        // What is for the node alone takes nothing from anybody.
+        let is_open = |port: &&PortSpec| {
+            let is_local = port.host_ip.is_some_and(|address| address.is_loopback());
+            port.mode == PortMode::Ingress && port.protocol == Protocol::Tcp && !is_local
+        };
+        let open = one.ports.iter().filter(is_open).filter_map(|port| port.published);
+        open.filter(|port| ports.contains(port)).collect()
     };
     let is_concerned = |one: &&Service| !one.deleting && (has_rules(one) || !published(one).is_empty());
     if !decided.values().any(is_concerned) {

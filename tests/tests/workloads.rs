@@ -1,6 +1,8 @@
 //! Workloads beyond the plain service, as a person drives them: rollouts in stages, steered by hand, jobs, cron jobs, stateful
 //! services.
 
+use std::collections::BTreeSet;
+
 use gantry_tests::{Cluster, Shape, until};
 use serde_json::{Value, json};
 
@@ -26,6 +28,7 @@ fn workloads_are_steered_by_hand() {
     a_drain_says_what_it_waits_for(&cluster);
     a_replica_that_ends_says_who_may_still_ask_it(&cluster);
     a_service_is_scaled_by_what_it_uses(&cluster);
+    replicas_follow_another_strategy_of_the_cluster(&cluster);
 }
 
 /// Applies a manifest of the namespace `name`, whose services run `busybox:v1` and stop at once; returns what was said.
@@ -433,4 +436,35 @@ fn a_service_is_scaled_by_what_it_uses(cluster: &Cluster) {
     let again = apply(cluster, "scale", services, &[]).ok();
     assert!(again.contains("(unchanged)"), "the manifest does not undo it: {again}");
     delete(cluster, "scale");
+}
+
+fn replicas_follow_another_strategy_of_the_cluster(cluster: &Cluster) {
+    let update = |options: &[&str]| cluster.gantry(&[&["cluster", "update"], options].concat());
+    let refused = update(&["--placement", "spread", "--image-copies", "0"]).refused(1);
+    assert!(refused.contains("1 copy or more"), "{refused}");
+    let shown = update(&["--rebalance", "off"]).ok();
+    assert_eq!(shown, "placement     binpack\nrebalance     off\nimage-copies  2\n");
+
+    let nodes = cluster.json(&["node", "ls"]).expect("the nodes");
+    let cpus = nodes[0]["facts"]["cpu"].as_u64().expect("thousandths of a core") / 6;
+    let reserved = format!("reservations: {{ cpus: '{}.{:03}' }}", cpus / 1000, cpus % 1000);
+    let service = |name| format!("  {name}: {{ <<: *base, deploy: {{ resources: {{ {reserved} }} }} }}\n");
+    let names = ["a", "b", "c", "d"];
+    let _ = apply(
+        cluster,
+        "rule",
+        &format!("services:\n{}", names.map(service).concat()),
+        &["--wait"],
+    )
+    .ok();
+    let hosts = || BTreeSet::from(names.map(|name| cluster.host_of(&cluster.until_ready(name, 1)[0])));
+    assert_eq!(hosts().len(), 1, "they are packed");
+    let _ = update(&["--placement", "spread", "--rebalance", "eager"]).ok();
+    until("they are spread", || match hosts() {
+        hosts if hosts.len() == 2 => Ok(()),
+        hosts => Err(format!("{hosts:?}")),
+    });
+    let events = cluster.gantry(&["events"]).ok();
+    assert!(events.contains("placement: binpack -> spread"), "{events}");
+    delete(cluster, "rule");
 }

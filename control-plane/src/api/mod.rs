@@ -14,6 +14,7 @@ pub(crate) mod record;
 mod relay;
 pub(crate) mod removal;
 mod service;
+mod settings;
 mod steer;
 mod tokens;
 mod watch;

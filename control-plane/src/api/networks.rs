@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use gantry_api::v1::CreateNetworkRequest;
-use gantry_leader::admission::Decision;
-use gantry_model::object::{ClusterRecord, MadeNetwork, Network};
+use gantry_model::object::{MadeNetwork, Network};
 use gantry_model::{Class, Name, Problem};
-use gantry_state::{Key, Object, Op, State, Transaction};
+use gantry_state::State;
 
-use super::unchanged;
+use super::settings;
 use crate::context::Context;
 
 /// What `--network` takes for something else than a name.
@@ -85,7 +84,7 @@ pub async fn create(context: &Context, request: &CreateNetworkRequest) -> Result
         labels: request.labels.clone().into_iter().collect(),
         internal: request.internal,
     };
-    change(context, |cluster, state| {
+    settings::change(context, |cluster, state| {
         if all(state).contains_key(&request.name) {
             return Err(Problem::new(Class::Conflict, &object, "is there already"));
         }
@@ -107,7 +106,7 @@ pub async fn create(context: &Context, request: &CreateNetworkRequest) -> Result
 /// # Errors
 /// When there is none, somebody is on it, or the write fails.
 pub async fn remove(context: &Context, name: &str) -> Result<(), Problem> {
-    change(context, |cluster, state| {
+    settings::change(context, |cluster, state| {
         let object = format!("network {name}");
         let network = find(state, name)?.remove(0);
         if network.made.is_none() {
@@ -123,20 +122,5 @@ pub async fn remove(context: &Context, name: &str) -> Result<(), Problem> {
         Ok(())
     })
     .await
-}
-
-async fn change(
-    context: &Context,
-    edit: impl Fn(&mut ClusterRecord, &State) -> Result<(), Problem>,
-) -> Result<(), Problem> {
-    let decide = |state: &State| {
-        let mut cluster = context.cluster(state)?.clone();
-        edit(&mut cluster, state)?;
-        let put = Op::Put(Box::new(Object::Cluster(cluster)));
-        Ok(Decision {
-            transaction: Transaction::new(context.env.now(), vec![put]).requiring(unchanged(state, Key::Cluster)),
-            changes: Vec::new(),
-        })
-    };
-    context.commit(decide).await.map(drop)
+    .map(drop)
 }

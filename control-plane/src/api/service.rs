@@ -10,8 +10,8 @@ use gantry_api::v1::{
     ExecInput, ExecOutput, ExplainReply, ExplainRequest, ExportImageRequest, ImportImageChunk, ImportImageReply,
     LogRecord, LogsRequest, PlanReply, PlanRequest, ReadRequest, RemoveImageReply, RemoveImageRequest,
     RemoveNetworkRequest, RemoveNodeRequest, RevokeTokensReply, RevokeTokensRequest, RollbackServiceRequest,
-    ScaleServiceRequest, ServiceReply, ServiceRequest, SteerCronRequest, SteerRolloutRequest, UpdateNodeRequest,
-    UpdateServiceRequest, WatchReply, WatchRequest,
+    ScaleServiceRequest, ServiceReply, ServiceRequest, SteerCronRequest, SteerRolloutRequest, UpdateClusterRequest,
+    UpdateNodeRequest, UpdateServiceRequest, WatchReply, WatchRequest,
 };
 use gantry_model::object::Role;
 use gantry_model::spec::{Application, ServiceSpec, UpdateConfig};
@@ -22,7 +22,9 @@ use gantry_state::State;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::Answers;
-use super::{explain, find, logs, members, networks, nodes, plan, proxy, read, removal, steer, tokens, watch, wire};
+use super::{
+    explain, find, logs, members, networks, nodes, plan, proxy, read, removal, settings, steer, tokens, watch, wire,
+};
 use crate::context::Context;
 use crate::registry::own_name;
 use gantry_leader::admission::{self, Decision, Doomed, ServiceEdit};
@@ -390,6 +392,14 @@ impl Cluster for ClusterService {
             .await
             .map(Response::new)
             .map_err(to_status)
+    }
+
+    async fn update_cluster(&self, request: Request<UpdateClusterRequest>) -> Answer<Document> {
+        require(&request, CALLERS)?;
+        let config = settings::update(&self.context, request.get_ref())
+            .await
+            .map_err(to_status)?;
+        Ok(Response::new(gantry_api::encode("cluster", &config)))
     }
 
     async fn change_server(&self, request: Request<ChangeServerRequest>) -> Answer<ClusterStatusReply> {

@@ -93,7 +93,8 @@ impl Rebalancer {
         }
     }
 
-    /// Something changed: a node that takes replicas and did not before is news, and one whose labels changed.
+    /// Something changed: a node that takes replicas and did not before is news, and one whose labels changed. So is another
+    /// rule of the cluster.
     pub(crate) fn note(&mut self, change: &Change) {
         let node = |object: Option<&Object>| match object {
             Some(Object::Node(node)) if node.takes_replicas() => Some(node.labels.clone()),
@@ -101,6 +102,11 @@ impl Rebalancer {
         };
         let after = node(change.after.as_deref());
         self.has_news |= after.is_some() && after != node(change.before.as_deref());
+        let rules = |object: Option<&Object>| match object {
+            Some(Object::Cluster(cluster)) => Some((cluster.config.placement, cluster.config.rebalance)),
+            _ => None,
+        };
+        self.has_news |= rules(change.after.as_deref()) != rules(change.before.as_deref());
     }
 
     /// What changed is not known.

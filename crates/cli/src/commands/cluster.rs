@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use gantry_api::v1::change_server_request::Action;
-use gantry_api::v1::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus};
+use gantry_api::v1::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus, UpdateClusterRequest};
 use gantry_control_plane::{InitConfig, SERVER_PORT, init};
 use gantry_env::System;
 use gantry_model::net::Ipv4Net;
@@ -36,6 +36,8 @@ pub enum Command {
     Join(JoinArgs),
     /// Show servers, leader and counts
     Status,
+    /// Change settings of the cluster; shows them as they are then
+    Update(UpdateArgs),
     /// Look after join tokens
     #[command(subcommand)]
     Token(token::Command),
@@ -97,6 +99,20 @@ pub struct InitArgs {
     tunnel_key_lifetime: DurationMs,
 }
 
+// Arguments of `gantry cluster update`.
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    /// How nodes are filled, for services that do not say: binpack or spread
+    #[arg(long, value_name = "STRATEGY")]
+    placement: Option<Strategy>,
+    /// Whether replicas move to better nodes, for services that do not say: off, gentle or eager
+    #[arg(long, value_name = "HOW")]
+    rebalance: Option<Rebalance>,
+    /// How many nodes keep each image that has a name
+    #[arg(long, value_name = "NODES")]
+    image_copies: Option<u32>,
+}
+
 // Arguments of `gantry cluster join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
@@ -134,6 +150,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Init(args) => initialise(global, args),
         Command::Join(args) => join(global, &args).await,
         Command::Status => status(global).await,
+        Command::Update(args) => update(global, &args).await,
         Command::Token(command) => token::run(global, command).await,
         Command::Promote(arg) => change_server(global, change(Action::Promote, &arg.member)).await,
         Command::Demote(arg) => change_server(global, change(Action::Demote, &arg.member)).await,
@@ -290,6 +307,25 @@ async fn status(global: &Global) -> Outcome {
         })
         .await?;
     show(global, &reply)
+}
+
+async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
+    let request = UpdateClusterRequest {
+        placement: args.placement.map(|one| one.to_string()).unwrap_or_default(),
+        rebalance: args.rebalance.map(|one| one.to_string()).unwrap_or_default(),
+        image_copies: args.image_copies,
+    };
+    let client = Client::open(global).await?;
+    let reply = client
+        .call(Repeat::Harmless, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.update_cluster(request).await }
+        })
+        .await?;
+    let config: ClusterConfig = gantry_api::decode(&reply, "cluster")?;
+    let lines = config.changeable().map(|(name, value)| format!("{name:<14}{value}\n"));
+    output::object(global.output, "cluster", &json!(config), || lines.concat())?;
+    Ok(())
 }
 
 async fn change_server(global: &Global, request: ChangeServerRequest) -> Outcome {

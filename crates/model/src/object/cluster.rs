@@ -55,7 +55,7 @@ impl std::fmt::Debug for RootCertificate {
     }
 }
 
-/// Settings of the cluster, given at `cluster init`.
+/// Settings of the cluster, given at `cluster init`; see also [`ClusterConfig::changeable`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterConfig {
     /// Cut into one subnet per node; replicas get their addresses there.
@@ -85,6 +85,18 @@ pub struct ClusterConfig {
     /// Tunnel keys are in use for so long, if all nodes are there to change them.
     #[serde(default = "tunnel_key_lifetime_default")]
     pub tunnel_key_lifetime: DurationMs,
+}
+
+impl ClusterConfig {
+    /// The settings that `cluster update` changes, by the names of its options.
+    #[must_use]
+    pub fn changeable(&self) -> [(&'static str, String); 3] {
+        [
+            ("placement", self.placement.to_string()),
+            ("rebalance", self.rebalance.to_string()),
+            ("image-copies", self.image_copies.to_string()),
+        ]
+    }
 }
 
 /// A day: one change costs a few messages and two handshakes per pair of nodes.

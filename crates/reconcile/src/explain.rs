@@ -1,5 +1,7 @@
 //! Why a service or a replica is as it is, as text for people: what `gantry explain` shows.
 
+use std::collections::BTreeMap;
+
 use gantry_model::explain::Refusal;
 use gantry_model::object::{Availability, NodeStatus, Replica, Rollout, RolloutState, Service};
 use gantry_model::phase::{Desired, Health, Phase};
@@ -116,27 +118,55 @@ fn explain_service(state: &State, service: &Service) -> Answer {
         .collect();
     replicas.sort_by_key(|one| (one.slot, std::cmp::Reverse((one.created_at, one.id))));
     replicas.dedup_by_key(|one| one.slot);
+    let mut said = Said::default();
     for replica in replicas.iter().filter(|one| !one.is_endpoint()) {
         let Some(text) = trouble(replica) else { continue };
-        answer.reasons.push(text);
+        said.add(replica, text);
         answer.replicas.push(replica.id);
         if answer.remedy.is_empty() {
             answer.remedy = remedy(replica);
         }
     }
-    answer.reasons.extend(replicas.iter().filter_map(|one| complaint(one)));
+    for (replica, text) in replicas.iter().filter_map(|one| Some((one, complaint(one)?))) {
+        said.add(replica, text.to_string());
+    }
     for replica in replicas {
         let Some(stay) = files_stay(replica) else { continue };
-        let nodes = names(state, &stay.nodes);
-        let reason = format!("{}: {} ({nodes})", replica.name(), stay.reason);
-        answer.reasons.push(reason);
+        said.add(replica, format!("{} ({})", stay.reason, names(state, &stay.nodes)));
         // What keeps it from serving matters more.
         if answer.remedy.is_empty() {
             answer.remedy =
                 "write 'x-gantry: {placement: {volumes: stay}}' to keep replicas where their files are".to_string();
         }
     }
+    answer.reasons.extend(said.lines());
     answer
+}
+
+/// Replicas that are named before a reason.
+const REPLICAS_NAMED: usize = 3;
+
+/// Reasons in the order in which they came, each once, with the replicas that have it.
+#[derive(Default)]
+struct Said<'a>(BTreeMap<String, (usize, Vec<&'a Replica>)>);
+
+impl<'a> Said<'a> {
+    fn add(&mut self, replica: &'a Replica, reason: String) {
+        let place = self.0.len();
+        self.0.entry(reason).or_insert((place, Vec::new())).1.push(replica);
+    }
+
+    fn lines(self) -> impl Iterator<Item = String> {
+        let mut reasons = Vec::from_iter(self.0);
+        reasons.sort_by_key(|(_, (place, _))| *place);
+        reasons.into_iter().map(|(reason, (_, replicas))| {
+            let named = Vec::from_iter(replicas.iter().take(REPLICAS_NAMED).map(|one| one.name())).join(", ");
+            match replicas.len().saturating_sub(REPLICAS_NAMED) {
+                0 => format!("{named}: {reason}"),
+                more => format!("{named} and {more} more: {reason}"),
+            }
+        })
+    }
 }
 
 /// What was said when the replica got a node without the files of its volumes.

@@ -156,7 +156,9 @@ fn message(service: &Service, replicas: &[&Replica], wanted: u32, updated: u32) 
     newest_first.sort_by_key(|one| std::cmp::Reverse((one.created_at, one.id)));
     let mut seen = BTreeSet::new();
     newest_first.retain(|one| seen.insert(one.slot));
-    let trouble = newest_first.iter().find_map(|one| trouble(one));
+    let trouble = newest_first
+        .iter()
+        .find_map(|one| Some(format!("{}: {}", one.name(), trouble(one)?)));
     let count = format!(
         "{updated} of {wanted} {}",
         if service.spec.mode.is_job() {
@@ -175,7 +177,9 @@ fn message(service: &Service, replicas: &[&Replica], wanted: u32, updated: u32) 
         done => format!("{count}, {done} completed"),
     };
     let failed = service.rollout.as_deref().filter(|rollout| rolled_back(Some(rollout)));
-    let complaint = newest_first.iter().find_map(|one| complaint(one));
+    let complaint = newest_first
+        .iter()
+        .find_map(|one| Some(format!("{}: {}", one.name(), complaint(one)?)));
     match (trouble.filter(|_| updated < wanted).or(complaint), failed) {
         (Some(trouble), _) => format!("{count}; {trouble}"),
         (_, Some(rollout)) => format!("{count}; the last update did not last: {}", rollout.message),
@@ -189,30 +193,22 @@ fn by_the_clock(cron: &CronSpec) -> String {
 }
 
 /// What its agent says of a replica that counts as ready all the same, such as that nothing listens on its published port.
-pub(crate) fn complaint(replica: &Replica) -> Option<String> {
+pub(crate) fn complaint(replica: &Replica) -> Option<&str> {
     let observed = &replica.observed;
     let is_told = replica.is_ready() && !observed.message.is_empty();
-    is_told.then(|| format!("{}: {}", replica.name(), observed.message))
+    is_told.then_some(&observed.message)
 }
 
 /// What keeps a replica from serving, in a few words.
 pub(crate) fn trouble(replica: &Replica) -> Option<String> {
     let observed = &replica.observed;
-    let name = replica.name();
     match observed.phase {
-        Phase::Pending => replica
-            .explanation
-            .as_ref()
-            .map(|why| format!("{name}: {}", why.summary)),
-        Phase::Failed | Phase::Rejected | Phase::Lost => {
-            Some(format!("{name}: {} {}", observed.phase, observed.message))
-        }
+        Phase::Pending => replica.explanation.as_ref().map(|why| why.summary.clone()),
+        Phase::Failed | Phase::Rejected | Phase::Lost => Some(format!("{} {}", observed.phase, observed.message)),
         Phase::Assigned | Phase::Preparing | Phase::Starting if !observed.message.is_empty() => {
-            Some(format!("{name}: {}", observed.message))
+            Some(observed.message.to_string())
         }
-        Phase::Running if !observed.ready && !observed.message.is_empty() => {
-            Some(format!("{name}: {}", observed.message))
-        }
+        Phase::Running if !observed.ready && !observed.message.is_empty() => Some(observed.message.to_string()),
         Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => None,
         Phase::Completed | Phase::Stopped => None,
     }

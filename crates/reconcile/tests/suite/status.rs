@@ -30,6 +30,21 @@ fn a_service_is_done_when_every_slot_serves_the_present_revision() {
 }
 
 #[test]
+fn replicas_that_wait_for_the_same_take_one_line() {
+    let (mut world, _) = World::with_nodes(2);
+    let mut spec = replicated(50);
+    spec.resources.memory_reservation = gantry_model::ByteSize::mib(8192);
+    let id = world.apply_spec("big", spec);
+    world.rounds(2);
+    let answer = explain(&world.state, Target::Service(id)).expect("it exists");
+    let [reason] = &answer.reasons[..] else {
+        panic!("{:?}", answer.reasons)
+    };
+    assert!(reason.starts_with("big.1, big.2, big.3 and 47 more: "), "{reason}");
+    assert_eq!(answer.replicas.len(), 50);
+}
+
+#[test]
 fn a_replica_that_fits_nowhere_says_what_it_needs_and_what_there_is() {
     let (mut world, _) = World::with_nodes(2);
     let mut spec = replicated(1);

@@ -419,10 +419,10 @@ impl SessionTask {
         let due = std::mem::take(&mut self.due);
         let (told, quiet) = {
             let mut routed = self.term.routed();
-            let (leases, mut acks) = (self.term.leases(), self.term.acks());
+            let (leases, acks) = (self.term.leases(), || self.term.acks());
             let told = match due {
-                Due::Complete => Told::Increment(self.session.begin(&leases, &mut routed.routes, &mut acks)?),
-                Due::Increment | Due::Nothing => self.session.refresh(&leases, &mut routed.routes, &mut acks)?,
+                Due::Complete => Told::Increment(self.session.begin(leases, &mut routed.routes, acks)?),
+                Due::Increment | Due::Nothing => self.session.refresh(leases, &mut routed.routes, acks)?,
             };
             (told, quiet(routed.routes.sessions()))
         };
@@ -456,7 +456,8 @@ impl SessionTask {
             Some(agent_message::Message::Hello(hello)) => {
                 let introduction = introduced(self.node, hello)?;
                 let sessions = SessionService::new(self.context.clone());
-                sessions.register(&self.term, &introduction).await.map(drop)
+                // In a box, since it is rare and large, and there is a session for each node.
+                Box::pin(sessions.register(&self.term, &introduction)).await.map(drop)
             }
             Some(agent_message::Message::Statuses(statuses)) => {
                 let ops = report::statuses(&state, self.node, &statuses);

@@ -32,9 +32,12 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
         return;
     };
     let deadline = context.env.monotonic() + context.timing().lease;
-    term.leases().inherit(deadline);
-    for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
-        term.leases().extend(node.id, deadline);
+    {
+        let mut leases = term.leases();
+        leases.inherit(deadline);
+        for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
+            leases.extend(node.id, deadline);
+        }
     }
     tokio::spawn(summon(context.clone(), term.clone()));
     let mut driver = Driver {
@@ -164,11 +167,13 @@ impl Driver {
     fn expire_leases(&mut self) {
         let now = self.context.env.monotonic();
         let deadline = now + self.context.timing().lease;
-        for node in self.controller.take_arrived() {
-            self.term.leases().grant(node, deadline);
-        }
         let allowed = self.lateness.at(now, TICK_MAX).max(self.term.lateness.at(now));
-        let expired = self.term.leases().take_expired(now.saturating_sub(allowed));
+        let mut leases = self.term.leases();
+        for node in self.controller.take_arrived() {
+            leases.grant(node, deadline);
+        }
+        let expired = leases.take_expired(now.saturating_sub(allowed));
+        drop(leases);
         for node in expired {
             if self.controller.take_down(node) {
                 tracing::warn!(%node, "no heartbeat within the lease");

@@ -271,7 +271,7 @@ mod tests {
         let (older, mut newer) = (open(&term, 1), open(&term, 2));
         let bell = term.listen(HERE, &newer).expect("it is the newest");
         assert!(term.listen(HERE, &older).is_err());
-        let begun = newer.begin(&term.leases(), &mut term.routed().routes, &mut term.acks());
+        let begun = newer.begin(term.leases(), &mut term.routed().routes, || term.acks());
         assert!(begun.is_ok());
         assert!(!has_rung(&bell.rung));
         let changes = write(&mut state, vec![node(1, "192.0.2.9:7601")]);
@@ -289,7 +289,7 @@ mod tests {
         assert!(has_rung(&first.urgent), "the older one is to see that it is over");
         assert!(
             newer
-                .begin(&term.leases(), &mut term.routed().routes, &mut term.acks())
+                .begin(term.leases(), &mut term.routed().routes, || term.acks())
                 .is_ok()
         );
         term.routed().leave(HERE, &first);
@@ -305,7 +305,7 @@ mod tests {
         let bell = term.listen(HERE, &session).expect("it is the only one");
         assert!(
             session
-                .begin(&term.leases(), &mut term.routed().routes, &mut term.acks())
+                .begin(term.leases(), &mut term.routed().routes, || term.acks())
                 .is_ok()
         );
         let replica = serde_json::json!({
@@ -325,7 +325,7 @@ mod tests {
         let bell = term.listen(HERE, &session).expect("it is the only one");
         assert!(
             session
-                .begin(&term.leases(), &mut term.routed().routes, &mut term.acks())
+                .begin(term.leases(), &mut term.routed().routes, || term.acks())
                 .is_ok()
         );
         for id in 2..5 {

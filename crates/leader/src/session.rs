@@ -3,6 +3,8 @@
 //! A session is over for good once the node opens a newer one. Several tasks may still hold messages of older ones; what these
 //! say of sets that are in effect is not heeded, since sets are numbered per session.
 
+use std::ops::{Deref, DerefMut};
+
 use gantry_model::outline::Outline;
 use gantry_model::{Class, DurationMs, NodeId, Problem, SessionId};
 use gantry_state::{Change, State};
@@ -121,20 +123,28 @@ impl Session {
 
     /// As [`Session::complete`], for a session that goes on with [`Session::refresh`].
     ///
+    /// Both let go of `leases` before they make the set, and ask for `acks` afterwards: the controller waits for neither meanwhile. A newer session
+    /// that opens in between gets the routes later, and begins with a complete set.
+    ///
     /// # Errors
     /// When the node has opened a newer one: what is pending for the node is that one's to tell.
-    pub fn begin(
+    pub fn begin<A: DerefMut<Target = Acknowledgements>>(
         &mut self,
-        leases: &Leases,
+        leases: impl Deref<Target = Leases>,
         routes: &mut Routes,
-        acks: &mut Acknowledgements,
+        acks: impl FnOnce() -> A,
     ) -> Result<Increment, Problem> {
-        self.check_current(leases)?;
+        self.check_current(&leases)?;
+        drop(leases);
+        let increment = self.open_routes(routes);
+        acks().follows(self.node, self.id, increment.results_in);
+        Ok(increment)
+    }
+
+    fn open_routes(&mut self, routes: &mut Routes) -> Increment {
         routes.open(self.node);
         let (state, shared) = routes.parts();
-        let increment = self.whole(state, shared);
-        acks.follows(self.node, self.id, increment.results_in);
-        Ok(increment)
+        self.whole(state, shared)
     }
 
     /// All that is pending for the node, as one increment.
@@ -142,23 +152,27 @@ impl Session {
     /// # Errors
     /// When the node has opened a newer one. Nothing is taken then: the newer session would believe that nothing was pending, and
     /// its acknowledgement would stand for changes that its node was never told of.
-    pub fn refresh(
+    pub fn refresh<A: DerefMut<Target = Acknowledgements>>(
         &mut self,
-        leases: &Leases,
+        leases: impl Deref<Target = Leases>,
         routes: &mut Routes,
-        acks: &mut Acknowledgements,
+        acks: impl FnOnce() -> A,
     ) -> Result<Told, Problem> {
-        self.check_current(leases)?;
-        let Some(set) = &mut self.set else {
-            return self.begin(leases, routes, acks).map(Told::Increment);
-        };
+        self.check_current(&leases)?;
+        drop(leases);
         let pending = routes.take(self.node);
-        if pending.everything {
-            return self.begin(leases, routes, acks).map(Told::Increment);
-        }
-        let (state, shared) = routes.parts();
-        let increment = set.refresh(state, shared, pending);
-        acks.follows(self.node, self.id, set.number());
+        let (increment, number) = match self.set.as_mut().filter(|_| !pending.everything) {
+            Some(set) => {
+                let (state, shared) = routes.parts();
+                (set.refresh(state, shared, pending), set.number())
+            }
+            None => {
+                let complete = self.open_routes(routes);
+                let number = complete.results_in;
+                (Some(complete), number)
+            }
+        };
+        acks().follows(self.node, self.id, number);
         Ok(increment.map_or(Told::UpToDate, Told::Increment))
     }
 
@@ -225,13 +239,13 @@ mod tests {
         step(&mut state, "192.0.2.1:1");
         let mut routes = Routes::of(state.clone());
         let first = session
-            .begin(&leases, &mut routes, &mut acks)
+            .begin(&leases, &mut routes, || &mut acks)
             .expect("it is the only one");
         assert_eq!(peer(&first).as_deref(), Some("192.0.2.1"));
         step(&mut state, "192.0.2.2:1");
         routes.start_over(state.clone());
         acks.routed(state.revision(), &[NodeId(1)].into());
-        let Ok(Told::Increment(complete)) = session.refresh(&leases, &mut routes, &mut acks) else {
+        let Ok(Told::Increment(complete)) = session.refresh(&leases, &mut routes, || &mut acks) else {
             panic!("the node has to be told");
         };
         assert_eq!(
@@ -248,7 +262,7 @@ mod tests {
         let changes = step(&mut state, "192.0.2.3:1");
         let concerned = routes.changed(state.clone(), &changes);
         acks.routed(state.revision(), &concerned);
-        let Ok(Told::Increment(increment)) = session.refresh(&leases, &mut routes, &mut acks) else {
+        let Ok(Told::Increment(increment)) = session.refresh(&leases, &mut routes, || &mut acks) else {
             panic!("a change after that is told");
         };
         assert_eq!(
@@ -265,14 +279,16 @@ mod tests {
         let mut routes = Routes::of(state.clone());
         let mut open = |id| Session::open(NodeId(1), SessionId(id), DurationMs(10), &mut leases, &mut acks);
         let (mut older, mut newer) = (open(1), open(2));
-        assert!(older.begin(&leases, &mut routes, &mut acks).is_err());
-        let first = newer.begin(&leases, &mut routes, &mut acks).expect("it is the newest");
+        assert!(older.begin(&leases, &mut routes, || &mut acks).is_err());
+        let first = newer
+            .begin(&leases, &mut routes, || &mut acks)
+            .expect("it is the newest");
         assert!(newer.applied(first.results_in, &mut acks));
         let changes = step(&mut state, "192.0.2.2:1");
         let concerned = routes.changed(state.clone(), &changes);
         acks.routed(state.revision(), &concerned);
-        assert!(older.refresh(&leases, &mut routes, &mut acks).is_err());
-        let told = newer.refresh(&leases, &mut routes, &mut acks);
+        assert!(older.refresh(&leases, &mut routes, || &mut acks).is_err());
+        let told = newer.refresh(&leases, &mut routes, || &mut acks);
         assert!(
             matches!(&told, Ok(Told::Increment(one)) if peer(one).as_deref() == Some("192.0.2.2")),
             "{told:?}"

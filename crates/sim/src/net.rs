@@ -351,7 +351,7 @@ impl World {
         let Some(session) = connection.session.as_mut().filter(|one| !one.is_awaiting()) else {
             return;
         };
-        match session.refresh(&leader.leases, &mut leader.routes, &mut leader.acks) {
+        match session.refresh(&leader.leases, &mut leader.routes, || &mut leader.acks) {
             Ok(Told::Increment(increment)) => self.assign(id, increment),
             Ok(Told::UpToDate) => {
                 leader.controller.acknowledged();
@@ -436,11 +436,11 @@ impl World {
             }
             Upward::Holds(outline) => {
                 session.holds(outline);
-                let first = session.begin(&leader.leases, &mut leader.routes, &mut leader.acks)?;
+                let first = session.begin(&leader.leases, &mut leader.routes, || &mut leader.acks)?;
                 self.assign(id, first);
             }
             Upward::Resync => {
-                let complete = session.begin(&leader.leases, &mut leader.routes, &mut leader.acks)?;
+                let complete = session.begin(&leader.leases, &mut leader.routes, || &mut leader.acks)?;
                 self.assign(id, complete);
             }
         }

@@ -256,7 +256,7 @@ impl Cluster {
                 continue;
             };
             let (leases, routes, acks) = (&self.leases, &mut self.routes, &mut self.acks);
-            let told = self.watch.time("tell", || session.refresh(leases, routes, acks));
+            let told = self.watch.time("tell", || session.refresh(leases, routes, || acks));
             let Ok(Told::Increment(increment)) = told else { continue };
             let own = |item: &&std::sync::Arc<Item>| !matches!(item.as_ref(), Item::Peer(_));
             let encode = |item| serde_json::to_vec::<Item>(item).map_or(0, |json| json.len());

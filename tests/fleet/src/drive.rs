@@ -155,7 +155,7 @@ async fn probe(pool: ServerPool, pause: Duration, stopped: watch::Receiver<bool>
     json!({ "took": distribution(took), "problems": problems })
 }
 
-/// Whether a replica has a node.
+/// When a replica got its node, by the leader's clock; null while it has none.
 async fn placed(pool: &ServerPool, namespace: &str, replica: &str) -> Value {
     let call = |channel| async move {
         let request = ReadRequest {
@@ -171,7 +171,7 @@ async fn placed(pool: &ServerPool, namespace: &str, replica: &str) -> Value {
         .items
         .iter()
         .flat_map(|document| decode::<Replica>(document, kind::REPLICA));
-    json!({ "at": micros(), "placed": replicas.any(|replica| replica.node.is_some()) })
+    json!({ "at": micros(), "placed": replicas.find_map(|replica| replica.assigned_at) })
 }
 
 async fn status(pool: &ServerPool) -> Value {
@@ -183,6 +183,7 @@ async fn status(pool: &ServerPool) -> Value {
                 "at": micros(), "leader": leader.map(|leader| leader.address.clone()), "ready": status.nodes_ready,
                 "down": status.nodes_down, "running": status.replicas_running, "wanted": status.replicas_wanted,
                 "applied": status.applied, "voters": status.servers.iter().filter(|server| server.voter).count(),
+                "reachable": status.servers.iter().filter(|server| server.reachable).count(),
             })
         }
         Err(problem) => json!({ "at": micros(), "problem": problem.to_string() }),

@@ -239,3 +239,46 @@ fn fate(state: &State, loss: &Loss) -> String {
         None => format!("{name}: {} elsewhere", loss.moved),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::ServiceId;
+    use gantry_state::{Object, Op, Transaction};
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn nodes_are_asked_about_the_replica_that_waits_and_else_about_one_more() {
+        let (service, now) = (ServiceId(5), Timestamp(1));
+        let spec = json!({ "mode": { "replicated": { "replicas": 2 } }, "container": { "image": "app:1" } });
+        let revision = json!({ "service": service, "number": 1, "spec": spec, "created_at": 1, "cause": "apply" });
+        let record = json!({
+            "id": service, "namespace": "shop", "name": "web", "spec": spec, "revision": 1, "created_at": 1, "updated_at": 1,
+        });
+        let replica = |id: u64, node: Option<NodeId>| {
+            let replica = json!({
+                "id": ReplicaId(id), "service": service, "namespace": "shop", "service_name": "web", "slot": { "index": id },
+                "revision": 1, "created_at": 1, "node": node,
+            });
+            Object::Replica(from_value(replica).expect("a replica"))
+        };
+        let node = json!({
+            "id": NodeId(1), "name": "alpha", "address": "192.0.2.1:7601", "subnet": "10.128.1.0/24", "status": "ready",
+            "status_since": 1, "joined_at": 1, "facts": gantry_model::object::NodeFacts::default(),
+        });
+        let objects = [
+            Object::Node(from_value(node).expect("a node")),
+            Object::Revision(from_value(revision).expect("a revision")),
+            Object::Service(from_value(record).expect("a service")),
+            replica(1, Some(NodeId(1))),
+            replica(2, None),
+        ];
+        let mut state = State::default();
+        state.apply(1, 1, &Transaction::new(now, objects.map(Op::put).into()));
+        let slot = |target| asked_about(&state, target, now).map(|request| request.slot);
+        assert_eq!(slot(Target::Service(service)), Some(Slot::Index(2)));
+        assert_eq!(slot(Target::Replica(ReplicaId(2))), Some(Slot::Index(2)));
+        assert_eq!(slot(Target::Replica(ReplicaId(1))), Some(Slot::Index(0)));
+    }
+}

@@ -128,10 +128,10 @@ async fn proceed(parts: &Parts, record: &Record, watcher: Watcher) -> Result<Tim
 pub(super) async fn outline(parts: &Parts, mut record: Record) -> Result<Launch, Problem> {
     let container = &mut record.spec.container;
     for mode in [
-        &mut container.pid,
-        &mut container.ipc,
-        &mut container.uts,
-        &mut container.cgroup,
+        &mut *container.pid,
+        &mut *container.ipc,
+        &mut *container.uts,
+        &mut *container.cgroup,
     ] {
         if let NamespaceMode::Container(_) = mode {
             *mode = NamespaceMode::Private;

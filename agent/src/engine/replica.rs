@@ -39,7 +39,7 @@ pub(super) fn shown(shared: &Shared, record: &Record, node: &str) -> Container {
             name: Some(item.name()),
             container: own_container(shared, record),
             resources: spec.resources.clone(),
-            restart: spec.restart.clone(),
+            restart: spec.restart.clone().into_inner(),
             unless_stopped: false,
             volumes_from: Vec::new(),
             network: match spec.host_network {

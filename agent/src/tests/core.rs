@@ -375,7 +375,8 @@ async fn an_exit_while_no_agent_was_there_is_reported_and_acted_upon() {
     Arc::make_mut(&mut once.spec).restart = RestartPolicy {
         condition: gantry_model::spec::RestartCondition::None,
         ..RestartPolicy::default()
-    };
+    }
+    .into();
     agent.complete(vec![item(1), Item::Replica(once)]).await;
     agent.until_phase(1, Phase::Running).await;
     agent.until_phase(2, Phase::Running).await;

@@ -21,7 +21,7 @@ impl Policy {
     /// The policy of a spec.
     #[must_use]
     pub fn of(spec: &ServiceSpec) -> Self {
-        let mut restart = spec.restart.clone();
+        let mut restart = spec.restart.clone().into_inner();
         if let Some(limit) = spec.job.backoff_limit.filter(|_| spec.mode.is_job())
             && restart.max_attempts.is_none_or(|own| own >= limit)
         {

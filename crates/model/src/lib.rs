@@ -21,6 +21,7 @@ pub mod object;
 pub mod outline;
 pub mod phase;
 mod problem;
+mod rare;
 mod small_map;
 pub mod spec;
 mod tunnel;
@@ -32,6 +33,7 @@ pub use ids::{DataId, NodeId, ReplicaId, ServerId, ServiceId, SessionId, TokenId
 pub use image_ref::{Digest, ImageRefError, ImageReference};
 pub use names::{NAME_LENGTH_MAX, Name, NameError, QualifiedName};
 pub use problem::{Class, Problem};
+pub use rare::{Rare, Usual};
 pub use small_map::SmallMap;
 pub use tunnel::{Encryption, TunnelKey, TunnelTurn};
 pub use units::{ByteSize, DurationMs, MilliCpu, Timestamp, UnitError};

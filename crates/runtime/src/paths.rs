@@ -91,7 +91,7 @@ fn shared_memory(container: &ContainerSpec, peers: Peers, quiet: u64) -> Option<
         idmap: None,
         ..mounts::bind(target, target, mounts::PRIVATE, false)
     };
-    match &container.ipc {
+    match &*container.ipc {
         NamespaceMode::None => None,
         NamespaceMode::Host => Some(of_another(None)),
         NamespaceMode::Container(_) => {

@@ -90,8 +90,8 @@ pub fn random(name: &str, dice: &mut Dice) -> ServiceSpec {
     let version = dice.below(3).to_string();
     spec.container.environment.insert("VERSION".to_string(), Some(version));
     behave(&mut spec, dice);
-    spec.update = update(dice);
-    spec.rollback = update(dice);
+    spec.update = update(dice).into();
+    spec.rollback = update(dice).into();
     spec.resources.cpu_reservation = MilliCpu(dice.below(3) * 300);
     spec.resources.memory_reservation = ByteSize::mib(dice.below(3) * 256);
     wishes(&mut spec, name, dice);
@@ -285,7 +285,8 @@ pub fn nightly(dice: &mut Dice) -> ServiceSpec {
     spec.job = JobSpec {
         backoff_limit: Some(1),
         ..JobSpec::default()
-    };
+    }
+    .into();
     if dice.one_in(4) {
         let word = Some(Conduct::Crashes.word().to_string());
         spec.container.environment.insert(CONDUCT.to_string(), word);
@@ -319,7 +320,7 @@ fn update(dice: &mut Dice) -> UpdateConfig {
 pub fn healed(spec: &ServiceSpec) -> ServiceSpec {
     let mut healed = spec.clone();
     healed.container.environment.remove(CONDUCT);
-    healed.placement = Placement::default();
+    healed.placement = Placement::default().into();
     healed.resources = Resources::default();
     healed.ports.clear();
     healed.update.strategy = RolloutStrategy::Rolling;

@@ -93,7 +93,7 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
         spec.container.environment.insert(name.to_string(), value);
     }
     if let Some(update) = &edit.update {
-        spec.update = update.clone();
+        spec.update = update.clone().into();
     }
     let constraints = &mut spec.placement.constraints;
     constraints.retain(|constraint| !edit.constraints_remove.contains(constraint));

@@ -18,13 +18,14 @@ pub(crate) fn namespaces(service: &Cursor<'_>, container: &mut ContainerSpec) {
     const HOST: (&str, Word) = ("host", Word::Host);
     const PRIVATE: (&str, Word) = ("private", Word::Private);
     let read = |key, words: &[(&str, Word)]| service.read(key, |at| mode(at, key, words)).unwrap_or_default();
-    container.pid = read("pid", &[HOST, PRIVATE]);
+    container.pid = read("pid", &[HOST, PRIVATE]).into();
     container.ipc = read(
         "ipc",
         &[PRIVATE, ("shareable", Word::Shareable), ("none", Word::None), HOST],
-    );
-    container.uts = read("uts", &[HOST, PRIVATE]);
-    container.cgroup = read("cgroup", &[HOST, PRIVATE]);
+    )
+    .into();
+    container.uts = read("uts", &[HOST, PRIVATE]).into();
+    container.cgroup = read("cgroup", &[HOST, PRIVATE]).into();
     container.userns = service.read("userns_mode", user_namespace).unwrap_or_default();
     if let Some(at) = service.get("isolation")
         && let Some(word) = some_text(&at)

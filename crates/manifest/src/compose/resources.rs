@@ -77,7 +77,8 @@ fn legacy(service: &Cursor<'_>) -> Resources {
         oom_kill_disable: service.read("oom_kill_disable", boolean).unwrap_or(false),
         block_io: service
             .read("blkio_config", |at| Some(block_io::block_io(at)))
-            .unwrap_or_default(),
+            .unwrap_or_default()
+            .into(),
         ..Resources::default()
     }
 }

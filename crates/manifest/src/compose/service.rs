@@ -88,10 +88,10 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> Draft {
         mode,
         container: container::container(at, &name, context),
         resources: resources::resources(at),
-        placement: deploy::placement(at, mode),
-        restart: restart.unwrap_or_default(),
-        update: from_deploy(deploy::update),
-        rollback: from_deploy(deploy::rollback),
+        placement: deploy::placement(at, mode).into(),
+        restart: restart.unwrap_or_default().into(),
+        update: from_deploy(deploy::update).into(),
+        rollback: from_deploy(deploy::rollback).into(),
         endpoint_mode: at
             .read("deploy", |deploy| Some(deploy::endpoint_mode(deploy)))
             .unwrap_or_default(),

@@ -144,7 +144,8 @@ fn job(at: &Cursor<'_>, spec: &mut ServiceSpec) {
         backoff_limit: at.read("backoff_limit", count),
         deadline: at.read("deadline", parsed),
         ttl: at.read("ttl", parsed),
-    };
+    }
+    .into();
 }
 
 /// `cron: "0 3 * * *"`, or a mapping.

@@ -136,7 +136,7 @@ services:
     assert_eq!(container.cdi_devices, ["vendor.com/net=one", "nvidia.com/gpu=all"]);
     assert_eq!(container.device_cgroup_rules, ["c 42:* rmw"]);
     assert_eq!(
-        (&container.pid, &container.ipc),
+        (&*container.pid, &*container.ipc),
         (&NamespaceMode::Host, &NamespaceMode::Shareable)
     );
     assert_eq!(container.userns, UserNamespace::Auto { size: Some(1000) });

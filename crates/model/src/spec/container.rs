@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{DataMount, HealthCheck, Mount};
-use crate::{ByteSize, DurationMs, SmallMap};
+use crate::{ByteSize, DurationMs, Rare, SmallMap};
 
 /// The default grace between the stop signal and SIGKILL, as in Docker and Swarm.
 pub const STOP_GRACE_DEFAULT: DurationMs = DurationMs::secs(10);
@@ -124,17 +124,17 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub device_cgroup_rules: Vec<String>,
     /// Which processes it sees.
-    #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
-    pub pid: NamespaceMode,
+    #[serde(default, skip_serializing_if = "Rare::is_usual")]
+    pub pid: Rare<NamespaceMode>,
     /// With whom it shares System V and POSIX memory.
-    #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
-    pub ipc: NamespaceMode,
+    #[serde(default, skip_serializing_if = "Rare::is_usual")]
+    pub ipc: Rare<NamespaceMode>,
     /// Whose host name it has.
-    #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
-    pub uts: NamespaceMode,
+    #[serde(default, skip_serializing_if = "Rare::is_usual")]
+    pub uts: Rare<NamespaceMode>,
     /// Which control groups it sees.
-    #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
-    pub cgroup: NamespaceMode,
+    #[serde(default, skip_serializing_if = "Rare::is_usual")]
+    pub cgroup: Rare<NamespaceMode>,
     /// Whose user ids it has.
     #[serde(default, skip_serializing_if = "UserNamespace::is_usual")]
     pub userns: UserNamespace,

@@ -6,11 +6,12 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Autoscale, Balance, Companion, CompanionRole, ContainerSpec, CronSpec, IngressRule, JobSpec, Placement, PolicyRule,
-    PortMode, PortSpec, RestartPolicy, Stateful, UpdateConfig,
+    Autoscale, Balance, Companion, CompanionRole, ContainerSpec, CronSpec, IngressRule, JobSpec, NamespaceMode,
+    Placement, PolicyRule, PortMode, PortSpec, RestartPolicy, Stateful, UpdateConfig,
 };
 use crate::net::Ipv4Net;
-use crate::{ByteSize, MilliCpu, Name, SmallMap};
+use crate::rare::usual;
+use crate::{ByteSize, MilliCpu, Name, Rare, SmallMap};
 
 /// What the user asked for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,16 +28,16 @@ pub struct ServiceSpec {
     pub resources: Resources,
     /// Where replicas may and should run.
     #[serde(default)]
-    pub placement: Placement,
+    pub placement: Rare<Placement>,
     /// What happens when a container ends by itself.
     #[serde(default)]
-    pub restart: RestartPolicy,
+    pub restart: Rare<RestartPolicy>,
     /// How a new revision is rolled out.
     #[serde(default)]
-    pub update: UpdateConfig,
+    pub update: Rare<UpdateConfig>,
     /// How a rollback is rolled out.
     #[serde(default)]
-    pub rollback: UpdateConfig,
+    pub rollback: Rare<UpdateConfig>,
     /// How the service's name resolves.
     #[serde(default)]
     pub endpoint_mode: EndpointMode,
@@ -71,8 +72,8 @@ pub struct ServiceSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revisions_kept: Option<std::num::NonZeroU8>,
     /// Limits of a job.
-    #[serde(default, skip_serializing_if = "JobSpec::is_default")]
-    pub job: JobSpec,
+    #[serde(default, skip_serializing_if = "Rare::is_usual")]
+    pub job: Rare<JobSpec>,
     /// The job is run by the clock, each run as a job of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cron: Option<Box<CronSpec>>,
@@ -87,8 +88,10 @@ pub struct ServiceSpec {
     pub ingress: Vec<IngressRule>,
 }
 
-// With the counts of an `Arc` it fills a block of 1,792 bytes; what is large and mostly absent lies in a box.
-const _: () = assert!(size_of::<ServiceSpec>() <= 1776);
+usual!(BlockIo, JobSpec, NamespaceMode, Placement, RestartPolicy, UpdateConfig);
+
+// With the counts of an `Arc` it fills a block of 1,280 bytes; what is large and mostly absent lies in a box.
+const _: () = assert!(size_of::<ServiceSpec>() <= 1264);
 
 impl ServiceSpec {
     /// All containers of a replica, the service's own first.
@@ -270,8 +273,8 @@ pub struct Resources {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub oom_kill_disable: bool,
     /// Disk input and output.
-    #[serde(default, skip_serializing_if = "BlockIo::is_default")]
-    pub block_io: BlockIo,
+    #[serde(default, skip_serializing_if = "Rare::is_usual")]
+    pub block_io: Rare<BlockIo>,
     /// Huge pages by size, such as `2MB`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hugetlb_limits: BTreeMap<String, ByteSize>,
@@ -297,7 +300,7 @@ impl Resources {
             memory_swap_limit: changes.memory_swap_limit.or(self.memory_swap_limit),
             memory_swappiness: changes.memory_swappiness.or(self.memory_swappiness),
             oom_kill_disable: given(changes.oom_kill_disable, self.oom_kill_disable),
-            block_io: self.block_io.changed(changes.block_io),
+            block_io: self.block_io.into_inner().changed(changes.block_io.into_inner()).into(),
             hugetlb_limits: extended(self.hugetlb_limits, changes.hugetlb_limits),
         }
     }

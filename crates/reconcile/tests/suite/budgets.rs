@@ -21,7 +21,8 @@ fn with_budget(nodes: usize, count: u32, allowed: Amount) -> (World, Vec<NodeId>
         failure_action: FailureAction::Pause,
         progress_deadline: DurationMs::secs(120),
         ..UpdateConfig::default()
-    };
+    }
+    .into();
     let id = world.apply_spec("web", spec);
     world.rounds(6);
     assert_eq!(world.endpoints(id).len(), count as usize);

@@ -14,7 +14,7 @@ fn job(completions: u32, limits: JobSpec) -> ServiceSpec {
         completions,
         parallelism: 0,
     });
-    spec.job = limits;
+    spec.job = limits.into();
     spec
 }
 

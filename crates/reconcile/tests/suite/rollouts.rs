@@ -18,8 +18,8 @@ fn quick() -> UpdateConfig {
 
 fn updated(world: &mut World, count: u32, update: UpdateConfig) -> ServiceId {
     let mut spec = replicated(count);
-    spec.update = update.clone();
-    spec.rollback = quick();
+    spec.update = update.clone().into();
+    spec.rollback = quick().into();
     let id = world.apply_spec("web", spec.clone());
     world.rounds(6);
     assert!(converged(&world.state, id).done);
@@ -357,7 +357,7 @@ fn a_replica_lost_in_a_paused_rollout_comes_back_with_the_revision_it_had() {
 fn a_global_service_is_rolled_out_node_by_node() {
     let (mut world, nodes) = World::with_nodes(3);
     let mut spec = plain(Mode::Global);
-    spec.update = quick();
+    spec.update = quick().into();
     let id = world.apply_spec("web", spec.clone());
     world.rounds(6);
     world.edit_node(nodes[0], |node| node.status = gantry_model::object::NodeStatus::Down);

@@ -21,8 +21,8 @@ fn quick() -> UpdateConfig {
 fn updating(count: u32, update: UpdateConfig) -> (World, ServiceId) {
     let (mut world, _) = World::with_nodes(3);
     let mut spec = replicated(count);
-    spec.update = update;
-    spec.rollback = quick();
+    spec.update = update.into();
+    spec.rollback = quick().into();
     let id = world.apply_spec("web", spec.clone());
     world.rounds(6);
     assert!(converged(&world.state, id).done);
@@ -186,7 +186,7 @@ fn green_that_is_superseded_makes_room_for_the_next() {
     world.rounds(20);
     let mut spec = (*world.state.service(id).expect("it exists").spec).clone();
     spec.restart_generation += 1;
-    spec.update = quick();
+    spec.update = quick().into();
     world.apply_spec("web", spec);
     world.rounds(30);
     assert!(world.endpoints(id).iter().all(|one| one.revision == 3));
@@ -372,7 +372,8 @@ fn without_room_for_both_a_blue_green_rollout_leaves_the_old_replicas_be() {
         strategy: RolloutStrategy::BlueGreen { hold: None },
         failure_action: FailureAction::Rollback,
         ..quick()
-    };
+    }
+    .into();
     let id = world.apply_spec("web", spec.clone());
     world.rounds(6);
     spec.restart_generation += 1;

@@ -86,7 +86,8 @@ fn ordered_slots_are_rolled_out_from_the_highest_down() {
         monitor: DurationMs::ZERO,
         delay: DurationMs::secs(100),
         ..UpdateConfig::default()
-    };
+    }
+    .into();
     let id = world.apply_spec("db", spec.clone());
     world.rounds(30);
     spec.restart_generation += 1;

@@ -23,10 +23,10 @@ fn namespaces_of_the_node_are_shared_where_asked_for() {
     let mut lab = Lab::script(
         "for n in pid ipc uts cgroup net; do readlink /proc/self/ns/$n; done; ls -d /proc/[0-9]* 2>/dev/null | wc -l",
     );
-    lab.container.pid = NamespaceMode::Host;
-    lab.container.ipc = NamespaceMode::Host;
-    lab.container.uts = NamespaceMode::Host;
-    lab.container.cgroup = NamespaceMode::Host;
+    lab.container.pid = NamespaceMode::Host.into();
+    lab.container.ipc = NamespaceMode::Host.into();
+    lab.container.uts = NamespaceMode::Host.into();
+    lab.container.cgroup = NamespaceMode::Host.into();
     let (_, output) = lab.run();
     for name in ["pid", "ipc", "uts", "cgroup"] {
         assert!(output.contains(&own(name)), "{name} is not shared:\n{output}");
@@ -51,7 +51,7 @@ fn one_that_shares_the_nodes_processes_still_ends_as_a_whole() {
         return;
     }
     let mut lab = Lab::script("(trap '' TERM HUP; sleep 1000) & setsid sleep 1000 & echo ready; exit 3");
-    lab.container.pid = NamespaceMode::Host;
+    lab.container.pid = NamespaceMode::Host.into();
     let (exit, _) = lab.run();
     assert_eq!(exit.code, 3);
     let procs = lab.cgroup_file("pids/cgroup.procs", "cgroup.procs");
@@ -71,9 +71,9 @@ fn namespaces_of_another_container_are_joined() {
     first.wait_for_output("ready");
     let mut second = Lab::script("hostname; cat /dev/shm/file; ps | grep -c 'sleep 100[0]'; echo $$");
     let named = NamespaceMode::Container("first".to_string());
-    second.container.pid = named.clone();
-    second.container.ipc = named.clone();
-    second.container.uts = named;
+    second.container.pid = named.clone().into();
+    second.container.ipc = named.clone().into();
+    second.container.uts = named.into();
     let refused = second.try_start().map(|(launched, _)| launched);
     assert!(matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains("'first'")));
     second.options.peers = Peers {
@@ -199,7 +199,7 @@ fn names_paths_and_profiles() {
     );
     lab.container.domainname = Some("example.org".to_string());
     lab.container.system_paths_unconfined = true;
-    lab.container.ipc = NamespaceMode::None;
+    lab.container.ipc = NamespaceMode::None.into();
     let (_, output) = lab.run();
     assert!(
         output.starts_with("example.org\nopen\n") && output.contains("No such file"),

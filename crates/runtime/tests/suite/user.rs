@@ -80,8 +80,8 @@ fn a_container_with_its_own_ids_is_nobody_on_the_node() {
     lab.container.cap_add = vec!["ALL".to_string()];
     lab.container.seccomp_unconfined = true;
     lab.container.system_paths_unconfined = true;
-    lab.container.pid = gantry_model::spec::NamespaceMode::Host;
-    lab.container.uts = gantry_model::spec::NamespaceMode::Host;
+    lab.container.pid = gantry_model::spec::NamespaceMode::Host.into();
+    lab.container.uts = gantry_model::spec::NamespaceMode::Host.into();
     lab.network = Network::Host;
     let host = lab.path("host");
     fs::create_dir(&host).expect("folder");

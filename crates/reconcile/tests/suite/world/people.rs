@@ -22,10 +22,10 @@ pub fn plain(mode: Mode) -> ServiceSpec {
             ..ContainerSpec::default()
         },
         resources: Resources::default(),
-        placement: Placement::default(),
-        restart: RestartPolicy::default(),
-        update: UpdateConfig::default(),
-        rollback: UpdateConfig::default(),
+        placement: Placement::default().into(),
+        restart: RestartPolicy::default().into(),
+        update: UpdateConfig::default().into(),
+        rollback: UpdateConfig::default().into(),
         endpoint_mode: EndpointMode::Vip,
         ports: Vec::new(),
         expose: Vec::new(),
@@ -55,8 +55,8 @@ pub fn random_spec(dice: &mut Dice) -> ServiceSpec {
         _ => Mode::GlobalJob,
     };
     let mut spec = plain(mode);
-    spec.update = random_update(dice);
-    spec.rollback = random_update(dice);
+    spec.update = random_update(dice).into();
+    spec.rollback = random_update(dice).into();
     spec.resources.cpu_reservation = MilliCpu(dice.below(3) * 100);
     spec.resources.memory_reservation = ByteSize::mib(dice.below(3) * 64);
     if dice.one_in(4) {

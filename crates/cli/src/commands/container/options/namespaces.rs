@@ -41,14 +41,15 @@ impl NamespaceOptions {
             Some(text) => mode(option, text, words),
             None => Ok(NamespaceMode::Private),
         };
-        container.pid = read("--pid", &self.pid, &["host", "container", "private"])?;
+        container.pid = read("--pid", &self.pid, &["host", "container", "private"])?.into();
         container.ipc = read(
             "--ipc",
             &self.ipc,
             &["private", "shareable", "none", "host", "container"],
-        )?;
-        container.uts = read("--uts", &self.uts, &["host", "private"])?;
-        container.cgroup = read("--cgroupns", &self.cgroupns, &["host", "private"])?;
+        )?
+        .into();
+        container.uts = read("--uts", &self.uts, &["host", "private"])?.into();
+        container.cgroup = read("--cgroupns", &self.cgroupns, &["host", "private"])?.into();
         container.userns = self.userns.as_deref().map_or(Ok(UserNamespace::Usual), userns)?;
         let mut network = network(&self.network)?;
         let Some(alias) = self.network_alias.first() else {

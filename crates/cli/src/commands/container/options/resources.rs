@@ -125,7 +125,7 @@ impl ResourceOptions {
             cpu_period_us: self.cpu_period,
             cpu_rt_runtime_us: self.cpu_rt_runtime,
             cpu_rt_period_us: self.cpu_rt_period,
-            block_io: self.block_io()?,
+            block_io: self.block_io()?.into(),
             ..Resources::default()
         })
     }

@@ -21,9 +21,9 @@ use nix::sys::socket::{Backlog, listen};
 use rustls::server::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
+use tokio_rustls::{Accept, LazyConfigAcceptor, StartHandshake};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -155,28 +155,42 @@ async fn receive(stream: TcpStream, remote: SocketAddr, permit: OwnedSemaphorePe
         let turn = tokio::time::timeout(HANDSHAKE_TIMEOUT, shared.handshakes.clone().acquire_owned());
         let turn = turn.await.ok()?.ok()?;
         drop(permit);
-        return Box::pin(connection(begun, remote, turn, shared)).await;
+        return Box::pin(connection(finish(begun, &shared), remote, turn, shared)).await;
     };
     drop(permit);
     // A socket wakes the threads that it is known to.
-    let (accepted, stream, theirs) = (begun.accepted, begun.io.into_std().ok()?, shared.clone());
+    let (accepted, stream, theirs) = (Box::new(begun.accepted), begun.io.into_std().ok()?, shared.clone());
     let permit = crowd.turn().await?;
     shared.spawn(crowd.threads(), async move {
-        let begun = StartHandshake::from_parts(accepted, TcpStream::from_std(stream).ok()?);
-        connection(begun, remote, permit, theirs).await
+        let rest = finish(
+            StartHandshake::from_parts(*accepted, TcpStream::from_std(stream).ok()?),
+            &theirs,
+        );
+        connection(rest, remote, permit, theirs).await
     });
     Some(())
 }
 
+/// The rest of a handshake, and word of credentials that replace those which it uses.
+type Finishing = (Box<Accept<TcpStream>>, watch::Receiver<u64>);
+
+/// In a box, as the stream is afterwards: each takes more than a kilobyte, and a future has room for all that it ever holds.
+fn finish(begun: StartHandshake<TcpStream>, shared: &Shared) -> Finishing {
+    // Subscribed before the handshake takes the credentials, so that no replacement falls in between.
+    let replacements = shared.credentials.replacements();
+    (
+        Box::new(begun.into_stream(shared.credentials.server_config())),
+        replacements,
+    )
+}
+
 async fn connection(
-    begun: StartHandshake<TcpStream>,
+    (rest, mut replacements): Finishing,
     remote: SocketAddr,
     permit: OwnedSemaphorePermit,
     shared: Shared,
 ) -> Option<()> {
-    // Subscribed before the handshake takes the credentials, so that no replacement falls in between.
-    let mut replacements = shared.credentials.replacements();
-    let stream = handshake(remote, begun.into_stream(shared.credentials.server_config())).await?;
+    let stream = Box::new(handshake(remote, rest).await?);
     drop(permit);
     let caller = caller(&stream, remote)?;
     let _ended = caller.ended.clone().drop_guard();
@@ -239,7 +253,7 @@ fn age_max(caller: &Caller) -> Duration {
 }
 
 async fn serve_connection(
-    stream: TlsStream<TcpStream>,
+    stream: Box<TlsStream<TcpStream>>,
     caller: Caller,
     router: axum::Router,
     retired: impl Future<Output = &'static str>,

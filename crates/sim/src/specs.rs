@@ -147,7 +147,7 @@ fn wishes(spec: &mut ServiceSpec, name: &str, dice: &mut Dice) {
         };
         spec.ports.push(PortSpec {
             target: 80,
-            published: Some(8000 + (name.len() as u16)),
+            published: Some(8000 + (name.len() as u16)).filter(|_| !dice.one_in(3)),
             published_last: None,
             protocol: Protocol::Tcp,
             mode,

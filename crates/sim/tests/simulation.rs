@@ -60,7 +60,7 @@ fn defects_that_are_put_in_are_found() {
         (Plant::Unfenced, "exclusive", 20),
         (Plant::Forgetful, "placement", 30),
         (Plant::NoFence, "surge", 10),
-        (Plant::StaleNode, "linearizable", 850),
+        (Plant::StaleNode, "linearizable", 600),
         (Plant::AllAtOnce, "budget", 0),
         (Plant::Hasty, "exclusive", 0),
     ];

@@ -130,7 +130,9 @@ impl Machine {
 
     pub fn try_command(&self, line: &str) -> io::Result<std::process::Output> {
         let words: Vec<String> = line.split_whitespace().map(str::to_string).collect();
-        self.run(move || async move { Command::new(&words[0]).args(&words[1..]).output() })
+        // Not on the machine's own thread, whose node would stand still meanwhile. Threads that it starts have its namespaces.
+        let run = move || Command::new(&words[0]).args(&words[1..]).output();
+        self.run(move || async move { tokio::task::spawn_blocking(run).await? })
     }
 
     pub fn ip(&self, line: &str) -> String {
@@ -727,10 +729,7 @@ pub fn a_black_hole_is_found(lab: &mut Lab, overhead: std::ops::RangeInclusive<u
     lab.narrow(&lab.nodes[1], BYTES);
     let _kept: Vec<_> = lab.nodes.iter().map(Node::keep).collect();
     let is_right = |mtu| overhead.contains(&BYTES.saturating_sub(mtu));
-    // A search takes a dozen rounds in a row that are answered in time, which a busy emulated machine seldom has.
-    eventually_within(DurationMs(3 * SETTLE_MAX.0), "the right MTU", || {
-        lab.nodes[0].mtu_to(2).is_some_and(is_right)
-    });
+    eventually("the right MTU", || lab.nodes[0].mtu_to(2).is_some_and(is_right));
     // By UDP: what TCP sends is not cut into packets between links that are no real ones.
     let ask = |to: SocketAddr| async move {
         let socket = UdpSocket::bind("[::]:0").await?;
@@ -749,12 +748,8 @@ pub fn a_black_hole_is_found(lab: &mut Lab, overhead: std::ops::RangeInclusive<u
 }
 
 /// Waits until the condition holds.
-pub fn eventually(what: &str, condition: impl FnMut() -> bool) {
-    eventually_within(SETTLE_MAX, what, condition);
-}
-
-fn eventually_within(most: DurationMs, what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = System.monotonic().0 + most.0;
+pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = System.monotonic().0 + SETTLE_MAX.0;
     while !condition() {
         assert!(System.monotonic().0 < deadline, "{what} did not come about");
         // Leaves the processor to what is waited for.

@@ -30,7 +30,10 @@ fn requests_go_by_host_and_path() {
 #[test]
 fn a_replica_sees_the_request_and_who_made_it() {
     let (port, replicas) = replicas(1);
-    let rig = Rig::new(|_| {});
+    let rig = Rig::new(|config| {
+        config.limits.idle_timeout = super::rig::PATIENCE;
+        config.limits.fresh_enough = super::rig::PATIENCE;
+    });
     rig.apply(&[service(vec![rule("*", "/", port)], &[1])]);
     let mut client = rig.client();
     let request = "POST /a/../b?q=%20 HTTP/1.1\r\nHost: shop:8080\r\nX-Forwarded-For: 6.6.6.6\r\nConnection: x-mine\r\n\
@@ -180,8 +183,7 @@ fn limits_of_a_rule_hold() {
     let rig = Rig::new(|_| {});
     let mut limited = rule("*", "/", port);
     limited.body_max = Some(ByteSize(4));
-    limited.timeout = DurationMs(200);
-    rig.apply(&[service(vec![limited], &[1])]);
+    rig.apply(&[service(vec![limited.clone()], &[1])]);
     let send = |request: &str| rig.client().ask(request).map(|answer| answer.status);
     assert_eq!(
         send("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nabcde"),
@@ -194,6 +196,8 @@ fn limits_of_a_rule_hold() {
         send("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\nabcd"),
         Some(200)
     );
+    limited.timeout = DurationMs(200);
+    rig.apply(&[service(vec![limited], &[1])]);
     assert_eq!(send("GET /never HTTP/1.1\r\nhost: a\r\n\r\n"), Some(504));
 }
 
@@ -276,7 +280,10 @@ fn who_has_connected_when_the_ingress_ends_is_answered() {
         scope.spawn(|| rig.runtime.block_on(rig.ingress.drain(super::rig::PATIENCE)));
         until("it listens no more", || rig.report().http.is_none());
         for client in &mut clients {
-            let answer = client.ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n");
+            client.send("GET / HTTP/1.1\r\nhost: a\r\n\r\n");
+        }
+        for client in &mut clients {
+            let answer = client.answer(false);
             assert_eq!(answer.map(|answer| answer.status), Some(200));
         }
     });

@@ -12,7 +12,7 @@ fn a_container_is_created_started_killed_and_deleted() {
     let Some(lab) = Lab::new() else { return };
     let container = lab.create(
         "web",
-        "echo started; trap 'exit 7' TERM; while :; do sleep 0.01; done",
+        "trap 'exit 7' TERM; echo started; while :; do sleep 0.01; done",
         |_| {},
     );
     assert_eq!(lab.status("web"), "created");

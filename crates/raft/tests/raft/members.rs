@@ -21,7 +21,10 @@ async fn one_server_grows_to_three_and_the_first_leaves_under_load() {
     }
     writer.await.unwrap();
     let third = cluster.server(id(3));
-    assert_eq!(third.members().voters().count(), 3);
+    eventually("the newest to know of its promotion", || async {
+        (third.members().voters().count() == 3).then_some(())
+    })
+    .await;
     // The leader itself, asked of another: it hands over first.
     third.remove(id(1)).await.unwrap();
     cluster.stop(id(1)).await;

@@ -74,7 +74,7 @@ async fn a_server_of_another_cluster_is_final_unless_another_may_come_up() {
     let (ours, theirs) = (authority(), authority());
     let running = server(&theirs).await;
     let patience = Patience {
-        limit: DurationMs(300),
+        limit: DurationMs::secs(3),
         tell: |_| {
             TOLD.fetch_add(1, Ordering::Relaxed);
         },

@@ -1,6 +1,7 @@
 //! Start, end, adoption, deletion: what happens to a container whatever happens to its agent.
 
 use std::fs;
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use crate::many::is_gone;
@@ -269,8 +270,19 @@ fn a_container_does_not_outlive_its_lease() {
     assert!(refused.to_string().contains("the node has lost its lease"), "{refused}");
 
     renew(1_500);
-    let (_, handle) = lab.start();
-    lab.wait_for_output("ready");
+    let handle = std::thread::scope(|scope| {
+        // However long the start takes.
+        let (_starting, started) = std::sync::mpsc::channel::<()>();
+        let is_starting = move || started.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout);
+        scope.spawn(move || {
+            while is_starting() {
+                renew(1_500);
+            }
+        });
+        let (_, handle) = lab.start();
+        lab.wait_for_output("ready");
+        handle
+    });
     let until_ms = renew(2_500);
     let exit = handle.wait_timeout(DEADLINE).expect("waits").expect("it is killed");
     assert_eq!(exit.code, 137);

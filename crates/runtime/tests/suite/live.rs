@@ -24,9 +24,10 @@ fn a_paused_container_stands_still_and_goes_on() {
     assert!(!handle.is_paused().expect("state"));
     handle.pause().expect("pauses");
     assert!(handle.is_paused().expect("state"));
-    let stopped = lab.records().len();
-    // The group says that it is frozen only once every process is.
-    assert_eq!(lab.records().len(), stopped);
+    // The group says that it is frozen only once every process is. Its shim is not, and may still log a line.
+    let (counted, stopped) = (count(), lab.records().len());
+    std::thread::sleep(std::time::Duration::from_millis(20));
+    assert_eq!(count(), counted);
     handle.resume().expect("resumes");
     eventually("more output", || (lab.records().len() > stopped + 5).then_some(()));
     handle.pause().expect("pauses");

@@ -13,7 +13,7 @@ use gantry_model::object::{
 use gantry_model::spec::{
     Acme, Application, CanaryStep, ContainerSpec, CronSpec, DataKind, DataMount, DataSpec, HostPattern, IngressRule,
     IngressTls, Mode, Mount, MountKind, NetworkAttachment, NetworkSpec, PathPattern, RolloutStrategy, SecretRef,
-    ServiceSpec, VolumeSpec,
+    ServiceSpec, StartOrder, Stateful, VolumeSpec,
 };
 use gantry_model::{Bytes64, Class, Name, NodeId, Problem, Timestamp};
 use gantry_state::{Object, Op, Outcome, State, Transaction};
@@ -536,4 +536,17 @@ fn a_certificate_is_due_again_when_it_is_to_be_renewed_and_its_users_get_the_nex
     let retry_at = cluster.service("web").certificates.retry_at.expect("it is tried again");
     assert_eq!(due(&cluster, retry_at.0 - 1), [], "the next try waits");
     assert_eq!(due(&cluster, retry_at.0), [first]);
+}
+
+/// The leader would count on the node to end a replica that it was never told to be exclusive.
+#[test]
+fn a_service_that_becomes_exclusive_gets_new_replicas() {
+    let mut cluster = Cluster::new();
+    let mut apply = |exclusive| {
+        let start = StartOrder::Parallel;
+        let stateful = Some(Stateful { start, exclusive });
+        cluster.apply(&application(&[("db", ServiceSpec { stateful, ..spec() })]))
+    };
+    apply(false);
+    assert_eq!(apply(true), ["db"]);
 }

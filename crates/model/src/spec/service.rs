@@ -171,6 +171,8 @@ impl ServiceSpec {
             || self.companions != other.companions
             || self.resources != other.resources
             || self.restart != other.restart
+            // A container is bound to its node's lease when it starts.
+            || self.is_exclusive() != other.is_exclusive()
             || self.restart_generation != other.restart_generation
             || std::mem::discriminant(&self.mode) != std::mem::discriminant(&other.mode)
             || attached(self) != attached(other)

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use gantry_model::assignment::{NodeItem, PeerItem, ServiceItem};
 use gantry_model::object::DataRecord;
-use gantry_model::spec::Autoscale;
 use gantry_model::{DataId, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
 use tokio::sync::{Notify, watch};
@@ -64,10 +63,7 @@ impl Surroundings {
     /// Of a set.
     #[must_use]
     pub fn of(set: &AssignmentSet) -> Self {
-        let measured = set.replicas().filter(|replica| {
-            let autoscale = replica.spec.autoscale.as_deref();
-            autoscale.is_some_and(Autoscale::measures_replicas)
-        });
+        let measured = set.replicas().filter(|replica| replica.spec.is_measured());
         Self {
             node: set.node().cloned(),
             data: Arc::clone(set.data()),

@@ -421,6 +421,9 @@ fn a_service_is_scaled_by_what_it_uses(cluster: &Cluster) {
     cpus: 0.1
     x-gantry: { autoscale: { min: 1, max: 2, cpu: "0.02" } }
 "#;
+    // What runs already is measured from then on.
+    let (fixed, _) = services.split_once("    x-gantry").expect("it is the last line");
+    let _ = apply(cluster, "scale", fixed, &["--wait"]).ok();
     let _ = apply(cluster, "scale", services, &["--wait"]).ok();
     let _ = cluster.until_ready("busy", 2);
     let why = cluster.gantry(&["explain", "busy"]).ok();

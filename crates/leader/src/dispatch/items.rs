@@ -110,6 +110,8 @@ pub fn affected(state: &State, node: NodeId, change: &Change, keys: &mut BTreeSe
             }
             Object::Service(service) => {
                 keys.insert(ItemKey::Service(service.id));
+                let own = replicas_on(state, node).filter(|replica| replica.service == service.id);
+                keys.extend(own.map(|replica| ItemKey::Replica(replica.id)));
                 keys.extend(ingress::secrets(service).map(ItemKey::Data));
             }
             Object::Replica(replica) => {

@@ -168,7 +168,7 @@ impl Routes {
         match objects {
             (Some(Object::Replica(_)), _) | (_, Some(Object::Replica(_))) => self.note_replica(state, change, news),
             (Some(Object::Service(one)), _) | (_, Some(Object::Service(one))) => {
-                self.note_service(one.id, change, news)
+                self.note_service(state, one.id, change, news)
             }
             (Some(Object::Node(node)), _) | (_, Some(Object::Node(node))) => {
                 let pending = news.of(node.id);
@@ -224,13 +224,21 @@ impl Routes {
         }
     }
 
-    fn note_service(&mut self, id: ServiceId, change: &Change, news: &mut News) {
+    fn note_service(&mut self, state: &State, id: ServiceId, change: &Change, news: &mut News) {
         let (before, after) = (service_in(&change.before), service_in(&change.after));
         news.services.insert(id);
         for service in [before, after].into_iter().flatten() {
             news.everyone.extend(ingress::secrets(service).map(ItemKey::Data));
             if is_routed_everywhere(service) {
                 news.everyone.insert(ItemKey::Service(id));
+            }
+        }
+        if before
+            .zip(after)
+            .is_some_and(|(before, after)| before.spec.is_measured() != after.spec.is_measured())
+        {
+            for (replica, node) in state.replicas_of(id).filter_map(|one| Some((one.id, one.node?))) {
+                news.of(node).keys.insert(ItemKey::Replica(replica));
             }
         }
         if before

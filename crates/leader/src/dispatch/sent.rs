@@ -6,9 +6,8 @@
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-use gantry_model::assignment::{Endpoint, Item, ItemKey, ServiceItem};
+use gantry_model::assignment::{Endpoint, Item, ItemKey, ReplicaItem, ServiceItem};
 use gantry_model::id_map::{IdHasher, mix};
-use gantry_model::phase::Desired;
 use gantry_model::{ServiceId, SmallMap};
 
 /// An item as it is to be sent.
@@ -24,13 +23,17 @@ impl Made {
     /// Looks at an item.
     pub fn new(item: Item) -> Self {
         let print = match &item {
-            // Nothing else of a replica's item ever changes.
-            Item::Replica(replica) => replica.desired as u64,
+            Item::Replica(replica) => mark(replica).into(),
             Item::Peer(_) | Item::Node(_) | Item::Service(_) | Item::Data(_) => fingerprint(&item),
         };
         let item = Arc::new(item);
         Self { item, print }
     }
+}
+
+/// All of a replica's item that changes in a way that matters to its agent.
+fn mark(replica: &ReplicaItem) -> u8 {
+    replica.desired as u8 | u8::from(replica.spec.is_measured()) << 7
 }
 
 /// Of 64 bits: that a node is not told of a change because two contents have the same one happens less often than a disk loses it.
@@ -99,8 +102,8 @@ pub enum Need {
 /// See the module.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// By the bytes of the id, which need no padding.
-    replicas: SmallMap<[u8; 8], Desired>,
+    /// Their [`mark`]s by the bytes of the id, which need no padding.
+    replicas: SmallMap<[u8; 8], u8>,
     services: SmallMap<ServiceId, u64>,
     /// The node itself, configs and secrets.
     others: SmallMap<ItemKey, u64>,
@@ -116,7 +119,7 @@ impl Sent {
         let is_new = match made.item.as_ref() {
             Item::Peer(_) => true,
             Item::Replica(replica) => {
-                self.replicas.insert(replica.id.0.to_be_bytes(), replica.desired) != Some(replica.desired)
+                self.replicas.insert(replica.id.0.to_be_bytes(), mark(replica)) != Some(mark(replica))
             }
             Item::Service(service) => match self.services.insert(service.id, print) {
                 Some(former) if former != print => return Need::ChangeFrom(former),

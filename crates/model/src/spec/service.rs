@@ -181,6 +181,12 @@ impl ServiceSpec {
             || self.ports.iter().any(|port| port.moved_in(&other.ports).is_some())
     }
 
+    /// Whether agents have to measure its replicas.
+    #[must_use]
+    pub fn is_measured(&self) -> bool {
+        self.autoscale.as_deref().is_some_and(Autoscale::measures_replicas)
+    }
+
     /// Whether replicas have named volumes whose files are on one node alone.
     #[must_use]
     pub fn has_files_on_a_node(&self) -> bool {

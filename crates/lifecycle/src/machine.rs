@@ -246,6 +246,9 @@ impl Machine {
 
     fn on_start_failed(&mut self, failure: Failure, now: Timestamp) -> Vec<Action> {
         match self.state {
+            State::Starting { .. } if self.policy.counts_starts => {
+                self.after_end(true, &failure.reason, DurationMs::ZERO, now)
+            }
             State::Starting { failures } => self.try_again_or_reject(failures, failure, now),
             _ => vec![],
         }

@@ -9,6 +9,10 @@ use serde::{Deserialize, Serialize};
 pub struct Policy {
     /// Whether exit status 0 is the goal.
     pub is_job: bool,
+    /// A first start that fails, as by an init container, is a failure like any other: a job's back-off limit counts it, as in Kubernetes.
+    /// Otherwise the replica is rejected, and tried elsewhere without end.
+    #[serde(default)]
+    pub counts_starts: bool,
     /// What happens when the container ends by itself.
     pub restart: RestartPolicy,
     /// Time between the stop signal and SIGKILL.
@@ -22,7 +26,8 @@ impl Policy {
     #[must_use]
     pub fn of(spec: &ServiceSpec) -> Self {
         let mut restart = spec.restart.clone().into_inner();
-        if let Some(limit) = spec.job.backoff_limit.filter(|_| spec.mode.is_job())
+        let limit = spec.job.backoff_limit.filter(|_| spec.mode.is_job());
+        if let Some(limit) = limit
             && restart.max_attempts.is_none_or(|own| own >= limit)
         {
             // One more failure, and the job has failed: the leader would hear of it too late to keep the container from starting again.
@@ -31,6 +36,7 @@ impl Policy {
         }
         Self {
             is_job: spec.mode.is_job(),
+            counts_starts: limit.is_some(),
             restart,
             stop_grace: spec.container.stop_grace(),
             health: spec.container.healthcheck.as_deref().cloned(),

@@ -2,7 +2,7 @@
 
 use gantry_lifecycle::{Action, Event, Failure, Found, KILL_AGAIN, Machine, Policy, State};
 use gantry_model::phase::{Desired, Exit, Health, Phase};
-use gantry_model::spec::{HealthCheck, HealthTest, RestartCondition, RestartPolicy};
+use gantry_model::spec::{HealthCheck, HealthTest, Mode, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Timestamp};
 
 /// A machine, its clock, and everything it asked for.
@@ -77,6 +77,7 @@ impl Life {
 fn policy() -> Policy {
     Policy {
         is_job: false,
+        counts_starts: false,
         restart: RestartPolicy::default(),
         stop_grace: DurationMs::secs(10),
         health: None,
@@ -233,6 +234,31 @@ fn a_job_completes_with_exit_status_0_whatever_its_restart_condition() {
     assert_eq!(life.phase(), Phase::Running, "its address is not free yet");
     life.step(Event::Released);
     assert_eq!((life.phase(), life.message()), (Phase::Completed, "exit status 0"));
+}
+
+#[test]
+fn a_job_with_a_limit_has_failed_when_it_did_not_start_so_often() {
+    let mut spec = ServiceSpec {
+        mode: Mode::GlobalJob,
+        ..ServiceSpec::default()
+    };
+    spec.job.backoff_limit = Some(1);
+    let mut life = Life::new(Policy::of(&spec));
+    for _ in 0..2 {
+        life.step(Event::Prepared { image_health: None });
+        let failure = Failure {
+            reason: "init container setup: exit status 1".into(),
+            retryable: true,
+        };
+        let attempt = life.machine.attempt();
+        life.step(Event::StartFailed { attempt, failure });
+        if life.machine.wake_at().is_some() {
+            life.wake();
+        }
+    }
+    life.step(Event::Released);
+    assert_eq!((life.phase(), life.machine.observed().restarts), (Phase::Failed, 1));
+    assert_eq!(life.message(), "init container setup: exit status 1");
 }
 
 #[test]

@@ -24,6 +24,7 @@ fn policies() -> impl Strategy<Value = Policy> {
     (condition, attempts, 0u64..3, 0u64..2, any::<bool>(), health).prop_map(
         |(condition, max_attempts, grace, window, is_job, health)| Policy {
             is_job,
+            counts_starts: is_job && max_attempts.is_some(),
             restart: RestartPolicy {
                 condition,
                 max_attempts,

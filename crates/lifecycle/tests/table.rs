@@ -10,6 +10,7 @@ const NOW: Timestamp = Timestamp(100_000);
 fn policy() -> Policy {
     Policy {
         is_job: false,
+        counts_starts: false,
         restart: RestartPolicy::default(),
         stop_grace: DurationMs::secs(10),
         health: Some(HealthCheck {

@@ -10,7 +10,7 @@ use crate::event::{Action, Failure};
 const OUTPUT_LENGTH_MAX: usize = 256;
 
 impl Machine {
-    /// A container ended, or a start of one that has run before failed.
+    /// A container ended, or a start failed that counts as much.
     pub(super) fn after_end(&mut self, failed: bool, reason: &str, ran: DurationMs, now: Timestamp) -> Vec<Action> {
         self.observed.ready = false;
         if self.desired != Desired::Run {

@@ -8,6 +8,7 @@ use gantry_state::{Key, Op};
 
 use crate::draft::{Draft, Fate};
 use crate::plan::Wanted;
+use crate::stage;
 
 /// Ended replicas kept per slot, as in Swarm (`task-history-limit`); beyond them, one per node that rejected the present revision, and the
 /// one that says where the slot's data is.
@@ -24,6 +25,13 @@ fn reap_slots(draft: &mut Draft<'_>, wanted: &Wanted) {
     let remembered = draft.latest_rejected();
     for &slot in &wanted.slots {
         let replicas = draft.slot(slot);
+        if let [_, .., last] = replicas
+            && last.observed.phase.is_terminal()
+            && stage::was_stand_in(draft, last)
+            && !draft.locates_data(last)
+        {
+            draft.end(last, "it stood in until a promotion", Fate::Remove);
+        }
         let current = replicas
             .last()
             .filter(|last| last.desired == Desired::Run)

@@ -120,7 +120,7 @@ fn advance(draft: &mut Draft<'_>, slots: &[Slot], stored: &Rollout) -> Vec<(Slot
     let order = budget::order(draft.budget, stage::order(&config));
     let (from, to) = (rollout.from, rollout.to);
     let beyond = match draft.has_revision(from) {
-        true => stage::beyond(&rollout, &config, &progress),
+        true => stage::beyond(draft, &rollout, &config, &progress),
         false => Vec::new(),
     };
     if rollout != *stored {
@@ -129,7 +129,7 @@ fn advance(draft: &mut Draft<'_>, slots: &[Slot], stored: &Rollout) -> Vec<(Slot
     let goal = |slot: Slot, progress: Progress| match progress {
         Progress::Waiting { .. } if !selected.contains(&slot) => keep(draft, slot, to),
         Progress::InFlight if surplus.contains(&slot) => keep(draft, slot, to),
-        Progress::Fresh if beyond.contains(&slot) => Goal {
+        Progress::Fresh | Progress::InFlight if beyond.contains(&slot) => Goal {
             revision: from,
             replacing: None,
         },

@@ -71,7 +71,10 @@ pub(crate) fn settle(draft: &mut Draft<'_>, slot: Slot, goal: Goal) {
     let succeeded = placed.into_iter().any(|replica| replica.node.is_some());
     end_absent(draft, &crew.absent, goal, succeeded);
     match best(&crew.stayers, goal.revision) {
-        Some(keeper) => hand_over(draft, keeper, &crew.stayers, &leavers),
+        Some(keeper) => {
+            hand_over(draft, keeper, &crew.stayers, &leavers);
+            keep_blue(draft, keeper, replicas);
+        }
         None if leavers.is_empty() => fill(draft, slot, replicas, goal),
         None => replace(draft, slot, replicas, &leavers, goal),
     }
@@ -157,10 +160,30 @@ fn hand_over(draft: &mut Draft<'_>, keeper: &Replica, stayers: &[&Replica], leav
     let side_by_side = stage::is_side_by_side(draft.service, keeper.revision);
     let (taken_over, in_the_way) = (keeper.is_endpoint(), !side_by_side && stands_in_the_way(keeper));
     for leaver in leavers {
-        let free = taken_over || !leaver.replica.is_endpoint();
+        let is_needed = keeper.node.is_some() && is_needed_blue(draft, leaver.replica, keeper.revision);
+        let free = taken_over || !(leaver.replica.is_endpoint() || is_needed);
         if free || (in_the_way && would_make_room(draft, leaver.replica, keeper) && draft.may_disrupt(leaver.replica)) {
             draft.retire(leaver.replica, &leaver.reason, Fate::Stop);
         }
+    }
+}
+
+/// Whether it is to serve while the revision `green` is held, though it may not be ready just now.
+fn is_needed_blue(draft: &Draft<'_>, replica: &Replica, green: u32) -> bool {
+    !replica.held && stage::blue_beside(draft, green).is_some() && may_go_on(draft, replica)
+}
+
+/// A keeper that is held serves nobody: what served beside it is replaced when it is lost.
+fn keep_blue(draft: &mut Draft<'_>, keeper: &Replica, replicas: &[&Replica]) {
+    let is_alone = || replicas.iter().all(|one| one.id == keeper.id || !one.is_active());
+    if keeper.held
+        && keeper.node.is_some()
+        && is_alone()
+        && let Some(revision) = stage::blue_beside(draft, keeper.revision)
+    {
+        let blue: Vec<&Replica> = replicas.iter().copied().filter(|one| !one.held).collect();
+        let replacing = None;
+        fill(draft, keeper.slot, &blue, Goal { revision, replacing });
     }
 }
 
@@ -210,10 +233,15 @@ fn replace(draft: &mut Draft<'_>, slot: Slot, replicas: &[&Replica], leavers: &[
         }
         return;
     }
-    let verdict = verdict(replicas, goal, draft.view.now);
+    // A blue one that came later says nothing about how green has fared.
+    let is_held = stage::blue_beside(draft, goal.revision).is_some();
+    let history: Vec<&Replica> = replicas.iter().copied().filter(|one| one.held || !is_held).collect();
+    let verdict = verdict(&history, goal, draft.view.now);
     act(draft, slot, verdict, goal);
     for leaver in leavers.iter().filter(|leaver| !leaver.replica.is_endpoint()) {
-        if verdict == Verdict::Create || !leaver.stale {
+        // One without a node would be the third, beside the new green and one that is out of reach.
+        let is_needed = leaver.replica.node.is_some() && is_needed_blue(draft, leaver.replica, goal.revision);
+        if (verdict == Verdict::Create || !leaver.stale) && !is_needed {
             draft.retire(leaver.replica, &leaver.reason, Fate::Stop);
         }
     }

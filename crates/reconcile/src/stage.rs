@@ -6,7 +6,7 @@
 //! **Invariant:** a replica is held only while its rollout is in the stage that holds it.
 
 use gantry_model::DurationMs;
-use gantry_model::object::{Replica, Rollout, RolloutState, Service, Slot};
+use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
 use gantry_model::spec::{RolloutStrategy, UpdateConfig, UpdateOrder};
 use gantry_state::Op;
 
@@ -51,14 +51,28 @@ pub(crate) fn room(rollout: &Rollout, config: &UpdateConfig, slots: &[(Slot, Pro
         .saturating_sub(replaced)
 }
 
-/// Slots that are filled for the first time, as after scaling out, while so many are new already as the stage allows: they begin as those
-/// that wait, and are replaced when their turn comes.
-pub(crate) fn beyond(rollout: &Rollout, config: &UpdateConfig, slots: &[(Slot, Progress)]) -> Vec<Slot> {
-    let is_old = |progress: &Progress| matches!(progress, Progress::Fresh | Progress::Waiting { .. });
-    let new = slots.iter().filter(|(_, one)| !is_old(one)).count();
+/// Slots that are to be filled while so many are new already as the stage allows: for the first time, as after scaling out, or again after
+/// their old replica was ended by somebody else. They begin as those that wait, and are replaced when their turn comes.
+pub(crate) fn beyond(
+    draft: &Draft<'_>,
+    rollout: &Rollout,
+    config: &UpdateConfig,
+    slots: &[(Slot, Progress)],
+) -> Vec<Slot> {
+    let is_new =
+        |one: &&Replica| one.revision == rollout.to && (one.is_active() || one.created_at >= rollout.started_at);
+    let is_vacant = |(slot, progress): &&(Slot, Progress)| match progress {
+        Progress::Fresh => true,
+        Progress::InFlight => !draft.slot(*slot).iter().any(is_new),
+        Progress::Waiting { .. } | Progress::Held | Progress::Settled => false,
+    };
+    let (vacant, filled): (Vec<_>, Vec<_>) = slots.iter().partition(is_vacant);
+    let new = filled
+        .iter()
+        .filter(|(_, one)| !matches!(one, Progress::Waiting { .. }))
+        .count();
     let room = config.strategy.share(rollout.stage, slots.len()).saturating_sub(new);
-    let fresh = slots.iter().filter(|(_, one)| *one == Progress::Fresh);
-    fresh.skip(room).map(|(slot, _)| *slot).collect()
+    vacant.iter().skip(room).map(|(slot, _)| *slot).collect()
 }
 
 /// All that the stage may replace has settled: holds it, or goes on to the next. False when there is no stage left.
@@ -112,6 +126,29 @@ pub(crate) fn awaits(service: &Service) -> Option<String> {
 pub(crate) fn holds(service: &Service, revision: u32) -> bool {
     let stage = service.rollout.as_deref().map(|rollout| rollout.stage);
     is_side_by_side(service, revision) && stage == Some(0)
+}
+
+/// The revision that has to go on serving while `green` is held for as long as a person or a timer likes. Not while green replicas are
+/// still to get ready: they need the room more, and have a deadline.
+pub(crate) fn blue_beside(draft: &Draft<'_>, green: u32) -> Option<u32> {
+    let rollout = draft.service.rollout.as_deref()?;
+    let rests = rollout.stage_reached_at.is_some() || !rollout.is_running();
+    (holds(draft.service, green) && rests && draft.has_revision(rollout.from)).then_some(rollout.from)
+}
+
+/// Whether it is a blue one that was made after its slot's green one, which has taken over since. Were its record kept, the slot would
+/// seem to have run that revision last.
+pub(crate) fn was_stand_in(draft: &Draft<'_>, replica: &Replica) -> bool {
+    let update = draft
+        .service
+        .rollout
+        .as_deref()
+        .filter(|one| one.kind == RolloutKind::Update);
+    update.is_some_and(|update| {
+        let took_over =
+            |one: &&Replica| one.revision == update.to && one.is_endpoint() && one.created_at < replica.created_at;
+        update.from != update.to && replica.revision == update.from && draft.slot(replica.slot).iter().any(took_over)
+    })
 }
 
 /// Whether all replicas of `revision` are to stand beside the old ones before any of these goes.

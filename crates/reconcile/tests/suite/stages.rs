@@ -1,10 +1,11 @@
 //! Rollouts in stages, rollouts that do not get on, rollouts that a person pauses.
 
-use gantry_model::object::{Rollout, RolloutState};
-use gantry_model::phase::Phase;
+use gantry_model::object::{NodeStatus, Rollout, RolloutState};
+use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{CanaryStep, FailureAction, RolloutStrategy, UpdateConfig, UpdateOrder};
 use gantry_model::{DurationMs, ServiceId};
 use gantry_reconcile::{PAUSED_BY_HAND, Target, converged, explain};
+use gantry_state::Op;
 
 use crate::world::World;
 use crate::world::people::replicated;
@@ -96,6 +97,33 @@ fn a_canary_keeps_its_share_when_the_service_is_scaled() {
     assert_eq!(world.rollout(id).state, RolloutState::Completed);
 }
 
+/// As by preemption.
+fn stop_an_old_one(world: &mut World, id: ServiceId) {
+    let old = world.endpoints(id).into_iter().find(|one| one.revision == 1);
+    let (replica, desired) = (old.expect("one serves").id, Desired::Stop);
+    let reason = "displaced by shop/db".to_string();
+    world.write(vec![Op::Desire {
+        replica,
+        desired,
+        reason,
+    }]);
+}
+
+#[test]
+fn a_canary_keeps_its_share_when_an_old_replica_is_ended_by_somebody_else() {
+    let (mut world, id) = updating(4, canary(&[(25, None)]));
+    world.rounds(60);
+    for _ in 0..3 {
+        stop_an_old_one(&mut world, id);
+        world.rounds(30);
+        let counts = (new_endpoints(&world, id), world.endpoints(id).len());
+        assert_eq!(counts, (1, 4), "{:#?}", world.describe());
+    }
+    promote(&mut world, id);
+    world.rounds(60);
+    assert_eq!(new_endpoints(&world, id), 4);
+}
+
 #[test]
 fn a_canary_step_with_a_time_goes_on_by_itself_after_it() {
     let (mut world, id) = updating(4, canary(&[(25, Some(60))]));
@@ -161,6 +189,63 @@ fn green_gets_no_traffic_before_all_of_it_is_ready_and_promoted() {
 }
 
 #[test]
+fn blue_is_kept_whole_while_green_waits() {
+    let (mut world, id) = updating(4, blue_green(None));
+    world.rounds(60);
+    let is_whole = |world: &mut World, count| {
+        world.rounds(60);
+        let serving = world.endpoints(id);
+        let is_blue = serving
+            .iter()
+            .all(|one| one.revision == 1 && one.node.is_some_and(|node| world.state.is_ready(node)));
+        assert!(is_blue && serving.len() == count, "{:#?}", world.describe());
+        let green = world.state.replicas_of(id).filter(|one| one.held && one.is_ready());
+        assert_eq!(green.count(), count);
+        assert!(world.plan(id).is_empty());
+    };
+    stop_an_old_one(&mut world, id);
+    is_whole(&mut world, 4);
+    let node = world.endpoints(id)[0].node.expect("it is placed");
+    world.edit_node(node, |node| node.status = NodeStatus::Down);
+    is_whole(&mut world, 4);
+    world.scale(id, 6);
+    is_whole(&mut world, 6);
+    promote(&mut world, id);
+    world.rounds(60);
+    assert_eq!((new_endpoints(&world, id), world.endpoints(id).len()), (6, 6));
+    assert_eq!(world.rollout(id).state, RolloutState::Completed);
+    for green in world.endpoints(id) {
+        let mut own = world.state.replicas_of(id).filter(|one| one.slot == green.slot);
+        assert!(
+            own.all(|one| one.created_at <= green.created_at),
+            "it is its slot's last: {:#?}",
+            world.describe()
+        );
+    }
+}
+
+#[test]
+fn green_that_has_failed_for_good_stays_so_beside_a_later_blue() {
+    let update = UpdateConfig {
+        failure_action: FailureAction::Continue,
+        ..blue_green(None)
+    };
+    let (mut world, id) = updating(1, update);
+    world.rounds(60);
+    stop_an_old_one(&mut world, id);
+    world.rounds(30);
+    world.broken.insert((id, 2));
+    world.rounds(60);
+    let green = world.state.replicas_of(id).filter(|one| one.held);
+    assert_eq!(
+        (green.count(), world.endpoints(id).len()),
+        (1, 1),
+        "{:#?}",
+        world.describe()
+    );
+}
+
+#[test]
 fn green_that_fails_never_had_traffic_and_leaves_blue_as_it_was() {
     let update = UpdateConfig {
         failure_action: FailureAction::Rollback,
@@ -211,10 +296,7 @@ fn rounds_without_progress(world: &mut World, id: ServiceId, count: usize) {
         world.control_until_quiet();
         let replicas: Vec<_> = world.state.replicas_of(id).cloned().collect();
         for one in replicas {
-            if one.revision == 1
-                || one.desired != gantry_model::phase::Desired::Run
-                || one.observed.phase < Phase::Preparing
-            {
+            if one.revision == 1 || one.desired != Desired::Run || one.observed.phase < Phase::Preparing {
                 world.agent_step(one.id);
             }
         }

@@ -9,6 +9,7 @@ use gantry_model::spec::StartOrder;
 
 use crate::draft::Draft;
 use crate::replicated::was_scaled_in;
+use crate::slot::is_leaving;
 
 /// Whether the service's slots start one after the other.
 pub(crate) fn is_ordered(service: &Service) -> bool {
@@ -27,11 +28,12 @@ pub(crate) fn may_fill(draft: &Draft<'_>, slot: Slot, slots: &[Slot]) -> bool {
     lower.all(|other| draft.slot(*other).iter().any(|one| one.is_endpoint()))
 }
 
-/// Whether a replica of a slot that is not wanted any more may go: no higher slot holds anything.
+/// Whether a replica of a slot that is not wanted any more may go: no higher slot holds anything. What was given up with its node
+/// is not waited for.
 pub(crate) fn may_dismiss(draft: &Draft<'_>, replica: &Replica) -> bool {
     if !is_ordered(draft.service) {
         return true;
     }
     let mut higher = draft.replicas().rev().take_while(|one| one.slot > replica.slot);
-    !higher.any(|one| one.is_active() || one.holds_resources())
+    !higher.any(|one| one.is_active() || is_leaving(draft, one))
 }

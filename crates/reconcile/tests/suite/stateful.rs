@@ -50,6 +50,20 @@ fn ordered_slots_start_one_after_the_other() {
 }
 
 #[test]
+fn what_was_given_up_on_a_dead_node_holds_up_no_lower_slot() {
+    let (mut world, _) = World::with_nodes(3);
+    let id = world.apply_spec("db", stateful(3, StartOrder::Ordered, false));
+    world.rounds(40);
+    let last = world.endpoints(id).into_iter().find(|one| one.slot == Slot::Index(3));
+    let node = last.and_then(|one| one.node).expect("it runs");
+    world.edit_node(node, |node| node.status = NodeStatus::Down);
+    world.rounds(40);
+    world.scale(id, 1);
+    world.rounds(40);
+    assert_eq!(world.endpoints(id).len(), 1, "{:#?}", world.describe());
+}
+
+#[test]
 fn parallel_slots_start_at_once() {
     let (mut world, _) = World::with_nodes(3);
     let id = world.apply_spec("db", stateful(3, StartOrder::Parallel, false));

@@ -44,6 +44,14 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     })
 }
 
+/// One that needs `service` for a first start that is yet to come; a cron job has one with each run.
+pub(crate) fn still_to_start<'a>(state: &'a State, service: &Service) -> Option<&'a Service> {
+    let needs_it = |one: &Service| one.spec.depends_on.get(&service.name).is_some_and(|on| on.required);
+    let is_to_come = |one: &Service| !one.deleting && one.job.ended.is_none() && !has_run(state, one.id);
+    let mut waiting = state.services_waiting_for(&service.namespace, &service.name);
+    waiting.find(|one| needs_it(one) && is_to_come(one))
+}
+
 fn has_run(state: &State, service: ServiceId) -> bool {
     let ran = |replica: &Replica| {
         let observed = &replica.observed;

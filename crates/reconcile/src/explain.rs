@@ -13,7 +13,7 @@ use gantry_state::State;
 use crate::autoscale::EVENT_SCALED;
 use crate::calendar::{local_time, next_run, time_zone};
 use crate::status::{complaint, converged, trouble};
-use crate::{budget, depends, fence, plan, relocate, rollout, stage};
+use crate::{budget, depends, fence, job_end, plan, relocate, rollout, stage};
 
 /// What to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,6 +104,10 @@ fn explain_service(state: &State, service: &Service) -> Answer {
         answer.reasons.push(nothing_wanted(service));
     }
     answer.reasons.extend(scaling(state, service));
+    if let Some(other) = job_end::kept_for(state, service) {
+        let reason = format!("is kept beyond its time to live while {} depends on it", other.object());
+        answer.reasons.push(reason);
+    }
     for replica in state.replicas_of(service.id) {
         let Some((reason, remedy)) = fence::explain(state, replica) else {
             continue;

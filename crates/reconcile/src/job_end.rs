@@ -2,24 +2,30 @@
 //!
 //! **Invariant:** the end is stored with the service, so that it is the same for every leader, and counts for one revision only.
 
-use gantry_model::object::{JobEnd, JobStatus, Replica, Slot};
+use gantry_model::DurationMs;
+use gantry_model::object::{JobEnd, JobStatus, Replica, Service, Slot};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Mode, UpdateOrder};
+use gantry_state::State;
 
+use crate::depends;
 use crate::draft::{Draft, Fate};
 use crate::explain::last_exit;
 use crate::job::{job_verdict, occupies};
 use crate::plan::Wanted;
 use crate::slot::{Goal, Verdict};
 
+/// Between two looks at whether a job is still needed whose time to live is over.
+const KEPT_LOOK: DurationMs = DurationMs::secs(60);
+
 /// Follows the job; says whether it goes on.
 pub(crate) fn follow(draft: &mut Draft<'_>, wanted: &Wanted) -> bool {
     let mut status = present_status(draft);
     if is_complete(draft, wanted) {
         end(draft, &mut status, None);
-    } else if status.ended.as_ref().is_some_and(|end| end.failure.is_none()) {
-        // More is wanted of it than was: another node, or more completions.
-        status.ended = None;
+    } else if status.ended.as_ref().is_some_and(|end| end.failure.is_none()) && !wanted.slots.is_empty() {
+        // More is wanted of it than was: another node, or more completions. It has its time for these.
+        (status.ended, status.started_at) = (None, Some(draft.view.now));
     }
     if status.ended.is_none()
         && let Some(failure) = failure(draft, wanted, &status)
@@ -69,6 +75,13 @@ fn is_complete(draft: &Draft<'_>, wanted: &Wanted) -> bool {
     let empty_is_enough = matches!(draft.service.spec.mode, Mode::ReplicatedJob { .. });
     let slots = &wanted.slots;
     (empty_is_enough || !slots.is_empty()) && slots.iter().all(|slot| has_completed(draft, *slot))
+}
+
+/// Whether the replica says that a global job is done on a node that may be drained now, but can come back.
+pub(crate) fn vouches_for_its_node(draft: &Draft<'_>, replica: &Replica) -> bool {
+    let is_there = matches!(replica.slot, Slot::Node(node) if draft.view.state.node(node).is_some());
+    let is_done = replica.revision == draft.service.revision && replica.observed.phase == Phase::Completed;
+    draft.service.spec.mode.is_job() && is_there && is_done
 }
 
 fn has_completed(draft: &Draft<'_>, slot: Slot) -> bool {
@@ -157,12 +170,20 @@ fn stop_all(draft: &mut Draft<'_>, failure: &str) {
     }
 }
 
+/// Who keeps a job that has completed beyond its time to live: they would wait for ever without it.
+pub(crate) fn kept_for<'a>(state: &'a State, job: &Service) -> Option<&'a Service> {
+    let has_completed = job.job.ended.as_ref().is_some_and(|end| end.failure.is_none());
+    (has_completed && job.spec.job.ttl.is_some()).then(|| depends::still_to_start(state, job))?
+}
+
 /// A job that has ended is deleted after its time to live.
 fn expire(draft: &mut Draft<'_>, ended: &JobEnd) {
     let Some(ttl) = draft.service.spec.job.ttl else { return };
     let due = ended.at.after(ttl);
     if due > draft.view.now {
         draft.wake(due);
+    } else if kept_for(draft.view.state, draft.service).is_some() {
+        draft.wake(draft.view.now.after(KEPT_LOOK));
     } else {
         draft.record("deleted", format!("{ttl} after it ended"));
         draft.edit_service().deleting = true;

@@ -7,7 +7,7 @@ use gantry_model::phase::Desired;
 
 use crate::draft::Draft;
 use crate::plan::Wanted;
-use crate::{rollout, slot, stateful};
+use crate::{job_end, rollout, slot, stateful};
 
 /// Why a replica ends whose slot is beyond the wanted count.
 const SCALED_IN: &str = "scaled in";
@@ -39,7 +39,7 @@ pub(crate) fn settle_all(draft: &mut Draft<'_>, wanted: &Wanted) {
 /// scaled out again finds it.
 pub(crate) fn dismiss_unwanted(draft: &mut Draft<'_>, wanted: &Wanted) {
     for replica in draft.replicas() {
-        if wanted.contains(replica.slot) {
+        if wanted.contains(replica.slot) || job_end::vouches_for_its_node(draft, replica) {
             continue;
         }
         let reason = match replica.slot {

@@ -1,9 +1,10 @@
 //! How jobs end, and what their limits do.
 
+use gantry_model::object::Availability;
 use gantry_model::phase::{Observed, Phase};
-use gantry_model::spec::{JobSpec, Mode, ServiceSpec};
+use gantry_model::spec::{CronSpec, Dependency, DependencyCondition, JobSpec, Mode, ServiceSpec};
 use gantry_model::{DurationMs, ReplicaId, ServiceId};
-use gantry_reconcile::converged;
+use gantry_reconcile::{Target, converged, explain};
 use gantry_state::Op;
 
 use crate::world::World;
@@ -69,14 +70,73 @@ fn more_completions_go_on_where_the_job_ended() {
     assert!(converged(&world.state, id).done);
 }
 
+fn hurried() -> JobSpec {
+    JobSpec {
+        deadline: Some(DurationMs::secs(60)),
+        ..JobSpec::default()
+    }
+}
+
+#[test]
+fn a_global_job_stays_complete_through_drains_and_has_its_time_again_for_a_new_node() {
+    let (mut world, nodes) = World::with_nodes(2);
+    let mut spec = plain(Mode::GlobalJob);
+    spec.job = hurried().into();
+    let id = world.apply_spec("clean", spec);
+    world.edit_node(nodes[1], |node| node.availability = Availability::Drain);
+    world.rounds(15);
+    let all = |world: &World| Vec::from_iter(world.state.replicas_of(id).map(|one| (one.id, one.observed.phase)));
+    let first = all(&world);
+    for availability in [Availability::Drain, Availability::Active] {
+        world.advance(DurationMs::secs(600));
+        world.edit_node(nodes[0], |node| node.availability = availability);
+        world.rounds(15);
+        assert_eq!((all(&world), failure(&world, id)), (first.clone(), None));
+    }
+    world.edit_node(nodes[1], |node| node.availability = Availability::Active);
+    world.rounds(15);
+    assert_eq!((all(&world).len(), failure(&world, id)), (2, None));
+    assert!(converged(&world.state, id).done);
+}
+
+#[test]
+fn a_job_outlives_its_time_to_live_while_a_cron_job_depends_on_it() {
+    let (mut world, _) = World::with_nodes(1);
+    let limits = JobSpec {
+        ttl: Some(DurationMs::secs(60)),
+        ..JobSpec::default()
+    };
+    let migrate = world.apply_spec("migrate", job(1, limits));
+    let mut spec = job(1, JobSpec::default());
+    spec.cron = Some(Box::new(CronSpec::with_defaults(
+        "0 3 29 2 *".parse().expect("a schedule"),
+    )));
+    let dependency = Dependency {
+        condition: DependencyCondition::CompletedSuccessfully,
+        restart: false,
+        required: true,
+    };
+    spec.depends_on.insert("migrate".parse().expect("a name"), dependency);
+    let report = world.apply_spec("report", spec);
+    world.rounds(100);
+    let answer = explain(&world.state, Target::Service(migrate)).expect("it is kept");
+    assert!(
+        answer
+            .reasons
+            .iter()
+            .any(|one| one.contains("shop/report depends on it")),
+        "{answer:?}"
+    );
+    assert!(world.plan(migrate).wake_at.is_some());
+    world.delete_service(report);
+    world.rounds(100);
+    assert!(world.state.service(migrate).is_none());
+}
+
 #[test]
 fn a_job_that_takes_too_long_fails_and_is_stopped() {
     let (mut world, _) = World::with_nodes(1);
-    let limits = JobSpec {
-        deadline: Some(DurationMs::secs(60)),
-        ..JobSpec::default()
-    };
-    let id = world.apply_spec("import", job(2, limits));
+    let id = world.apply_spec("import", job(2, hurried()));
     world.control_until_quiet();
     let started = world
         .state

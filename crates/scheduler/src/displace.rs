@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{NodeStatus, Replica, Slot};
 use gantry_model::phase::Desired;
-use gantry_model::spec::Mode;
+use gantry_model::spec::{Mode, NeighbourRule};
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Op, State};
 
@@ -114,10 +114,12 @@ impl Fleet {
             .replicas_on(used.id)
             .filter_map(|replica| Some((replica.id, self.held.get(replica.id)?)));
         let here: Vec<(ReplicaId, Held)> = here.collect();
+        let spared = self.spared_by(ground.request);
         let mut below: Vec<(ReplicaId, &Held)> = here
             .iter()
             .map(|(id, held)| (*id, held))
             .filter(|(_, held)| held.holds && held.wanted && held.reservation.priority < priority)
+            .filter(|(_, held)| !spared.contains(&held.service))
             .collect();
         // The lowest priority first, what does not serve before what does, the largest first: so the fewest go.
         below.sort_by_key(|(id, held)| {
@@ -155,6 +157,15 @@ impl Fleet {
             node: used.id,
             replicas: gone.into_iter().map(|(id, _)| id).collect(),
         })
+    }
+
+    /// Services that give no room to the request, whatever their priority. Without one that it has to be with it would be refused, that one
+    /// would come back, and so on; and when replicas of its own go is for its rollout to say.
+    fn spared_by(&self, request: &Request) -> Vec<ServiceId> {
+        let neighbours = request.spec.placement.neighbours.iter();
+        let needed = neighbours.filter(|one| one.rule == NeighbourRule::With);
+        let needed = needed.filter_map(|one| self.service_named(&request.namespace, &one.service));
+        needed.chain([request.service]).collect()
     }
 
     /// The node without those that are on their way out.

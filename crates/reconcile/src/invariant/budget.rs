@@ -5,6 +5,11 @@ use crate::plan::wanted;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let spec = &step.service.spec;
+    // A budget that comes with this very write, as by a rollback, was not known to whoever decided beside it.
+    let known = step.before.service(step.service.id)?.spec.placement.max_unavailable;
+    if known != spec.placement.max_unavailable {
+        return None;
+    }
     let budget = spec
         .placement
         .max_unavailable

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::object::{Node, NodeStatus, Slot};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::{Amount, Mode, Preference, ServiceSpec};
+use gantry_model::spec::{Amount, Mode, Neighbour, NeighbourRule, Preference, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId};
 use gantry_scheduler::{Displacement, Fleet, Request};
 use gantry_state::{Object, Op, State};
@@ -56,6 +56,19 @@ fn displace(state: &State, wants: &ServiceSpec) -> Option<Displacement> {
 
 fn victims(displacement: Option<Displacement>) -> Vec<u64> {
     displacement.map_or_else(Vec::new, |one| one.victims.iter().map(|id| id.0).collect())
+}
+
+#[test]
+fn neither_whom_it_has_to_be_with_nor_its_own_service_gives_way() {
+    let mut wants = sized(2000, 10);
+    wants.placement.neighbours.push(Neighbour {
+        service: "s10".parse().expect("a name"),
+        within: None,
+        rule: NeighbourRule::With,
+    });
+    let beside = |service| cluster(&[node(1)], &[(1, 10, sized(2000, 0)), (1, service, sized(2000, 5))]);
+    assert_eq!(victims(displace(&beside(11), &wants)), [2]);
+    assert_eq!(displace(&beside(900), &wants), None);
 }
 
 #[test]

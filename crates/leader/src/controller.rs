@@ -268,12 +268,14 @@ impl Controller {
         ids: &mut dyn FnMut(ServiceId) -> ReplicaId,
     ) -> Option<Transaction> {
         self.has_more = false;
-        if self.proposing || moment.monotonic < self.paused_until {
+        // Reports wait for its last write to come back, too: while they kept coming, there would always be one that has not.
+        let is_behind = !self.uncertain && self.state.revision() < self.awaited;
+        if self.proposing || is_behind || moment.monotonic < self.paused_until {
             return None;
         }
         self.in_flight = self.take_reports();
         let mut transaction = Transaction::new(moment.now, Vec::new()).requiring(Precondition::Term(self.term));
-        let knows_all = !self.uncertain && self.state.revision() >= self.awaited;
+        let knows_all = !self.uncertain;
         if knows_all {
             // Before anything else is decided: what follows is looked at with the rest in the next pass.
             for (unchanged, ops) in self.adjust(moment) {
@@ -724,6 +726,10 @@ mod tests {
             );
             written.extend(transaction.ops);
             controller.proposed(Ok(Outcome::Committed { revision: ms }), DurationMs(ms));
+            assert_eq!(next(&mut controller, ms), None, "its write has not come back");
+            let mut state = State::default();
+            state.skip(ms);
+            controller.changed(state, &[]);
         }
         assert!(written == all);
     }

@@ -5,7 +5,7 @@
 
 use gantry_model::DurationMs;
 use gantry_model::fence::wait_after;
-use gantry_model::object::{Node, NodeStatus, Replica};
+use gantry_model::object::{Node, NodeStatus, Replica, Slot};
 use gantry_model::phase::Desired;
 use gantry_state::State;
 
@@ -43,6 +43,18 @@ pub(crate) fn is_over(draft: &Draft<'_>, replica: &Replica) -> bool {
         return false;
     }
     is_superseded(draft.view.state, replica) || left(draft, replica) == Some(DurationMs::ZERO)
+}
+
+/// For people: what may run in an exclusive slot for as long as its node is away, as one from before the service was exclusive.
+pub(crate) fn unfenced(draft: &Draft<'_>, slot: Slot) -> Option<String> {
+    let mut replicas = draft
+        .slot(slot)
+        .iter()
+        .filter(|one| draft.is_exclusive() && left(draft, one).is_none());
+    replicas.find_map(|one| {
+        let (reason, remedy) = explain(draft.view.state, one)?;
+        Some(format!("{}: {reason}; {remedy}", one.name()))
+    })
 }
 
 /// Whether its slot went on without it: some leader has waited for its end then, and no later one has to.

@@ -23,7 +23,7 @@ use crate::replicated::was_scaled_in;
 use crate::slot::Goal;
 use crate::standing::node_is_live;
 use crate::way_back::way_back;
-use crate::{budget, failures, stage, stateful};
+use crate::{budget, failures, fence, stage, stateful};
 
 /// How far one slot is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,9 +177,10 @@ fn schedule(
     }
     let most = stage::room(rollout, config, slots).min(batch_size(slots, config));
     let next = next_batch(slots, most, stateful::is_ordered(draft.service));
-    let batch = within_budget(draft, &next, slots, stage::order(config));
+    let mut batch = within_budget(draft, &next, slots, stage::order(config));
+    batch.retain(|slot| fence::unfenced(draft, *slot).is_none());
     if batch.is_empty() && !next.is_empty() {
-        wait_for_budget(draft, rollout, config);
+        wait_for_leave(draft, rollout, config, &next);
         return Vec::new();
     }
     if batch.is_empty() && stage::hold(draft, rollout, config) {
@@ -276,8 +277,9 @@ fn within_budget(draft: &Draft<'_>, next: &[Slot], slots: &[(Slot, Progress)], o
     next.iter().filter(|slot| goes(slot)).copied().collect()
 }
 
-/// Too much is away already, for whatever reason; it may come back. After the progress deadline a person has to look.
-fn wait_for_budget(draft: &mut Draft<'_>, rollout: &mut Rollout, config: &UpdateConfig) {
+/// None of the `next` slots may be replaced: too much is away already, or what is away may still run. It may come back; after the progress
+/// deadline a person has to look.
+fn wait_for_leave(draft: &mut Draft<'_>, rollout: &mut Rollout, config: &UpdateConfig, next: &[Slot]) {
     if config.progress_deadline == DurationMs::ZERO {
         return;
     }
@@ -289,7 +291,8 @@ fn wait_for_budget(draft: &mut Draft<'_>, rollout: &mut Rollout, config: &Update
         draft.wake(due);
         return;
     }
-    let why = budget::exhausted(draft.view.state, draft.service);
+    let unfenced = next.iter().find_map(|slot| fence::unfenced(draft, *slot));
+    let why = unfenced.or_else(|| budget::exhausted(draft.view.state, draft.service));
     rollout.message = why.unwrap_or_else(|| "its disruption budget lets no replica go".to_string());
     rollout.state = RolloutState::Paused;
     rollout.ended_at = Some(draft.view.now);

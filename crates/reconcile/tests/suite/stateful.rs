@@ -64,6 +64,26 @@ fn what_was_given_up_on_a_dead_node_holds_up_no_lower_slot() {
 }
 
 #[test]
+fn a_rollout_to_exclusive_replicas_pauses_for_a_former_one_that_may_still_run() {
+    let (mut world, _) = World::with_nodes(2);
+    let id = world.apply_spec("db", stateful(1, StartOrder::Parallel, false));
+    world.rounds(10);
+    let node = world.endpoints(id)[0].node.expect("it runs");
+    world.edit_node(node, |node| node.status = NodeStatus::Down);
+    world.rounds(20);
+    world.apply_spec("db", stateful(1, StartOrder::Parallel, true));
+    world.rounds(5);
+    world.advance(UpdateConfig::default().progress_deadline);
+    world.rounds(5);
+    let rollout = world.rollout(id);
+    assert!(
+        !rollout.is_running() && rollout.message.contains("gantry node rm --force"),
+        "{rollout:?}"
+    );
+    assert_eq!(world.endpoints(id).len(), 1);
+}
+
+#[test]
 fn parallel_slots_start_at_once() {
     let (mut world, _) = World::with_nodes(3);
     let id = world.apply_spec("db", stateful(3, StartOrder::Parallel, false));

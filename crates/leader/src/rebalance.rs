@@ -94,7 +94,7 @@ impl Rebalancer {
     }
 
     /// Something changed: a node that takes replicas and did not before is news, and one whose labels changed. So is another
-    /// rule of the cluster.
+    /// rule of the cluster; a service whose own are others is looked at again.
     pub(crate) fn note(&mut self, change: &Change) {
         let node = |object: Option<&Object>| match object {
             Some(Object::Node(node)) if node.takes_replicas() => Some(node.labels.clone()),
@@ -107,6 +107,12 @@ impl Rebalancer {
             _ => None,
         };
         self.has_news |= rules(change.after.as_deref()) != rules(change.before.as_deref());
+        if let (Some(Object::Service(before)), Some(Object::Service(after))) =
+            (change.before.as_deref(), change.after.as_deref())
+            && before.spec.placement != after.spec.placement
+        {
+            self.left.insert(after.id);
+        }
     }
 
     /// What changed is not known.
@@ -185,8 +191,7 @@ impl Rebalancer {
 
 /// Its replicas cannot have another beside them, or their data stays where it is.
 fn is_bound(service: &Service) -> bool {
-    let mounts = &service.spec.container.mounts;
-    let has_data = mounts.iter().any(|mount| mount.kind.stays_on_node());
+    let has_data = service.spec.has_files_on_a_node();
     service.spec.is_exclusive() || (has_data && service.spec.placement.volumes != VolumeRule::Ignore)
 }
 
@@ -370,6 +375,39 @@ mod tests {
         stage.rebalancer.left = stage.state.services().map(|one| one.id).collect();
         assert_eq!(stage.look(201, 219), 0);
         assert_eq!(stage.look(219, 240), 3);
+    }
+
+    /// Changes the spec of the first service in place.
+    fn edit(stage: &mut Stage, second: u64, edit: impl FnOnce(&mut gantry_model::spec::ServiceSpec)) {
+        let mut service = stage.state.service(ServiceId(1)).expect("the service").clone();
+        edit(std::sync::Arc::make_mut(&mut service.spec));
+        stage.write(second, vec![Op::put(service)]);
+    }
+
+    #[test]
+    fn a_service_that_asks_for_it_later_is_looked_at_then() {
+        let mut stage = Stage::new(1, &json!({ "rebalance": "off" }));
+        stage.write(100, vec![node(2)]);
+        assert_eq!(stage.look(100, 200), 0);
+        edit(&mut stage, 200, |spec| {
+            spec.placement.rebalance = Some(Rebalance::Eager)
+        });
+        assert_eq!(stage.look(200, 220), 1);
+    }
+
+    #[test]
+    fn a_replica_stays_with_the_volume_of_its_sidecar() {
+        let mut stage = Stage::new(1, &json!({ "rebalance": "eager" }));
+        let mount =
+            json!({ "target": "/data", "read_only": false, "type": "volume", "name": "data", "no_copy": false });
+        let sidecar =
+            json!({ "name": "sync", "role": "sidecar", "container": { "image": "app:1", "mounts": [mount] } });
+        edit(&mut stage, 50, |spec| {
+            spec.companions
+                .push(serde_json::from_value(sidecar).expect("a sidecar"))
+        });
+        stage.write(100, vec![node(2)]);
+        assert_eq!(stage.look(100, 300), 0);
     }
 
     #[test]

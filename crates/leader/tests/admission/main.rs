@@ -550,3 +550,15 @@ fn a_service_that_becomes_exclusive_gets_new_replicas() {
     apply(false);
     assert_eq!(apply(true), ["db"]);
 }
+
+#[test]
+fn a_lower_limit_per_node_is_rolled_out_and_a_higher_one_is_not() {
+    let mut cluster = Cluster::new();
+    let mut rolls_out = |most| {
+        let mut spec = spec();
+        spec.placement.max_replicas_per_node = most;
+        !cluster.apply(&application(&[("web", spec)])).is_empty()
+    };
+    rolls_out(0);
+    assert_eq!([2, 1, 3, 0].map(rolls_out), [true, true, false, false]);
+}

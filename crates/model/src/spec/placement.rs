@@ -221,6 +221,23 @@ pub struct Neighbour {
     pub rule: NeighbourRule,
 }
 
+impl Placement {
+    /// Whether replicas that were placed by `former` may break its limit per node, or a rule about neighbours that has to hold.
+    #[must_use]
+    pub fn is_tighter_than(&self, former: &Self) -> bool {
+        let most = |one: &Self| {
+            Some(one.max_replicas_per_node)
+                .filter(|most| *most > 0)
+                .unwrap_or(u32::MAX)
+        };
+        let mut hard = self
+            .neighbours
+            .iter()
+            .filter(|one| !matches!(one.rule, NeighbourRule::Weight(_)));
+        most(self) < most(former) || hard.any(|one| !former.neighbours.contains(one))
+    }
+}
+
 /// What is wanted of a neighbour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -150,8 +150,8 @@ impl ServiceSpec {
 
     /// Whether going from `self` to `other` needs new replicas: what a replica is made from differs.
     ///
-    /// Counts, rollout settings, labels of the service, dependencies, placement rules and published ports of the mesh take
-    /// effect around running replicas.
+    /// Counts, rollout settings, labels of the service, dependencies, constraints and published ports of the mesh take
+    /// effect around running replicas. Rules that are asked only when a replica is placed do not: see [`Placement::is_tighter_than`].
     #[must_use]
     pub fn replaces_replicas(&self, other: &Self) -> bool {
         let host_ports = |spec: &Self| -> Vec<PortSpec> {
@@ -177,6 +177,7 @@ impl ServiceSpec {
             || std::mem::discriminant(&self.mode) != std::mem::discriminant(&other.mode)
             || attached(self) != attached(other)
             || self.host_network != other.host_network
+            || (!other.mode.is_job() && other.placement.is_tighter_than(&self.placement))
             || host_ports(self) != host_ports(other)
             || self.ports.iter().any(|port| port.moved_in(&other.ports).is_some())
     }

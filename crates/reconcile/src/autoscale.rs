@@ -184,6 +184,8 @@ fn by_load(state: &State, service: &Service, autoscale: &Autoscale, present: u32
     };
     for (what, target, wish) in [cpu, memory, requests].into_iter().flatten() {
         let (replicas, percent) = wish.map_or((present, 100), |wish| wish);
+        // Without a replica nothing is used, and only requests could ask for one again.
+        let replicas = replicas.max(autoscale.requests_per_second.is_none().into());
         if replicas >= best.replicas {
             best = Wish {
                 replicas,
@@ -198,7 +200,7 @@ fn by_load(state: &State, service: &Service, autoscale: &Autoscale, present: u32
 fn by_requests(requests_milli: u64, present: u32, each: u32) -> (u32, u64) {
     let target_milli = u64::from(each.max(1)) * 1000;
     let permille = requests_milli.saturating_mul(1000) / (target_milli * u64::from(present.max(1)));
-    if permille.abs_diff(1000) <= SCALE_TOLERANCE_PERMILLE {
+    if present > 0 && permille.abs_diff(1000) <= SCALE_TOLERANCE_PERMILLE {
         return (present, permille / 10);
     }
     let wished = requests_milli.div_ceil(target_milli);
@@ -213,7 +215,8 @@ fn desired(
     target: u64,
     used: &dyn Fn(ReplicaId) -> Option<u64>,
 ) -> Option<(u32, u64)> {
-    let own = state.replicas_of(service.id).filter(|one| one.is_active());
+    // What is held will take none of the load.
+    let own = state.replicas_of(service.id).filter(|one| one.is_active() && !one.held);
     let (serving, waiting): (Vec<&Replica>, Vec<&Replica>) = own.partition(|one| one.is_endpoint());
     let figures: Vec<u64> = serving.iter().filter_map(|one| used(one.id)).collect();
     if figures.is_empty() || target == 0 {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::spec::{Autoscale, Mode, ScaleTarget, ScheduledBounds, Usage};
+use gantry_model::spec::{Autoscale, Mode, RolloutStrategy, ScaleTarget, ScheduledBounds, Usage};
 use gantry_model::{ByteSize, DurationMs, MilliCpu, ServiceId, Timestamp};
 use gantry_reconcile::{Load, SCALE_DOWN_WINDOW, ScaleHistory, ScaleMoment};
 
@@ -238,4 +238,33 @@ fn a_count_at_its_upper_bound_still_says_what_drove_it_there() {
     let expected = "processor time is at 500 % of the target, 50 % of its reservation, at most 2";
     assert_eq!((count, reason.as_str()), (2, expected));
     assert_eq!(stage.look(15, 250, 2), None, "there it stays");
+}
+
+#[test]
+fn only_what_can_come_back_is_scaled_to_nothing() {
+    let mut stage = Stage::new(2, Autoscale { min: 0, ..cpu(50) });
+    for _ in 0..3 {
+        stage.look(301, 0, 2);
+    }
+    assert_eq!(stage.count(), 1, "its use could never rise again");
+
+    let by_requests = Autoscale {
+        min: 0,
+        cpu: None,
+        requests_per_second: Some(10),
+        ..cpu(50)
+    };
+    let mut stage = Stage::new(0, by_requests);
+    stage.look_at(0, 0, 0, 10);
+    assert_eq!(stage.count(), 1);
+}
+
+#[test]
+fn replicas_that_are_held_are_no_idle_capacity() {
+    let mut stage = Stage::new(4, cpu(50));
+    let mut spec = (*stage.world.state.service(stage.service).expect("the service").spec).clone();
+    spec.update.strategy = RolloutStrategy::BlueGreen { hold: None };
+    stage.world.apply_spec("web", spec);
+    stage.world.rounds(30);
+    assert_eq!(stage.look(0, 100, 4).map(|one| one.0), Some(8));
 }

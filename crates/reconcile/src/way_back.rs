@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gantry_model::object::{RevisionRecord, Rollout, RolloutKind, Service};
-use gantry_model::spec::{Mode, ServiceSpec};
+use gantry_model::spec::{DataKind, IngressRule, Mode, ServiceSpec};
 use gantry_model::{Problem, Timestamp};
 use gantry_state::State;
 
@@ -15,10 +15,11 @@ use crate::claims::{Addresses, Routes, check_ingress};
 /// # Errors
 /// When another service has taken a port, an address or a route of that revision since, or needs one of its ports for the ingress.
 pub fn way_back(state: &State, service: &Service, to: &RevisionRecord, now: Timestamp) -> Result<Service, Problem> {
-    let spec = ServiceSpec {
+    let mut spec = ServiceSpec {
         mode: keep_scale(to.spec.mode, service.spec.mode),
         ..ServiceSpec::clone(&to.spec)
     };
+    keep_certificates(state, service, &mut spec);
     let (object, mut addresses) = (service.object(), Addresses::of(state));
     Routes::of(state).take(&object, service.id, &spec.ingress)?;
     // After all replicas of the service were made, so that it is not judged by those that the revision had before.
@@ -36,6 +37,18 @@ pub fn way_back(state: &State, service: &Service, to: &RevisionRecord, now: Time
     };
     check_ingress(state, [&back])?;
     Ok(back)
+}
+
+/// Nor are certificates, which are renewed in place: that of an earlier revision may have expired.
+fn keep_certificates(state: &State, service: &Service, spec: &mut ServiceSpec) {
+    for secret in spec.ingress.iter_mut().flat_map(IngressRule::secrets_mut) {
+        let name = secret
+            .id
+            .and_then(|id| state.data(id))
+            .map_or(&secret.source, |had| &had.name);
+        let newest = state.data_named(DataKind::Secret, &service.namespace, name);
+        secret.id = newest.map(|record| record.id).or(secret.id);
+    }
 }
 
 /// Scaling is not part of a revision: the way back keeps the present count.

@@ -531,6 +531,18 @@ fn a_certificate_is_due_again_when_it_is_to_be_renewed_and_its_users_get_the_nex
     }
     assert_eq!(cluster.service("web").revision, 1, "no replica is replaced");
 
+    let mut next = ServiceSpec::clone(&cluster.service("web").spec);
+    next.container.read_only = true;
+    cluster.apply(&application(&[("web", next)]));
+    let given = certificate::given(&cluster.state, &cluster.env, &first, b"third".into(), Timestamp(3_000));
+    cluster.commit(&given.expect("the service is there").transaction);
+    cluster.steer("web", Steer::Abort).expect("it is under way");
+    assert_eq!(
+        (cluster.service("web").revision, version(&cluster).0),
+        (1, 3),
+        "going back keeps the newest"
+    );
+
     let refused = certificate::refused(&cluster.state, &cluster.env, &first, "it is busy");
     cluster.commit(&refused.expect("the service is there").transaction);
     let retry_at = cluster.service("web").certificates.retry_at.expect("it is tried again");

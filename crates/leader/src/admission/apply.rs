@@ -51,7 +51,8 @@ pub fn apply(state: &State, env: &dyn Env, application: &Application, prune: boo
     Ok(draft.finish())
 }
 
-/// Services beside the application that use a config or secret with new content get it as well, by a rollout.
+/// Services beside the application that use a config or secret with new content get it as well, by a rollout. Not a job, whose work
+/// a new revision would do once more; a cron job does, for its next run.
 fn rotate(draft: &mut Draft<'_>, application: &Application) -> Result<(), Problem> {
     let newest = data::stored_now(draft);
     if newest.is_empty() {
@@ -59,7 +60,8 @@ fn rotate(draft: &mut Draft<'_>, application: &Application) -> Result<(), Proble
     }
     let beside = |service: &&Service| {
         let named = application.services.contains_key(&service.name);
-        !named && !service.deleting && service.owner.is_none()
+        let runs_once = service.spec.mode.is_job() && service.spec.cron.is_none();
+        !named && !service.deleting && !runs_once
     };
     let services: Vec<Service> = draft
         .state

@@ -473,7 +473,11 @@ fn new_content_of_a_secret_reaches_its_users_beside_the_manifest_by_a_rollout() 
         gid: 0,
         mode: 0o444,
     });
-    let mut both = application(&[("web", user), ("other", spec())]);
+    let job = ServiceSpec {
+        mode: Mode::GlobalJob,
+        ..user.clone()
+    };
+    let mut both = application(&[("web", user), ("other", spec()), ("seed", job)]);
     both.secrets.insert(name("token"), secret("one"));
     cluster.apply(&both);
     let mut rotation = application(&[]);

@@ -57,16 +57,18 @@ pub(crate) fn unfenced(draft: &Draft<'_>, slot: Slot) -> Option<String> {
     })
 }
 
-/// Whether its slot went on without it: some leader has waited for its end then, and no later one has to.
+/// Whether its slot went on without it: some leader has waited for its end then, and no later one has to. Nobody waited for one that is not
+/// exclusive itself: a replica of an exclusive revision may have been made beside it, as blue is beside green.
 fn is_superseded(state: &State, replica: &Replica) -> bool {
+    let is_exclusive = |one: &Replica| {
+        let revision = state.revision_of(one.service, one.revision);
+        revision.is_some_and(|revision| revision.spec.is_exclusive())
+    };
     let same_slot = state
         .replicas_of(replica.service)
         .filter(|one| one.slot == replica.slot);
     let mut later = same_slot.filter(|one| (one.created_at, one.id) > (replica.created_at, replica.id));
-    later.any(|one| {
-        let revision = state.revision_of(one.service, one.revision);
-        revision.is_some_and(|revision| revision.spec.is_exclusive())
-    })
+    is_exclusive(replica) && later.any(is_exclusive)
 }
 
 /// How long until the replica has surely ended; none when that cannot be said.

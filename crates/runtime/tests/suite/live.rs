@@ -17,7 +17,8 @@ fn a_paused_container_stands_still_and_goes_on() {
     if !can_run() {
         return;
     }
-    let lab = Lab::script("i=0; while :; do i=$((i+1)); echo $i > /count; echo; sleep 0.001; done");
+    let counter = || Lab::script("i=0; while :; do i=$((i+1)); echo $i > /count; echo; sleep 0.001; done");
+    let (lab, other) = (counter(), counter());
     let (launched, handle) = lab.start();
     let count = || fs::read_to_string(format!("/proc/{}/root/count", launched.pid)).unwrap_or_default();
     eventually("the first count", || (!count().trim().is_empty()).then_some(()));
@@ -26,7 +27,11 @@ fn a_paused_container_stands_still_and_goes_on() {
     assert!(handle.is_paused().expect("state"));
     // The group says that it is frozen only once every process is. Its shim is not, and may still log a line.
     let (counted, stopped) = (count(), lab.records().len());
-    std::thread::sleep(std::time::Duration::from_millis(20));
+    let (_, running) = other.start();
+    eventually("another one to count meanwhile", || {
+        (other.records().len() > 5).then_some(())
+    });
+    running.delete().expect("deletes");
     assert_eq!(count(), counted);
     handle.resume().expect("resumes");
     eventually("more output", || (lab.records().len() > stopped + 5).then_some(()));

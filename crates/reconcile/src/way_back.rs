@@ -39,7 +39,7 @@ pub fn way_back(state: &State, service: &Service, to: &RevisionRecord, now: Time
     Ok(back)
 }
 
-/// Nor are certificates, which are renewed in place: that of an earlier revision may have expired.
+/// Certificates are renewed in place, so that of an earlier revision may have expired: the way back has the newest.
 fn keep_certificates(state: &State, service: &Service, spec: &mut ServiceSpec) {
     for secret in spec.ingress.iter_mut().flat_map(IngressRule::secrets_mut) {
         let name = secret

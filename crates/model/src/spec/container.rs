@@ -199,14 +199,6 @@ pub enum NamespaceMode {
     None,
 }
 
-impl NamespaceMode {
-    /// Whether it is the default.
-    #[must_use]
-    pub fn is_private(&self) -> bool {
-        *self == Self::Private
-    }
-}
-
 /// Whose user ids a container has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -358,12 +358,6 @@ pub struct BlockIo {
 }
 
 impl BlockIo {
-    /// Whether nothing is limited.
-    #[must_use]
-    pub fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-
     fn changed(self, changes: Self) -> Self {
         Self {
             weight: changes.weight.or(self.weight),

@@ -104,6 +104,10 @@ impl<'a> Draft<'a> {
 
     /// Makes a replica of `revision` in `slot`, to be placed at once unless dependencies hold it back.
     pub(crate) fn create(&mut self, slot: Slot, revision: u32) {
+        if self.slot(slot).iter().any(|one| !one.observed.phase.is_terminal()) {
+            // It may run beside that one, which it must not if the service is made exclusive meanwhile.
+            self.require_unchanged_service();
+        }
         let created_at = self.next_moment(slot);
         let replica = Replica {
             id: (self.ids)(),

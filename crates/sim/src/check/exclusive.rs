@@ -2,7 +2,7 @@
 
 use gantry_model::{ReplicaId, ServiceId};
 
-use super::{Checker, RACE_ENTRIES};
+use super::Checker;
 
 impl Checker {
     /// Whether two replicas of one position must not run at once: the position was exclusive when the later one was made. What
@@ -10,6 +10,6 @@ impl Checker {
     pub(crate) fn excludes(&self, service: ServiceId, one: ReplicaId, other: ReplicaId) -> bool {
         let since = self.exclusive_since.get(&service);
         let later = self.made_by.get(&one).max(self.made_by.get(&other));
-        since.is_some_and(|since| later.is_some_and(|later| *since + RACE_ENTRIES < *later))
+        since.is_some_and(|since| later.is_some_and(|later| since <= later))
     }
 }

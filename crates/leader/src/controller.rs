@@ -425,7 +425,7 @@ impl Controller {
     fn place(&mut self, homeless: &[Request], transaction: &mut Transaction) {
         let requests: BTreeMap<ReplicaId, &Request> = homeless.iter().map(|one| (one.replica, one)).collect();
         let mut reasons = Reasons::default();
-        for decision in self.fleet.place(homeless, transaction.at) {
+        for decision in self.fleet.place_before(homeless, self.work.backlog(), transaction.at) {
             transaction.ops.extend(decision.op_among(&self.state, &mut reasons));
             let refused = requests.get(&decision.replica).filter(|_| decision.result.is_err());
             let Some(request) = refused else { continue };
@@ -459,6 +459,7 @@ impl Controller {
         }
         written.extend(records);
         limit_new(&mut plan, OPS_PER_PASS);
+        self.work.planned(service);
         self.work.wake(service, plan.wake_at);
         if self.work.may_drain(service) {
             self.work.set_draining(service, draining_since(&self.state, service));
@@ -489,9 +490,10 @@ fn ready(state: &State) -> impl Iterator<Item = NodeId> + '_ {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::ByteSize;
     use gantry_model::object::{RevisionRecord, Service};
     use gantry_model::phase::{Observed, Phase};
+    use gantry_model::spec::Mode;
+    use gantry_model::{ByteSize, MilliCpu};
 
     /// A leader that has heard of nobody.
     pub(super) const NOTHING: Memory<'_> = Memory {
@@ -608,6 +610,72 @@ mod tests {
         let (outcome, _) = state.apply(2, 1, &again);
         assert_eq!(outcome, Outcome::Committed { revision: 2 });
         assert_eq!(state.replicas_of(ServiceId(5)).count(), 1);
+    }
+
+    /// Two passes of replicas that want much processor, then two of such as want much memory: a node holds 5 of one shape, or 4 of each.
+    #[test]
+    fn a_pass_leaves_room_for_the_services_that_wait_behind_it() {
+        let mut state = state();
+        let alpha = state.node(NodeId(1)).expect("it is there").clone();
+        let nodes = (2..=1_000).map(|number: u32| Node {
+            id: NodeId(number.into()),
+            name: format!("n{number}"),
+            subnet: format!("10.{}.{}.0/24", 129 + number / 256, number % 256)
+                .parse()
+                .expect("a subnet"),
+            ..alpha.clone()
+        });
+        state.apply(2, 1, &Transaction::new(Timestamp(1), nodes.map(Op::put).collect()));
+        let web = state.service(ServiceId(5)).expect("it is there").clone();
+        let first = state.revision_of(web.id, 1).expect("it is there").clone();
+        let services = (0..40).flat_map(|number| {
+            let (cpu, mib) = if number < 20 { (750, 56) } else { (220, 192) };
+            let mut spec = (*web.spec).clone();
+            spec.mode = Mode::Replicated { replicas: 100 };
+            spec.resources.cpu_reservation = MilliCpu(cpu);
+            spec.resources.memory_reservation = ByteSize::mib(mib);
+            let (id, spec) = (ServiceId(100 + number), std::sync::Arc::new(spec));
+            let name = format!("s{number}").parse().expect("a name");
+            let revision = RevisionRecord {
+                service: id,
+                spec: spec.clone(),
+                ..first.clone()
+            };
+            [
+                Op::put(Object::Revision(revision)),
+                Op::put(Service {
+                    id,
+                    name,
+                    spec,
+                    ..web.clone()
+                }),
+            ]
+        });
+        let write = Transaction::new(Timestamp(2), services.collect());
+
+        let nodes_used = |is_told: bool| {
+            let mut state = state.clone();
+            let mut controller = Controller::begin(1, state.clone());
+            let (_, changes) = state.apply(3, 1, &write);
+            if is_told {
+                controller.changed(state.clone(), &changes);
+            } else {
+                controller.start_over(state.clone());
+            }
+            let mut numbers = 1..;
+            let mut ids = |_| ReplicaId(numbers.next().unwrap_or_default());
+            while let Some(pass) = controller.propose(moment(10), NOTHING, &mut ids) {
+                let (outcome, changes) = state.apply(state.revision() + 1, 1, &pass);
+                controller.proposed(Ok(outcome), DurationMs(10));
+                controller.changed(state.clone(), &changes);
+            }
+            assert_eq!(controller.work.backlog(), Default::default());
+            let nodes: Vec<NodeId> = state.replicas().filter_map(|replica| replica.node).collect();
+            assert_eq!(nodes.len(), 4_001);
+            BTreeSet::from_iter(nodes).len()
+        };
+        let (blind, told) = (nodes_used(false), nodes_used(true));
+        assert!(told + 20 < blind, "{told} nodes against {blind}");
     }
 
     /// A run of a cron job ends while that is deleted: both write the run's record, each from what it was.

@@ -10,6 +10,7 @@ use gantry_model::object::{Replica, Service};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_model::{NodeId, ServiceId, Timestamp};
+use gantry_scheduler::Backlog;
 use gantry_state::{Change, Key, Object, State};
 
 /// Services to look at, now or later.
@@ -26,6 +27,7 @@ pub struct Work {
     without_room: BTreeSet<ServiceId>,
     /// Services whose slots are nodes.
     per_node: BTreeSet<ServiceId>,
+    growth: Growth,
 }
 
 /// Of a service that was looked at because all nodes had acknowledged: nothing more is awaited until that look has said so.
@@ -69,6 +71,7 @@ impl Work {
                     }
                 }
             }
+            self.growth.note(change);
             progressed.extend(progress(change));
             if frees_room(change) {
                 self.dirty.extend(std::mem::take(&mut self.without_room));
@@ -198,6 +201,17 @@ impl Work {
         std::iter::from_fn(next).take(most).collect()
     }
 
+    /// The replicas that the service asked for are no longer among those that wait.
+    pub fn planned(&mut self, service: ServiceId) {
+        self.growth.set(service, 0, Backlog::default());
+    }
+
+    /// What services have asked for that no pass has come to.
+    #[must_use]
+    pub const fn backlog(&self) -> Backlog {
+        self.growth.whole
+    }
+
     /// Puts services back that were not dealt with: they are the next.
     pub fn put_back(&mut self, services: impl DoubleEndedIterator<Item = ServiceId>) {
         for service in services.rev().filter(|service| self.dirty.members.insert(*service)) {
@@ -227,6 +241,46 @@ impl Line {
 
     fn pop(&mut self) -> Option<ServiceId> {
         self.members.take(&self.order.pop_front()?)
+    }
+}
+
+/// The replicas that services were given since they were last looked at.
+#[derive(Debug, Default)]
+struct Growth {
+    by_service: BTreeMap<ServiceId, (u32, Backlog)>,
+    /// Their sum.
+    whole: Backlog,
+}
+
+impl Growth {
+    fn note(&mut self, change: &Change) {
+        let Key::Service(id) = change.key else { return };
+        let Some(Object::Service(service)) = change.after.as_deref() else {
+            return self.set(id, 0, Backlog::default());
+        };
+        let before = match change.before.as_deref() {
+            Some(Object::Service(before)) => wanted(before),
+            _ => 0,
+        };
+        let known = self.by_service.get(&id).map_or(0, |(more, _)| *more);
+        let more = known.saturating_add(wanted(service)).saturating_sub(before);
+        self.set(id, more, Backlog::of(&service.spec, more));
+    }
+
+    fn set(&mut self, service: ServiceId, more: u32, asked: Backlog) {
+        let before = match more {
+            0 => self.by_service.remove(&service),
+            _ => self.by_service.insert(service, (more, asked)),
+        };
+        self.whole = self.whole.without(before.unwrap_or_default().1).with(asked);
+    }
+}
+
+/// Replicas that are packed and stay: a job's are soon gone, and those of a global service have their nodes.
+fn wanted(service: &Service) -> u32 {
+    match service.spec.mode {
+        Mode::Replicated { replicas } if !service.deleting => replicas,
+        Mode::Replicated { .. } | Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => 0,
     }
 }
 

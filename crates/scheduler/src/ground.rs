@@ -11,7 +11,7 @@ use crate::Fleet;
 use crate::counts::{CountAt, Counts};
 use crate::held::Count;
 use crate::nodes::NodeIx;
-use crate::packing::Demand;
+use crate::packing::{Backlog, Demand};
 use crate::place::Request;
 use crate::reservation::Reservation;
 use crate::score::{Candidate, FAILURE_WINDOW, FAILURES_MAX, Scale};
@@ -158,7 +158,7 @@ impl Fleet {
             volumes_on: numbers(&request.volumes_on),
             neighbours: Vec::new(),
             is_plain: true,
-            demand: Demand::of(self.nodes.capacity(), (0, 0)),
+            demand: Demand::of(self.nodes.capacity(), (0, 0), Backlog::default()),
             fresh: Fresh::default(),
             image_on,
             counts: self.counts_of(request),

@@ -38,6 +38,7 @@ pub use constraint::{attribute, eligible, may_stay};
 pub use displace::Displacement;
 pub use filter::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE};
 pub use fleet::Fleet;
+pub use packing::Backlog;
 pub use place::{DISPLACED, Decision, FILES_STAY, Placed, Reasons, Request, Rule, Why};
 pub use refusal::NodeAnswer;
 pub use score::{FAILURE_WINDOW, FAILURES_MAX};

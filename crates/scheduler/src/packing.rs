@@ -6,8 +6,11 @@
 //!
 //! Empty nodes come into use when nothing else fits, or when a batch as a whole cannot do with fewer. A large cluster also takes some
 //! ahead of need rather than fill others with replicas of one shape: those of another shape that come later then find room beside them.
+//! Where more is known to wait than the batch, a part of the nodes that this is going to need are there to choose from at no cost.
 //!
 //! The weights were found by a search on the mixes of `examples/scale`, with other draws than it measures.
+
+use gantry_model::spec::ServiceSpec;
 
 use crate::node_use::Hot;
 use crate::nodes::Capacity;
@@ -31,6 +34,48 @@ const AHEAD_FROM_NODES: u64 = 100;
 /// Beyond these, one node for so many may be.
 const AHEAD_ONE_IN: u64 = 5;
 
+/// Of the nodes that a backlog needs, one in so many may be used before its turn. With all of them, its large replicas would find none empty.
+const BACKLOG_ONE_IN: u64 = 4;
+
+/// What replicas reserve that later batches are going to place. A hint: it decides which nodes are best, never which would do.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// Thousandths of a core.
+    cpu: u128,
+    /// Bytes.
+    memory: u128,
+}
+
+impl Backlog {
+    /// So many replicas of a spec.
+    #[must_use]
+    pub fn of(spec: &ServiceSpec, replicas: u32) -> Self {
+        let (cpu, memory) = spec.reserved();
+        Self {
+            cpu: u128::from(cpu.0) * u128::from(replicas),
+            memory: u128::from(memory.0) * u128::from(replicas),
+        }
+    }
+
+    /// Both together.
+    #[must_use]
+    pub const fn with(self, other: Self) -> Self {
+        Self {
+            cpu: self.cpu.saturating_add(other.cpu),
+            memory: self.memory.saturating_add(other.memory),
+        }
+    }
+
+    /// What is left without a part of it.
+    #[must_use]
+    pub const fn without(self, part: Self) -> Self {
+        Self {
+            cpu: self.cpu.saturating_sub(part.cpu),
+            memory: self.memory.saturating_sub(part.memory),
+        }
+    }
+}
+
 /// What the cluster and a batch ask for together; the same for all groups of the batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
@@ -40,7 +85,7 @@ pub(crate) struct Demand {
     memory: f64,
     /// The batch's part of it, from 0 to 1.
     batch: f64,
-    /// Nodes without which it cannot have room.
+    /// Nodes without which it cannot have room, and a part of those for the backlog.
     pub(crate) needed: u64,
     /// So many more may be in use.
     pub(crate) ahead: u64,
@@ -48,14 +93,18 @@ pub(crate) struct Demand {
 
 impl Demand {
     /// With a batch of so many thousandths of a core and bytes.
-    pub(crate) fn of(capacity: Capacity, (cpu, memory): (u64, u64)) -> Self {
-        let all_cpu = capacity.cpu_taken.saturating_add(cpu) as f64;
-        let all_memory = capacity.memory_taken.saturating_add(memory) as f64;
+    pub(crate) fn of(capacity: Capacity, (cpu, memory): (u64, u64), backlog: Backlog) -> Self {
+        let both = |now: u64, later: u128| now.saturating_add(u64::try_from(later).unwrap_or(u64::MAX));
+        let whole = (both(cpu, backlog.cpu), both(memory, backlog.memory));
+        let all_cpu = capacity.cpu_taken.saturating_add(whole.0) as f64;
+        let all_memory = capacity.memory_taken.saturating_add(whole.1) as f64;
+        let needed = capacity.nodes_needed(cpu, memory);
+        let later = capacity.nodes_needed(whole.0, whole.1).saturating_sub(needed);
         Self {
             cpu: all_cpu,
             memory: all_memory,
             batch: f64::midpoint(cpu as f64 / all_cpu.max(1.0), memory as f64 / all_memory.max(1.0)),
-            needed: capacity.nodes_needed(cpu, memory),
+            needed: needed + later / BACKLOG_ONE_IN,
             ahead: capacity.nodes_needed(0, 0).saturating_sub(AHEAD_FROM_NODES) / AHEAD_ONE_IN,
         }
     }

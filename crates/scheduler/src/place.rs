@@ -13,7 +13,7 @@ use gantry_state::{Op, State};
 use crate::Fleet;
 use crate::ground::{Fresh, Ground, Shortlist, Spare};
 use crate::nodes::NodeIx;
-use crate::packing::Demand;
+use crate::packing::{Backlog, Demand};
 use crate::queue::{Groups, Queue, best_of};
 use crate::score::Candidate;
 
@@ -190,20 +190,25 @@ impl Fleet {
     /// Decides the requests and reserves what it gives, so that later decisions see earlier ones. Decisions come in the order
     /// of the requests, and do not depend on it: higher priority goes first, then the largest, then by namespace, service and slot.
     pub fn place(&mut self, requests: &[Request], now: Timestamp) -> Vec<Decision> {
-        self.place_by(requests, now, Search::Queue)
+        self.place_before(requests, Backlog::default(), now)
+    }
+
+    /// The same for a batch that others wait behind: it leaves room beside its replicas for those of other shapes.
+    pub fn place_before(&mut self, requests: &[Request], backlog: Backlog, now: Timestamp) -> Vec<Decision> {
+        self.place_by(requests, backlog, now, Search::Queue)
     }
 
     /// The same decisions, each found by looking at all nodes: what [`Fleet::place`] is checked against.
     pub fn place_by_scan(&mut self, requests: &[Request], now: Timestamp) -> Vec<Decision> {
-        self.place_by(requests, now, Search::Scan)
+        self.place_by(requests, Backlog::default(), now, Search::Scan)
     }
 
-    fn place_by(&mut self, requests: &[Request], now: Timestamp, search: Search) -> Vec<Decision> {
+    fn place_by(&mut self, requests: &[Request], backlog: Backlog, now: Timestamp, search: Search) -> Vec<Decision> {
         let mut order: Vec<&Request> = requests.iter().collect();
         // Most batches come in order: then this is one walk.
         order.sort_by_cached_key(|request| sort_key(request));
         let mut decided = IdMap::with_capacity_and_hasher(requests.len(), Default::default());
-        let demand = Demand::of(self.nodes.capacity(), asked(&order));
+        let demand = Demand::of(self.nodes.capacity(), asked(&order), backlog);
         let (mut rest, mut refused) = (order.as_slice(), None);
         while let Some(first) = rest.first() {
             let like = rest.iter().take_while(|other| are_alike(first, other)).count();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_model::{ByteSize, MilliCpu};
-use gantry_scheduler::Request;
+use gantry_scheduler::{Backlog, Request};
 
 use crate::NOW;
 use crate::cluster::{self, Dice};
@@ -18,7 +18,7 @@ const NODES: u64 = 6_000;
 /// Seeds of the services of each mix: a few large ones at the end make a difference of several percent.
 const DRAWS: [u64; 5] = [7, 8, 9, 10, 11];
 
-/// Packs each mix on nodes of one size, as one batch, in passes, and service by service.
+/// Packs each mix on nodes of one size, as one batch, in passes that know what waits and that do not, and service by service.
 pub fn run() {
     let cases: [(&str, Mix, u64, u64); 9] = [
         ("azure 2019, 64 cores 256 GiB", traces::AZURE_2019, 64, 256),
@@ -40,22 +40,24 @@ pub fn run() {
         "Nodes used, in percent above the lower bound: median (least–most) of {} draws\n",
         DRAWS.len()
     );
-    println!("| mix | first-fit-decreasing | one batch | in passes | service by service |\n|---|---|---|---|---|");
+    println!(
+        "| mix | first-fit-decreasing | one batch | in passes, all waiting | in passes, none waiting | service by service |\n|---|---|---|---|---|---|"
+    );
     for (name, mix, cores, gib) in cases {
         let (cpu, memory) = (MilliCpu::cores(cores), ByteSize::mib(gib << 10));
         let draws = DRAWS.map(|seed| above_bound(mix, cpu, memory, Dice(seed)));
-        let [first_fit, batch, passes, one_by_one] = std::array::from_fn(|way| {
+        let [first_fit, batch, passes, blind, one_by_one] = std::array::from_fn(|way| {
             let mut figures = draws.map(|draw| draw[way]);
             figures.sort_by(f64::total_cmp);
             let [least, _, median, _, most] = figures;
             format!("{median:.1} ({least:.1}–{most:.1})")
         });
-        println!("| {name} | {first_fit} | {batch} | {passes} | {one_by_one} |");
+        println!("| {name} | {first_fit} | {batch} | {passes} | {blind} | {one_by_one} |");
     }
 }
 
 /// Percent above the lower bound, by each way to pack.
-fn above_bound(mix: Mix, cpu: MilliCpu, memory: ByteSize, mut dice: Dice) -> [f64; 4] {
+fn above_bound(mix: Mix, cpu: MilliCpu, memory: ByteSize, mut dice: Dice) -> [f64; 5] {
     let services: Vec<Vec<Request>> = (0..REPLICAS / 20)
         .map(|service| {
             let count = dice.pick(&[(50, 2), (30, 8), (15, 40), (5, 190)]);
@@ -65,21 +67,30 @@ fn above_bound(mix: Mix, cpu: MilliCpu, memory: ByteSize, mut dice: Dice) -> [f6
         .collect();
     let all: Vec<Request> = services.iter().flatten().cloned().collect();
     let bound = lower_bound(&all, cpu, memory);
+    let passes: Vec<Vec<Request>> = all.chunks(PASS).map(<[_]>::to_vec).collect();
+    let nothing = Backlog::default();
     let nodes = [
         first_fit_decreasing(&all, cpu, memory),
-        used(std::slice::from_ref(&all), cpu, memory),
-        used(&all.chunks(PASS).map(<[_]>::to_vec).collect::<Vec<_>>(), cpu, memory),
-        used(&services, cpu, memory),
+        used(std::slice::from_ref(&all), nothing, cpu, memory),
+        used(&passes, backlog(&all), cpu, memory),
+        used(&passes, nothing, cpu, memory),
+        used(&services, nothing, cpu, memory),
     ];
     nodes.map(|nodes| (nodes as f64 / bound as f64 - 1.0) * 100.0)
 }
 
-fn used(batches: &[Vec<Request>], cpu: MilliCpu, memory: ByteSize) -> u64 {
+fn backlog(requests: &[Request]) -> Backlog {
+    let each = requests.iter().map(|one| Backlog::of(&one.spec, 1));
+    each.fold(Backlog::default(), Backlog::with)
+}
+
+fn used(batches: &[Vec<Request>], mut waiting: Backlog, cpu: MilliCpu, memory: ByteSize) -> u64 {
     let nodes = (1..=NODES).map(|number| cluster::node(number, cpu, memory)).collect();
     let mut fleet = cluster::fleet_of(nodes);
     let mut used = BTreeSet::new();
     for batch in batches {
-        for decision in fleet.place(batch, NOW) {
+        waiting = waiting.without(backlog(batch));
+        for decision in fleet.place_before(batch, waiting, NOW) {
             used.insert(decision.result.expect("there are nodes enough").node);
         }
     }

@@ -152,7 +152,7 @@ fn server_id(identity: &Identity) -> Result<ServerId, Problem> {
 async fn enter(context: &Arc<Context>, config: &ServerConfig) -> Result<(), Problem> {
     if let Some(bootstrap) = read_bootstrap(&config.data_dir)? {
         context.raft.bootstrap().await.map_err(Problem::from)?;
-        let mut ops = vec![Op::Put(Box::new(Object::Cluster(bootstrap.cluster)))];
+        let mut ops = vec![Op::Put(Box::new(Object::from(bootstrap.cluster)))];
         ops.extend(
             bootstrap
                 .tokens

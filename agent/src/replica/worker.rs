@@ -433,7 +433,7 @@ impl Worker {
         }
         if self.is_deaf || !self.lacking.is_empty() {
             observed.ready = false;
-            observed.ready_since = None;
+            observed.ready_since = Default::default();
         }
         self.shared.board.report(self.id(), observed);
     }

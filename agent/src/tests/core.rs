@@ -485,6 +485,6 @@ async fn an_unhealthy_container_is_started_again() {
     place.machine.state().is_unhealthy = false;
     until("it is ready again", || agent.observed(1).ready).await;
     assert!(agent.observed(1).restarts >= 1);
-    assert!(agent.observed(1).ready_since > Some(Timestamp(0)));
+    assert!(agent.observed(1).ready_since.get() > Some(Timestamp(0)));
     agent.stop().await;
 }

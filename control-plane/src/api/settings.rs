@@ -31,7 +31,7 @@ pub(super) async fn change(
         let before = context.cluster(state)?;
         let after = edited.insert(before.clone());
         edit(after, state)?;
-        let put = (after != before).then(|| Op::Put(Box::new(Object::Cluster(after.clone()))));
+        let put = (after != before).then(|| Op::Put(Box::new(Object::from(after.clone()))));
         let event = |text| Op::Record(NewEvent::new(format!("cluster {}", after.name), "updated", text));
         let events = differences(&before.config, &after.config).map(event);
         let write = Transaction::new(context.env.now(), put.into_iter().chain(events).collect());

@@ -189,7 +189,7 @@ async fn cluster(net: &Arc<Net>) -> Vec<Server> {
         networks: Default::default(),
         tunnels: Default::default(),
     };
-    let objects = [Object::Cluster(record), Object::from(node())];
+    let objects = [Object::from(record), Object::from(node())];
     let ops = objects.into_iter().map(|object| Op::Put(Box::new(object))).collect();
     let written = first.propose(Transaction::new(System.now(), ops)).await;
     written.expect("a majority is there");

@@ -374,7 +374,7 @@ async fn a_replica_more_is_placed_by_the_entry_that_asks_for_it() {
             .filter(|event| event.kind == "updated")
             .map(|event| event.at)
             .max();
-        was_placed_at_once |= replicas.iter().any(|replica| replica.assigned_at == asked);
+        was_placed_at_once |= replicas.iter().any(|replica| replica.assigned_at.get() == asked);
     }
     assert!(was_placed_at_once);
 }

@@ -154,7 +154,7 @@ impl<'a> Registration<'a> {
                 key: Key::Cluster,
                 modified,
             });
-            self.transaction.ops.push(Op::Put(Box::new(Object::Cluster(counted))));
+            self.transaction.ops.push(Op::Put(Box::new(Object::from(counted))));
         }
         self.transaction
     }
@@ -233,7 +233,7 @@ mod tests {
         let mut state = State::default();
         write(
             &mut state,
-            &Transaction::new(Timestamp(1), vec![Op::put(Object::Cluster(record))]),
+            &Transaction::new(Timestamp(1), vec![Op::put(Object::from(record))]),
         );
         state
     }

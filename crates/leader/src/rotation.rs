@@ -60,7 +60,7 @@ fn step(
         tunnels: TunnelRotation { turn, since },
         ..cluster.clone()
     };
-    let mut transaction = Transaction::new(now, vec![Op::put(Object::Cluster(changed))]);
+    let mut transaction = Transaction::new(now, vec![Op::put(Object::from(changed))]);
     let keys = nodes.iter().map(|node| Key::Node(node.id));
     transaction.require = std::iter::once(Key::Cluster)
         .chain(keys)
@@ -110,7 +110,7 @@ mod tests {
                 now: Timestamp(2 * DAY),
                 acknowledged: BTreeMap::new(),
             };
-            stage.put(Object::Cluster(cluster));
+            stage.put(Object::from(cluster));
             for id in 1..=nodes {
                 let facts = NodeFacts {
                     tunnel_key: Some(TunnelKey([id as u8; 32])),

@@ -272,7 +272,7 @@ impl Machine {
             .observed
             .started_at
             .map_or(DurationMs::ZERO, |start| exit.at.since(start));
-        self.observed.last_exit = Some(exit);
+        *self.observed.last_exit = Some(exit);
         self.observed.pid = None;
         let mut reason = describe(exit);
         if unhealthy {
@@ -472,7 +472,7 @@ impl Machine {
             self.observed.health = health.status();
             self.observed.ready = health.is_ready() && !self.is_ending;
             if self.observed.ready && self.observed.ready_since.is_none() {
-                self.observed.ready_since = Some(now);
+                self.observed.ready_since = now.into();
             }
         }
     }

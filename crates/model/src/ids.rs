@@ -127,7 +127,8 @@ macro_rules! id {
 }
 
 id! {
-    /// A machine that runs an agent.
+    /// A machine that runs an agent. Packed, so that one that may be absent takes 9 bytes instead of 16: a replica has two.
+    #[repr(Rust, packed)]
     NodeId
 }
 id! {

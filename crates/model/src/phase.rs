@@ -19,7 +19,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Text, Timestamp};
+use crate::rare::usual;
+use crate::{MaybeTime, Rare, Text, Timestamp};
 
 /// The phase of a replica; the order of the variants is the rank, with gaps for insertion in [`Phase::rank`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -137,6 +138,8 @@ pub struct Exit {
     pub at: Timestamp,
 }
 
+usual!(Option<Exit>);
+
 /// The result of health checks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -173,14 +176,14 @@ pub struct Observed {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Timestamp>,
     /// When it first was ready.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ready_since: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "MaybeTime::is_none")]
+    pub ready_since: MaybeTime,
     /// How often it was started again.
     #[serde(default)]
     pub restarts: u32,
     /// How its last container ended.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_exit: Option<Exit>,
+    #[serde(default, skip_serializing_if = "Rare::is_usual")]
+    pub last_exit: Rare<Option<Exit>>,
     /// Result of the health checks.
     #[serde(default)]
     pub health: Health,

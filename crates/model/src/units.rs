@@ -92,7 +92,7 @@ quantity! {
     DurationMs, u64
 }
 quantity! {
-    /// Milliseconds since the Unix epoch, UTC. Packed, so that one that may be absent takes 9 bytes instead of 16: a replica has four.
+    /// Milliseconds since the Unix epoch, UTC. Packed, so that one that may be absent takes 9 bytes instead of 16.
     #[repr(Rust, packed)]
     Timestamp, u64
 }

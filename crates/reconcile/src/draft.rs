@@ -126,8 +126,8 @@ impl<'a> Draft<'a> {
             },
             explanation: self.gate.clone(),
             created_at,
-            assigned_at: None,
-            desired_since: None,
+            assigned_at: Default::default(),
+            desired_since: Default::default(),
             held: stage::holds(self.changed.as_ref().unwrap_or(self.service), revision),
             relocation: None,
         };

@@ -283,7 +283,7 @@ fn summary(state: &State, replica: &Replica) -> String {
 }
 
 pub(crate) fn last_exit(replica: &Replica) -> Option<String> {
-    let exit = replica.observed.last_exit?;
+    let exit = (*replica.observed.last_exit)?;
     let restarts = replica.observed.restarts;
     let again = if restarts > 0 {
         format!(", restarted {restarts} time(s)")

@@ -38,6 +38,7 @@ fn counts(rollout: &Rollout, replica: &Replica, failed_at: Timestamp, monitor: D
         None => replica
             .observed
             .ready_since
+            .get()
             .is_none_or(|since| failed_at <= since.after(monitor)),
     }
 }
@@ -99,6 +100,7 @@ fn culprit(draft: &Draft<'_>, slot: Slot, rollout: &Rollout) -> Option<(ReplicaI
     let old = replicas.iter().filter(open).find(leaving)?;
     let told_at = old
         .desired_since
+        .get()
         .unwrap_or(old.created_at)
         .max(reachable_since(draft, old));
     let grace = draft.spec_of(old.revision).container.stop_grace();

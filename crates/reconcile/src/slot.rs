@@ -304,8 +304,8 @@ mod tests {
             },
             explanation: None,
             created_at: Timestamp(created),
-            assigned_at: None,
-            desired_since: None,
+            assigned_at: Default::default(),
+            desired_since: Default::default(),
             held: false,
             relocation: None,
         }

@@ -238,7 +238,7 @@ impl World {
             networks: Default::default(),
             tunnels: Default::default(),
         };
-        let objects = [Object::Cluster(cluster), Object::from(image), Object::Tag(tag)];
+        let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];
         let ops = objects.into_iter().map(|object| Op::Put(Box::new(object))).collect();
         let write = Transaction::new(at, ops).requiring(gantry_state::Precondition::Absent(gantry_state::Key::Cluster));
         self.propose(server, Origin::Controller(0), write);

@@ -180,7 +180,7 @@ impl State {
             }
             edited.desired = desired;
             edited.desired_reason = reason.into();
-            edited.desired_since = Some(at);
+            edited.desired_since = at.into();
             true
         });
     }
@@ -359,7 +359,7 @@ fn place(
     }
     replica.node = Some(node);
     replica.address = Some(address);
-    replica.assigned_at = Some(at);
+    replica.assigned_at = at.into();
     replica.explanation = why;
     replica.observed.phase = Phase::Assigned;
     true
@@ -387,7 +387,7 @@ fn restart_reason(before: &Observed, after: &Observed) -> String {
     let said = [&after.message, &before.message]
         .into_iter()
         .find(|said| !said.is_empty());
-    match (said, after.last_exit) {
+    match (said, *after.last_exit) {
         (Some(said), _) => said.to_string(),
         (None, Some(exit)) if exit.oom_killed => "it was killed for lack of memory".to_string(),
         (None, Some(exit)) => format!("it ended with exit status {}", exit.code),
@@ -476,8 +476,8 @@ mod tests {
             observed: Observed::default(),
             explanation: None,
             created_at: Timestamp(1),
-            assigned_at: None,
-            desired_since: None,
+            assigned_at: Default::default(),
+            desired_since: Default::default(),
         };
         let put = |object| Op::Put(Box::new(object));
         let give_up = |down_since| Op::GiveUp {
@@ -503,9 +503,9 @@ mod tests {
             let at = Timestamp(1);
             Some(Exit { code, oom_killed, at })
         };
-        let observed = |message: &str, last_exit| Observed {
+        let observed = |message: &str, last_exit: Option<Exit>| Observed {
             message: message.to_string().into(),
-            last_exit,
+            last_exit: last_exit.into(),
             ..Observed::default()
         };
         let waiting = observed("health check failed 3 times: no", exit(137, false));

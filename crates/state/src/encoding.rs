@@ -11,7 +11,7 @@ use std::sync::Arc;
 use gantry_model::explain::Explanation;
 use gantry_model::object::{Replica, Slot};
 use gantry_model::phase::Observed;
-use gantry_model::{NodeId, ReplicaId, Timestamp};
+use gantry_model::{MaybeTime, NodeId, ReplicaId, Timestamp};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -44,7 +44,7 @@ enum Step<'a> {
 }
 
 /// What tells reports of the same step apart: sequence, process, start, readiness, time.
-type Numbers = (u64, Option<u32>, Option<Timestamp>, Option<Timestamp>, Timestamp);
+type Numbers = (u64, Option<u32>, Option<Timestamp>, MaybeTime, Timestamp);
 
 /// The last of their kinds that were written whole.
 #[derive(Default)]

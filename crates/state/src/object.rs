@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Object {
     /// The cluster's one record.
-    Cluster(ClusterRecord),
+    Cluster(Box<ClusterRecord>),
     /// A node.
     Node(Box<Node>),
     /// A service.
@@ -39,6 +39,12 @@ pub enum Object {
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
+
+impl From<ClusterRecord> for Object {
+    fn from(cluster: ClusterRecord) -> Self {
+        Self::Cluster(Box::new(cluster))
+    }
+}
 
 impl From<Node> for Object {
     fn from(node: Node) -> Self {

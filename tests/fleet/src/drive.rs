@@ -171,7 +171,7 @@ async fn placed(pool: &ServerPool, namespace: &str, replica: &str) -> Value {
         .items
         .iter()
         .flat_map(|document| decode::<Replica>(document, kind::REPLICA));
-    json!({ "at": micros(), "placed": replicas.find_map(|replica| replica.assigned_at) })
+    json!({ "at": micros(), "placed": replicas.find_map(|replica| replica.assigned_at.get()) })
 }
 
 async fn status(pool: &ServerPool) -> Value {

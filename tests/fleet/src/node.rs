@@ -449,7 +449,7 @@ impl Node {
             ready: is_running,
             pid: is_running.then_some(1),
             started_at: is_running.then_some(now),
-            ready_since: is_running.then_some(now),
+            ready_since: is_running.then_some(now).into(),
             at: now,
             ..Observed::default()
         })

@@ -228,7 +228,7 @@ fn status(replica: &Replica, now: Timestamp) -> String {
     let since = match observed.phase {
         Phase::Pending => age::short(now.since(replica.created_at)),
         Phase::Assigned | Phase::Preparing | Phase::Starting => {
-            age::short(now.since(replica.assigned_at.unwrap_or(replica.created_at)))
+            age::short(now.since(replica.assigned_at.get().unwrap_or(replica.created_at)))
         }
         Phase::Running => age::short(now.since(observed.started_at.unwrap_or(observed.at))),
         Phase::Completed | Phase::Stopped | Phase::Failed | Phase::Rejected | Phase::Lost => age::ago(now, observed.at),
@@ -319,8 +319,8 @@ mod tests {
                 ..Explanation::default()
             })),
             created_at: Timestamp(0),
-            assigned_at: None,
-            desired_since: None,
+            assigned_at: Default::default(),
+            desired_since: Default::default(),
             held: false,
             relocation: None,
         };
@@ -345,7 +345,8 @@ mod tests {
                 code: 1,
                 oom_killed: false,
                 at: Timestamp(0),
-            }),
+            })
+            .into(),
             ..Observed::default()
         };
         let replicas = vec![replica(1, running), replica(2, Observed::default()), replica(3, failed)];
@@ -372,7 +373,7 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
             Observed {
                 phase: Phase::Running,
                 started_at: Some(Timestamp(1_000)),
-                last_exit: Some(exit),
+                last_exit: Some(exit).into(),
                 ..Observed::default()
             },
         );

@@ -310,8 +310,8 @@ mod tests {
             },
             explanation: None,
             created_at: Timestamp(0),
-            assigned_at: None,
-            desired_since: None,
+            assigned_at: Default::default(),
+            desired_since: Default::default(),
             held: false,
             relocation: None,
         }

@@ -87,7 +87,7 @@ fn founding(now: Timestamp) -> Vec<Op> {
         networks: Default::default(),
         tunnels: Default::default(),
     };
-    let objects = [Object::Cluster(cluster), Object::from(image), Object::Tag(tag)];
+    let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];
     objects.into_iter().map(|object| Op::Put(Box::new(object))).collect()
 }
 
@@ -304,7 +304,7 @@ fn answer(desired: Desired, now: Timestamp) -> Report {
         ready: runs,
         pid: runs.then_some(1),
         started_at: runs.then_some(now),
-        ready_since: runs.then_some(now),
+        ready_since: runs.then_some(now).into(),
         at: now,
         ..Observed::default()
     }))

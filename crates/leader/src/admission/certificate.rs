@@ -136,7 +136,7 @@ pub fn given(state: &State, env: &dyn Env, due: &Due, pem: Vec<u8>, renew_at: Ti
             continue;
         }
         if user.id == asked.id {
-            user.certificates = CertificateStatus::default();
+            user.certificates = Default::default();
         }
         update_service(&mut draft, &user, spec, "certificate")?;
     }
@@ -157,7 +157,7 @@ pub fn refused(state: &State, env: &dyn Env, due: &Due, reason: &str) -> Result<
     let wait = DurationMs(RETRY_FIRST.0.saturating_mul(factor)).min(RETRY_MAX);
     let reason = format!("no certificate for {}: {reason}", due.host);
     draft.record(service.object(), "certificate_refused", reason.clone());
-    service.certificates = CertificateStatus {
+    *service.certificates = CertificateStatus {
         challenges: Default::default(),
         failures: failures.saturating_add(1),
         reason: reason.into(),

@@ -58,7 +58,7 @@ impl Cluster {
             state: State::default(),
             env: Seeded::new(1, now),
         };
-        let objects = [Object::Cluster(cluster), Object::from(image), Object::Tag(tag)];
+        let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];
         let ops = objects.into_iter().map(|object| Op::Put(Box::new(object))).collect();
         made.commit(&Transaction::new(now, ops));
         made

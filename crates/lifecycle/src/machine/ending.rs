@@ -62,7 +62,7 @@ impl Machine {
     }
 
     pub(super) fn stopped(&self) -> End {
-        let mut message = match self.observed.last_exit {
+        let mut message = match *self.observed.last_exit {
             Some(exit) if self.has_run => format!("stopped: {}", describe(exit)),
             Some(_) | None => "stopped before it ran".to_string(),
         };

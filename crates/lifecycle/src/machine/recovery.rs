@@ -70,7 +70,7 @@ impl Machine {
             .observed
             .started_at
             .map_or(DurationMs::ZERO, |start| now.since(start));
-        self.observed.last_exit = Some(exit);
+        *self.observed.last_exit = Some(exit);
         self.observed.pid = None;
         self.after_end(true, reason, ran, now)
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
-use crate::{Name, NodeId, ReplicaId, ServiceId, Text, Timestamp};
+use crate::{MaybeTime, Name, NodeId, ReplicaId, ServiceId, Text, Timestamp};
 
 /// The stable position that successive replicas fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -81,18 +81,18 @@ pub struct Replica {
     /// When the leader made it.
     pub created_at: Timestamp,
     /// When it was placed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub assigned_at: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "MaybeTime::is_none")]
+    pub assigned_at: MaybeTime,
     /// When `desired` was last raised.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub desired_since: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "MaybeTime::is_none")]
+    pub desired_since: MaybeTime,
     /// It was found to be better off on another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relocation: Option<Box<Relocation>>,
 }
 
-// With the counts of an `Arc` it fills a block of 224 bytes; the next size that allocators have is 256.
-const _: () = assert!(size_of::<Replica>() <= 208);
+// With the counts of an `Arc` it fills a block of 192 bytes; the next size that allocators have is 224.
+const _: () = assert!(size_of::<Replica>() <= 176);
 
 /// A replica's slot is to be filled on a better node; it serves until its successor does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

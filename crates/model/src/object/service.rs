@@ -6,8 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Rollout;
+use crate::rare::usual;
 use crate::spec::{PolicyRule, PortSpec, ServiceSpec};
-use crate::{Name, ServiceId, SmallMap, Text, Timestamp};
+use crate::{Name, Rare, ServiceId, SmallMap, Text, Timestamp};
 
 /// How many revisions of a service are kept unless it says otherwise, as Kubernetes' Deployment does (`revisionHistoryLimit` 10).
 pub const HISTORY_REVISIONS: usize = 10;
@@ -44,8 +45,8 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "JobStatus::is_default")]
     pub job: JobStatus,
     /// What is under way to get certificates for its hosts.
-    #[serde(default, skip_serializing_if = "CertificateStatus::is_default")]
-    pub certificates: CertificateStatus,
+    #[serde(default, skip_serializing_if = "Rare::is_usual")]
+    pub certificates: Rare<CertificateStatus>,
     /// When it was first applied.
     pub created_at: Timestamp,
     /// When its spec last changed.
@@ -85,13 +86,7 @@ pub struct CertificateStatus {
     pub retry_at: Option<Timestamp>,
 }
 
-impl CertificateStatus {
-    /// Whether nothing is under way.
-    #[must_use]
-    pub fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
+usual!(CertificateStatus);
 
 /// How far a job or cron job is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

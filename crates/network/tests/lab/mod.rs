@@ -654,7 +654,8 @@ impl Lab {
     /// Packets of more than so many bytes vanish on their way to and from a node, and nobody is told.
     pub fn narrow(&self, node: &Node, bytes: u32) {
         // A link takes four bytes more than its MTU, for a tag.
-        self.switch.ip(&format!("link set p{} mtu {}", node.id.0, bytes - 4));
+        self.switch
+            .ip(&format!("link set p{} mtu {}", { node.id.0 }, bytes - 4));
         // A router would tell, if it knew. Only an MTU that was changed by hand does not follow the ports'.
         self.switch.ip("link set br0 mtu 1501");
     }

@@ -89,7 +89,7 @@ fn a_replica_killed_for_lack_of_memory_says_so() {
         sequence: replica.observed.sequence + 1,
         ready: false,
         message: "gave up after 3 restarts".into(),
-        last_exit: Some(exit),
+        last_exit: Some(exit).into(),
         restarts: 3,
         ..replica.observed.clone()
     };

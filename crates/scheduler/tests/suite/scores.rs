@@ -285,7 +285,7 @@ fn the_strategy_of_the_cluster_holds_for_services_without_one() {
     for (own, expected) in [(None, [1, 2]), (Some(Strategy::Binpack), [1, 1])] {
         let mut spec = reserving(500, 512);
         spec.placement.strategy = own;
-        let mut fleet = fleet(vec![Object::Cluster(cluster.clone()), node(1).into(), node(2).into()]);
+        let mut fleet = fleet(vec![Object::from(cluster.clone()), node(1).into(), node(2).into()]);
         let requests = [1, 2].map(|service| request(service, service, &spec));
         assert_eq!(chosen(&fleet.place(&requests, NOW)), expected, "{own:?}");
     }

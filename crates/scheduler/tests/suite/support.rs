@@ -117,8 +117,8 @@ pub fn replica(id: u64, service: u64, node: &Node, phase: Phase) -> Replica {
         },
         explanation: None,
         created_at: Timestamp(id),
-        assigned_at: None,
-        desired_since: None,
+        assigned_at: Default::default(),
+        desired_since: Default::default(),
         held: false,
         relocation: None,
     }

@@ -175,7 +175,7 @@ impl Checker {
         if before.desired <= Desired::Drain && after.desired > Desired::Drain {
             self.check_stop(now, after, nodes);
         }
-        if after.observed.ready_since.is_some() {
+        if after.observed.ready_since.get().is_some() {
             let newest = self.served.entry((after.service, after.slot)).or_default();
             *newest = after.created_at.max(*newest);
         }

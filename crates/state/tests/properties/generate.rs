@@ -166,8 +166,8 @@ fn replica() -> impl Strategy<Value = Object> {
             observed: Observed::default(),
             explanation: None,
             created_at: Timestamp(7),
-            assigned_at: None,
-            desired_since: None,
+            assigned_at: Default::default(),
+            desired_since: Default::default(),
             held: false,
             relocation: None,
         })

@@ -129,7 +129,7 @@ impl World {
         observed.sequence += 1;
         observed.at = self.now;
         if observed.ready && observed.ready_since.is_none() {
-            observed.ready_since = Some(self.now);
+            observed.ready_since = self.now.into();
         }
         self.write(vec![Op::Observe { replica: id, observed }]);
     }
@@ -174,7 +174,7 @@ impl World {
     fn restart(&mut self, next: &mut Observed) {
         next.restarts += 1;
         next.ready = false;
-        next.last_exit = Some(Exit {
+        *next.last_exit = Some(Exit {
             code: 1,
             oom_killed: false,
             at: self.now,

@@ -1,0 +1,79 @@
+//! A point in time that may be absent, in the room of one that is not: for records of which there are millions.
+
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::Timestamp;
+
+/// Is written as an `Option<Timestamp>` is. The last millisecond that there is stands for none, and is itself kept as the one before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct MaybeTime(u64);
+
+impl MaybeTime {
+    /// No time.
+    pub const NONE: Self = Self(u64::MAX);
+
+    /// The time, if there is one.
+    #[must_use]
+    pub const fn get(self) -> Option<Timestamp> {
+        if self.is_none() { None } else { Some(Timestamp(self.0)) }
+    }
+
+    /// Whether there is none.
+    #[must_use]
+    pub const fn is_none(&self) -> bool {
+        self.0 == Self::NONE.0
+    }
+}
+
+impl Default for MaybeTime {
+    fn default() -> Self {
+        Self::NONE
+    }
+}
+
+impl From<Timestamp> for MaybeTime {
+    fn from(time: Timestamp) -> Self {
+        Self(time.millis().min(Self::NONE.0 - 1))
+    }
+}
+
+impl From<Option<Timestamp>> for MaybeTime {
+    fn from(time: Option<Timestamp>) -> Self {
+        time.map_or(Self::NONE, Self::from)
+    }
+}
+
+impl fmt::Debug for MaybeTime {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.get().fmt(formatter)
+    }
+}
+
+impl Serialize for MaybeTime {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.get().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for MaybeTime {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Option::<Timestamp>::deserialize(deserializer).map(Self::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_is_read_and_written_as_an_option_and_no_time_becomes_none() {
+        for text in ["null", "0", "1798243200000"] {
+            let time: MaybeTime = serde_json::from_str(text).expect("a time or none");
+            assert_eq!(time.get(), text.parse().ok().map(Timestamp));
+            assert_eq!(serde_json::to_string(&time).expect("JSON"), text);
+        }
+        assert!(!MaybeTime::from(Timestamp(u64::MAX)).is_none());
+    }
+}

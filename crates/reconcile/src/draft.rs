@@ -17,7 +17,7 @@ use crate::budget::{self, Budget};
 use crate::plan::{ServicePlan, View, Wanted};
 use crate::reap::HISTORY_PER_SLOT;
 use crate::roster::Roster;
-use crate::{depends, stage};
+use crate::{depends, fence, stage};
 
 /// What becomes of a replica that is not wanted any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -296,7 +296,7 @@ impl<'a> Draft<'a> {
             .replicas()
             .filter(|replica| replica.is_active() && replica.node.is_none())
         {
-            if self.is_retired(replica) {
+            if self.is_retired(replica) || fence::holds_back(self, replica) {
                 continue;
             }
             if self.gate.is_none() {

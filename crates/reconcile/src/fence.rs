@@ -37,6 +37,31 @@ pub(crate) fn is_clear(draft: &mut Draft<'_>, replicas: &[&Replica]) -> bool {
     clear
 }
 
+/// Whether a replica that has no node must not get one now, since another one may run in its exclusive slot. One that was made before
+/// the service was exclusive is given up: the other one may be waiting for it to serve.
+pub(crate) fn holds_back(draft: &mut Draft<'_>, pending: &Replica) -> bool {
+    let view = draft.view;
+    let mut others = draft
+        .slot(pending.slot)
+        .iter()
+        .filter(|one| may_still_run(view, one))
+        .peekable();
+    if !draft.is_exclusive() {
+        if others.peek().is_some() {
+            draft.require_unchanged_service();
+        }
+        return false;
+    }
+    let has_ended = |one| !node_is_live(view, one) && (is_superseded(view.state, one) || is_over(draft, one));
+    if others.all(|one| has_ended(one)) {
+        return false;
+    }
+    if !draft.spec_of(pending.revision).is_exclusive() {
+        draft.forget(pending);
+    }
+    true
+}
+
 /// Whether a replica that cannot be reached has surely ended, and was given up.
 pub(crate) fn is_over(draft: &Draft<'_>, replica: &Replica) -> bool {
     if node_is_live(draft.view, replica) || replica.desired < Desired::Stop {

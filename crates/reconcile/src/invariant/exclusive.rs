@@ -12,12 +12,12 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
         return None;
     }
     let runs = |one: &Replica| one.holds_resources() && one.node.is_some_and(|node| state.is_ready(node));
-    step.made().find_map(|new| {
+    step.made().chain(step.placed()).find_map(|new| {
         let twin = state
             .replicas_of(id)
             .find(|one| one.slot == new.slot && one.id != new.id && runs(one))?;
         Some(format!(
-            "{} is made while {} may run in its slot",
+            "{} is made or placed while {} may run in its slot",
             new.object(),
             twin.id
         ))

@@ -328,3 +328,30 @@ fn an_exclusive_slot_never_has_two_replicas_that_may_run() {
         );
     }
 }
+
+#[test]
+fn a_successor_that_had_no_node_when_its_service_became_exclusive_does_not_start_beside_its_predecessor() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("db", stateful(1, StartOrder::Parallel, false));
+    world.rounds(10);
+    let node = world.endpoints(id)[0].node.expect("it is placed");
+    world.edit_node(node, |node| node.status = NodeStatus::Down);
+    world.rounds(2);
+    assert!(
+        world.state.replicas_of(id).any(|one| one.node.is_none()),
+        "a successor waits for a node"
+    );
+    world.apply_spec("db", stateful(1, StartOrder::Parallel, true));
+    world.join("spare", &Default::default());
+    for _ in 0..30 {
+        world.rounds(1);
+        let elsewhere = world
+            .state
+            .replicas_of(id)
+            .any(|one| one.node.is_some_and(|at| at != node));
+        assert!(!elsewhere, "{:#?}", world.describe());
+    }
+    world.remove_node(node);
+    world.rounds(20);
+    assert_eq!(world.endpoints(id).len(), 1, "{:#?}", world.describe());
+}

@@ -76,6 +76,8 @@ pub struct Checker {
     exclusive_since: BTreeMap<ServiceId, usize>,
     /// The entries that made replicas.
     made_by: BTreeMap<ReplicaId, usize>,
+    /// Those that gave them their nodes.
+    placed_by: BTreeMap<ReplicaId, usize>,
     /// Where the data of each slot is, since which entry, and the entry that made the replica that used it last.
     data: BTreeMap<(ServiceId, Slot), (NodeId, usize, Option<usize>)>,
     /// Runs of cron jobs, by the name that says when they were due.
@@ -136,6 +138,7 @@ impl Checker {
                 (_, Some(Object::Replica(after))) => {
                     self.made_by.insert(after.id, index);
                     if let Some(node) = after.node {
+                        self.placed_by.insert(after.id, index);
                         self.check_placement(now, after, node);
                     }
                     touched.insert(after.service);
@@ -164,6 +167,7 @@ impl Checker {
         if before.node.is_none()
             && let Some(node) = after.node
         {
+            self.placed_by.insert(after.id, index);
             self.check_placement(now, after, node);
         }
         if before.observed.started_at.is_none() && after.observed.started_at.is_some() {

@@ -206,10 +206,15 @@ impl Indexes {
             .flat_map(|there| there.iter().copied())
     }
 
-    pub(crate) fn newest_data(&self, kind: DataKind, namespace: &Name, name: &Name) -> Option<DataId> {
+    pub(crate) fn versions(
+        &self,
+        kind: DataKind,
+        namespace: &Name,
+        name: &Name,
+    ) -> impl DoubleEndedIterator<Item = DataId> + use<'_> {
         let key = (kind, namespace.clone(), name.clone());
         let range = (key.clone(), 0, DataId(0))..=(key, u32::MAX, DataId(u64::MAX));
-        self.data_by_name.range(range).next_back().map(|(_, _, id)| *id)
+        self.data_by_name.range(range).map(|(_, _, id)| *id)
     }
 }
 

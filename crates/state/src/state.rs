@@ -211,7 +211,14 @@ impl State {
     /// The newest version of a config or secret.
     #[must_use]
     pub fn data_named(&self, kind: DataKind, namespace: &Name, name: &Name) -> Option<&DataRecord> {
-        self.data(self.indexes.newest_data(kind, namespace, name)?)
+        self.data(self.indexes.versions(kind, namespace, name).next_back()?)
+    }
+
+    /// All versions of a config or secret, oldest first.
+    pub fn versions_of(&self, kind: DataKind, namespace: &Name, name: &Name) -> impl Iterator<Item = &DataRecord> {
+        self.indexes
+            .versions(kind, namespace, name)
+            .filter_map(|id| self.data(id))
     }
 
     /// Whether a node is there and has its lease. Asked of every endpoint, and faster than a look at its record.

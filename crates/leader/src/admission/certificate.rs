@@ -10,7 +10,7 @@ use gantry_env::{Env, FreshIds};
 use gantry_model::object::{CertificateStatus, DataRecord, Service};
 use gantry_model::spec::{Acme, DataKind, HostPattern, IngressTls, ServiceSpec};
 use gantry_model::{Bytes64, Class, DataId, DurationMs, Name, Problem, ServiceId, Timestamp};
-use gantry_state::{Key, Object, Op, Precondition, State};
+use gantry_state::{Key, Op, Precondition, State};
 
 use super::apply::update_service;
 use super::{Decision, Draft};
@@ -200,7 +200,6 @@ fn store(draft: &mut Draft<'_>, namespace: &Name, name: Name, content: Vec<u8>, 
         created_at: draft.env.now(),
     };
     let id = record.id;
-    draft.require.push(Precondition::Absent(Key::Data(id)));
-    draft.ops.push(Op::Put(Box::new(Object::Data(record))));
+    super::data::store(draft, record);
     id
 }

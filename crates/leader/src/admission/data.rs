@@ -1,14 +1,17 @@
 //! Configs and secrets: content becomes versions, and services refer to versions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::FreshIds;
 use gantry_model::object::DataRecord;
 use gantry_model::spec::{Application, DataKind, DataSpec, ServiceSpec};
-use gantry_model::{Class, DataId, Name, Problem};
+use gantry_model::{Class, DataId, DurationMs, Name, Problem};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::{Action, Change, Draft};
+
+/// A version stays for so long after the next one came: a write that was decided on before may still refer to it.
+const SUPERSEDED_KEPT: DurationMs = DurationMs::secs(3_600);
 
 /// The versions that an application's names mean.
 #[derive(Debug, Default)]
@@ -116,10 +119,43 @@ fn resolve_one(
     };
     let id = record.id;
     draft.changes.push(change(action));
-    draft.require.push(Precondition::Absent(Key::Data(id)));
     draft.record(object, "stored", format!("version {}", record.version));
-    draft.ops.push(Op::Put(Box::new(Object::Data(record))));
+    store(draft, record);
     Ok(id)
+}
+
+/// Stores a new version, and deletes the earlier ones that no service and no kept revision refers to.
+pub fn store(draft: &mut Draft<'_>, record: DataRecord) {
+    let (state, now) = (draft.state, record.created_at);
+    let versions: Vec<&DataRecord> = state
+        .versions_of(record.kind, &record.namespace, &record.name)
+        .collect();
+    let superseded = versions
+        .windows(2)
+        .filter(|pair| now.since(pair[1].created_at) >= SUPERSEDED_KEPT);
+    let mut unused: BTreeSet<DataId> = superseded.map(|pair| pair[0].id).collect();
+    if !unused.is_empty() {
+        for service in state.services_in(&record.namespace) {
+            let specs = state
+                .revisions_of(service.id)
+                .map(|kept| &kept.spec)
+                .chain([&service.spec]);
+            for id in specs.flat_map(|spec| referred_to(spec)) {
+                unused.remove(&id);
+            }
+        }
+    }
+    draft.ops.extend(unused.into_iter().map(|id| Op::Delete(Key::Data(id))));
+    draft.require.push(Precondition::Absent(Key::Data(record.id)));
+    draft.ops.push(Op::Put(Box::new(Object::Data(record))));
+}
+
+fn referred_to(spec: &ServiceSpec) -> impl Iterator<Item = DataId> {
+    let mounts = spec.containers().flat_map(|one| one.configs.iter().chain(&one.secrets));
+    let certificates = spec.ingress.iter().flat_map(|rule| rule.secrets());
+    mounts
+        .filter_map(|mount| mount.id)
+        .chain(certificates.filter_map(|secret| secret.id))
 }
 
 /// Content that this very decision stores, by kind and name.

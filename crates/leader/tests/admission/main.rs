@@ -15,8 +15,8 @@ use gantry_model::spec::{
     IngressTls, Mode, Mount, MountKind, NetworkAttachment, NetworkSpec, PathPattern, RolloutStrategy, SecretRef,
     ServiceSpec, StartOrder, Stateful, VolumeSpec,
 };
-use gantry_model::{Bytes64, Class, Name, NodeId, Problem, Timestamp};
-use gantry_state::{Object, Op, Outcome, State, Transaction};
+use gantry_model::{Bytes64, Class, DurationMs, Name, NodeId, Problem, Timestamp};
+use gantry_state::{Key, Object, Op, Outcome, State, Transaction};
 
 const IMAGE: &str = "docker.io/library/app:1";
 
@@ -461,9 +461,7 @@ fn a_suspended_cron_job_keeps_its_revision() {
     assert_eq!(refused.expect_err("it is no cron job").class, Class::Invalid);
 }
 
-#[test]
-fn new_content_of_a_secret_reaches_its_users_beside_the_manifest_by_a_rollout() {
-    let mut cluster = Cluster::new();
+fn token_user() -> ServiceSpec {
     let mut user = spec();
     user.container.secrets.push(DataMount {
         source: name("token"),
@@ -473,6 +471,42 @@ fn new_content_of_a_secret_reaches_its_users_beside_the_manifest_by_a_rollout() 
         gid: 0,
         mode: 0o444,
     });
+    user
+}
+
+#[test]
+fn a_version_of_a_secret_goes_when_nothing_that_is_kept_refers_to_it() {
+    let mut cluster = Cluster::new();
+    let rotate = |cluster: &mut Cluster, services: &[(&str, ServiceSpec)], text: &str, minutes: u64| {
+        cluster.env.advance(DurationMs::secs(minutes * 60));
+        let mut rotation = application(services);
+        rotation.secrets.insert(name("token"), secret(text));
+        cluster.apply(&rotation);
+        let (shop, token) = (name("shop"), name("token"));
+        let versions = cluster.state.versions_of(DataKind::Secret, &shop, &token);
+        versions.map(|one| one.version).collect::<Vec<_>>()
+    };
+    rotate(&mut cluster, &[], "one", 0);
+    rotate(&mut cluster, &[("web", token_user())], "two", 0);
+    assert_eq!(
+        rotate(&mut cluster, &[], "three", 59),
+        [1, 2, 3],
+        "a write may be under way"
+    );
+    assert_eq!(
+        rotate(&mut cluster, &[], "four", 60),
+        [2, 3, 4],
+        "the first revision has the second"
+    );
+    let forget = Op::Delete(Key::Revision(cluster.service("web").id, 1));
+    cluster.commit(&Transaction::new(Timestamp(1), vec![forget]));
+    assert_eq!(rotate(&mut cluster, &[], "five", 60), [3, 4, 5]);
+}
+
+#[test]
+fn new_content_of_a_secret_reaches_its_users_beside_the_manifest_by_a_rollout() {
+    let mut cluster = Cluster::new();
+    let user = token_user();
     let job = ServiceSpec {
         mode: Mode::GlobalJob,
         ..user.clone()

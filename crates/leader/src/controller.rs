@@ -458,8 +458,8 @@ impl Controller {
             return None;
         }
         written.extend(records);
-        limit_new(&mut plan, OPS_PER_PASS);
-        self.work.planned(service);
+        let left = limit_new(&mut plan, OPS_PER_PASS);
+        self.work.planned(&self.state, service, left);
         self.work.wake(service, plan.wake_at);
         if self.work.may_drain(service) {
             self.work.set_draining(service, draining_since(&self.state, service));
@@ -676,6 +676,27 @@ mod tests {
         };
         let (blind, told) = (nodes_used(false), nodes_used(true));
         assert!(told + 20 < blind, "{told} nodes against {blind}");
+    }
+
+    #[test]
+    fn what_a_pass_leaves_of_a_large_service_still_waits() {
+        let mut state = state();
+        let mut web = state.service(ServiceId(5)).expect("it is there").clone();
+        let spec = std::sync::Arc::make_mut(&mut web.spec);
+        spec.mode = Mode::Replicated {
+            replicas: OPS_PER_PASS as u32 + 7,
+        };
+        spec.resources.cpu_reservation = MilliCpu(1);
+        let left = gantry_scheduler::Backlog::of(spec, 7);
+        state.apply(2, 1, &Transaction::new(Timestamp(2), vec![Op::put(web)]));
+        let mut controller = Controller::begin(1, state);
+        next(&mut controller, 10).expect("a write of its own comes first");
+        controller.proposed(Ok(Outcome::Committed { revision: 2 }), DurationMs(10));
+        let mut numbers = 1..;
+        controller.propose(moment(20), NOTHING, &mut |_| {
+            ReplicaId(numbers.next().unwrap_or_default())
+        });
+        assert_eq!(controller.work.backlog(), left);
     }
 
     /// A run of a cron job ends while that is deleted: both write the run's record, each from what it was.

@@ -55,8 +55,8 @@ pub fn weight(op: &Op) -> usize {
     }
 }
 
-/// Leaves replicas beyond `most` to a later pass, which misses them: one entry cannot hold any number.
-pub fn limit_new(plan: &mut ServicePlan, most: usize) {
+/// Leaves replicas beyond `most` to a later pass, which misses them: one entry cannot hold any number. Says how many.
+pub fn limit_new(plan: &mut ServicePlan, most: usize) -> u32 {
     let (mut new, mut left) = (0, BTreeSet::new());
     plan.ops.retain(|op| match op {
         Op::Put(object) => match object.as_ref() {
@@ -75,4 +75,5 @@ pub fn limit_new(plan: &mut ServicePlan, most: usize) {
     if !left.is_empty() {
         plan.place.retain(|request| !left.contains(&request.replica));
     }
+    u32::try_from(left.len()).unwrap_or(u32::MAX)
 }

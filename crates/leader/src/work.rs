@@ -201,9 +201,13 @@ impl Work {
         std::iter::from_fn(next).take(most).collect()
     }
 
-    /// The replicas that the service asked for are no longer among those that wait.
-    pub fn planned(&mut self, service: ServiceId) {
-        self.growth.set(service, 0, Backlog::default());
+    /// Of the replicas that the service asked for, so many still wait.
+    pub fn planned(&mut self, state: &State, service: ServiceId, left: u32) {
+        let asked = (left > 0)
+            .then(|| state.service(service))
+            .flatten()
+            .map(|one| Backlog::of(&one.spec, left));
+        self.growth.set(service, left, asked.unwrap_or_default());
     }
 
     /// What services have asked for that no pass has come to.

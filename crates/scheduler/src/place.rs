@@ -198,9 +198,9 @@ impl Fleet {
         self.place_by(requests, backlog, now, Search::Queue)
     }
 
-    /// The same decisions, each found by looking at all nodes: what [`Fleet::place`] is checked against.
-    pub fn place_by_scan(&mut self, requests: &[Request], now: Timestamp) -> Vec<Decision> {
-        self.place_by(requests, Backlog::default(), now, Search::Scan)
+    /// The same decisions, each found by looking at all nodes: what [`Fleet::place_before`] is checked against.
+    pub fn place_by_scan(&mut self, requests: &[Request], backlog: Backlog, now: Timestamp) -> Vec<Decision> {
+        self.place_by(requests, backlog, now, Search::Scan)
     }
 
     fn place_by(&mut self, requests: &[Request], backlog: Backlog, now: Timestamp, search: Search) -> Vec<Decision> {

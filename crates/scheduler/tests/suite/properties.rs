@@ -8,7 +8,7 @@ use gantry_model::spec::{
     Strategy, Toleration,
 };
 use gantry_model::{ByteSize, MilliCpu, NodeId};
-use gantry_scheduler::{Decision, Fleet, Request, eligible};
+use gantry_scheduler::{Backlog, Decision, Fleet, Request, eligible};
 use gantry_state::State;
 use proptest::prelude::{Just, ProptestConfig, TestCaseError, prop_assert, prop_assert_eq, prop_oneof, proptest};
 use proptest::strategy::Strategy as _;
@@ -278,10 +278,11 @@ proptest! {
     }
 
     #[test]
-    fn what_the_queue_finds_is_what_a_look_at_all_nodes_finds((nodes, requests) in any_batch()) {
+    fn what_the_queue_finds_is_what_a_look_at_all_nodes_finds((nodes, requests) in any_batch(), waiting in 0u32..3) {
+        let backlog = requests.last().map(|last| Backlog::of(&last.spec, waiting * 50)).unwrap_or_default();
         let mut quick = fleet_for(&nodes, &requests);
         let mut slow = fleet_for(&nodes, &requests);
-        prop_assert_eq!(quick.place(&requests, NOW), slow.place_by_scan(&requests, NOW));
+        prop_assert_eq!(quick.place_before(&requests, backlog, NOW), slow.place_by_scan(&requests, backlog, NOW));
         prop_assert!(quick == slow);
     }
 

@@ -143,6 +143,23 @@ secrets: { password: { file: ./password.txt } }
         }
     });
     assert_eq!(exec(cluster, "files.1", "cat /run/secrets/password"), "password-two");
+
+    let before = cluster.until_ready("files", 1).remove(0);
+    let _ = apply(cluster, "files", &text("password-two").replace("welcome", "goodbye"));
+    until("the changed config rolled the service", || {
+        match cluster.replicas("files")?.as_slice() {
+            [one] if one["id"] != before["id"] && one["observed"]["ready"] == true => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    let both = "cat /etc/motd; echo -n ' '; cat /run/secrets/password";
+    assert_eq!(exec(cluster, "files.1", both), "goodbye password-two");
+
+    let _ = cluster
+        .gantry(&["service", "rollback", "files", "--to", "1", "--wait"])
+        .ok();
+    let _ = cluster.until_ready("files", 1);
+    assert_eq!(exec(cluster, "files.1", both), "welcome password-one");
     delete(cluster, &manifest);
 }
 

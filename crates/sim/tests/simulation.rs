@@ -1,6 +1,6 @@
 //! The simulator itself: it repeats itself, it finds what is put in, and what it once found stays mended.
 
-use gantry_sim::{Plant, Script, run};
+use gantry_sim::{Plant, Script, run, shrink};
 
 /// Every defect that is put in has to be found within so many seeds.
 const SEEDS_PER_PLANT: u64 = 400;
@@ -108,4 +108,16 @@ fn a_machine_that_was_started_anew_routes_to_nobody_who_was_stopped() {
         throws.any(|script| broken(&script, Some(Plant::StaleBoot)) == Some("drain")),
         "not found in {THROWS} throws"
     );
+}
+
+#[test]
+fn a_shrunk_script_is_shorter_and_breaks_the_same_promise() {
+    let plant = Some(Plant::Overbook);
+    let mut scripts = (0..SEEDS_PER_PLANT).map(Script::of);
+    let whole = scripts
+        .find(|script| broken(script, plant) == Some("placement"))
+        .expect("the plant is found");
+    let shrunk = shrink(&whole, plant, "placement", 12);
+    assert!(shrunk.steps.len() < whole.steps.len());
+    assert_eq!(broken(&shrunk, plant), Some("placement"));
 }

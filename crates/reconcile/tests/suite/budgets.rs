@@ -178,3 +178,34 @@ fn what_remains_on_a_drained_node_says_what_it_waits_for() {
         "shop/web.1: its successor on node beta is running, not ready, restarted 3 time(s): exit status 1"
     );
 }
+
+/// Exclusive replicas cannot have their successors beside them.
+#[test]
+fn moves_to_better_nodes_take_no_more_at_a_time_than_the_budget_lets_go() {
+    let (mut world, _) = World::with_nodes(3);
+    let mut spec = replicated(4);
+    spec.placement.max_unavailable = Some(Amount::Count(1));
+    spec.stateful = Some(Stateful {
+        start: StartOrder::Parallel,
+        exclusive: true,
+    });
+    let id = world.apply_spec("db", spec);
+    world.rounds(6);
+    let old: Vec<_> = world.endpoints(id).iter().map(|one| one.id).collect();
+    let reason = Some("another node is better".to_string());
+    world.write(
+        old.iter()
+            .map(|&replica| Op::Relocate {
+                replica,
+                reason: reason.clone(),
+            })
+            .collect(),
+    );
+    assert_eq!(fewest(&mut world, id, 60), 3);
+    let serving = world.endpoints(id);
+    assert!(
+        serving.len() == 4 && serving.iter().all(|one| !old.contains(&one.id)),
+        "{:#?}",
+        world.describe()
+    );
+}

@@ -2,12 +2,12 @@
 
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, RootCertificate};
 use gantry_model::phase::Phase;
-use gantry_model::spec::{Affinity, Mode, Preference, ServiceSpec, Strategy};
+use gantry_model::spec::{Affinity, Mode, Neighbour, NeighbourRule, Preference, ServiceSpec, Strategy};
 use gantry_model::{ByteSize, MilliCpu, NodeId, Timestamp};
 use gantry_scheduler::{FAILURE_WINDOW, FAILURES_MAX, Request};
 use gantry_state::Object;
 
-use crate::support::{NOW, chosen, fleet, fleet_of, labelled, node, replica, request, revision, spec};
+use crate::support::{NOW, chosen, fleet, fleet_for, fleet_of, labelled, name, node, replica, request, revision, spec};
 
 fn several(count: u64, service: u64, spec: &ServiceSpec) -> Vec<Request> {
     (0..count)
@@ -289,4 +289,41 @@ fn the_strategy_of_the_cluster_holds_for_services_without_one() {
         let requests = [1, 2].map(|service| request(service, service, &spec));
         assert_eq!(chosen(&fleet.place(&requests, NOW)), expected, "{own:?}");
     }
+}
+
+#[test]
+fn a_weight_draws_towards_another_service_or_away_from_it() {
+    let db = Request {
+        service_name: name("db"),
+        node: Some(NodeId(2)),
+        ..request(1, 1, &reserving(100, 64))
+    };
+    // Each against what the strategy alone would do.
+    for (strategy, weight, expected) in [(Strategy::Spread, 50, [1, 2]), (Strategy::Binpack, -50, [2, 1])] {
+        let found = [None, Some(weight)].map(|weight| {
+            let mut web = reserving(100, 64);
+            web.placement.strategy = Some(strategy);
+            let wish = |weight| Neighbour {
+                service: name("db"),
+                within: None,
+                rule: NeighbourRule::Weight(weight),
+            };
+            web.placement.neighbours.extend(weight.map(wish));
+            let requests = [db.clone(), request(2, 2, &web)];
+            let mut fleet = fleet_for(&[node(1), node(2)], &requests);
+            fleet.place(&requests[..1], NOW);
+            chosen(&fleet.place(&requests[1..], NOW))[0]
+        });
+        assert_eq!(found, expected, "{weight}");
+    }
+}
+
+#[test]
+fn a_node_with_a_mild_taint_is_taken_when_the_others_are_full() {
+    let mut fleet = fleet_of(vec![
+        labelled(1, "gantry.taint.dedicated", "gpu:prefer_no_schedule"),
+        node(2),
+    ]);
+    let nodes = chosen(&fleet.place(&several(3, 5, &reserving(2000, 64)), NOW));
+    assert_eq!(nodes, [2, 2, 1]);
 }

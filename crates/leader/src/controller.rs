@@ -153,6 +153,8 @@ impl Controller {
     /// The same with a fleet that has followed all changes up to that state: then no replica needs to be looked at.
     #[must_use]
     pub fn with_fleet(term: u64, state: State, fleet: Fleet) -> Self {
+        debug_assert_eq!(state.violations(), [], "a term begins on a sound state");
+        debug_assert_eq!(state.services().flat_map(|one| state.contested(one)).next(), None);
         let mut autoscaler = Autoscaler::default();
         autoscaler.look_at(&state);
         Self {
@@ -737,6 +739,10 @@ mod tests {
             let ops = vec![
                 service(owner, serde_json::json!({ "deleting": true })),
                 service(run, serde_json::json!({ "owner": ServiceId(owner) })),
+                Op::put(Object::Revision(RevisionRecord {
+                    service: ServiceId(owner),
+                    ..revision.clone()
+                })),
                 Op::Put(Box::new(Object::Revision(revision))),
                 Op::Put(Box::new(Object::Replica(replica))),
                 Op::Observe {

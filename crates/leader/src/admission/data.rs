@@ -126,36 +126,33 @@ fn resolve_one(
 
 /// Stores a new version, and deletes the earlier ones that no service and no kept revision refers to.
 pub fn store(draft: &mut Draft<'_>, record: DataRecord) {
-    let (state, now) = (draft.state, record.created_at);
-    let versions: Vec<&DataRecord> = state
-        .versions_of(record.kind, &record.namespace, &record.name)
-        .collect();
-    let superseded = versions
-        .windows(2)
-        .filter(|pair| now.since(pair[1].created_at) >= SUPERSEDED_KEPT);
-    let mut unused: BTreeSet<DataId> = superseded.map(|pair| pair[0].id).collect();
-    if !unused.is_empty() {
-        for service in state.services_in(&record.namespace) {
-            let specs = state
-                .revisions_of(service.id)
-                .map(|kept| &kept.spec)
-                .chain([&service.spec]);
-            for id in specs.flat_map(|spec| referred_to(spec)) {
-                unused.remove(&id);
-            }
-        }
-    }
+    let unused = unused_before(draft.state, &record);
     draft.ops.extend(unused.into_iter().map(|id| Op::Delete(Key::Data(id))));
     draft.require.push(Precondition::Absent(Key::Data(record.id)));
-    draft.ops.push(Op::Put(Box::new(Object::Data(record))));
+    draft.ops.push(Op::put(Object::Data(record)));
+}
+
+/// The earlier versions that were superseded long enough ago, and that nothing refers to.
+fn unused_before(state: &State, new: &DataRecord) -> BTreeSet<DataId> {
+    let versions: Vec<&DataRecord> = state.versions_of(new.kind, &new.namespace, &new.name).collect();
+    let is_old = |next: &DataRecord| new.created_at.since(next.created_at) >= SUPERSEDED_KEPT;
+    let superseded = versions.windows(2).filter(|pair| is_old(pair[1]));
+    let mut unused: BTreeSet<DataId> = superseded.map(|pair| pair[0].id).collect();
+    if unused.is_empty() {
+        return unused;
+    }
+    for service in state.services_in(&new.namespace) {
+        let kept = state.revisions_of(service.id).map(|revision| &revision.spec);
+        for id in kept.chain([&service.spec]).flat_map(|spec| referred_to(spec)) {
+            unused.remove(&id);
+        }
+    }
+    unused
 }
 
 fn referred_to(spec: &ServiceSpec) -> impl Iterator<Item = DataId> {
-    let mounts = spec.containers().flat_map(|one| one.configs.iter().chain(&one.secrets));
     let certificates = spec.ingress.iter().flat_map(|rule| rule.secrets());
-    mounts
-        .filter_map(|mount| mount.id)
-        .chain(certificates.filter_map(|secret| secret.id))
+    spec.mounted_data().chain(certificates.filter_map(|secret| secret.id))
 }
 
 /// Content that this very decision stores, by kind and name.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gantry_model::assignment::{EarlierPort, Endpoint, Item, ItemKey, NodeItem, PeerItem, ReplicaItem, ServiceItem};
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::spec::{PortMode, ServiceSpec};
-use gantry_model::{DataId, Name, NodeId, ReplicaId};
+use gantry_model::{Name, NodeId, ReplicaId};
 use gantry_state::{Change, Key, Object, State};
 
 use super::ingress;
@@ -24,7 +24,7 @@ pub fn item(state: &State, shared: &mut Shared, node: NodeId, networks: &Network
         ItemKey::Peer(id) => (*id != node).then(|| shared.item(state, key))?,
         ItemKey::Data(id) => {
             let used = replicas_on(state, node)
-                .any(|replica| spec_of(state, replica).is_some_and(|spec| data_of(spec).any(|used| used == *id)));
+                .any(|replica| spec_of(state, replica).is_some_and(|spec| spec.mounted_data().any(|used| used == *id)));
             (used || ingress::uses(state, shared.everywhere(), *id)).then(|| shared.item(state, key))?
         }
     }
@@ -166,12 +166,7 @@ pub fn data_keys(state: &State, replica: &Replica) -> Vec<ItemKey> {
     let Some(spec) = spec_of(state, replica) else {
         return Vec::new();
     };
-    data_of(spec).map(ItemKey::Data).collect()
-}
-
-fn data_of(spec: &ServiceSpec) -> impl Iterator<Item = DataId> {
-    let mounts = spec.containers().flat_map(|one| one.configs.iter().chain(&one.secrets));
-    mounts.filter_map(|mount| mount.id)
+    spec.mounted_data().map(ItemKey::Data).collect()
 }
 
 fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {

@@ -104,6 +104,12 @@ impl ServiceSpec {
         std::iter::once(&mut self.container).chain(self.companions.iter_mut().map(|one| &mut one.container))
     }
 
+    /// The versions of configs and secrets that its containers have as files.
+    pub fn mounted_data(&self) -> impl Iterator<Item = crate::DataId> {
+        let mounts = self.containers().flat_map(|one| one.configs.iter().chain(&one.secrets));
+        mounts.filter_map(|mount| mount.id)
+    }
+
     /// Processor time and memory that a whole replica sets aside on its node: its own container's with those beside it, or
     /// that of an init container where it is more, since these run before all others.
     #[must_use]

@@ -5,6 +5,7 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Mode, ServiceSpec, StartOrder, Stateful, UpdateConfig};
 use gantry_model::{DurationMs, NodeId, ServiceId};
 use gantry_reconcile::{Target, converged, explain};
+use gantry_state::Transaction;
 
 use crate::world::World;
 use crate::world::people::{plain, replicated};
@@ -341,7 +342,18 @@ fn a_successor_that_had_no_node_when_its_service_became_exclusive_does_not_start
         world.state.replicas_of(id).any(|one| one.node.is_none()),
         "a successor waits for a node"
     );
+    let mut decided_before = Transaction::new(world.now, Vec::new());
+    decided_before.require = world.plan(id).require;
     world.apply_spec("db", stateful(1, StartOrder::Parallel, true));
+    assert!(
+        !world.commit(decided_before),
+        "a placement that was under way is refused"
+    );
+    world.rounds(1);
+    assert!(
+        world.state.replicas_of(id).all(|one| one.node.is_some()),
+        "the successor is given up"
+    );
     world.join("spare", &Default::default());
     for _ in 0..30 {
         world.rounds(1);

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::Usage;
 use gantry_model::{ReplicaId, ServiceId};
-use gantry_proto::v1::ReplicaWarning;
+use gantry_proto::internal::ReplicaWarning;
 use tokio::sync::Notify;
 
 /// The latest status of each replica, and which statuses have not been sent yet.

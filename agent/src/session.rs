@@ -12,7 +12,9 @@ use std::sync::Arc;
 use gantry_env::Backoff;
 use gantry_model::object::NodeFacts;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::{self, agent_message};
+use gantry_proto::api;
+use gantry_proto::internal;
+use gantry_proto::internal::agent_message;
 use gantry_rpc::status::Rejection;
 use gantry_rpc::{Remote, ServerPool, status};
 use tokio::net::TcpStream;
@@ -44,7 +46,7 @@ impl NodeInfo {
     /// Builds the hello message, which opens a session and is resent whenever the dynamic information changes.
     fn hello(&self, dynamic_info: &NodeDynamicInfo, revocations_seen: u64) -> agent_message::Message {
         let facts = dynamic_info.merge_into(&self.facts);
-        agent_message::Message::Hello(v1::Hello {
+        agent_message::Message::Hello(internal::Hello {
             name: self.name.clone(),
             address: self.address.clone(),
             facts: Some(gantry_proto::encode(gantry_proto::kind::NODE_FACTS, &facts)),
@@ -60,7 +62,7 @@ impl NodeInfo {
 pub(crate) struct SessionChannels {
     pub(crate) incoming: mpsc::Sender<Incoming>,
     pub(crate) acks: watch::Receiver<Ack>,
-    pub(crate) inventory: watch::Receiver<Arc<Vec<v1::ImageInfo>>>,
+    pub(crate) inventory: watch::Receiver<Arc<Vec<api::ImageInfo>>>,
 }
 
 /// Maintains a session with the leader, reconnecting as needed.

@@ -1,4 +1,4 @@
-//! `gantry.v1.Enrollment`: issues certificates to callers with a join token or a valid certificate.
+//! `gantry.api.v1.Enrollment`: issues certificates to callers with a join token or a valid certificate.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use gantry_leader::is_valid_name;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::{CertificateAuthority, Subject, Token, Validity};
-use gantry_proto::v1::enrollment_server::Enrollment;
-use gantry_proto::v1::{EnrollReply, EnrollRequest, RenewRequest};
+use gantry_proto::api::enrollment_server::Enrollment;
+use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_rpc::require;
 use gantry_rpc::status::{from_error, revoked, token_command};
 use gantry_state::{Key, Op, State, Transaction};

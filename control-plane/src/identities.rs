@@ -4,7 +4,7 @@ use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::object::{IdentityRecord, Role};
 use gantry_model::{ApiError, ErrorCode, ServerId, Timestamp};
 use gantry_pki::CA_LIFETIME;
-use gantry_proto::v1::RevokeIdentityRequest;
+use gantry_proto::api::RevokeIdentityRequest;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use crate::config::host_of;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Identity;
-use gantry_proto::v1::ChangeServerRequest;
-use gantry_proto::v1::change_server_request::Action;
-use gantry_proto::v1::cluster_client::ClusterClient;
+use gantry_proto::api::ChangeServerRequest;
+use gantry_proto::api::change_server_request::Action;
+use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_rpc::{Idempotency, RetryPolicy, ServerPool, WithLimits};
 
 use crate::config::JoinConfig;

@@ -7,8 +7,9 @@ use gantry_leader::catalog::{add_location, is_recorded};
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, NODE_IMAGES_MAX, truncate};
 use gantry_model::object::{ImageRecord, ManifestMetadata};
 use gantry_model::{ApiError, ByteSize, ErrorCode, NodeId, Timestamp};
+use gantry_proto::api::{ImageInfo, NamedImage};
+use gantry_proto::internal::{SyncImageNamesReply, SyncImageNamesRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::{ImageInfo, NamedImage, SyncImageNamesReply, SyncImageNamesRequest};
 use gantry_state::{State, Transaction};
 
 use crate::context::Context;

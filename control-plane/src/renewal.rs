@@ -10,7 +10,7 @@ use gantry_env::Backoff;
 use gantry_model::ApiError;
 use gantry_model::object::Role;
 use gantry_pki::Subject;
-use gantry_proto::v1::EnrollReply;
+use gantry_proto::api::EnrollReply;
 use gantry_rpc::Credentials;
 use gantry_rpc::renewal::{RETRY_DELAY, renew_once};
 use tokio_util::sync::CancellationToken;

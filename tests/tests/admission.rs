@@ -56,7 +56,7 @@ fn apply_raw(cluster: &Cluster, fields: &Value) -> String {
     );
     let frame = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
     let headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"];
-    curl(cluster, &headers, &frame, "/gantry.v1.Cluster/Apply")
+    curl(cluster, &headers, &frame, "/gantry.api.v1.Cluster/Apply")
 }
 
 #[test]

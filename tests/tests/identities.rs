@@ -118,10 +118,18 @@ fn has_status(headers: &str, code: &str) -> bool {
 
 /// Checks that the servers on `servers` and the agent on `agent` refuse the identity as revoked.
 fn assert_refused_everywhere(cluster: &Cluster, identity: &Path, servers: &[&str], agent: &str) {
-    let mut targets = vec![format!("{}:7601/gantry.v1.NodeAgent/GetBlob", Lab::address(agent))];
+    let mut targets = vec![format!(
+        "{}:7601/gantry.internal.v1.NodeAgent/GetBlob",
+        Lab::address(agent)
+    )];
     for server in servers.iter().map(|host| Lab::address(host)) {
-        let methods = ["Cluster/Read", "Enrollment/Renew", "Raft/Vote", "Session/LocateImage"];
-        targets.extend(methods.map(|method| format!("{server}:7600/gantry.v1.{method}")));
+        let methods = [
+            "api.v1.Cluster/ClusterStatus",
+            "api.v1.Enrollment/Renew",
+            "internal.v1.Raft/Vote",
+            "internal.v1.Session/LocateImage",
+        ];
+        targets.extend(methods.map(|method| format!("{server}:7600/gantry.{method}")));
     }
     for target in targets {
         within(REVOCATION_DELAY_MAX, &target, || {
@@ -414,10 +422,10 @@ fn a_request_without_a_certificate_is_refused_before_its_body_is_decoded() {
     // A gRPC frame that announces 1 MiB and ends after its header: decoding it fails with another status.
     let truncated = [0, 0, 0x10, 0, 0];
     for (target, code) in [
-        ("10.77.0.1:7600/gantry.v1.Cluster/Apply", UNAUTHENTICATED),
-        ("10.77.0.1:7600/gantry.v1.Raft/Append", UNAUTHENTICATED),
-        ("10.77.0.2:7601/gantry.v1.NodeAgent/GetBlob", UNAUTHENTICATED),
-        ("10.77.0.1:7600/gantry.v1.Enrollment/Enroll", OUT_OF_RANGE),
+        ("10.77.0.1:7600/gantry.api.v1.Cluster/Apply", UNAUTHENTICATED),
+        ("10.77.0.1:7600/gantry.internal.v1.Raft/Append", UNAUTHENTICATED),
+        ("10.77.0.2:7601/gantry.internal.v1.NodeAgent/GetBlob", UNAUTHENTICATED),
+        ("10.77.0.1:7600/gantry.api.v1.Enrollment/Enroll", OUT_OF_RANGE),
     ] {
         let headers = request(&cluster, None, target, Some(&truncated));
         assert!(has_status(&headers, code), "{target}: {headers}");

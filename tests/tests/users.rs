@@ -418,7 +418,11 @@ fn grpcurl_discovers_and_calls_the_api() {
     };
 
     let services = call("", "list").ok();
-    for service in ["gantry.api.v1.Access", "gantry.api.v1.Resources", "gantry.v1.Cluster"] {
+    for service in [
+        "gantry.api.v1.Access",
+        "gantry.api.v1.Resources",
+        "gantry.api.v1.Cluster",
+    ] {
         assert!(services.lines().any(|line| line == service), "{services}");
     }
     assert_eq!(parse(call("", "grpc.health.v1.Health/Check"))["status"], "SERVING");

@@ -17,8 +17,11 @@ use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{BlobRef, ManifestMetadata};
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, ByteSize, Digest, ErrorCode, ImageReference};
-use gantry_proto::v1::session_client::SessionClient;
-use gantry_proto::v1::{self, Document, LocateImageReply, LocateImageRequest, RecordImagesRequest};
+use gantry_proto::api;
+use gantry_proto::api::Document;
+use gantry_proto::internal;
+use gantry_proto::internal::session_client::SessionClient;
+use gantry_proto::internal::{LocateImageReply, LocateImageRequest, RecordImagesRequest};
 use gantry_rpc::{Channels, Idempotency, ServerPool, WithLimits};
 use tokio::sync::{RwLock, RwLockWriteGuard, mpsc, watch};
 
@@ -33,7 +36,7 @@ pub(crate) struct NodeImages {
     store: Arc<Store>,
     servers: ServerPool,
     channels: Channels,
-    inventory: watch::Sender<Arc<Vec<v1::ImageInfo>>>,
+    inventory: watch::Sender<Arc<Vec<api::ImageInfo>>>,
     /// Held from listing the store until the inventory is updated, so that an older listing cannot overwrite a newer
     /// one.
     refresh_lock: Arc<Mutex<()>>,
@@ -79,7 +82,7 @@ impl NodeImages {
     }
 
     /// Subscribes to the node's image inventory. Subscribers see the latest value first.
-    pub(crate) fn inventory(&self) -> watch::Receiver<Arc<Vec<v1::ImageInfo>>> {
+    pub(crate) fn inventory(&self) -> watch::Receiver<Arc<Vec<api::ImageInfo>>> {
         self.inventory.subscribe()
     }
 
@@ -108,7 +111,7 @@ impl NodeImages {
 
     /// Reports new images to the leader. If no server is reachable, the next session's inventory reports them. Their
     /// names stay local until a user sets the same tags in the cluster, which a later name sync detects.
-    pub(crate) async fn record(&self, images: Vec<v1::ImageInfo>) {
+    pub(crate) async fn record(&self, images: Vec<api::ImageInfo>) {
         let mut reported: Vec<(String, Digest)> = images.iter().flat_map(names_of).collect();
         let images = images.into_iter().map(|image| self.with_metadata(image)).collect();
         let request = RecordImagesRequest { images };
@@ -149,19 +152,19 @@ impl NodeImages {
     }
 
     /// Builds a name sync request from the acknowledged and unacknowledged names.
-    pub(crate) fn sync_request(&self) -> v1::SyncImageNamesRequest {
-        let named = |(reference, digest): (String, Digest)| v1::NamedImage {
+    pub(crate) fn sync_request(&self) -> internal::SyncImageNamesRequest {
+        let named = |(reference, digest): (String, Digest)| api::NamedImage {
             reference,
             digest: digest.to_string(),
         };
-        v1::SyncImageNamesRequest {
+        internal::SyncImageNamesRequest {
             known: self.names.recorded(),
             created: self.unacknowledged().map(named).collect(),
         }
     }
 
     /// Synchronizes image names with the cluster and returns the names to remove.
-    pub(crate) async fn sync_names(&self, request: &v1::SyncImageNamesRequest) -> Result<Vec<String>, ApiError> {
+    pub(crate) async fn sync_names(&self, request: &internal::SyncImageNamesRequest) -> Result<Vec<String>, ApiError> {
         let settled = self.servers.call(Idempotency::Idempotent, |channel| {
             let request = request.clone();
             async move {
@@ -171,7 +174,7 @@ impl NodeImages {
                     .await
             }
         });
-        let v1::SyncImageNamesReply { recorded, removed } = settled.await?;
+        let internal::SyncImageNamesReply { recorded, removed } = settled.await?;
         let reported = request
             .created
             .iter()
@@ -186,13 +189,13 @@ impl NodeImages {
     }
 
     /// Returns the wire form of a manifest of any kind, or `None` if it is not on this node.
-    pub(crate) fn describe(&self, digest: Digest) -> Option<v1::ImageInfo> {
+    pub(crate) fn describe(&self, digest: Digest) -> Option<api::ImageInfo> {
         let own = self.store.info(digest).ok().filter(|info| info.digest == digest);
         let info = match own {
             Some(info) => wire_info(&info),
-            None => v1::ImageInfo {
+            None => api::ImageInfo {
                 digest: digest.to_string(),
-                ..v1::ImageInfo::default()
+                ..api::ImageInfo::default()
             },
         };
         let is_complete = self.is_complete(digest);
@@ -210,11 +213,11 @@ impl NodeImages {
     }
 
     /// Adds the manifest metadata, and whether the image is pinned on this node.
-    fn with_metadata(&self, info: v1::ImageInfo) -> v1::ImageInfo {
+    fn with_metadata(&self, info: api::ImageInfo) -> api::ImageInfo {
         let Ok(digest) = info.digest.parse::<Digest>() else {
             return info;
         };
-        v1::ImageInfo {
+        api::ImageInfo {
             manifest: self.facts(digest),
             pinned: self.pinned.contains(digest),
             ..info
@@ -251,7 +254,7 @@ impl NodeImages {
     }
 
     /// Drops the cached metadata of images that are no longer on this node.
-    fn prune_facts(&self, images: &[v1::ImageInfo]) {
+    fn prune_facts(&self, images: &[api::ImageInfo]) {
         let held: BTreeSet<Digest> = images.iter().filter_map(|image| image.digest.parse().ok()).collect();
         self.all_facts().retain(|digest, _| held.contains(digest));
     }
@@ -383,8 +386,8 @@ fn truncate_identifier(text: &str) -> String {
 }
 
 /// Returns the wire form of an image, without manifest metadata.
-pub(crate) fn wire_info(info: &ImageInfo) -> v1::ImageInfo {
-    v1::ImageInfo {
+pub(crate) fn wire_info(info: &ImageInfo) -> api::ImageInfo {
+    api::ImageInfo {
         digest: info.digest.to_string(),
         config_digest: info.config_digest.to_string(),
         size_bytes: info.size.0,
@@ -397,7 +400,7 @@ pub(crate) fn wire_info(info: &ImageInfo) -> v1::ImageInfo {
 }
 
 /// Returns an image's references, each with the image's digest.
-fn names_of(image: &v1::ImageInfo) -> Vec<(String, Digest)> {
+fn names_of(image: &api::ImageInfo) -> Vec<(String, Digest)> {
     let Ok(digest) = image.digest.parse::<Digest>() else {
         return Vec::new();
     };
@@ -406,8 +409,8 @@ fn names_of(image: &v1::ImageInfo) -> Vec<(String, Digest)> {
 }
 
 /// Returns the wire form without references, which are reported separately from the inventory.
-fn without_references(info: &ImageInfo) -> v1::ImageInfo {
-    v1::ImageInfo {
+fn without_references(info: &ImageInfo) -> api::ImageInfo {
+    api::ImageInfo {
         references: Vec::new(),
         ..wire_info(info)
     }

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use gantry_image_store::{GcNode, Selector, Store, UploadId};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
-use gantry_proto::v1::{
-    Chunk, GetBlobRequest, ImageInfo, PinImageRequest, PutManifestRequest, RetainBlobRequest, UploadPiece, UploadReply,
-    UploadRequest, UploadStart, upload_piece,
+use gantry_proto::api::{Chunk, ImageInfo};
+use gantry_proto::internal::{
+    GetBlobRequest, PinImageRequest, PutManifestRequest, RetainBlobRequest, UploadPiece, UploadReply, UploadRequest,
+    UploadStart, upload_piece,
 };
 use gantry_rpc::Caller;
 use gantry_rpc::status::to_error;

@@ -15,8 +15,9 @@ use gantry_env::{Env, System};
 use gantry_image_store::{ImageError, Selector};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference};
-use gantry_proto::v1::{
-    self, BuildInput, BuildOutput, PruneImagesReply, PruneImagesRequest, PushImageRequest, build_input, build_output,
+use gantry_proto::api;
+use gantry_proto::api::{
+    BuildInput, BuildOutput, PruneImagesReply, PruneImagesRequest, PushImageRequest, build_input, build_output,
 };
 use gantry_proto::{decode, encode, kind};
 use gantry_rpc::status::{from_error, to_error};
@@ -255,7 +256,7 @@ pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) ->
     };
     let pruned = blocking(move || builder.prune(unused_for, request.dry_run)).await;
     let pruned = pruned.map_err(|error| error.into_api_error("build cache"))?;
-    Ok(v1::PruneImagesReply {
+    Ok(api::PruneImagesReply {
         untagged: Vec::new(),
         deleted: pruned.removed,
         freed_bytes: pruned.freed,

@@ -13,7 +13,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use gantry_model::container::ContainerStatus;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
-use gantry_proto::v1::{ExecInput, ExecOutput, ExecStart, TerminalSize, exec_input, exec_output};
+use gantry_proto::api::{ExecInput, ExecOutput, ExecStart, TerminalSize, exec_input, exec_output};
 use gantry_rpc::status::{from_error, to_error};
 use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError};
 use nix::sys::signal::Signal;

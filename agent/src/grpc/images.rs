@@ -8,8 +8,8 @@ use bytes::Bytes;
 use gantry_image_store::{Format, ImageInfo, ImportOptions, Selector, Store};
 use gantry_lifecycle::State;
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
-use gantry_proto::v1::import_image_start::Format as ImportFormat;
-use gantry_proto::v1::{
+use gantry_proto::api::import_image_start::Format as ImportFormat;
+use gantry_proto::api::{
     Chunk, ExportImageRequest, ImportImageChunk, ImportImageReply, ImportImageStart, RemoveImageReply,
     RemoveImageRequest, import_image_chunk,
 };

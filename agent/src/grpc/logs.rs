@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gantry_model::{ApiError, ErrorCode, Timestamp};
-use gantry_proto::v1::{LogRecord, LogsRequest};
+use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_rpc::status::from_error;
 use gantry_runtime::logs::{Range, Reader, Record, Stream};
 use tokio::sync::mpsc;

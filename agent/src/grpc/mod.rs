@@ -1,4 +1,4 @@
-//! The `gantry.v1.NodeAgent` and `gantry.v1.Engine` gRPC services. Users call them through a server or as root over the
+//! The `gantry.internal.v1.NodeAgent` and `gantry.api.v1.Engine` gRPC services. Users call them through a server or as root over the
 //! local socket; other agents call them directly.
 //!
 //! **Invariant:** every RPC lists the roles that may call it. Servers act on behalf of users they have already
@@ -20,11 +20,13 @@ use std::sync::Arc;
 use gantry_model::object::Role;
 use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ErrorCode, ReplicaId, Timestamp};
-use gantry_proto::v1::node_agent_server::NodeAgent;
-use gantry_proto::v1::{
-    Chunk, Empty, ExecInput, ExecOutput, ExportImageRequest, GetBlobRequest, ImageInfo, ImportImageChunk,
-    ImportImageReply, LogRecord, LogsRequest, PinImageRequest, PutManifestRequest, RemoveImageReply,
-    RemoveImageRequest, RetainBlobRequest, UploadPiece, UploadReply, UploadRequest,
+use gantry_proto::api::{
+    Chunk, Empty, ExecInput, ExecOutput, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageReply, LogRecord,
+    LogsRequest, RemoveImageReply, RemoveImageRequest,
+};
+use gantry_proto::internal::node_agent_server::NodeAgent;
+use gantry_proto::internal::{
+    GetBlobRequest, PinImageRequest, PutManifestRequest, RetainBlobRequest, UploadPiece, UploadReply, UploadRequest,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::from_error;

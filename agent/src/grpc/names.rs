@@ -4,7 +4,7 @@
 //! **Invariant:** a name is removed only when the cluster reports that it no longer has it.
 
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::RemoveImageRequest;
+use gantry_proto::api::RemoveImageRequest;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

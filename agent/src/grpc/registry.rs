@@ -11,7 +11,7 @@ use gantry_image_spec::Platform;
 use gantry_image_store::{ImageInfo, Lease, Store};
 use gantry_model::build::RegistryAuth;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference};
-use gantry_proto::v1::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
+use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
 use gantry_registry_client::{Client, Keychain, Options, Phase, Platforms, Progress, PullRequest, PushRequest, Step};
 use gantry_rpc::status::from_error;
 use tokio::sync::{Notify, mpsc};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use gantry_model::assignment_digest::BucketMask;
 use gantry_model::spec::Usage;
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, ServiceId, Timestamp};
-use gantry_proto::v1::session_client::SessionClient;
-use gantry_proto::v1::{
-    self, AgentMessage, Assignments, ServerMessage, Status as StatusItem, Statuses, Welcome, agent_message,
-    server_message,
+use gantry_proto::internal;
+use gantry_proto::internal::session_client::SessionClient;
+use gantry_proto::internal::{
+    AgentMessage, Assignments, ServerMessage, Status as StatusItem, Statuses, Welcome, agent_message, server_message,
 };
 use gantry_proto::{Reassembler, decode, encode, kind};
 use gantry_rpc::udp_heartbeat::UdpHeartbeat;
@@ -163,7 +163,7 @@ impl SessionStream {
             return AttemptOutcome::Shutdown;
         };
         let digest = digest.map(|digest| digest.to_bytes()).unwrap_or_default().into();
-        if let Err(problem) = self.send(agent_message::Message::ResyncDigest(v1::ResyncDigest { digest })) {
+        if let Err(problem) = self.send(agent_message::Message::ResyncDigest(internal::ResyncDigest { digest })) {
             return AttemptOutcome::Lost(problem, LossReason::Closed);
         }
         self.shared.outbox.resend_all();
@@ -233,7 +233,10 @@ impl SessionStream {
                     .is_some_and(|udp_heartbeat| udp_heartbeat.send(sent_ms));
                 // UDP heartbeats get no response, so renewals go over the stream.
                 if renew || !sent_udp {
-                    self.send(agent_message::Message::Heartbeat(v1::Heartbeat { sent_ms, renew }))?;
+                    self.send(agent_message::Message::Heartbeat(internal::Heartbeat {
+                        sent_ms,
+                        renew,
+                    }))?;
                 }
             }
             Wake::Announced => self.probe = LeaderProbe::Pending,
@@ -254,7 +257,7 @@ impl SessionStream {
             }
             Wake::Inventory => {
                 let images = self.channels.inventory.borrow_and_update().as_ref().clone();
-                self.send(agent_message::Message::Inventory(v1::Inventory { images }))?;
+                self.send(agent_message::Message::Inventory(internal::Inventory { images }))?;
             }
         }
         Ok(true)
@@ -280,7 +283,7 @@ impl SessionStream {
                 }
                 self.shared.lease.renew(renewed.acked_ms, self.lease);
             }
-            Some(server_message::Message::UdpHeartbeatStatus(v1::UdpHeartbeatStatus { receiving })) => {
+            Some(server_message::Message::UdpHeartbeatStatus(internal::UdpHeartbeatStatus { receiving })) => {
                 if let Some(udp_heartbeat) = &mut self.udp_heartbeat {
                     udp_heartbeat.set_received(receiving);
                 }
@@ -303,7 +306,7 @@ impl SessionStream {
         if !usage.is_empty() || !requests.is_empty() {
             let items = usage.iter().map(usage_item).collect();
             let requests = requests.iter().map(requests_item).collect();
-            self.send(agent_message::Message::MetricsReport(v1::MetricsReport {
+            self.send(agent_message::Message::MetricsReport(internal::MetricsReport {
                 items,
                 requests,
             }))?;
@@ -323,12 +326,15 @@ impl SessionStream {
         let before = std::mem::replace(&mut self.last_ack, ack);
         if ack.resyncs != before.resyncs {
             let set = ack.applied.number;
-            self.send(agent_message::Message::Applied(v1::Applied { set, resync: true }))?;
+            self.send(agent_message::Message::Applied(internal::Applied { set, resync: true }))?;
         }
         let is_current = ack.applied.epoch == self.epoch && ack.applied.number > 0;
         if is_current && ack.applied != before.applied {
             let set = ack.applied.number;
-            self.send(agent_message::Message::Applied(v1::Applied { set, resync: false }))?;
+            self.send(agent_message::Message::Applied(internal::Applied {
+                set,
+                resync: false,
+            }))?;
         }
         Ok(())
     }
@@ -373,16 +379,16 @@ fn update(assignments: &Assignments) -> Result<Update, ApiError> {
     })
 }
 
-fn usage_item((replica, usage): (&ReplicaId, &Usage)) -> v1::ReplicaUsage {
-    v1::ReplicaUsage {
+fn usage_item((replica, usage): (&ReplicaId, &Usage)) -> internal::ReplicaUsage {
+    internal::ReplicaUsage {
         replica: replica.to_string(),
         cpu_milli: usage.cpu.0,
         memory_bytes: usage.memory.0,
     }
 }
 
-fn requests_item((service, rate_milli): (&ServiceId, &u64)) -> v1::ServiceRequests {
-    v1::ServiceRequests {
+fn requests_item((service, rate_milli): (&ServiceId, &u64)) -> internal::ServiceRequests {
+    internal::ServiceRequests {
         service: service.to_string(),
         rate_milli: *rate_milli,
     }

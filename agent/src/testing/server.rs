@@ -12,12 +12,13 @@ use gantry_model::object::Role;
 use gantry_model::phase::Observed;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServerId};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Token, Validity};
-use gantry_proto::v1::enrollment_server::{Enrollment, EnrollmentServer};
-use gantry_proto::v1::session_server::{Session, SessionServer};
-use gantry_proto::v1::{
-    AgentMessage, Assignments, EnrollReply, EnrollRequest, Heartbeat, Holder, LocateImageReply, LocateImageRequest,
-    RecordImagesRequest, RenewRequest, Renewed, ServerMessage, Status as StatusItem, SyncImageNamesReply,
-    SyncImageNamesRequest, Welcome, agent_message, server_message,
+use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
+use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
+use gantry_proto::internal::session_server::{Session, SessionServer};
+use gantry_proto::internal::{
+    AgentMessage, Assignments, Heartbeat, Holder, LocateImageReply, LocateImageRequest, RecordImagesRequest, Renewed,
+    ServerMessage, Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message,
+    server_message,
 };
 use gantry_rpc::{Credentials, WithLimits, status};
 use tokio::net::TcpListener;

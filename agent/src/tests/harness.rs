@@ -8,7 +8,7 @@ use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment};
 use gantry_model::object::{NodeFacts, Role};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{DurationMs, NodeId, ReplicaId};
-use gantry_proto::v1;
+use gantry_proto::api;
 use gantry_rpc::{Channels, Credentials, ServerPool};
 use gantry_runtime::since_boot_ms;
 use tempfile::TempDir;
@@ -120,9 +120,9 @@ impl Fixture {
             address: "127.0.0.1:1".into(),
             facts: NodeFacts::default(),
         };
-        let image = v1::ImageInfo {
+        let image = api::ImageInfo {
             digest: "sha256:0".into(),
-            ..v1::ImageInfo::default()
+            ..api::ImageInfo::default()
         };
         let (inventory, to_session) = watch::channel(Arc::new(vec![image]));
         let channels = session::SessionChannels {

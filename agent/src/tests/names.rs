@@ -1,8 +1,8 @@
 //! Image name synchronization after the node and the cluster were out of contact. Requires root.
 
 use gantry_model::object::LocalImage;
+use gantry_proto::api::{Empty, TagImageRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::{Empty, TagImageRequest};
 
 use super::real::{Host, isolated};
 use super::standalone::engine;

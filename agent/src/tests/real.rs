@@ -17,12 +17,12 @@ use gantry_model::object::{DataRecord, Role, ServiceNetwork};
 use gantry_model::phase::{Desired, Health, Observed, Phase};
 use gantry_model::spec::{ContainerSpec, DataKind, DataMount, HealthCheck, HealthTest, Mount, MountKind};
 use gantry_model::{Bytes64, DataId, DurationMs, NodeId, ReplicaId, ServerId, ServiceId, Timestamp};
-use gantry_proto::v1::import_image_start::Format;
-use gantry_proto::v1::node_agent_client::NodeAgentClient;
-use gantry_proto::v1::{
+use gantry_proto::api::import_image_start::Format;
+use gantry_proto::api::{
     ExecInput, ExecStart, ImportImageChunk, ImportImageStart, LogsRequest, RemoveImageRequest, TerminalSize,
     exec_input, exec_output, import_image_chunk,
 };
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::{Channels, Credentials, Remote, WithLimits};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -644,7 +644,7 @@ fn missing_image_is_fetched_from_another_node() {
         let (source_agent, target_agent) = (source.start(), target.start());
         let (_, digest) = source.with_image().await;
 
-        target.server.state().holders = vec![gantry_proto::v1::Holder {
+        target.server.state().holders = vec![gantry_proto::internal::Holder {
             node: NodeId(1).to_string(),
             address: source.address().to_string(),
         }];
@@ -668,7 +668,7 @@ fn missing_image_is_fetched_from_another_node() {
         target.until_phase(5, Phase::Running).await;
         until("the inventory lists the image", || {
             target.server.state().received.iter().any(|(_, message)| {
-                matches!(message, gantry_proto::v1::agent_message::Message::Inventory(inventory)
+                matches!(message, gantry_proto::internal::agent_message::Message::Inventory(inventory)
                     if inventory.images.iter().any(|image| image.digest == digest))
             })
         })

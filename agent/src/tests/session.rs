@@ -3,7 +3,7 @@
 use gantry_model::ReplicaId;
 use gantry_model::assignment::{Assignment, AssignmentKey};
 use gantry_model::phase::{Desired, Phase};
-use gantry_proto::v1::agent_message::Message;
+use gantry_proto::internal::agent_message::Message;
 
 use super::harness::{Fixture, item, wanted};
 use crate::testing::server::Cluster;

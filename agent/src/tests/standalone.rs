@@ -10,14 +10,14 @@ use gantry_env::{Env, System};
 use gantry_model::container::{Container, ContainerStats, ContainerStatus, FileChange, NetworkMode, RunSpec};
 use gantry_model::object::LocalImage;
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
-use gantry_proto::kind;
-use gantry_proto::v1::engine_client::EngineClient;
-use gantry_proto::v1::wait_container_request::Until;
-use gantry_proto::v1::{
+use gantry_proto::api::engine_client::EngineClient;
+use gantry_proto::api::wait_container_request::Until;
+use gantry_proto::api::{
     AttachInput, AttachStart, CommitContainerRequest, ContainerRequest, CopyFromRequest, CopyToInput, CopyToStart,
     CreateContainerRequest, Document, Empty, ListContainersRequest, LogsRequest, RemoveContainerRequest,
     StatsContainersRequest, StopContainerRequest, WaitContainerRequest, attach_input, attach_output, copy_to_input,
 };
+use gantry_proto::kind;
 use gantry_rpc::WithLimits;
 use tonic::transport::{Channel, Endpoint};
 
@@ -415,7 +415,7 @@ fn copy_diff_top_stats_pause_and_commit_work() {
         let listing = async {
             loop {
                 let top = client
-                    .top_container(gantry_proto::v1::TopContainerRequest {
+                    .top_container(gantry_proto::api::TopContainerRequest {
                         container: "web".to_string(),
                         options: Vec::new(),
                     })

@@ -16,7 +16,7 @@ use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
 use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, WILDCARD, image_namespace};
 use gantry_model::{ApiError, ErrorCode, ImageReference, ServiceId};
-use gantry_proto::{api, kind, v1};
+use gantry_proto::{api, kind};
 use prost::Message;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -104,7 +104,7 @@ fn document_resource(document_kind: &str, namespace: &str) -> (&'static str, Sco
 }
 
 pub fn read(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::ReadRequest = decode(message)?;
+    let request: api::ReadRequest = decode(message)?;
     let verb = if request.name.is_empty() { LIST } else { GET };
     let qualified = qualify(&request.namespace, &request.name);
     let (resource, scope) = document_resource(&request.kind, &request.namespace);
@@ -120,7 +120,7 @@ pub fn read(message: Bytes, _: &Identity) -> Derived {
 }
 
 pub fn watch(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::WatchRequest = decode(message)?;
+    let request: api::WatchDocumentsRequest = decode(message)?;
     let mut kinds: BTreeSet<&str> = request.kinds.iter().map(String::as_str).collect();
     // A watch of namespaces reports changed services, and one without kinds reports the revision.
     if kinds.contains(kind::NAMESPACE) {
@@ -146,7 +146,7 @@ struct ApplicationOutline {
     secrets: BTreeMap<String, IgnoredAny>,
 }
 
-fn application(document: &v1::Document, prune: bool) -> Derived {
+fn application(document: &api::Document, prune: bool) -> Derived {
     // Serde also reads a struct from an array, by position, and the outline's positions are not the application's.
     if !document.json.trim_ascii_start().starts_with(b"{") {
         return Err(ApiError::new(
@@ -175,13 +175,13 @@ fn application(document: &v1::Document, prune: bool) -> Derived {
 }
 
 pub fn apply(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::ApplyRequest = decode(message)?;
+    let request: api::ApplyRequest = decode(message)?;
     let missing = || ApiError::new(ErrorCode::Invalid, "application", "is missing from the request");
     application(request.application.as_ref().ok_or_else(missing)?, request.prune)
 }
 
 pub fn plan(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::PlanRequest = decode(message)?;
+    let request: api::PlanRequest = decode(message)?;
     let mut requirement = match &request.application {
         Some(document) => application(document, request.prune)?,
         None => Requirement::default(),
@@ -193,7 +193,7 @@ pub fn plan(message: Bytes, _: &Identity) -> Derived {
 }
 
 pub fn delete(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::DeleteRequest = decode(message)?;
+    let request: api::DeleteServicesRequest = decode(message)?;
     let scope = Scope::of(&request.namespace);
     let mut requirement = Requirement::new(DELETE, SERVICES, scope.clone());
     if request.of_manifest || request.services.is_empty() {
@@ -206,7 +206,7 @@ pub fn delete(message: Bytes, _: &Identity) -> Derived {
 macro_rules! service_updates {
     ($($function:ident: $request:ident, $resource:ident;)*) => {$(
         pub fn $function(message: Bytes, _: &Identity) -> Derived {
-            let request: v1::$request = decode(message)?;
+            let request: api::$request = decode(message)?;
             Ok(on_service(UPDATE, $resource, qualify(&request.namespace, &request.service)))
         }
     )*};
@@ -222,7 +222,7 @@ service_updates! {
 }
 
 pub fn explain(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::ExplainRequest = decode(message)?;
+    let request: api::ExplainRequest = decode(message)?;
     if !request.node.is_empty() {
         return Ok(Requirement::new(LIST, REPLICAS, Scope::Cluster).targeting(&request.node));
     }
@@ -236,13 +236,13 @@ pub fn explain(message: Bytes, _: &Identity) -> Derived {
 }
 
 pub fn logs(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::LogsRequest = decode(message)?;
+    let request: api::LogsRequest = decode(message)?;
     let (namespace, name) = qualify(&request.namespace, &request.replica);
     Ok(Requirement::new(GET, REPLICAS_LOG, Scope::of(namespace)).targeting(name))
 }
 
 pub fn exec(message: Bytes, _: &Identity) -> Derived {
-    let Some(v1::exec_input::Input::Start(start)) = decode::<v1::ExecInput>(message)?.input else {
+    let Some(api::exec_input::Input::Start(start)) = decode::<api::ExecInput>(message)?.input else {
         return Err(missing_start("exec"));
     };
     let (namespace, name) = qualify(&start.namespace, &start.replica);
@@ -264,15 +264,15 @@ fn normalize(reference: &str) -> Result<String, ApiError> {
 }
 
 pub fn import_image(message: Bytes, _: &Identity) -> Derived {
-    let Some(v1::import_image_chunk::Chunk::Start(start)) = decode::<v1::ImportImageChunk>(message)?.chunk else {
+    let Some(api::import_image_chunk::Chunk::Start(start)) = decode::<api::ImportImageChunk>(message)?.chunk else {
         return Err(missing_start("image"));
     };
-    let is_archive = start.format() == v1::import_image_start::Format::Archive;
+    let is_archive = start.format() == api::import_image_start::Format::Archive;
     Ok(add_image(is_archive && start.untagged).targeting(&start.reference))
 }
 
 pub fn set_tags(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::SetTagsRequest = decode(message)?;
+    let request: api::SetTagsRequest = decode(message)?;
     let (mut namespaces, mut has_other) = (BTreeSet::<String>::new(), request.tags.is_empty());
     for tag in &request.tags {
         match image_namespace(&normalize(&tag.reference)?) {
@@ -291,7 +291,7 @@ pub fn set_tags(message: Bytes, _: &Identity) -> Derived {
 }
 
 pub fn pull_image(message: Bytes, _: &Identity) -> Derived {
-    let request: v1::PullImageRequest = decode(message)?;
+    let request: api::PullImageRequest = decode(message)?;
     let is_reserved = normalize(&request.reference)?.starts_with(NAMESPACE_IMAGE_PREFIX);
     // A pull of `NAME:TAG@DIGEST` points the node's tag at that digest.
     let parsed = request.reference.parse::<ImageReference>();
@@ -301,7 +301,7 @@ pub fn pull_image(message: Bytes, _: &Identity) -> Derived {
 }
 
 pub fn build(message: Bytes, _: &Identity) -> Derived {
-    let Some(v1::build_input::Input::Start(start)) = decode::<v1::BuildInput>(message)?.input else {
+    let Some(api::build_input::Input::Start(start)) = decode::<api::BuildInput>(message)?.input else {
         return Err(missing_start("build"));
     };
     let request: BuildRequest = gantry_proto::decode(&start, kind::BUILD_REQUEST)?;
@@ -440,7 +440,7 @@ mod tests {
             ("namespace", "b/web", "list namespaces in namespace a"),
             ("other", "", "list * cluster-wide"),
         ] {
-            let request = v1::ReadRequest {
+            let request = api::ReadRequest {
                 kind: kind.to_string(),
                 namespace: "a".to_string(),
                 name: name.to_string(),
@@ -452,7 +452,7 @@ mod tests {
 
     #[test]
     fn an_application_in_array_form_is_rejected() {
-        let request = v1::ApplyRequest {
+        let request = api::ApplyRequest {
             application: Some(gantry_proto::encode(kind::APPLICATION, &json!(["a", {}, {}]))),
             prune: false,
         };
@@ -466,8 +466,8 @@ mod tests {
             let limit = gantry_model::spec::Ulimit { soft: 1, hard: 1 };
             request.spec.ulimits.insert(name.to_string(), limit);
             let start = gantry_proto::encode(kind::BUILD_REQUEST, &request);
-            let input = Some(v1::build_input::Input::Start(start));
-            let needed = needs(build, &v1::BuildInput { input }).expect("valid");
+            let input = Some(api::build_input::Input::Start(start));
+            let needed = needs(build, &api::BuildInput { input }).expect("valid");
             assert!(needed.ends_with("use hostaccess cluster-wide"), "{needed}");
         }
     }
@@ -482,8 +482,8 @@ mod tests {
             request.spec.tags = vec![other_tag.to_string()];
             request.spec.host_network = host_network;
             let start = gantry_proto::encode(kind::BUILD_REQUEST, &request);
-            let input = Some(v1::build_input::Input::Start(start));
-            needs(build, &v1::BuildInput { input }).expect("valid")
+            let input = Some(api::build_input::Input::Start(start));
+            needs(build, &api::BuildInput { input }).expect("valid")
         };
         assert_eq!(needs_with("gantry.local/a/db", false), "create builds in namespace a");
         assert!(needs_with("gantry.local/a/db", true).ends_with("use hostaccess cluster-wide"));

@@ -67,22 +67,22 @@ impl Rule {
     }
 }
 
-/// Returns the entry for a path such as `/gantry.v1.Cluster/Apply`.
+/// Returns the entry for a path such as `/gantry.api.v1.Cluster/Apply`.
 pub fn method(path: &str) -> Option<Method> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     Some(match (service, name) {
-        ("gantry.v1.Raft", _) => unary(Rule::Member(Role::Server), Audit::Read),
-        ("gantry.v1.Session", _) => unary(Rule::Member(Role::Agent), Audit::Read),
-        ("gantry.v1.Enrollment", "Enroll") | ("grpc.health.v1.Health", "Check" | "Watch") => {
+        ("gantry.internal.v1.Raft", _) => unary(Rule::Member(Role::Server), Audit::Read),
+        ("gantry.internal.v1.Session", _) => unary(Rule::Member(Role::Agent), Audit::Read),
+        ("gantry.api.v1.Enrollment", "Enroll") | ("grpc.health.v1.Health", "Check" | "Watch") => {
             unary(Rule::Public, Audit::Read)
         }
-        ("gantry.v1.Enrollment", "Renew") => unary(Rule::Certificate, Audit::Write),
+        ("gantry.api.v1.Enrollment", "Renew") => unary(Rule::Certificate, Audit::Write),
         (
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
             "ServerReflectionInfo",
         ) => stream(Rule::Authenticated, Audit::Read),
-        ("gantry.v1.Cluster", _) => cluster(name)?,
-        ("gantry.v1.Engine" | "gantry.v1.NodeAgent", _) if METHOD_PATHS.contains(&path) => relayed(name),
+        ("gantry.api.v1.Cluster", _) => cluster(name)?,
+        ("gantry.api.v1.Engine" | "gantry.internal.v1.NodeAgent", _) if METHOD_PATHS.contains(&path) => relayed(name),
         ("gantry.api.v1.Access", "WhoAmI") => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Access", "ReviewAccess") => read(requests::review_access),
         ("gantry.api.v1.Access", "CreateToken") => write(requests::create_user_token),
@@ -181,7 +181,7 @@ mod tests {
         for path in METHOD_PATHS {
             let entry = method(path).expect(path);
             let is_public = matches!(entry.rule, Rule::Public);
-            assert_eq!(is_public, *path == "/gantry.v1.Enrollment/Enroll", "{path}");
+            assert_eq!(is_public, *path == "/gantry.api.v1.Enrollment/Enroll", "{path}");
         }
     }
 
@@ -190,12 +190,12 @@ mod tests {
         for path in [
             "",
             "/",
-            "/gantry.v1.Cluster/Other",
-            "/gantry.v1.Cluster/Read/",
-            "/gantry.v1.Engine/Other",
-            "/gantry.v1.Engine/PullImage/../CreateContainer",
-            "/gantry.v1.NodeAgent/PullImage",
-            "//gantry.v1.Enrollment/Enroll",
+            "/gantry.api.v1.Cluster/Other",
+            "/gantry.api.v1.Cluster/Read/",
+            "/gantry.api.v1.Engine/Other",
+            "/gantry.api.v1.Engine/PullImage/../CreateContainer",
+            "/gantry.internal.v1.NodeAgent/PullImage",
+            "//gantry.api.v1.Enrollment/Enroll",
         ] {
             assert!(method(path).is_none(), "{path}");
         }

@@ -2,7 +2,7 @@
 
 use gantry_leader::admission::{CronAction, RolloutAction};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::{control_cron_job_request, control_rollout_request};
+use gantry_proto::api::{control_cron_job_request, control_rollout_request};
 
 /// # Errors
 /// Fails if the action is unspecified or unknown to this version.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::NodeId;
 use gantry_model::object::{Node, NodeCondition, NodeStatus, Service};
 use gantry_model::spec::Mode;
-use gantry_proto::v1::ExplainReply;
+use gantry_proto::api::ExplainReply;
 use gantry_state::State;
 
 /// Maximum number of nodes listed in one reason.

@@ -7,7 +7,7 @@ use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slo
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, Timestamp, plural};
-use gantry_proto::v1::{ExplainReply, ExplainRequest, NodeVerdict};
+use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
 use gantry_reconcile::{Target, converged, demand_of_new_slot, remaining, replica_name, request_for};
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};

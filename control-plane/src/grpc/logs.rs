@@ -8,7 +8,7 @@ use futures::stream::{self, Peekable, SelectAll, StreamExt};
 use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
 use gantry_model::{ApiError, ErrorCode, ReplicaId, ServiceId};
-use gantry_proto::v1::{LogRecord, LogsRequest};
+use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_raft::{ChangeFeed, FeedError, Update};
 use gantry_rpc::status::from_error;
 use gantry_state::{State, Table};

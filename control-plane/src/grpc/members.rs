@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode, ServerId};
-use gantry_proto::v1::change_server_request::Action;
-use gantry_proto::v1::cluster_client::ClusterClient;
-use gantry_proto::v1::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus};
+use gantry_proto::api::change_server_request::Action;
+use gantry_proto::api::cluster_client::ClusterClient;
+use gantry_proto::api::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus};
 use gantry_raft::{Member, Voting};
 use gantry_rpc::{Remote, WithLimits};
 use gantry_state::State;

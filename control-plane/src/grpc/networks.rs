@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::object::{Network, UserDefinedNetwork};
 use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_proto::v1::CreateNetworkRequest;
+use gantry_proto::api::CreateNetworkRequest;
 use gantry_state::State;
 
 use super::settings;

@@ -2,7 +2,7 @@
 
 use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::{RemoveNodeRequest, UpdateNodeRequest};
+use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Precondition, State, Transaction};
 
 use super::find;

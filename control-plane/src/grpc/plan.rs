@@ -9,7 +9,7 @@ use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::spec::Mode;
 use gantry_model::{Name, NodeId, Timestamp};
-use gantry_proto::v1::{Headroom, NodeRemovalImpact, Placement, PlanReply};
+use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlannedPlacement};
 use gantry_reconcile::{Acks, View, reconcile};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::{Object, Op, State, Transaction};
@@ -59,7 +59,7 @@ impl DryRun {
         for service in services {
             self.reconcile_service(env, &service, &mut counts);
         }
-        let placement = |((service, node, reason), count)| Placement {
+        let placement = |((service, node, reason), count)| PlannedPlacement {
             service,
             node,
             count,

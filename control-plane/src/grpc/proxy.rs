@@ -10,12 +10,12 @@ use gantry_leader::admission::policy::{ExecOptions, check_exec};
 use gantry_leader::catalog::digest_of;
 use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
-use gantry_proto::v1::import_image_start::Format;
-use gantry_proto::v1::node_agent_client::NodeAgentClient;
-use gantry_proto::v1::{
+use gantry_proto::api::import_image_start::Format;
+use gantry_proto::api::{
     Chunk, ExecInput, ExecOutput, ExecStart, ExportImageRequest, ImportImageChunk, ImportImageReply, SetTagsRequest,
     exec_input, import_image_chunk,
 };
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};
 use gantry_state::State;

@@ -7,8 +7,8 @@ use gantry_model::object::{DataRecord, Node};
 use gantry_model::resource::Kind;
 use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, Bytes64, ErrorCode};
+use gantry_proto::api::Document;
 use gantry_proto::encode;
-use gantry_proto::v1::Document;
 use gantry_state::{Object, State, Table};
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! Relays `gantry.v1.Engine` and `gantry.v1.NodeAgent` calls, unparsed, to the agent of the node that the caller names.
+//! Relays `gantry.api.v1.Engine` and `gantry.internal.v1.NodeAgent` calls, unparsed, to the agent of the node that the caller names.
 //!
 //! The server authorizes the caller and acts on its behalf towards the agent. Messages are streamed in both
 //! directions, so backpressure propagates from the client's terminal to the agent, and new RPCs need no code here.
@@ -30,7 +30,7 @@ const NODE_HEADER: &str = "gantry-node";
 /// Calls that any node can serve, because their results are visible cluster-wide.
 const ANY_NODE: [&str; 3] = ["PullImage", "PushImage", "Build"];
 
-/// Relays `gantry.v1.Engine` calls to an agent.
+/// Relays `gantry.api.v1.Engine` calls to an agent.
 #[derive(Clone)]
 pub struct EngineRelay {
     context: Arc<Context>,
@@ -87,7 +87,7 @@ fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'
 }
 
 impl NamedService for EngineRelay {
-    const NAME: &'static str = "gantry.v1.Engine";
+    const NAME: &'static str = "gantry.api.v1.Engine";
 }
 
 impl tower::Service<http::Request<Body>> for EngineRelay {
@@ -105,7 +105,7 @@ impl tower::Service<http::Request<Body>> for EngineRelay {
     }
 }
 
-/// Relays `gantry.v1.NodeAgent` calls (logs and exec of standalone containers) to an agent.
+/// Relays `gantry.internal.v1.NodeAgent` calls (logs and exec of standalone containers) to an agent.
 #[derive(Clone)]
 pub struct NodeAgentRelay(EngineRelay);
 
@@ -118,7 +118,7 @@ impl NodeAgentRelay {
 }
 
 impl NamedService for NodeAgentRelay {
-    const NAME: &'static str = "gantry.v1.NodeAgent";
+    const NAME: &'static str = "gantry.internal.v1.NodeAgent";
 }
 
 impl tower::Service<http::Request<Body>> for NodeAgentRelay {

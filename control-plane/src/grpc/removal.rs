@@ -19,7 +19,7 @@ use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{Removal, is_on_ready_node};
 use gantry_model::object::Node;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::{RemoveImageReply, RemoveImageRequest};
+use gantry_proto::api::{RemoveImageReply, RemoveImageRequest};
 use gantry_rpc::status::to_error;
 use gantry_state::Transaction;
 

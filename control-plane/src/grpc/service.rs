@@ -1,4 +1,4 @@
-//! The `gantry.v1.Cluster` service. Each method only translates between gRPC and the internal calls.
+//! The `gantry.api.v1.Cluster` service. Each method only translates between gRPC and the internal calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,15 +7,15 @@ use gantry_model::object::Role;
 use gantry_model::spec::{Application, ServiceSpec, UpdateConfig};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId, system_ports};
 use gantry_pki::Peer;
-use gantry_proto::v1::cluster_server::Cluster;
-use gantry_proto::v1::{
+use gantry_proto::api::cluster_server::Cluster;
+use gantry_proto::api::{
     ApplyReply, ApplyRequest, ChangeServerRequest, Chunk, ClusterStatusReply, ControlCronJobRequest,
-    ControlRolloutRequest, CreateNetworkRequest, CreateRegistryTokenRequest, CreateTokenReply, CreateTokenRequest,
-    DeleteRequest, Document, Documents, Empty, ExecInput, ExecOutput, ExplainReply, ExplainRequest, ExportImageRequest,
-    ImportImageChunk, ImportImageReply, LogRecord, LogsRequest, PlanReply, PlanRequest, ReadRequest, RemoveImageReply,
-    RemoveImageRequest, RemoveNetworkRequest, RemoveNodeRequest, RevokeIdentityRequest, RevokeTokensReply,
-    RevokeTokensRequest, RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest, SetTagsRequest,
-    UpdateClusterRequest, UpdateNodeRequest, UpdateServiceRequest, WatchReply, WatchRequest,
+    ControlRolloutRequest, CreateJoinTokenRequest, CreateNetworkRequest, CreateRegistryTokenRequest, CreateTokenReply,
+    DeleteServicesRequest, Document, Documents, Empty, ExecInput, ExecOutput, ExplainReply, ExplainRequest,
+    ExportImageRequest, ImportImageChunk, ImportImageReply, LogRecord, LogsRequest, PlanReply, PlanRequest,
+    ReadRequest, RemoveImageReply, RemoveImageRequest, RemoveNetworkRequest, RemoveNodeRequest, RevokeIdentityRequest,
+    RevokeTokensReply, RevokeTokensRequest, RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest,
+    SetTagsRequest, UpdateClusterRequest, UpdateNodeRequest, UpdateServiceRequest, WatchDocumentsRequest, WatchReply,
 };
 use gantry_rpc::Caller;
 use gantry_rpc::status::from_error;
@@ -235,7 +235,7 @@ impl Cluster for ClusterService {
         }))
     }
 
-    async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {
+    async fn watch(&self, request: Request<WatchDocumentsRequest>) -> RpcResult<Self::WatchStream> {
         watch::watch(&self.context, request.into_inner(), current_call()?.is_shared_only)
             .map(Response::new)
             .map_err(to_status)
@@ -280,7 +280,7 @@ impl Cluster for ClusterService {
         self.dry_run(&state, request).map(Response::new).map_err(to_status)
     }
 
-    async fn delete(&self, request: Request<DeleteRequest>) -> RpcResult<ApplyReply> {
+    async fn delete(&self, request: Request<DeleteServicesRequest>) -> RpcResult<ApplyReply> {
         let request = request.into_inner();
         let namespace = find::name(&request.namespace, "namespace").map_err(to_status)?;
         let names = names(&request.services).map_err(to_status)?;
@@ -448,7 +448,7 @@ impl Cluster for ClusterService {
             .map_err(to_status)
     }
 
-    async fn create_token(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenReply> {
+    async fn create_token(&self, request: Request<CreateJoinTokenRequest>) -> RpcResult<CreateTokenReply> {
         tokens::create(&self.context, &request.into_inner())
             .await
             .map(Response::new)

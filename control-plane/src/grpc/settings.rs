@@ -6,7 +6,7 @@ use std::str::FromStr;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::UpdateClusterRequest;
+use gantry_proto::api::UpdateClusterRequest;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use crate::context::Context;

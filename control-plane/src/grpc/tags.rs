@@ -13,9 +13,9 @@ use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{LocalImage, Node, NodeStatus};
 use gantry_model::resource::image_namespace;
 use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_proto::api::engine_client::EngineClient;
+use gantry_proto::api::{Empty, NamedImage, SetTagsRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::engine_client::EngineClient;
-use gantry_proto::v1::{Empty, NamedImage, SetTagsRequest};
 use gantry_rpc::{Remote, WithLimits};
 use gantry_state::{State, Transaction};
 

@@ -6,7 +6,7 @@ use gantry_model::limits::IDENTIFIER_BYTES_MAX;
 use gantry_model::object::{RegistryAction, RegistryToken, RepositoryPattern, Role, TokenRecord};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{CertificateAuthority, RegistrySecret, Token};
-use gantry_proto::v1::{CreateRegistryTokenRequest, CreateTokenReply, CreateTokenRequest, RevokeTokensRequest};
+use gantry_proto::api::{CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
 use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, Transaction};
 
 use crate::context::Context;
@@ -19,7 +19,7 @@ pub const TOKEN_TTL_DEFAULT: DurationMs = DurationMs::secs(24 * 3600);
 ///
 /// # Errors
 /// Fails if the role is unknown or `user`, or the write fails.
-pub async fn create(context: &Context, request: &CreateTokenRequest) -> Result<CreateTokenReply, ApiError> {
+pub async fn create(context: &Context, request: &CreateJoinTokenRequest) -> Result<CreateTokenReply, ApiError> {
     let role: Role = request
         .role
         .parse()

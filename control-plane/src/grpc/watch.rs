@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::{WatchReply, WatchRequest};
+use gantry_proto::api::{WatchDocumentsRequest, WatchReply};
 use gantry_raft::{ChangeFeed, FeedError, Update};
 use gantry_rpc::status::from_error;
 use gantry_state::{Change, State, Table};
@@ -33,7 +33,7 @@ struct Watch {
 /// Fails if a kind cannot be watched.
 pub fn watch(
     context: &Arc<Context>,
-    request: WatchRequest,
+    request: WatchDocumentsRequest,
     is_shared_only: bool,
 ) -> Result<ResponseStream<WatchReply>, ApiError> {
     let kinds = watched_kinds(&request.kinds)?;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use gantry_leader::admission::{Action, Change};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::{self, change::Action as WireAction};
+use gantry_proto::api;
+use gantry_proto::api::change::Action as WireAction;
 use gantry_rpc::status::from_error;
 use tonic::{Response, Status};
 
@@ -42,10 +43,10 @@ pub fn invalid_page_token() -> ApiError {
 
 /// Converts the changes of a decision.
 #[must_use]
-pub fn changes(changes: &[Change]) -> Vec<v1::Change> {
+pub fn changes(changes: &[Change]) -> Vec<api::Change> {
     changes
         .iter()
-        .map(|change| v1::Change {
+        .map(|change| api::Change {
             action: action(change.action).into(),
             kind: change.kind.to_string(),
             name: change.name.clone(),

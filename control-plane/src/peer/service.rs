@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use gantry_proto::v1::RaftFrame;
-use gantry_proto::v1::raft_server::Raft;
+use gantry_proto::internal::RaftFrame;
+use gantry_proto::internal::raft_server::Raft;
 use gantry_raft::{HandleError, Method, WIRE_VERSION};
 use gantry_rpc::Caller;
 use tokio::sync::mpsc;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use gantry_proto::v1::RaftFrame;
-use gantry_proto::v1::raft_client::RaftClient;
+use gantry_proto::internal::RaftFrame;
+use gantry_proto::internal::raft_client::RaftClient;
 use gantry_raft::{Method, PROPOSAL_BYTES_MAX, Peer, SNAPSHOT_FRAME_BYTES, Transport, TransportError, WIRE_VERSION};
 use gantry_rpc::status::is_unsent;
 use gantry_rpc::{Channels, Remote};

@@ -2,8 +2,8 @@
 
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, NodeId};
-use gantry_proto::v1::Holder;
-use gantry_proto::v1::node_agent_client::NodeAgentClient;
+use gantry_proto::internal::Holder;
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_registry_server::{Code, RegistryError};
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use futures::stream;
 use gantry_model::object::Node;
 use gantry_model::{ApiError, Digest, ErrorCode, NodeId};
-use gantry_proto::v1::{Chunk, GetBlobRequest};
+use gantry_proto::api::Chunk;
+use gantry_proto::internal::GetBlobRequest;
 use gantry_registry_server::{ByteStream, RegistryError};
 use tonic::Streaming;
 

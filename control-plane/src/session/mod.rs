@@ -1,4 +1,4 @@
-//! `gantry.v1.Session`: the stream between an agent and the leader.
+//! `gantry.internal.v1.Session`: the stream between an agent and the leader.
 //!
 //! Each session task owns its node's assignment set. It sends the complete set first, and then a delta whenever the
 //! term has pending changes for the node. It passes reports to the controller and acknowledgements to the term. A
@@ -21,9 +21,10 @@ use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::limits::IDENTIFIER_BYTES_MAX;
 use gantry_model::object::{NodeFacts, RevocationList, Role};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference, NodeId, SessionId};
-use gantry_proto::v1::session_server::Session;
-use gantry_proto::v1::{
-    self, AgentMessage, Assignments, Hello, LocateImageReply, LocateImageRequest, RecordImagesRequest, Renewed,
+use gantry_proto::internal;
+use gantry_proto::internal::session_server::Session;
+use gantry_proto::internal::{
+    AgentMessage, Assignments, Hello, LocateImageReply, LocateImageRequest, RecordImagesRequest, Renewed,
     ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
 };
 use gantry_rpc::Caller;
@@ -398,7 +399,7 @@ impl SessionTask {
                     tracing::info!(node = %self.node, session = %self.id, receiving, "UDP heartbeat status changed");
                     waiter
                         .run_without_permit(self.send(server_message::Message::UdpHeartbeatStatus(
-                            v1::UdpHeartbeatStatus { receiving },
+                            internal::UdpHeartbeatStatus { receiving },
                         )))
                         .await?;
                 }

@@ -7,7 +7,7 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::phase::Observed;
 use gantry_model::spec::Usage;
 use gantry_model::{ApiError, ByteSize, MilliCpu, NodeId, ReplicaId};
-use gantry_proto::v1::{Inventory, MetricsReport, ReplicaUsage, ReplicaWarning, ServiceRequests, Statuses};
+use gantry_proto::internal::{Inventory, MetricsReport, ReplicaUsage, ReplicaWarning, ServiceRequests, Statuses};
 use gantry_state::{EVENT_WARNING, NewEvent, Op, State};
 
 use crate::node_images::record_of;

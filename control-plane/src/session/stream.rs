@@ -9,8 +9,8 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use gantry_model::ApiError;
 use gantry_proto::FrameDecoder;
-use gantry_proto::v1::AgentMessage;
-use gantry_proto::v1::session_server::{SERVICE_NAME, SessionServer};
+use gantry_proto::internal::AgentMessage;
+use gantry_proto::internal::session_server::{SERVICE_NAME, SessionServer};
 use gantry_rpc::status::to_error;
 use gantry_rpc::{REQUEST_BYTES_MAX, WithLimits};
 use http_body_util::{BodyExt, StreamBody};
@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use super::SessionService;
 
-const OPEN: &str = "/gantry.v1.Session/Open";
+const OPEN: &str = "/gantry.internal.v1.Session/Open";
 
 /// The stream of messages from an agent.
 #[derive(Default)]

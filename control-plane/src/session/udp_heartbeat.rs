@@ -13,7 +13,7 @@ use gantry_leader::Leases;
 use gantry_model::id_map::IdMap;
 use gantry_model::object::NodeStatus;
 use gantry_model::{DurationMs, NodeId, SessionId};
-use gantry_proto::v1;
+use gantry_proto::internal;
 use gantry_rpc::udp_heartbeat::{DATAGRAM_BYTES, HeartbeatKey, KEY_BYTES, session_number};
 use gantry_state::State;
 use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg, setsockopt, sockopt};
@@ -123,7 +123,7 @@ impl UdpHeartbeats {
         context: &Context,
         node: NodeId,
         session: SessionId,
-    ) -> Option<(Arc<HeartbeatSource>, v1::UdpHeartbeatOffer)> {
+    ) -> Option<(Arc<HeartbeatSource>, internal::UdpHeartbeatOffer)> {
         let timing = context.timing();
         if !self.is_open.load(Ordering::Relaxed) || timing.lease.0 < timing.heartbeat.0 * HEARTBEATS_PER_LEASE_MIN {
             return None;
@@ -138,7 +138,7 @@ impl UdpHeartbeats {
         node: NodeId,
         session: SessionId,
         secret: &[u8; KEY_BYTES],
-    ) -> (Arc<HeartbeatSource>, v1::UdpHeartbeatOffer) {
+    ) -> (Arc<HeartbeatSource>, internal::UdpHeartbeatOffer) {
         let mut sources = self.sources();
         sources.last += 1;
         let source = Arc::new(HeartbeatSource {
@@ -154,7 +154,7 @@ impl UdpHeartbeats {
             changed: Notify::new(),
         });
         sources.by_number.insert(source.number, source.clone());
-        let offer = v1::UdpHeartbeatOffer {
+        let offer = internal::UdpHeartbeatOffer {
             key: secret.to_vec().into(),
             number: source.number,
         };

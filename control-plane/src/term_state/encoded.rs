@@ -7,7 +7,8 @@ use gantry_leader::dispatch::{AssignmentDelta, Cache, Page};
 use gantry_model::ServiceId;
 use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment, ServiceDelta};
 use gantry_model::spec::ServiceSpec;
-use gantry_proto::v1::{Assignments, Document};
+use gantry_proto::api::Document;
+use gantry_proto::internal::Assignments;
 use gantry_proto::{encode, kind, rows};
 
 /// A cache of encoded assignments.

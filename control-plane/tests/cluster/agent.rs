@@ -10,10 +10,10 @@ use gantry_model::object::NodeFacts;
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{ByteSize, MilliCpu, ReplicaId};
 use gantry_pki::Identity;
-use gantry_proto::v1::session_client::SessionClient;
-use gantry_proto::v1::{
-    AgentMessage, Applied, Assignments, Heartbeat, Hello, ImageInfo, Inventory, Status, Statuses, agent_message,
-    server_message,
+use gantry_proto::api::ImageInfo;
+use gantry_proto::internal::session_client::SessionClient;
+use gantry_proto::internal::{
+    AgentMessage, Applied, Assignments, Heartbeat, Hello, Inventory, Status, Statuses, agent_message, server_message,
 };
 use gantry_rpc::{Credentials, RetryPolicy, ServerPool, WithLimits};
 use tokio::sync::mpsc;

@@ -132,7 +132,7 @@ async fn flood_of_denied_calls_is_counted_and_hides_no_other_user() {
         cluster.add_unbound_user("mallory").await,
         cluster.add_unbound_user("alice").await,
     );
-    let (anonymous, path) = (cluster.anonymous(), "/gantry.v1.Cluster/ClusterStatus");
+    let (anonymous, path) = (cluster.anonymous(), "/gantry.api.v1.Cluster/ClusterStatus");
     for _ in 0..CALLS {
         assert_eq!(anonymous.call(path, &[]).await.code(), Code::Unauthenticated);
         assert_eq!(mallory.call(path, &[]).await.code(), Code::PermissionDenied);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use gantry_proto::v1::ChangeServerRequest;
-use gantry_proto::v1::change_server_request::Action;
-use gantry_proto::v1::cluster_client::ClusterClient;
+use gantry_proto::api::ChangeServerRequest;
+use gantry_proto::api::change_server_request::Action;
+use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_rpc::{Idempotency, WithLimits};
 
 use crate::servers::Cluster;

@@ -4,9 +4,9 @@
 //! admitted unless it is denied: most requests name a missing object, so that their handler changes nothing.
 
 use gantry_model::build::BuildRequest;
+use gantry_proto::METHOD_PATHS;
 use gantry_proto::api::resource::Spec;
 use gantry_proto::api::{self, Kind, TokenType};
-use gantry_proto::{METHOD_PATHS, v1};
 use prost::Message;
 use tonic::Code;
 
@@ -92,7 +92,7 @@ impl Table {
 
     /// Like [`Self::add`], with an empty message, which is valid for every type.
     fn add_empty(&mut self, methods: &str, admitted: Callers) {
-        self.add(methods, admitted, v1::Empty {});
+        self.add(methods, admitted, api::Empty {});
     }
 }
 
@@ -115,15 +115,15 @@ fn rows() -> Vec<Row> {
 }
 
 fn members(table: &mut Table) {
-    table.service = "gantry.v1.Enrollment";
+    table.service = "gantry.api.v1.Enrollment";
     table.add_empty("Enroll", ALL);
     table.add_empty("Renew", AUTHENTICATED & !EDIT_TOKEN);
-    table.service = "gantry.v1.Raft";
+    table.service = "gantry.internal.v1.Raft";
     table.add_empty(
         "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers",
         NONE,
     );
-    table.service = "gantry.v1.Session";
+    table.service = "gantry.internal.v1.Session";
     table.add_empty("Open LocateImage RecordImages SyncImageNames", NODE);
 }
 
@@ -228,7 +228,7 @@ fn resources(table: &mut Table) {
 }
 
 fn reads(table: &mut Table) {
-    table.service = "gantry.v1.Cluster";
+    table.service = "gantry.api.v1.Cluster";
     for (kinds, namespace, admitted) in [
         ("service revision replica config event", SHOP, VIEWERS),
         ("service revision replica config event", "", CLUSTER_VIEWERS),
@@ -244,7 +244,7 @@ fn reads(table: &mut Table) {
             table.add(
                 "Read",
                 admitted,
-                message!(v1::ReadRequest {
+                message!(api::ReadRequest {
                     kind: kind,
                     namespace: namespace
                 }),
@@ -252,14 +252,14 @@ fn reads(table: &mut Table) {
             table.add(
                 "Watch",
                 admitted,
-                message!(v1::WatchRequest {
+                message!(api::WatchDocumentsRequest {
                     kinds: strings(&[kind]),
                     namespace: namespace
                 }),
             );
         }
     }
-    let mixed = message!(v1::WatchRequest {
+    let mixed = message!(api::WatchDocumentsRequest {
         kinds: strings(&["service", "token"]),
         namespace: SHOP
     });
@@ -268,12 +268,12 @@ fn reads(table: &mut Table) {
 }
 
 fn workloads(table: &mut Table) {
-    table.service = "gantry.v1.Cluster";
+    table.service = "gantry.api.v1.Cluster";
     let apply = request(&application(0, "app:v1"));
-    let plan = message!(v1::PlanRequest {
+    let plan = message!(api::PlanRequest {
         application: apply.application.clone()
     });
-    let without_nodes = v1::PlanRequest {
+    let without_nodes = api::PlanRequest {
         without_nodes: strings(&[MISSING]),
         ..plan.clone()
     };
@@ -281,7 +281,7 @@ fn workloads(table: &mut Table) {
     table.add(
         "Delete",
         EDITORS,
-        message!(v1::DeleteRequest {
+        message!(api::DeleteServicesRequest {
             namespace: SHOP,
             services: strings(&[MISSING])
         }),
@@ -291,7 +291,7 @@ fn workloads(table: &mut Table) {
     table.add(
         "Explain",
         CLUSTER_VIEWERS,
-        message!(v1::ExplainRequest {
+        message!(api::ExplainRequest {
             namespace: SHOP,
             node: MISSING
         }),
@@ -306,7 +306,7 @@ fn workloads(table: &mut Table) {
             table.add(
                 "Read",
                 viewers,
-                message!(v1::ReadRequest {
+                message!(api::ReadRequest {
                     kind: kind,
                     namespace: namespace,
                     name: name
@@ -318,7 +318,7 @@ fn workloads(table: &mut Table) {
         table.add(
             methods,
             editors,
-            message!(v1::ServiceRequest {
+            message!(api::ServiceRequest {
                 namespace: namespace,
                 service: name
             }),
@@ -326,7 +326,7 @@ fn workloads(table: &mut Table) {
         table.add(
             "Explain",
             viewers,
-            message!(v1::ExplainRequest {
+            message!(api::ExplainRequest {
                 namespace: namespace,
                 object: name
             }),
@@ -334,27 +334,27 @@ fn workloads(table: &mut Table) {
         table.add(
             "Logs",
             viewers,
-            message!(v1::LogsRequest {
+            message!(api::LogsRequest {
                 namespace: namespace,
                 replica: name
             }),
         );
-        let start = message!(v1::ExecStart {
+        let start = message!(api::ExecStart {
             namespace: namespace,
             replica: name
         });
         table.add(
             "Exec",
             editors,
-            message!(v1::ExecInput {
-                input: v1::exec_input::Input::Start(start)
+            message!(api::ExecInput {
+                input: api::exec_input::Input::Start(start)
             }),
         );
     }
 }
 
 fn administration(table: &mut Table) {
-    table.service = "gantry.v1.Cluster";
+    table.service = "gantry.api.v1.Cluster";
     table.add_empty(
         "CreateNetwork UpdateCluster ChangeServer CreateToken CreateRegistryToken",
         CLUSTER_ADMINS,
@@ -364,20 +364,24 @@ fn administration(table: &mut Table) {
     table.add(
         methods,
         CLUSTER_ADMINS,
-        message!(v1::RemoveNetworkRequest { name: MISSING }),
+        message!(api::RemoveNetworkRequest { name: MISSING }),
     );
 }
 
 fn images(table: &mut Table) {
-    table.service = "gantry.v1.Cluster";
+    table.service = "gantry.api.v1.Cluster";
     table.add_empty("ExportImage RemoveImage", CLUSTER_EDITORS);
     for (untagged, admitted) in [(true, ANY_EDITOR), (false, CLUSTER_EDITORS)] {
-        let start = message!(v1::ImportImageStart {
-            format: v1::import_image_start::Format::Archive,
+        let start = message!(api::ImportImageStart {
+            format: api::import_image_start::Format::Archive,
             untagged: untagged
         });
-        let chunk = v1::import_image_chunk::Chunk::Start(start);
-        table.add("ImportImage", admitted, message!(v1::ImportImageChunk { chunk: chunk }));
+        let chunk = api::import_image_chunk::Chunk::Start(start);
+        table.add(
+            "ImportImage",
+            admitted,
+            message!(api::ImportImageChunk { chunk: chunk }),
+        );
     }
     let own = "gantry.local/shop/app:v1";
     for (references, only_new, admitted) in [
@@ -388,23 +392,23 @@ fn images(table: &mut Table) {
         (vec![IMAGE], true, ANY_EDITOR),
     ] {
         let tag = |reference: &str| {
-            message!(v1::NamedImage {
+            message!(api::NamedImage {
                 reference: reference,
                 digest: IMAGE_DIGEST
             })
         };
         let tags = references.into_iter().map(tag).collect();
-        table.add("SetTags", admitted, v1::SetTagsRequest { tags, only_new });
+        table.add("SetTags", admitted, api::SetTagsRequest { tags, only_new });
     }
 
-    table.service = "gantry.v1.Engine";
+    table.service = "gantry.api.v1.Engine";
     for (reference, only_missing, plain_http, admitted) in [
         (IMAGE, true, false, ANY_EDITOR),
         (IMAGE, false, false, CLUSTER_EDITORS),
         (IMAGE, true, true, CLUSTER_EDITORS),
         (own, true, false, CLUSTER_EDITORS),
     ] {
-        let pull = message!(v1::PullImageRequest {
+        let pull = message!(api::PullImageRequest {
             reference: reference,
             only_missing: only_missing,
             plain_http: plain_http
@@ -419,20 +423,20 @@ fn images(table: &mut Table) {
     ] {
         let mut build = message!(BuildRequest { tags: strings(&tags) });
         build.spec.privileged = privileged;
-        let start = v1::build_input::Input::Start(gantry_proto::encode(gantry_proto::kind::BUILD_REQUEST, &build));
-        table.add("Build", admitted, message!(v1::BuildInput { input: start }));
+        let start = api::build_input::Input::Start(gantry_proto::encode(gantry_proto::kind::BUILD_REQUEST, &build));
+        table.add("Build", admitted, message!(api::BuildInput { input: start }));
     }
 }
 
 fn nodes(table: &mut Table) {
-    table.service = "gantry.v1.Engine";
+    table.service = "gantry.api.v1.Engine";
     let methods = "CreateContainer StartContainer StopContainer RestartContainer KillContainer PauseContainer UnpauseContainer \
         WaitContainer RemoveContainer RenameContainer ConnectNetwork DisconnectNetwork UpdateContainer ListContainers \
         InspectContainer PruneContainers WatchEvents ListVolumes CreateVolume InspectVolume RemoveVolume PruneVolumes \
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
         InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache";
     table.add_empty(methods, CLUSTER_ADMINS);
-    table.service = "gantry.v1.NodeAgent";
+    table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage";
     table.add_empty(methods, CLUSTER_ADMINS);
@@ -506,21 +510,21 @@ async fn unknown_methods_and_malformed_requests_are_rejected() {
     let cluster = Cluster::start(1).await;
     let client = cluster.add_user("alice", "admin", SHOP).await;
     for path in [
-        "/gantry.v1.Cluster/Unknown",
-        "/gantry.v1.Engine/Unknown",
-        "/gantry.v1.Engine/x/PullImage",
+        "/gantry.api.v1.Cluster/Unknown",
+        "/gantry.api.v1.Engine/Unknown",
+        "/gantry.api.v1.Engine/x/PullImage",
     ] {
         assert_eq!(client.call(path, &[]).await.code(), Code::PermissionDenied, "{path}");
     }
     // The last value of a repeated scalar field wins, in the layer as in the handler.
     let read = |namespace: &str| {
-        message!(v1::ReadRequest {
+        message!(api::ReadRequest {
             kind: "service",
             namespace: namespace
         })
         .encode_to_vec()
     };
-    let path = "/gantry.v1.Cluster/Read";
+    let path = "/gantry.api.v1.Cluster/Read";
     let status = client.call(path, &[read(SHOP), read("other")].concat()).await;
     assert_eq!(status.code(), Code::PermissionDenied);
     assert_ne!(client.call(path, &[0xff; 16]).await.code(), Code::Ok);

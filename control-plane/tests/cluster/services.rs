@@ -7,10 +7,10 @@ use gantry_model::explain::Event;
 use gantry_model::object::{Replica, RolloutState, Service};
 use gantry_model::spec::{Application, ContainerSpec, Mode, NetworkAttachment, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_proto::v1::cluster_client::ClusterClient;
-use gantry_proto::v1::{
-    ApplyReply, ApplyRequest, DeleteRequest, NamedImage, PlanReply, PlanRequest, ScaleServiceRequest, SetTagsRequest,
-    UpdateServiceRequest, change,
+use gantry_proto::api::cluster_client::ClusterClient;
+use gantry_proto::api::{
+    ApplyReply, ApplyRequest, DeleteServicesRequest, NamedImage, PlanReply, PlanRequest, ScaleServiceRequest,
+    SetTagsRequest, UpdateServiceRequest, change,
 };
 use gantry_rpc::{Idempotency, WithLimits};
 
@@ -235,7 +235,7 @@ async fn deleting_a_service_removes_all_its_state() {
     let (cluster, agents) = with_agents(1, 2).await;
     cluster.apply(&application(2, "app:v1")).await.expect("apply succeeds");
     cluster.ready(2).await;
-    let request = DeleteRequest {
+    let request = DeleteServicesRequest {
         namespace: "shop".into(),
         services: Vec::new(),
         of_manifest: false,

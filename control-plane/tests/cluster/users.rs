@@ -2,10 +2,10 @@
 
 use gantry_model::ErrorCode;
 use gantry_proto::api::resource::Spec;
-use gantry_proto::api::{Kind, TokenType};
-use gantry_proto::v1::{
-    ExecInput, ExecStart, ExplainRequest, LogsRequest, ReadRequest, WatchReply, WatchRequest, exec_input,
+use gantry_proto::api::{
+    ExecInput, ExecStart, ExplainRequest, LogsRequest, ReadRequest, WatchDocumentsRequest, WatchReply, exec_input,
 };
+use gantry_proto::api::{Kind, TokenType};
 use tonic::{Code, Status, Streaming};
 
 use crate::client::{Client, binding, code, is_denial, strings, user};
@@ -14,7 +14,7 @@ use crate::services::{application, with_agents};
 
 /// Opens a watch and returns it with the number of objects in its initial state.
 async fn watch(client: &Client, namespace: &str, kinds: &[&str]) -> Result<(Streaming<WatchReply>, usize), Status> {
-    let request = client.request(WatchRequest {
+    let request = client.request(WatchDocumentsRequest {
         kinds: strings(kinds),
         namespace: namespace.into(),
         only_changes: false,

@@ -5,24 +5,19 @@ use std::path::{Path, PathBuf};
 
 use protox::prost::Message;
 
-const FILES: [&str; 9] = [
-    "api/v1/access",
-    "api/v1/resources",
-    "v1/common",
-    "v1/cluster",
-    "v1/engine",
-    "v1/enrollment",
-    "v1/node",
-    "v1/raft",
-    "v1/session",
-];
-
 fn main() -> Result<(), Box<dyn Error>> {
     // Read at run time, not at compile time, because checkouts may share a target directory.
     let package = std::env::var_os("CARGO_MANIFEST_DIR").ok_or("CARGO_MANIFEST_DIR is not set")?;
     let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
     let root = Path::new(&package).join("../../../proto").canonicalize()?;
-    let files = FILES.map(|name| root.join(format!("gantry/{name}.proto")));
+    let mut files = Vec::new();
+    for package in ["api", "internal"] {
+        for entry in std::fs::read_dir(root.join(format!("gantry/{package}/v1")))? {
+            files.push(entry?.path());
+        }
+    }
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "proto"));
+    files.sort();
     println!("cargo::rerun-if-changed={}", root.display());
     let descriptors = protox::compile(files, [&root])?;
 
@@ -39,7 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("descriptors.bin"), embedded.encode_to_vec())?;
     std::fs::write(out.join("method_paths.rs"), format!("&{paths:?}"))?;
 
-    let builder = tonic_prost_build::configure().bytes(".").btree_map(".gantry.api.v1");
+    let builder = tonic_prost_build::configure().bytes(".").btree_map(".");
     builder.compile_fds(descriptors)?;
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Terminal detection, terminal size, and a raw mode guard.
 
-use gantry_proto::v1::TerminalSize;
+use gantry_proto::api::TerminalSize;
 use rustix::stdio;
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
 

@@ -11,10 +11,11 @@ use gantry_model::object::NodeFacts;
 use gantry_model::{ByteSize, DurationMs, MilliCpu};
 use gantry_pki::Identity;
 use gantry_proto::Reassembler;
-use gantry_proto::v1::session_client::SessionClient;
-use gantry_proto::v1::{
-    AgentMessage, Applied, Heartbeat, Hello, ImageInfo, Inventory, ResyncDigest, ServerMessage, Statuses,
-    UdpHeartbeatStatus, Welcome, agent_message, server_message,
+use gantry_proto::api::ImageInfo;
+use gantry_proto::internal::session_client::SessionClient;
+use gantry_proto::internal::{
+    AgentMessage, Applied, Heartbeat, Hello, Inventory, ResyncDigest, ServerMessage, Statuses, UdpHeartbeatStatus,
+    Welcome, agent_message, server_message,
 };
 use gantry_rpc::udp_heartbeat::UdpHeartbeat;
 use gantry_rpc::{Credentials, ServerPool, WithLimits, status};

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use gantry_model::{ByteSize, MilliCpu};
-use gantry_proto::v1::ApplyRequest;
+use gantry_proto::api::ApplyRequest;
 use gantry_proto::{encode, kind};
 use serde_json::{Map, Value, json};
 

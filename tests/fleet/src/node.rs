@@ -11,7 +11,8 @@ use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_model::id_map::IdMap;
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, ServiceId, Timestamp};
-use gantry_proto::v1::{Assignments, Document, Status};
+use gantry_proto::api::Document;
+use gantry_proto::internal::{Assignments, Status};
 use gantry_proto::{decode, encode, kind, parse_id, rows};
 use serde::Deserialize;
 

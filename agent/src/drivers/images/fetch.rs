@@ -14,8 +14,9 @@ use gantry_env::{Env, System};
 use gantry_image_store::{Descriptor, ManifestInfo, ManifestKind, Platform};
 use gantry_lifecycle::Failure;
 use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, NodeId};
-use gantry_proto::v1::node_agent_client::NodeAgentClient;
-use gantry_proto::v1::{self, GetBlobRequest, Holder, LocateImageRequest};
+use gantry_proto::api;
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
+use gantry_proto::internal::{GetBlobRequest, Holder, LocateImageRequest};
 use gantry_rpc::{Remote, WithLimits, status};
 use tokio::sync::mpsc;
 use tonic::Streaming;
@@ -76,7 +77,7 @@ impl NodeImages {
 
     /// Fetches a manifest and its blobs and pins it for the cluster. The children of an index must be pinned
     /// individually.
-    pub(crate) async fn pin(&self, digest: Digest) -> Result<v1::ImageInfo, ApiError> {
+    pub(crate) async fn pin(&self, digest: Digest) -> Result<api::ImageInfo, ApiError> {
         let lease = self.store.lease_in_memory(FETCH_LEASE);
         lease
             .retain(gantry_image_store::GcNode::Manifest(digest))
@@ -115,7 +116,7 @@ impl NodeImages {
     }
 
     /// Stores and pins a manifest whose blobs are on this node or on `holders`.
-    pub(crate) async fn put_manifest(&self, bytes: Vec<u8>, holders: &[Holder]) -> Result<v1::ImageInfo, ApiError> {
+    pub(crate) async fn put_manifest(&self, bytes: Vec<u8>, holders: &[Holder]) -> Result<api::ImageInfo, ApiError> {
         let info = ManifestInfo::parse(&bytes).map_err(ApiError::from)?;
         let lease = self.store.lease_in_memory(FETCH_LEASE);
         for blob in info.blobs() {
@@ -138,7 +139,7 @@ impl NodeImages {
         lease: gantry_image_store::Lease,
         bytes: Vec<u8>,
         expected: Option<Digest>,
-    ) -> Result<v1::ImageInfo, ApiError> {
+    ) -> Result<api::ImageInfo, ApiError> {
         let (store, pinned) = (Arc::clone(&self.store), self.pinned.clone());
         let committed = blocking(move || -> Result<Digest, ApiError> {
             let info = store.put_manifest(&lease, &bytes, expected)?;
@@ -352,7 +353,7 @@ fn own_platform(index: &ManifestInfo) -> Option<Digest> {
 
 /// Forwards chunks until the end of the blob.
 async fn receive(
-    stream: &mut Streaming<v1::Chunk>,
+    stream: &mut Streaming<api::Chunk>,
     chunks: &mpsc::Sender<Result<Bytes, io::Error>>,
     peer: &str,
 ) -> Result<(), ApiError> {

@@ -10,7 +10,7 @@ use gantry_env::{FreshIds, System};
 use gantry_model::build::RegistryAuth;
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId};
-use gantry_proto::v1::{ImportImageReply, PullImageRequest, TransferProgress};
+use gantry_proto::api::{ImportImageReply, PullImageRequest, TransferProgress};
 use gantry_registry_client::Keychain;
 use gantry_rpc::status::to_error;
 use tokio::runtime::Handle;

@@ -14,7 +14,7 @@ use gantry_build::{Cancel, Client, Contents, Incoming};
 use gantry_env::System;
 use gantry_model::build::{BuildEvent, BuildRequest, ContextEntry};
 use gantry_model::{ApiError, Digest, ErrorCode};
-use gantry_proto::v1::{
+use gantry_proto::api::{
     BuildInput, BuildOutput, CachePart, ContextEntries, FileChunk, NeedFiles, SecretReply, SshData, build_input,
     build_output,
 };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
-use gantry_proto::v1::{AttachInput, AttachOutput, AttachStart, attach_input, attach_output};
+use gantry_proto::api::{AttachInput, AttachOutput, AttachStart, attach_input, attach_output};
 use gantry_rpc::status::{from_error, to_error};
 use tokio::io::Interest;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -10,7 +10,7 @@ use gantry_archive::{CopyMode, copy_tree};
 use gantry_image_store::{ConfigDocument, HistoryEntry, ImageDraft, ImageInfo, Store, UpperLayer};
 use gantry_model::container::ContainerStatus;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Timestamp};
-use gantry_proto::v1::{CommitContainerRequest, ImportImageReply};
+use gantry_proto::api::{CommitContainerRequest, ImportImageReply};
 
 use super::super::NodeService;
 use super::changes;

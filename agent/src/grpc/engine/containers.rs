@@ -2,13 +2,13 @@
 
 use gantry_model::container::{Container, NetworkMembership, RunSpec};
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Name, NameError, signal};
-use gantry_proto::kind;
-use gantry_proto::v1::wait_container_request::Until as WireUntil;
-use gantry_proto::v1::{
+use gantry_proto::api::wait_container_request::Until as WireUntil;
+use gantry_proto::api::{
     ConnectNetworkRequest, CreateContainerRequest, DisconnectNetworkRequest, Document, Documents, KillContainerRequest,
     ListContainersRequest, PruneContainersReply, PruneContainersRequest, RenameContainerRequest, StopContainerRequest,
     UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
 };
+use gantry_proto::kind;
 use nix::libc;
 
 use super::super::NodeService;

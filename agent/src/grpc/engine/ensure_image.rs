@@ -3,7 +3,7 @@
 use gantry_image_store::Selector;
 use gantry_model::container::{PullPolicy, RunSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference};
-use gantry_proto::v1::{AttachOutput, PullImageRequest, TransferProgress, attach_output};
+use gantry_proto::api::{AttachOutput, PullImageRequest, TransferProgress, attach_output};
 use gantry_rpc::status::to_error;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;

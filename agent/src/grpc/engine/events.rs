@@ -1,8 +1,8 @@
 //! Container, image and volume events of this node.
 
 use gantry_model::{ApiError, EngineEvent, ErrorCode, Subject};
+use gantry_proto::api::{Documents, ImageInfo, WatchEventsRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::{Documents, ImageInfo, WatchEventsRequest};
 use gantry_rpc::status::from_error;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use gantry_image_store::{Finding, GcPolicy, ImageInfo, PruneOptions, Selector, Store};
 use gantry_model::object::LocalImage;
 use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, ImageReference, Timestamp};
-use gantry_proto::kind;
-use gantry_proto::v1::{
+use gantry_proto::api::{
     Document, Documents, Empty, PruneImagesReply, PruneImagesRequest, PullImageRequest, PushImageRequest,
     TagImageRequest, TransferProgress,
 };
+use gantry_proto::kind;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;

@@ -1,4 +1,4 @@
-//! `gantry.v1.Engine`: standalone containers and images on this node.
+//! `gantry.api.v1.Engine`: standalone containers and images on this node.
 
 mod attach;
 mod changes;
@@ -13,8 +13,8 @@ mod volumes;
 
 use gantry_model::ApiError;
 use gantry_model::object::Role;
-use gantry_proto::v1::engine_server::Engine;
-use gantry_proto::v1::{
+use gantry_proto::api::engine_server::Engine;
+use gantry_proto::api::{
     AttachInput, AttachOutput, BuildInput, BuildOutput, Chunk, CommitContainerRequest, ConnectNetworkRequest,
     ContainerRequest, CopyFromRequest, CopyToInput, CreateContainerRequest, CreateVolumeRequest,
     DisconnectNetworkRequest, Document, Documents, Empty, ImageRequest, ImportImageReply, KillContainerRequest,

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use gantry_model::container::Volume;
 use gantry_model::spec::{Mount, MountKind, VolumeDevice, anonymous_prefix, is_anonymous_volume};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, ReplicaId, Subject};
-use gantry_proto::kind;
-use gantry_proto::v1::{
+use gantry_proto::api::{
     CreateVolumeRequest, Document, Documents, Empty, ListVolumesRequest, PruneVolumesReply, PruneVolumesRequest,
     RemoveVolumeRequest,
 };
+use gantry_proto::kind;
 
 use super::super::NodeService;
 use crate::disk::Record;

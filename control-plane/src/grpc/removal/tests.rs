@@ -9,7 +9,8 @@ use gantry_model::object::{
     Availability, ImageRecord, ManifestMetadata, Node, NodeFacts, NodeStatus, RepositoryManifest, TagRecord,
 };
 use gantry_model::{ByteSize, Digest, DurationMs, NodeId, Timestamp};
-use gantry_proto::v1::{ImageInfo, Inventory, NamedImage, SyncImageNamesRequest};
+use gantry_proto::api::{ImageInfo, NamedImage};
+use gantry_proto::internal::{Inventory, SyncImageNamesRequest};
 use gantry_state::{Object, Op, RegistryObject, State, Transaction};
 
 use super::requests;

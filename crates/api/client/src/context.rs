@@ -10,7 +10,7 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_pki::{AccessSecret, CaDigest, Identity};
-use gantry_proto::v1::ClusterStatusReply;
+use gantry_proto::api::ClusterStatusReply;
 use serde::{Deserialize, Serialize};
 
 use crate::error::file_error;

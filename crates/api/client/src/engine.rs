@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::ContainerRequest;
+use gantry_proto::api::engine_client::EngineClient;
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_proto::kind;
-use gantry_proto::v1::ContainerRequest;
-use gantry_proto::v1::engine_client::EngineClient;
-use gantry_proto::v1::node_agent_client::NodeAgentClient;
 use gantry_rpc::{Bearer, BearerChannel, WithLimits};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;

@@ -6,7 +6,7 @@ use gantry_model::{ApiError, ErrorCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::v1::Document;
+use crate::api::Document;
 
 /// Initial buffer size. Most documents fit, which saves four reallocations.
 const INITIAL_CAPACITY: usize = 2048;

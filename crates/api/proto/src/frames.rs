@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes};
 use gantry_model::{ApiError, ErrorCode};
 use prost::Message as _;
 
+use crate::internal::{AgentMessage, ServerMessage};
 use crate::parts::split;
-use crate::v1::{AgentMessage, ServerMessage};
 
 const HEADER_BYTES: usize = 5;
 
@@ -70,7 +70,7 @@ impl FrameDecoder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::{ResyncDigest, agent_message};
+    use crate::internal::{ResyncDigest, agent_message};
 
     #[test]
     fn messages_decode_at_any_chunk_boundary() {

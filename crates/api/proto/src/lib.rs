@@ -12,26 +12,16 @@ mod parts;
 pub mod rows;
 mod strict;
 
+pub use convert::{Convert, DecodeError};
 pub use document::{decode, decode_strict, encode, parse_id};
 pub use frames::{FrameDecoder, encode_frames};
 pub use parts::Reassembler;
 
-/// The messages, clients and servers of `gantry.v1`.
-pub mod v1 {
-    #![allow(
-        missing_docs,
-        unused_qualifications,
-        clippy::all,
-        clippy::allow_attributes,
-        clippy::allow_attributes_without_reason,
-        reason = "generated code, documented by the comments in the proto files"
-    )]
-    tonic::include_proto!("gantry.v1");
-}
+pub use generated::api::v1 as api;
+pub use generated::internal::v1 as internal;
 
-/// The messages, clients and servers of `gantry.api.v1`, the typed public API. They convert to and from model types with `From` and
-/// `TryFrom`.
-pub mod api {
+/// Generated code refers to other packages by relative paths, so the modules mirror the package names.
+mod generated {
     #![allow(
         missing_docs,
         unused_qualifications,
@@ -40,11 +30,24 @@ pub mod api {
         clippy::allow_attributes_without_reason,
         reason = "generated code, documented by the comments in the proto files"
     )]
-    tonic::include_proto!("gantry.api.v1");
+
+    pub mod api {
+        /// The messages, clients and servers of `gantry.api.v1`, the public API.
+        pub mod v1 {
+            tonic::include_proto!("gantry.api.v1");
+        }
+    }
+
+    pub mod internal {
+        /// The messages, clients and servers of `gantry.internal.v1`, the protocols between servers and agents.
+        pub mod v1 {
+            tonic::include_proto!("gantry.internal.v1");
+        }
+    }
 }
 
 /// The encoded `FileDescriptorSet` of all of `proto/`, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// The path of every method in [`FILE_DESCRIPTOR_SET`], such as `/gantry.v1.Cluster/Apply`.
+/// The path of every method in [`FILE_DESCRIPTOR_SET`], such as `/gantry.api.v1.Cluster/Apply`.
 pub const METHOD_PATHS: &[&str] = include!(concat!(env!("OUT_DIR"), "/method_paths.rs"));

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use gantry_model::{ApiError, ErrorCode};
 use prost::Message as _;
 
-use crate::v1::server_message::Message;
-use crate::v1::{Part, ServerMessage};
+use crate::internal::server_message::Message;
+use crate::internal::{Part, ServerMessage};
 
 /// Payload size of a part. With its envelope, a part fits into a 16 KiB HTTP/2 frame (RFC 9113, 4.2).
 const PART_BYTES: usize = 16 * 1024 - 64;
@@ -67,7 +67,8 @@ impl Reassembler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::{Assignments, Document};
+    use crate::api::Document;
+    use crate::internal::Assignments;
 
     fn set(bytes: usize) -> ServerMessage {
         let item = |number: usize| Document {

@@ -15,8 +15,9 @@ use gantry_model::{ApiError, ErrorCode, Name, NodeId, ReplicaId, ServiceId};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use crate::v1::replica_row::{self, DesiredState};
-use crate::v1::{Document, ReplicaRow, ReplicaRows};
+use crate::api::Document;
+use crate::internal::replica_row::{self, DesiredState};
+use crate::internal::{ReplicaRow, ReplicaRows};
 use crate::{decode, encode, kind};
 
 /// Version of the session protocol, including these documents. The leader rejects an agent with another version.

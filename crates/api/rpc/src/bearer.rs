@@ -1,7 +1,7 @@
 //! Client channels that can send a user's bearer token with every call.
 
 use gantry_pki::AccessSecret;
-use gantry_proto::{api, v1};
+use gantry_proto::{api, internal};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -56,7 +56,7 @@ macro_rules! limits {
 limits! {
     api::access_client::AccessClient<BearerChannel>,
     api::resources_client::ResourcesClient<BearerChannel>,
-    v1::cluster_client::ClusterClient<BearerChannel>,
-    v1::engine_client::EngineClient<BearerChannel>,
-    v1::node_agent_client::NodeAgentClient<BearerChannel>,
+    api::cluster_client::ClusterClient<BearerChannel>,
+    api::engine_client::EngineClient<BearerChannel>,
+    internal::node_agent_client::NodeAgentClient<BearerChannel>,
 }

@@ -15,7 +15,7 @@ use crate::Revocations;
 use crate::status::{self, Rejection};
 
 /// The only gRPC method that needs no certificate.
-const ENROLL_PATH: &str = "/gantry.v1.Enrollment/Enroll";
+const ENROLL_PATH: &str = "/gantry.api.v1.Enrollment/Enroll";
 
 /// The remote end of a connection; included in every request's extensions.
 #[derive(Debug, Clone)]

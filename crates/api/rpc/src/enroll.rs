@@ -2,8 +2,8 @@
 
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::{CaDigest, Identity, KeyRequest, Token};
-use gantry_proto::v1::EnrollRequest;
-use gantry_proto::v1::enrollment_client::EnrollmentClient;
+use gantry_proto::api::EnrollRequest;
+use gantry_proto::api::enrollment_client::EnrollmentClient;
 use tonic::Status;
 use tonic::transport::Channel;
 

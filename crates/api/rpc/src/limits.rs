@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use gantry_proto::v1;
 use tonic::transport::Channel;
 
 /// Maximum request size. A manifest with all its configs and secrets (at most 1000 KiB each) fits many times over, and
@@ -112,14 +111,14 @@ pub trait WithLimits: Sized {
 }
 
 macro_rules! limits {
-    ($($module_client:ident::$client:ident, $module_server:ident::$server:ident;)*) => {$(
-        impl WithLimits for v1::$module_client::$client<Channel> {
+    ($($package:ident: $module_client:ident::$client:ident, $module_server:ident::$server:ident;)*) => {$(
+        impl WithLimits for gantry_proto::$package::$module_client::$client<Channel> {
             fn with_limits(self) -> Self {
                 self.max_decoding_message_size(REPLY_BYTES_MAX)
             }
         }
 
-        impl<T> WithLimits for v1::$module_server::$server<T> {
+        impl<T> WithLimits for gantry_proto::$package::$module_server::$server<T> {
             fn with_limits(self) -> Self {
                 self.max_decoding_message_size(REQUEST_BYTES_MAX)
             }
@@ -128,10 +127,10 @@ macro_rules! limits {
 }
 
 limits! {
-    cluster_client::ClusterClient, cluster_server::ClusterServer;
-    engine_client::EngineClient, engine_server::EngineServer;
-    enrollment_client::EnrollmentClient, enrollment_server::EnrollmentServer;
-    node_agent_client::NodeAgentClient, node_agent_server::NodeAgentServer;
-    raft_client::RaftClient, raft_server::RaftServer;
-    session_client::SessionClient, session_server::SessionServer;
+    api: cluster_client::ClusterClient, cluster_server::ClusterServer;
+    api: engine_client::EngineClient, engine_server::EngineServer;
+    api: enrollment_client::EnrollmentClient, enrollment_server::EnrollmentServer;
+    internal: node_agent_client::NodeAgentClient, node_agent_server::NodeAgentServer;
+    internal: raft_client::RaftClient, raft_server::RaftServer;
+    internal: session_client::SessionClient, session_server::SessionServer;
 }

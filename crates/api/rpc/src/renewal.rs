@@ -6,7 +6,7 @@ use std::time::Duration;
 use gantry_env::Env;
 use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_pki::{KeyRequest, renew_at};
-use gantry_proto::v1::EnrollReply;
+use gantry_proto::api::EnrollReply;
 use tokio_util::sync::CancellationToken;
 
 use crate::Credentials;

@@ -9,7 +9,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use gantry_proto::v1;
+use gantry_proto::internal;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use tokio::net::{UdpSocket, lookup_host};
@@ -83,7 +83,7 @@ pub struct UdpHeartbeat {
 impl UdpHeartbeat {
     /// Opens a sender for the session with the server at `address`. Returns `None` if the server made no offer or the
     /// address does not resolve.
-    pub async fn open(address: &str, offer: Option<&v1::UdpHeartbeatOffer>) -> Option<Self> {
+    pub async fn open(address: &str, offer: Option<&internal::UdpHeartbeatOffer>) -> Option<Self> {
         let offer = offer?;
         let server = lookup_host(address).await.ok()?.next()?;
         let own: SocketAddr = match server {

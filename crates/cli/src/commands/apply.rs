@@ -13,8 +13,8 @@ use gantry_model::container::Volume;
 use gantry_model::object::Service;
 use gantry_model::spec::{Application, LocalKind, MountKind, ServiceSpec, VOLUME_SLOT, anonymous_service_prefix};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::change::Action;
-use gantry_proto::v1::{ApplyRequest, Change, DeleteRequest};
+use gantry_proto::api::change::Action;
+use gantry_proto::api::{ApplyRequest, Change, DeleteServicesRequest};
 use gantry_proto::{encode, kind};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
@@ -159,7 +159,7 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
     volumes.retain(|name| !external.contains(name));
     let local_volumes = |service: &Service| service.spec.local_volumes(&service.namespace).collect::<Vec<_>>();
     let in_use: BTreeSet<String> = others.iter().flat_map(local_volumes).collect();
-    let request = DeleteRequest {
+    let request = DeleteServicesRequest {
         namespace: namespace.clone(),
         services: services.clone(),
         of_manifest,

@@ -11,8 +11,8 @@ use gantry_model::object::{ClusterConfig, IngressNodes, Role};
 use gantry_model::spec::{Rebalance, Strategy};
 use gantry_model::{ApiError, DurationMs, Encryption, ErrorCode};
 use gantry_pki::Token;
-use gantry_proto::v1::change_server_request::Action;
-use gantry_proto::v1::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus, UpdateClusterRequest};
+use gantry_proto::api::change_server_request::Action;
+use gantry_proto::api::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus, UpdateClusterRequest};
 use gantry_rpc::{Idempotency, RetryPolicy, enroll};
 use serde_json::json;
 

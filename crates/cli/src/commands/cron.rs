@@ -6,8 +6,8 @@ use gantry_env::{Env, System};
 use gantry_model::Timestamp;
 use gantry_model::object::Service;
 use gantry_model::spec::CronSpec;
-use gantry_proto::v1::ControlCronJobRequest;
-use gantry_proto::v1::control_cron_job_request::Action;
+use gantry_proto::api::ControlCronJobRequest;
+use gantry_proto::api::control_cron_job_request::Action;
 use gantry_reconcile::{local_time, next_run};
 use gantry_rpc::Idempotency;
 

@@ -12,7 +12,7 @@ use gantry_env::System;
 use gantry_model::object::{ClusterConfig, Role};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::Identity;
-use gantry_proto::v1::{CreateTokenRequest, Empty};
+use gantry_proto::api::{CreateJoinTokenRequest, Empty};
 use gantry_rpc::Idempotency;
 use tokio_util::sync::CancellationToken;
 
@@ -148,7 +148,7 @@ async fn join(global: &Global, agent_dir: &Path, address: &str) -> Result<Option
     if is_enrolled && !gantry_agent::is_rejected(agent_dir) {
         return Ok(None);
     }
-    let request = CreateTokenRequest {
+    let request = CreateJoinTokenRequest {
         role: Role::Agent.to_string(),
         ttl_ms: DurationMs::secs(600).0,
     };

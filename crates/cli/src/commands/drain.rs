@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use gantry_client::Client;
 use gantry_model::{ApiError, DurationMs, ErrorCode, plural};
-use gantry_proto::v1::{ExplainReply, ExplainRequest};
+use gantry_proto::api::{ExplainReply, ExplainRequest};
 use gantry_rpc::Idempotency;
 
 use crate::failure::{Failure, Outcome, render};
@@ -123,7 +123,7 @@ mod tests {
             object: "node alpha".to_string(),
             reasons: vec!["shop/web.1: its successor has no node: no suitable node".to_string()],
             hint: "add a node".to_string(),
-            replicas: vec![gantry_proto::v1::Document::default()],
+            replicas: vec![gantry_proto::api::Document::default()],
             ..ExplainReply::default()
         };
         assert!(!is_drained(&reply));

@@ -7,8 +7,8 @@ use gantry_client::{Client, Engine, Fetched, parse, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::explain::Event;
 use gantry_model::{ApiError, EngineEvent, Subject, Timestamp};
+use gantry_proto::api::{Document, Documents, WatchDocumentsRequest, WatchEventsRequest, WatchReply};
 use gantry_proto::kind;
-use gantry_proto::v1::{Document, Documents, WatchEventsRequest, WatchReply, WatchRequest};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 use tonic::Streaming;
@@ -143,7 +143,7 @@ async fn cluster_events(global: &Global, args: &EventsArgs) -> Result<Option<Str
         return Ok(None);
     }
     let client = Client::open(global).await?;
-    let request = WatchRequest {
+    let request = WatchDocumentsRequest {
         kinds: vec![kind::EVENT.to_string()],
         namespace: global.namespace(),
         only_changes: false,

@@ -8,9 +8,9 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, Engine, stream_problem};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::exec_input::Input;
-use gantry_proto::v1::exec_output::Output;
-use gantry_proto::v1::{ExecInput, ExecStart};
+use gantry_proto::api::exec_input::Input;
+use gantry_proto::api::exec_output::Output;
+use gantry_proto::api::{ExecInput, ExecStart};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -171,7 +171,7 @@ struct Signals {
 /// Relays output to the terminal, and resizes and signals to the command, until it exits. Returns the exit code, or
 /// `None` if the user detached.
 async fn relay(
-    mut outputs: Streaming<gantry_proto::v1::ExecOutput>,
+    mut outputs: Streaming<gantry_proto::api::ExecOutput>,
     inputs: &mpsc::Sender<ExecInput>,
     tty: bool,
 ) -> Result<Option<i32>, Failure> {

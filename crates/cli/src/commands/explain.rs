@@ -4,7 +4,7 @@
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
-use gantry_proto::v1::{ExplainReply, ExplainRequest, NodeVerdict};
+use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 

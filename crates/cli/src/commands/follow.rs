@@ -9,8 +9,8 @@ use gantry_env::{Env, System};
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot};
 use gantry_model::spec::{DependencyCondition, RestartCondition};
 use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_proto::api::{ExplainReply, ExplainRequest, WatchDocumentsRequest, WatchReply};
 use gantry_proto::kind;
-use gantry_proto::v1::{ExplainReply, ExplainRequest, WatchReply, WatchRequest};
 use gantry_rpc::Idempotency;
 use tonic::Streaming;
 
@@ -176,7 +176,7 @@ impl Follower {
     }
 
     async fn open(&self, client: &Client) -> Result<Streaming<WatchReply>, ApiError> {
-        let request = WatchRequest {
+        let request = WatchDocumentsRequest {
             kinds: [kind::SERVICE, kind::REPLICA, kind::NODE].map(String::from).into(),
             namespace: self.namespace.clone(),
             only_changes: false,

@@ -4,8 +4,8 @@ use clap::Subcommand;
 use gantry_client::{Client, Config, Context, Fetched, parse};
 use gantry_env::{Env, System};
 use gantry_model::object::{IdentityRecord, Role};
+use gantry_proto::api::RevokeIdentityRequest;
 use gantry_proto::kind;
-use gantry_proto::v1::RevokeIdentityRequest;
 use gantry_rpc::Idempotency;
 
 use crate::args::Global;

@@ -9,8 +9,8 @@ use gantry_env::System;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::spec::{IngressRedirect, IngressRule, IngressTls};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::Empty;
 use gantry_proto::kind;
-use gantry_proto::v1::Empty;
 use serde_json::json;
 
 use super::daemon::LogArgs;

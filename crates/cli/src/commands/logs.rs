@@ -7,7 +7,7 @@ use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ReplicaId, Timestamp};
-use gantry_proto::v1::{LogRecord, LogsRequest};
+use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_rpc::Idempotency;
 use serde_json::json;
 use tonic::{Response, Streaming};

@@ -6,8 +6,8 @@ use gantry_env::{Env, System};
 use gantry_model::container::BRIDGE;
 use gantry_model::object::Network;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::{ConnectNetworkRequest, CreateNetworkRequest, DisconnectNetworkRequest, RemoveNetworkRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::{ConnectNetworkRequest, CreateNetworkRequest, DisconnectNetworkRequest, RemoveNetworkRequest};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 

@@ -6,8 +6,8 @@ use gantry_client::{Client, Fetched, parse};
 use gantry_env::{Env, System};
 use gantry_model::object::{Availability, Node};
 use gantry_model::{ApiError, Timestamp};
+use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, UpdateNodeRequest, change_server_request::Action};
 use gantry_proto::kind;
-use gantry_proto::v1::{ChangeServerRequest, RemoveNodeRequest, UpdateNodeRequest, change_server_request::Action};
 use gantry_rpc::Idempotency;
 
 use super::{drain, plan};
@@ -259,7 +259,7 @@ async fn server_on(client: &Client, node: &Node) -> Result<String, ApiError> {
     let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_string();
     let status = client
         .call(Idempotency::Idempotent, |mut cluster| async move {
-            cluster.cluster_status(gantry_proto::v1::Empty {}).await
+            cluster.cluster_status(gantry_proto::api::Empty {}).await
         })
         .await?;
     let found = status

@@ -4,7 +4,7 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_model::{Name, plural};
-use gantry_proto::v1::{Headroom, NodeRemovalImpact, Placement, PlanReply, PlanRequest};
+use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlanRequest, PlannedPlacement};
 use gantry_proto::{encode, kind};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
@@ -70,7 +70,7 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     Ok(())
 }
 
-fn request(args: &PlanArgs, application: Option<gantry_proto::v1::Document>) -> PlanRequest {
+fn request(args: &PlanArgs, application: Option<gantry_proto::api::Document>) -> PlanRequest {
     PlanRequest {
         application,
         prune: args.prune,
@@ -139,7 +139,7 @@ fn steps_text(steps: &[Step], binds: &Binds) -> String {
     lines.map(|line| format!("* {line}\n")).collect()
 }
 
-fn placement_json(placement: &Placement) -> Value {
+fn placement_json(placement: &PlannedPlacement) -> Value {
     json!({
         "service": placement.service, "node": placement.node, "count": placement.count, "reason": placement.reason,
     })
@@ -244,8 +244,8 @@ fn impacts_text(impacts: &[NodeRemovalImpact]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_proto::v1::Change;
-    use gantry_proto::v1::change::Action;
+    use gantry_proto::api::Change;
+    use gantry_proto::api::change::Action;
 
     #[test]
     fn plan_shows_changes_and_placements() {
@@ -256,7 +256,7 @@ mod tests {
             details: details.iter().map(ToString::to_string).collect(),
             rollout,
         };
-        let placement = |node: &str, count, reason: &str| Placement {
+        let placement = |node: &str, count, reason: &str| PlannedPlacement {
             service: "web".to_string(),
             node: node.to_string(),
             count,

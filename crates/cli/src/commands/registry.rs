@@ -7,8 +7,8 @@ use gantry_client::{Client, Config, Fetched};
 use gantry_env::{Env, System};
 use gantry_model::object::{RegistryAction, RegistryToken};
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_proto::api::{CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::{CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
 use gantry_rpc::Idempotency;
 use serde_json::json;
 

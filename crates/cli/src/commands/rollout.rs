@@ -3,8 +3,8 @@
 use clap::Args;
 use gantry_client::Client;
 use gantry_model::object::{JobOutcome, Rollout, RolloutKind, RolloutState, Service};
-use gantry_proto::v1::ControlRolloutRequest;
-use gantry_proto::v1::control_rollout_request::Action;
+use gantry_proto::api::ControlRolloutRequest;
+use gantry_proto::api::control_rollout_request::Action;
 use gantry_rpc::Idempotency;
 
 use super::follow::WaitArgs;

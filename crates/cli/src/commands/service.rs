@@ -10,10 +10,10 @@ use gantry_model::object::{Node, NodeStatus, Replica, RevisionRecord, Service, S
 use gantry_model::phase::Phase;
 use gantry_model::spec::Mode;
 use gantry_model::{ApiError, NodeId, Timestamp};
-use gantry_proto::kind;
-use gantry_proto::v1::{
+use gantry_proto::api::{
     RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest, UpdateServiceRequest,
 };
+use gantry_proto::kind;
 use gantry_rpc::Idempotency;
 
 use super::follow::{self, Goal, WaitArgs};

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use gantry_client::{Engine, stream_problem};
 use gantry_model::{ApiError, ByteSize, ErrorCode};
-use gantry_proto::v1::{PruneContainersRequest, PruneImagesRequest, PruneVolumesRequest};
+use gantry_proto::api::{PruneContainersRequest, PruneImagesRequest, PruneVolumesRequest};
 
 use super::container::{NodeArgs, confirm};
 use super::{cluster, image, network};

@@ -5,8 +5,8 @@ use gantry_client::{Client, Fetched};
 use gantry_env::{Env, System};
 use gantry_model::object::{Role, TokenRecord};
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_proto::api::{CreateJoinTokenRequest, CreateTokenReply, RevokeTokensRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::{CreateTokenReply, CreateTokenRequest, RevokeTokensRequest};
 use gantry_rpc::Idempotency;
 use serde_json::json;
 
@@ -66,7 +66,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 }
 
 async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, ApiError> {
-    let request = CreateTokenRequest {
+    let request = CreateJoinTokenRequest {
         role: args.role.to_string(),
         ttl_ms: args.ttl.unwrap_or_default().0,
     };

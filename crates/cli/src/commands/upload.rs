@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use gantry_client::{Client, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ByteSize, DurationMs};
-use gantry_proto::v1::import_image_chunk::Chunk;
-use gantry_proto::v1::{ImportImageChunk, ImportImageReply, ImportImageStart};
+use gantry_proto::api::import_image_chunk::Chunk;
+use gantry_proto::api::{ImportImageChunk, ImportImageReply, ImportImageStart};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 

@@ -9,10 +9,10 @@ use gantry_model::container::Volume;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::spec::VOLUME_SLOT;
 use gantry_model::{ApiError, ByteSize};
-use gantry_proto::kind;
-use gantry_proto::v1::{
+use gantry_proto::api::{
     CreateVolumeRequest, ListVolumesRequest, PruneVolumesRequest, RemoveVolumeRequest, VolumeRequest,
 };
+use gantry_proto::kind;
 use serde_json::{Value, json};
 
 use super::container::{NodeArgs, confirm, for_each_container, inspect_each, labels, name_line};

@@ -23,7 +23,7 @@ pub struct AuditRecord {
     pub credential: String,
     /// The caller's IP address.
     pub source: String,
-    /// The gRPC method, such as `gantry.v1.Cluster/Apply`, or the HTTP method of a registry request.
+    /// The gRPC method, such as `gantry.api.v1.Cluster/Apply`, or the HTTP method of a registry request.
     pub method: String,
     /// The RBAC verb.
     pub verb: String,

@@ -1,8 +1,8 @@
 //! Agents, and only agents, are served on a dedicated runtime.
 
 use gantry_model::object::Role;
-use gantry_proto::v1::enrollment_server::{Enrollment, EnrollmentServer};
-use gantry_proto::v1::{EnrollReply, EnrollRequest, RenewRequest};
+use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
+use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_rpc::{AgentRuntime, Credentials, ServeOptions, serve_with_options};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;

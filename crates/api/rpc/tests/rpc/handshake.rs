@@ -5,7 +5,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::Role;
 use gantry_model::{DurationMs, ErrorCode, NodeId};
 use gantry_pki::{CertificateAuthority, Token};
-use gantry_proto::v1::{EnrollRequest, RenewRequest};
+use gantry_proto::api::{EnrollRequest, RenewRequest};
 use gantry_rpc::{
     Channels, Credentials, Idempotency, REQUEST_BYTES_MAX, Remote, ServerPool, WithLimits, enroll, enroll_channel,
     status,
@@ -46,7 +46,7 @@ async fn without_a_certificate_only_enrolment_is_open() {
     let authority = ca();
     let server = server(&authority).await;
     let channel = enroll_channel(&server.address, authority.digest()).expect("a channel");
-    let mut client = gantry_proto::v1::enrollment_client::EnrollmentClient::new(channel).with_limits();
+    let mut client = gantry_proto::api::enrollment_client::EnrollmentClient::new(channel).with_limits();
     let status = client
         .renew(RenewRequest::default())
         .await
@@ -188,7 +188,7 @@ async fn pool_fails_over_and_reports_when_all_servers_are_down() {
     let running = server(&authority).await;
     let agent = credentials(&authority, Role::Agent);
     let renew = |channel| async move {
-        let mut client = gantry_proto::v1::enrollment_client::EnrollmentClient::new(channel).with_limits();
+        let mut client = gantry_proto::api::enrollment_client::EnrollmentClient::new(channel).with_limits();
         client.renew(RenewRequest::default()).await
     };
     let pool = ServerPool::new(vec!["127.0.0.1:1".to_string(), running.address.clone()], agent.clone());

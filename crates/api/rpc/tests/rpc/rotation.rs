@@ -9,7 +9,7 @@ use gantry_env::{Env, Seeded, System};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{CertificateAuthority, Validity};
-use gantry_proto::v1::EnrollReply;
+use gantry_proto::api::EnrollReply;
 use gantry_rpc::{Credentials, renewal};
 use tokio_util::sync::CancellationToken;
 

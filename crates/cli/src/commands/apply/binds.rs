@@ -19,9 +19,9 @@ use gantry_model::spec::{
     Application, Constraint, ContainerSpec, Delivery, Mount, MountKind, ProjectMount, ServiceSpec, VolumeSpec,
 };
 use gantry_model::{Name, NodeId};
+use gantry_proto::api::ImportImageStart;
+use gantry_proto::api::import_image_start::Format;
 use gantry_proto::kind;
-use gantry_proto::v1::ImportImageStart;
-use gantry_proto::v1::import_image_start::Format;
 
 use self::pack::Content;
 use self::roots::{Deployed, Storage, relative};

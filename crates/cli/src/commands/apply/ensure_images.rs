@@ -14,8 +14,8 @@ use gantry_model::object::{ImageRecord, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{Application, AuxiliaryRole, BuildSpec, ServiceSpec};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference, Name, Timestamp};
+use gantry_proto::api::{Empty, PullImageRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::{Empty, PullImageRequest};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use gantry_proto::v1::build_input::Input;
-use gantry_proto::v1::{BuildInput, SshData};
+use gantry_proto::api::build_input::Input;
+use gantry_proto::api::{BuildInput, SshData};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};

@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 use gantry_client::{Engine, stream_problem};
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::{ContainerRequest, ImageRequest};
+use gantry_proto::api::{ContainerRequest, ImageRequest};
 use serde_json::Value;
 
 use super::docker::{self, InspectContext};

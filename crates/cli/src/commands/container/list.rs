@@ -7,7 +7,7 @@ use gantry_client::{Engine, json, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::container::{Container, ContainerState, ContainerStatus};
 use gantry_model::{ApiError, ByteSize, Timestamp};
-use gantry_proto::v1::{ListContainersRequest, PruneContainersRequest};
+use gantry_proto::api::{ListContainersRequest, PruneContainersRequest};
 
 use super::{NodeArgs, docker, verbs};
 use crate::args::Global;

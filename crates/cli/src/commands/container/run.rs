@@ -4,7 +4,7 @@ use clap::Args;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::container::{Container, RunSpec};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::v1::{AttachStart, ContainerRequest, CreateContainerRequest};
+use gantry_proto::api::{AttachStart, ContainerRequest, CreateContainerRequest};
 
 use super::attach::{AttachOptions, AttachOutcome, attach};
 use super::options::{ContainerOptions, Program};
@@ -187,7 +187,7 @@ fn check_started(container_info: &Container) -> Outcome {
 
 async fn create(
     engine: &Engine,
-    spec: gantry_proto::v1::Document,
+    spec: gantry_proto::api::Document,
     auth: Vec<u8>,
     start: bool,
 ) -> Result<Container, ApiError> {

@@ -6,7 +6,7 @@ use clap::Args;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::ByteSize;
 use gantry_model::container::ContainerStats;
-use gantry_proto::v1::{Documents, StatsContainersRequest};
+use gantry_proto::api::{Documents, StatsContainersRequest};
 use serde_json::json;
 
 use super::NodeArgs;

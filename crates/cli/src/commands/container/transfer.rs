@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use gantry_model::ByteSize;
-use gantry_proto::v1::TransferProgress;
+use gantry_proto::api::TransferProgress;
 
 use crate::output::screen::Screen;
 use crate::terminal;

@@ -7,8 +7,8 @@ use clap::Args;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::container::{Container, FileChange, FileChangeKind};
 use gantry_model::{ApiError, DurationMs};
-use gantry_proto::v1::wait_container_request::Until;
-use gantry_proto::v1::{
+use gantry_proto::api::wait_container_request::Until;
+use gantry_proto::api::{
     CommitContainerRequest, ContainerRequest, KillContainerRequest, RemoveContainerRequest, RenameContainerRequest,
     StopContainerRequest, TopContainerRequest, UpdateContainerRequest, WaitContainerRequest,
 };

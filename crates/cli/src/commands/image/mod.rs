@@ -14,8 +14,8 @@ use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, stream_problem};
 use gantry_model::{ApiError, ByteSize, ErrorCode, ImageReference};
-use gantry_proto::v1::import_image_start::Format as Archive;
-use gantry_proto::v1::{ExportImageRequest, ImportImageReply, ImportImageStart, RemoveImageRequest};
+use gantry_proto::api::import_image_start::Format as Archive;
+use gantry_proto::api::{ExportImageRequest, ImportImageReply, ImportImageStart, RemoveImageRequest};
 use gantry_rpc::Idempotency;
 use serde_json::json;
 
@@ -205,7 +205,7 @@ fn show(global: &Global, reply: &ImportImageReply) -> Outcome {
         .map(String::as_str)
         .collect();
     output::object(global.output, &names.join("\n"), &json, || {
-        let line = |image: &gantry_proto::v1::ImageInfo| {
+        let line = |image: &gantry_proto::api::ImageInfo| {
             let names: Vec<String> = image.references.iter().map(|reference| familiar(reference)).collect();
             let names = names.join(", ");
             format!(

@@ -12,8 +12,8 @@ use gantry_model::container::{Container, PullPolicy};
 use gantry_model::object::LocalImage;
 use gantry_model::resource::image_namespace;
 use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_proto::api::{Empty, ImportImageReply, NamedImage, SetTagsRequest};
 use gantry_proto::kind;
-use gantry_proto::v1::{Empty, ImportImageReply, NamedImage, SetTagsRequest};
 use gantry_rpc::Idempotency;
 
 use crate::args::Global;

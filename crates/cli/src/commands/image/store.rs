@@ -5,7 +5,7 @@ use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ByteSize, DurationMs};
-use gantry_proto::v1::{Empty, ImageRequest, PruneImagesRequest, TagImageRequest, VerifyImagesRequest};
+use gantry_proto::api::{Empty, ImageRequest, PruneImagesRequest, TagImageRequest, VerifyImagesRequest};
 use serde_json::{Value, json};
 
 use crate::args::{Global, ShortFormat};

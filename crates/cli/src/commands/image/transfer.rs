@@ -4,7 +4,7 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::{ApiError, ErrorCode, ImageReference};
-use gantry_proto::v1::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
+use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
 use tonic::Streaming;
 
 use super::publish::{named, publish_reported};

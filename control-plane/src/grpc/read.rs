@@ -147,6 +147,7 @@ pub fn document_of(state: &State, object: &Object, filter: &Filter<'_>) -> Optio
         Object::Tag(tag) => Some(encode("tag", tag)),
         Object::Cluster(_)
         | Object::Data(_)
+        | Object::Status(_)
         | Object::Identity(_)
         | Object::Resource(_)
         | Object::Token(_)

@@ -72,6 +72,7 @@ impl Work {
                     Object::Revision(_)
                     | Object::Data(_)
                     | Object::Tag(_)
+                    | Object::Status(_)
                     | Object::Identity(_)
                     | Object::Resource(_)
                     | Object::Token(_)

@@ -326,6 +326,9 @@ impl State {
         if matches!(object, Object::Replica(_)) && self.get(&key).is_some() {
             return;
         }
+        if matches!(&object, Object::Status(status) if self.service(status.service).is_none()) {
+            return;
+        }
         if let Object::Node(node) = &object {
             self.record_node_transition(node, at);
             self.record_node_conditions(node, at);
@@ -345,6 +348,9 @@ impl State {
             before: Some(stored.object),
             after: None,
         });
+        if let Key::Service(id) = key {
+            self.delete(&Key::Status(*id), changes);
+        }
     }
 
     pub(crate) fn store(&mut self, key: Key, object: Arc<Object>, changes: &mut Vec<Change>) {

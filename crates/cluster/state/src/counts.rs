@@ -72,6 +72,7 @@ impl ClusterCounts {
             | Object::Volume(_)
             | Object::Image(_)
             | Object::Tag(_)
+            | Object::Status(_)
             | Object::Identity(_)
             | Object::Resource(_)
             | Object::Token(_)

@@ -61,6 +61,7 @@ impl State {
             | Object::Volume(_)
             | Object::Image(_)
             | Object::Tag(_)
+            | Object::Status(_)
             | Object::Identity(_)
             | Object::Resource(_)
             | Object::Token(_)

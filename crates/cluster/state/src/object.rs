@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use gantry_model::object::{
     ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, RegistryToken, Replica, RepositoryManifest,
-    RevisionRecord, Service, TagRecord, TokenRecord, UploadedBlob, VolumeRecord,
+    RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UploadedBlob, VolumeRecord,
 };
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::{DataId, Digest, NodeId, ReplicaId, ServiceId, TokenId};
@@ -43,6 +43,8 @@ pub enum Object {
     Identity(Box<IdentityRecord>),
     /// An object with common metadata.
     Resource(Box<Resource>),
+    /// The status of a service. Storing it has no effect if the service does not exist, and it is deleted with the service.
+    Status(ServiceStatus),
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
@@ -123,6 +125,8 @@ pub enum Key {
     Identity(String),
     /// An object with common metadata.
     Resource(ResourceKey),
+    /// The status of a service.
+    Status(ServiceId),
 }
 
 /// The key of a registry object.
@@ -165,6 +169,8 @@ pub enum Table {
     Identity,
     /// Objects with common metadata.
     Resource,
+    /// Statuses of services.
+    Status,
 }
 
 impl Table {
@@ -177,6 +183,7 @@ impl Table {
             Self::Cluster => Key::Cluster..=Key::Cluster,
             Self::Node => Key::Node(NodeId(0))..=Key::Node(NodeId(ID_MAX)),
             Self::Service => Key::Service(ServiceId(0))..=Key::Service(ServiceId(ID_MAX)),
+            Self::Status => Key::Status(ServiceId(0))..=Key::Status(ServiceId(ID_MAX)),
             Self::Revision => Key::Revision(ServiceId(0), 0)..=Key::Revision(ServiceId(ID_MAX), u32::MAX),
             Self::Replica => Key::Replica(ReplicaId(0))..=Key::Replica(ReplicaId(ID_MAX)),
             Self::Data => Key::Data(DataId(0))..=Key::Data(DataId(ID_MAX)),
@@ -205,6 +212,7 @@ impl Object {
             Self::Cluster(_) => Key::Cluster,
             Self::Node(node) => Key::Node(node.id),
             Self::Service(service) => Key::Service(service.id),
+            Self::Status(status) => Key::Status(status.service),
             Self::Revision(revision) => Key::Revision(revision.service, revision.number),
             Self::Replica(replica) => Key::Replica(replica.id),
             Self::Data(data) => Key::Data(data.id),
@@ -249,6 +257,7 @@ impl Key {
             Self::Cluster => Table::Cluster,
             Self::Node(_) => Table::Node,
             Self::Service(_) => Table::Service,
+            Self::Status(_) => Table::Status,
             Self::Revision(..) => Table::Revision,
             Self::Replica(_) => Table::Replica,
             Self::Data(_) => Table::Data,
@@ -269,6 +278,7 @@ impl fmt::Display for Key {
             Self::Cluster => formatter.write_str("cluster"),
             Self::Node(id) => write!(formatter, "node {id}"),
             Self::Service(id) => write!(formatter, "service {id}"),
+            Self::Status(id) => write!(formatter, "status of service {id}"),
             Self::Revision(id, number) => write!(formatter, "revision {number} of service {id}"),
             Self::Replica(id) => write!(formatter, "replica {id}"),
             Self::Data(id) => write!(formatter, "config or secret {id}"),

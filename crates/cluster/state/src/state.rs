@@ -5,8 +5,8 @@ use std::sync::Arc;
 use gantry_model::audit::AuditRecord;
 use gantry_model::explain::Event;
 use gantry_model::object::{
-    ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, Replica, RevisionRecord, Service, TagRecord,
-    TokenRecord,
+    ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, Replica, RevisionRecord, Service, ServiceStatus,
+    TagRecord, TokenRecord,
 };
 use gantry_model::spec::DataKind;
 use gantry_model::{DataId, Name, NodeId, QualifiedName, ReplicaId, ServiceId, TokenId};
@@ -86,6 +86,10 @@ impl State {
     getter! {
         /// A service.
         service, Key::Service(id), Service, Service, (id: ServiceId)
+    }
+    getter! {
+        /// The stored status of a service. It follows the service by at least one write, so it may be absent or outdated.
+        status_of, Key::Status(id), Status, ServiceStatus, (id: ServiceId)
     }
     getter! {
         /// A revision of a service.

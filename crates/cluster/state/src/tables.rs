@@ -27,6 +27,7 @@ pub struct Stored {
 pub(crate) struct Tables {
     nodes: Trie<Stored>,
     services: Trie<Stored>,
+    statuses: Trie<Stored>,
     revisions: Trie<Arc<SmallMap<u32, Stored>>>,
     replicas: Trie<Stored>,
     others: OrdMap<Key, Stored>,
@@ -53,6 +54,7 @@ impl Tables {
         match key {
             Key::Node(id) => self.nodes.get(id.0),
             Key::Service(id) => self.services.get(id.0),
+            Key::Status(id) => self.statuses.get(id.0),
             Key::Revision(service, number) => self.revisions.get(service.0)?.get(number),
             Key::Replica(id) => self.replicas.get(id.locality_key()),
             other!() => self.others.get(key),
@@ -63,6 +65,7 @@ impl Tables {
         match key {
             Key::Node(id) => self.nodes.insert(id.0, stored),
             Key::Service(id) => self.services.insert(id.0, stored),
+            Key::Status(id) => self.statuses.insert(id.0, stored),
             Key::Revision(service, number) => {
                 self.edit_revisions(*service, |revisions| revisions.insert(*number, stored))
             }
@@ -75,6 +78,7 @@ impl Tables {
         match key {
             Key::Node(id) => self.nodes.remove(id.0),
             Key::Service(id) => self.services.remove(id.0),
+            Key::Status(id) => self.statuses.remove(id.0),
             Key::Revision(service, number) => self.edit_revisions(*service, |revisions| revisions.remove(number)),
             Key::Replica(id) => self.replicas.remove(id.locality_key()),
             other!() => self.others.remove(key),
@@ -95,6 +99,7 @@ impl Tables {
         match table {
             Table::Node => Box::new(self.nodes.values()),
             Table::Service => Box::new(self.services.values()),
+            Table::Status => Box::new(self.statuses.values()),
             Table::Revision => Box::new(self.revisions.values().flat_map(|revisions| revisions.values())),
             Table::Replica => Box::new(self.replicas.values()),
             Table::Cluster
@@ -155,6 +160,7 @@ impl Tables {
             .values()
             .chain(self.nodes.values())
             .chain(services)
+            .chain(self.statuses.values())
             .chain(self.replicas.values())
     }
 }

@@ -10,6 +10,7 @@
 mod macros;
 
 mod resource;
+mod status;
 mod values;
 
 use std::fmt::{self, Display};

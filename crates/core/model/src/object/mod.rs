@@ -12,6 +12,7 @@ mod registry;
 mod replica;
 mod rollout;
 mod service;
+mod status;
 mod stop_reason;
 mod token;
 mod volume;
@@ -33,6 +34,7 @@ pub use rollout::{Exposure, Rollout, RolloutKind, RolloutState};
 pub use service::{
     CertificateStatus, HISTORY_REVISIONS, JobOutcome, JobStatus, RevisionRecord, Service, ServiceNetwork,
 };
+pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};
 pub use token::{Role, TokenRecord};
 pub use volume::VolumeRecord;

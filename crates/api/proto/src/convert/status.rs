@@ -1,0 +1,21 @@
+//! Conversions of the status of a service.
+
+use gantry_model::object::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
+
+use crate::api;
+
+message! { ServiceStatus => api::ServiceStatus {
+    service, observed_generation, observed_revision, replicas, summary, conditions, monitor_until as monitor_until_ms,
+} }
+
+message! { ReplicaCounts => api::ReplicaCounts { desired, active, ready, updated, completed, failed } }
+
+message! { ServiceCondition => api::ServiceCondition { kind, holds, reason, message, since as since_ms } }
+
+enumeration! { ConditionKind => api::ConditionKind { Available, Converged, Failed, RolledBack } }
+
+enumeration! { ConditionReason => api::ConditionReason {
+    ReplicasReady, ReplicasPending, PullingImage, WaitingForDependency, RollingOut, Monitoring, AwaitingPromotion,
+    Deleting, Quarantined, ImagePullFailed, DependencyFailed, RolloutPaused, JobFailed, ReplicaFailed, CrashLoop,
+    ProgressDeadlineExceeded, UpdateFailed, RollbackRequested,
+} }

@@ -356,24 +356,36 @@ fn on_resource(verb: &str, kind: Kind, namespace: &str, name: &str) -> Requireme
     Requirement::of(Attributes::new(verb, kind.plural(), scope).named(name))
 }
 
+/// A permission on any kind, including the views of other tables. `service` is the one that a selector names.
+fn on_kind(verb: &str, kind: api::Kind, namespace: &str, (name, service): (&str, &str)) -> Derived {
+    Ok(match kind {
+        api::Kind::Service => on_service(verb, SERVICES, (namespace, name)),
+        api::Kind::Revision => on_service(verb, SERVICES, (namespace, service)),
+        api::Kind::Replica => Requirement::new(verb, REPLICAS, Scope::of(namespace)).targeting(name),
+        api::Kind::Node => Requirement::new(verb, NODES, Scope::Shared).targeting(name),
+        _ => on_resource(verb, kind.try_into()?, namespace, name),
+    })
+}
+
 pub fn get_resource(message: Bytes, _: &Identity) -> Derived {
     let request: api::GetRequest = decode(message)?;
-    Ok(on_resource(
-        GET,
-        request.kind().try_into()?,
-        &request.namespace,
-        &request.name,
-    ))
+    let (namespace, name) = match request.kind() {
+        api::Kind::Service => qualify(&request.namespace, &request.name),
+        _ => (request.namespace.as_str(), request.name.as_str()),
+    };
+    on_kind(GET, request.kind(), namespace, (name, ""))
 }
 
 pub fn list_resources(message: Bytes, _: &Identity) -> Derived {
     let request: api::ListRequest = decode(message)?;
-    Ok(on_resource(LIST, request.kind().try_into()?, &request.namespace, ""))
+    let (kind, fields) = (request.kind(), request.field_selector.unwrap_or_default());
+    on_kind(LIST, kind, &request.namespace, (&fields.name, &fields.service))
 }
 
 pub fn watch_resources(message: Bytes, _: &Identity) -> Derived {
     let request: api::WatchRequest = decode(message)?;
-    Ok(on_resource(WATCH, request.kind().try_into()?, &request.namespace, ""))
+    let (kind, fields) = (request.kind(), request.field_selector.unwrap_or_default());
+    on_kind(WATCH, kind, &request.namespace, (&fields.name, &fields.service))
 }
 
 pub fn create_resource(message: Bytes, _: &Identity) -> Derived {

@@ -16,6 +16,7 @@ mod proxy;
 mod read;
 mod relay;
 mod removal;
+mod resource_list;
 mod resource_watch;
 mod resources;
 mod selection;
@@ -23,6 +24,7 @@ mod service;
 mod settings;
 mod tags;
 mod tokens;
+mod views;
 mod watch;
 mod wire;
 

@@ -3,26 +3,29 @@
 //! **Invariant:** a watch is a position in the server's shared history. It sends every selected change after that position
 //! once and in order, or fails; a client that reads too slowly falls out of the history instead of filling a queue.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::resource::Resource;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{self, EventType, WatchEvent};
-use gantry_raft::ResourceChange;
 use gantry_rpc::status::{from_error, version_too_old};
-use gantry_state::Stored;
+use gantry_state::{Change, Key, Object};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::proxy::ResponseStream;
-use super::selection::{Selection, View};
+use super::selection::{Position, Selection};
+use super::views::{View, versioned};
 use crate::context::Context;
 
 /// Number of changes that a watch reads from the history at once, and of events that it buffers.
 const BATCH_MAX: usize = 16;
+
+/// Number of resources of the initial state that are encoded at once.
+const INITIAL_PAGE_SIZE: usize = 500;
 
 const BOOKMARK_INTERVAL_MS_DEFAULT: u32 = 10_000;
 const BOOKMARK_INTERVAL_MS_MIN: u32 = 100;
@@ -39,14 +42,17 @@ struct Watch {
 
 /// Starts a watch.
 pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result<ResponseStream<WatchEvent>, Status> {
-    let selection = Selection::new(request.kind(), &request.namespace, &request.label_selector);
-    let selection = selection.map_err(|problem| from_error(&problem))?;
     let view = View::at(&context.raft, request.resource_version).await?;
-    let initial = if request.send_initial_state {
-        selection.list(&view)
-    } else {
-        Vec::new()
-    };
+    let scope = (request.kind(), request.namespace.as_str());
+    let selection = Selection::new(
+        &view.state,
+        scope,
+        &request.label_selector,
+        request.field_selector.as_ref(),
+    );
+    let selection = selection.map_err(|problem| from_error(&problem))?;
+    let retained = view.history.after(&selection.topics(), view.version, 1);
+    retained.ok_or_else(|| version_too_old(view.version))?;
     let interval_ms = match request.bookmark_interval_ms {
         0 => BOOKMARK_INTERVAL_MS_DEFAULT,
         requested => requested.clamp(BOOKMARK_INTERVAL_MS_MIN, BOOKMARK_INTERVAL_MS_MAX),
@@ -59,6 +65,7 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
         bookmark_interval: Duration::from_millis(u64::from(interval_ms)),
         events: events.clone(),
     };
+    let initial = request.send_initial_state.then_some(view);
     tokio::spawn(async move {
         let ended = watch.run(initial).await;
         drop(watch);
@@ -71,37 +78,40 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
 
 impl Watch {
     /// Runs until the client disconnects or the watch fails.
-    async fn run(&mut self, initial: Vec<Stored>) -> Result<(), Status> {
-        for stored in initial {
-            if let Some(resource) = self.selection.select(&stored) {
-                self.send(event(EventType::Added, resource, stored.modified)).await?;
-            }
+    async fn run(&mut self, initial: Option<View>) -> Result<(), Status> {
+        if let Some(view) = initial {
+            self.send_initial_state(&view).await?;
         }
-        let mut history = self.context.raft.resource_history();
+        let (history, topics) = (self.context.raft.resource_history(), self.selection.topics());
+        let mut changed = history.subscribe(&topics);
         let mut bookmarks = tokio::time::interval(self.bookmark_interval);
         bookmarks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         bookmarks.reset();
         self.send_bookmark().await?;
         let mut is_bookmark_due = false;
         loop {
-            if history.borrow_and_update().is_closed() {
+            if changed.has_changed().is_err() {
                 let problem = ApiError::new(ErrorCode::Unavailable, "watch", "server is shutting down");
                 return Err(from_error(&problem));
             }
-            let retained = history.borrow().after(self.version, BATCH_MAX);
+            changed.mark_unchanged();
+            let retained = history.after(&topics, self.version, BATCH_MAX);
             let (changes, reached) = retained.ok_or_else(|| version_too_old(self.version))?;
-            self.send_changes(&changes).await?;
+            for event in self.events_of(&changes) {
+                self.send(event).await?;
+            }
             self.version = reached;
             if std::mem::take(&mut is_bookmark_due) {
                 self.send_bookmark().await?;
             }
             if changes.len() >= BATCH_MAX {
+                tokio::task::yield_now().await;
                 continue;
             }
             drop(changes);
             is_bookmark_due = tokio::select! {
                 () = self.events.closed() => return Ok(()),
-                _ = history.changed() => false,
+                _ = changed.changed() => false,
                 _ = bookmarks.tick() => true,
             };
             if is_bookmark_due {
@@ -112,28 +122,57 @@ impl Watch {
         }
     }
 
-    /// Sends the events of whole transactions. Only the last event of each has a version to resume from.
-    async fn send_changes(&self, changes: &[Arc<ResourceChange>]) -> Result<(), Status> {
-        let mut selected = Vec::new();
-        for change in changes {
-            let before = change.before.as_ref().and_then(|stored| self.selection.select(stored));
-            let after = change.after.as_ref().and_then(|stored| self.selection.select(stored));
-            let (event_type, resource) = match (before, after) {
-                (None, None) => continue,
-                (None, Some(after)) => (EventType::Added, after),
-                (Some(_), Some(after)) => (EventType::Modified, after),
-                (Some(before), None) => (EventType::Deleted, before),
-            };
-            selected.push((change.revision, event_type, resource));
-        }
-        for (index, &(revision, event_type, resource)) in selected.iter().enumerate() {
-            let mut message = event(event_type, resource, revision);
-            if selected.get(index + 1).is_none_or(|next| next.0 != revision) {
-                message.resource_version = revision;
+    async fn send_initial_state(&self, view: &View) -> Result<(), Status> {
+        let (earlier, mut after) = (self.selection.undo(view)?, Position::default());
+        loop {
+            let page = self.selection.page(view, &earlier, &after, INITIAL_PAGE_SIZE);
+            for (position, resource) in page.resources {
+                self.send(event(EventType::Added, resource)).await?;
+                after = position;
             }
-            self.send(message).await?;
+            if !page.has_more {
+                return Ok(());
+            }
         }
-        Ok(())
+    }
+
+    /// Returns the events of whole transactions. Only the last event of each has a version to resume from.
+    fn events_of(&self, changes: &[Change]) -> Vec<WatchEvent> {
+        let view = View {
+            version: self.version,
+            state: self.context.raft.state(),
+            history: self.context.raft.resource_history(),
+        };
+        let mut events = Vec::new();
+        for transaction in changes.chunk_by(|left, right| left.revision == right.revision) {
+            let mut own: Vec<WatchEvent> = transaction.iter().flat_map(|one| self.diff(&view, one)).collect();
+            if let Some(last) = own.last_mut() {
+                last.resource_version = transaction[0].revision;
+            }
+            events.append(&mut own);
+        }
+        events
+    }
+
+    /// Compares the selected resources of one object before and after a change. A view that is unchanged has no event.
+    fn diff(&self, view: &View, change: &Change) -> Vec<WatchEvent> {
+        let selected = |object: Option<&Object>| -> BTreeMap<Position, api::Resource> {
+            let resources = object.map(|object| self.selection.select(view, object));
+            resources.into_iter().flatten().collect()
+        };
+        let mut removed = selected(change.before.as_deref());
+        let mut changed = Vec::new();
+        for (position, resource) in selected(change.after.as_deref()) {
+            match removed.remove(&position) {
+                None => changed.push((EventType::Added, resource)),
+                Some(before) if before == resource && !matches!(change.key, Key::Resource(_)) => {}
+                Some(_) => changed.push((EventType::Modified, resource)),
+            }
+        }
+        let deleted = removed.into_values().map(|resource| (EventType::Deleted, resource));
+        let all = deleted.chain(changed);
+        all.map(|(event_type, resource)| event(event_type, versioned(resource, change.revision)))
+            .collect()
     }
 
     async fn send_bookmark(&self) -> Result<(), Status> {
@@ -152,10 +191,10 @@ impl Watch {
 }
 
 /// Returns an event without a version to resume from.
-fn event(event_type: EventType, resource: &Resource, modified: u64) -> WatchEvent {
+fn event(event_type: EventType, resource: api::Resource) -> WatchEvent {
     WatchEvent {
         r#type: event_type.into(),
-        resource: Some(api::Resource::new(resource, modified)),
+        resource: Some(resource),
         resource_version: 0,
     }
 }

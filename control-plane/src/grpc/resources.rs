@@ -11,19 +11,13 @@ use gantry_leader::admission::resources::{self, Admitted};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{self, resources_server::Resources};
-use gantry_rpc::status::from_error;
 use gantry_state::{Key, State};
-use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::proxy::ResponseStream;
-use super::resource_watch;
-use super::selection::{Selection, View, built_in, position};
-use super::wire::{caller, invalid_page_token, page_size, respond};
+use super::wire::{caller, respond};
+use super::{resource_list, resource_watch};
 use crate::context::Context;
-
-/// A page ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
-const PAGE_BYTES: usize = 2 << 20;
 
 /// The resources service of one server.
 pub struct ResourcesService {
@@ -35,15 +29,6 @@ impl ResourcesService {
     #[must_use]
     pub const fn new(context: Arc<Context>) -> Self {
         Self { context }
-    }
-
-    async fn get_resource(&self, request: api::GetRequest) -> Result<api::Resource, ApiError> {
-        let key = ResourceKey::new(Kind::try_from(request.kind())?, &request.namespace, &request.name);
-        if let Some(role) = built_in(key.kind).iter().find(|role| role.key() == key) {
-            return Ok(api::Resource::new(role, 0));
-        }
-        let state = self.context.raft.linearizable().await?;
-        Ok(encode(&state, resources::find(&state, &key)?))
     }
 
     /// Creates or updates a resource; `admit` also receives the expected version.
@@ -104,14 +89,15 @@ impl Resources for ResourcesService {
     type WatchStream = ResponseStream<api::WatchEvent>;
 
     async fn get(&self, request: Request<api::GetRequest>) -> Result<Response<api::Resource>, Status> {
-        respond(self.get_resource(request.into_inner()).await)
+        resource_list::get(&self.context, request.get_ref())
+            .await
+            .map(Response::new)
     }
 
     async fn list(&self, request: Request<api::ListRequest>) -> Result<Response<api::ListResponse>, Status> {
-        let request = request.into_inner();
-        let (version, after) = parse_page_token(&request.page_token).map_err(|problem| from_error(&problem))?;
-        let view = View::at(&self.context.raft, version).await?;
-        respond(list(&view, &request, after))
+        resource_list::list(&self.context, request.get_ref())
+            .await
+            .map(Response::new)
     }
 
     async fn watch(&self, request: Request<api::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
@@ -136,87 +122,6 @@ fn create(state: &State, env: &dyn Env, requested: &Resource, _version: u64) -> 
     resources::create(state, env, requested)
 }
 
-/// Returns the version of the list, which is 0 for its first page, and the position of the previous page's last resource.
-fn parse_page_token(token: &str) -> Result<(u64, (&str, &str)), ApiError> {
-    if token.is_empty() {
-        return Ok((0, ("", "")));
-    }
-    let (version, last) = token.split_once('/').ok_or_else(invalid_page_token)?;
-    let version = version.parse().map_err(|_| invalid_page_token())?;
-    Ok((version, last.split_once('/').ok_or_else(invalid_page_token)?))
-}
-
-fn list(view: &View, request: &api::ListRequest, after: (&str, &str)) -> Result<api::ListResponse, ApiError> {
-    let selection = Selection::new(request.kind(), &request.namespace, &request.label_selector)?;
-    let selected = selection.list(view);
-    let mut page = api::ListResponse {
-        resource_version: view.version,
-        ..api::ListResponse::default()
-    };
-    let (mut bytes, mut last) = (0, after);
-    for stored in &selected {
-        let Some(resource) = selection.select(stored).filter(|resource| position(resource) > after) else {
-            continue;
-        };
-        if page.resources.len() >= page_size(request.page_size) || bytes >= PAGE_BYTES {
-            page.next_page_token = format!("{}/{}/{}", view.version, last.0, last.1);
-            break;
-        }
-        let message = api::Resource::new(resource, stored.modified);
-        bytes += message.encoded_len();
-        last = position(resource);
-        page.resources.push(message);
-    }
-    Ok(page)
-}
-
 fn encode(state: &State, resource: &Resource) -> api::Resource {
     api::Resource::new(resource, state.modified(&Key::Resource(resource.key())))
-}
-
-#[cfg(test)]
-mod tests {
-    use gantry_model::resource::{RoleSpec, Spec};
-    use gantry_model::{Name, Timestamp};
-    use gantry_state::{Op, Transaction};
-
-    use super::*;
-
-    /// Lists roles in pages of two.
-    fn pages(namespace: &str) -> Vec<String> {
-        let name = |text: &str| Name::new(text).expect("valid name");
-        let ops = [(None, "ops"), (Some("team"), "a"), (Some("team2"), "b")].map(|(namespace, text)| {
-            Op::put(Resource::new(
-                namespace.map(name),
-                name(text),
-                Spec::Role(RoleSpec::default()),
-            ))
-        });
-        let mut state = State::default();
-        state.apply(1, 1, &Transaction::new(Timestamp(1), ops.into()));
-        let mut request = api::ListRequest {
-            kind: api::Kind::Role.into(),
-            namespace: namespace.to_string(),
-            page_size: 2,
-            ..api::ListRequest::default()
-        };
-        let view = View::of(state);
-        let mut pages = Vec::new();
-        loop {
-            let (_, after) = parse_page_token(&request.page_token).expect("valid token");
-            let page = list(&view, &request, after).expect("valid request");
-            let metadata = page.resources.into_iter().filter_map(|resource| resource.metadata);
-            pages.push(metadata.map(|metadata| metadata.name).collect::<Vec<_>>().join(" "));
-            if page.next_page_token.is_empty() {
-                return pages;
-            }
-            request.page_token = page.next_page_token;
-        }
-    }
-
-    #[test]
-    fn pages_merge_built_in_roles_and_stay_in_the_namespace() {
-        assert_eq!(pages(""), ["admin edit", "ops view", "a b"]);
-        assert_eq!(pages("team"), ["a"]);
-    }
 }

@@ -1,119 +1,259 @@
 //! The resources that a list or watch selects, at the current or a recent version.
+//!
+//! **Invariant:** a page encodes only the objects that it may contain, so its cost does not grow with the number of replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_auth::built_in_role;
-use gantry_model::resource::{BUILT_IN_ROLES, Kind, LabelSelector, Resource, Spec};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::object::Service;
+use gantry_model::resource::{BUILT_IN_ROLES, LabelSelector, Resource, ResourceKey, Spec};
+use gantry_model::{ApiError, ErrorCode, Name, NodeId};
 use gantry_proto::api;
-use gantry_raft::{Replicated, ResourceChange};
-use gantry_rpc::status::{from_error, version_too_old};
-use gantry_state::{Key, Object, State, Stored};
+use gantry_raft::Topic;
+use gantry_rpc::status::version_too_old;
+use gantry_state::{Key, Object, State, Stored, Table};
 use tonic::Status;
 
-/// A kind, narrowed by namespace and labels.
+use super::find;
+use super::views::{self, Place, View};
+
+/// A kind, narrowed by namespace, labels and fields. Empty strings select everything.
+#[derive(Debug)]
 pub struct Selection {
-    kind: Kind,
-    /// Empty selects all namespaces.
+    kind: api::Kind,
+    sources: Vec<Topic>,
     namespace: String,
-    selector: LabelSelector,
+    labels: LabelSelector,
+    name: String,
+    service: String,
+    node: Option<NodeId>,
 }
 
-/// The resources at one version.
-pub struct View {
-    pub version: u64,
-    state: State,
-    /// Includes every change after `version` that `state` contains.
-    later: Vec<Arc<ResourceChange>>,
+/// The position of a resource in a list: that of its object, and its name.
+pub type Position = (Place, String);
+
+/// The first selected resources after some position.
+pub struct Page {
+    pub resources: Vec<(Position, api::Resource)>,
+    pub has_more: bool,
 }
 
-impl View {
-    /// Returns the view at `version`, or a linearizable one if that is 0.
-    pub async fn at(raft: &Replicated, version: u64) -> Result<Self, Status> {
-        let state = raft.linearizable().await;
-        let state = state.map_err(|error| from_error(&ApiError::from(error)))?;
-        if version == 0 {
-            return Ok(Self::of(state));
-        }
-        if version > state.revision() {
-            let reason = format!("{version} is newer than the cluster's version");
-            let problem = ApiError::new(ErrorCode::Invalid, "resource_version", reason);
-            return Err(from_error(
-                &problem.hint("list again, and use the version of that list"),
-            ));
-        }
-        let retained = raft.resource_history().borrow().after(version, usize::MAX);
-        let (later, _) = retained.ok_or_else(|| version_too_old(version))?;
-        Ok(Self { version, state, later })
-    }
-
-    /// Returns the view at the state's own version.
-    pub fn of(state: State) -> Self {
-        Self {
-            version: state.revision(),
-            state,
-            later: Vec::new(),
-        }
-    }
-}
+type Objects<'a> = Box<dyn Iterator<Item = &'a Stored> + 'a>;
 
 impl Selection {
     /// Parses the fields of a request.
-    pub fn new(kind: api::Kind, namespace: &str, label_selector: &str) -> Result<Self, ApiError> {
-        let invalid = |problem: ApiError| ApiError::new(ErrorCode::Invalid, "label_selector", problem.reason);
+    pub fn new(
+        state: &State,
+        (kind, namespace): (api::Kind, &str),
+        label_selector: &str,
+        fields: Option<&api::FieldSelector>,
+    ) -> Result<Self, ApiError> {
+        let invalid = |field: &str, reason: &str| ApiError::new(ErrorCode::Invalid, field, reason);
+        let fields = fields.cloned().unwrap_or_default();
+        let sources = views::sources(kind);
+        if sources.is_empty() {
+            return Err(invalid("kind", "is missing or unknown"));
+        }
+        if !fields.service.is_empty() && !sources.iter().any(is_by_service) {
+            return Err(invalid("field_selector.service", "this kind has no service"));
+        }
+        let node = match fields.node.as_str() {
+            "" => None,
+            node if kind == api::Kind::Replica => Some(find::node(state, node)?.id),
+            _ => return Err(invalid("field_selector.node", "only replicas have a node")),
+        };
+        let labels = LabelSelector::parse(label_selector);
         Ok(Self {
-            kind: Kind::try_from(kind)?,
+            kind,
+            sources,
             namespace: namespace.to_string(),
-            selector: LabelSelector::parse(label_selector).map_err(invalid)?,
+            labels: labels.map_err(|problem| invalid("label_selector", &problem.reason))?,
+            service: match fields.service.is_empty() {
+                true => service_in_name(kind, &fields.name).to_string(),
+                false => fields.service,
+            },
+            name: fields.name,
+            node,
         })
     }
 
-    /// Returns the stored resource if it is selected.
-    pub fn select<'a>(&self, stored: &'a Stored) -> Option<&'a Resource> {
-        let Object::Resource(resource) = stored.object.as_ref() else {
-            return None;
-        };
-        let resource: &Resource = resource;
-        let is_selected = resource.kind() == self.kind
-            && (self.namespace.is_empty() || self.namespace == position(resource).0)
-            && self.selector.matches(&resource.metadata.labels);
-        is_selected.then_some(resource)
+    /// Returns the topics whose changes affect the selection.
+    pub fn topics(&self) -> Vec<Topic> {
+        views::topics(self.kind)
     }
 
-    /// Returns the selected resources of a view, in order of namespace and name.
-    pub fn list(&self, view: &View) -> Vec<Stored> {
-        let mut objects = BTreeMap::new();
-        for resource in built_in(self.kind) {
-            let key = Key::Resource(resource.key());
-            let object = Arc::new(Object::from(resource));
-            objects.insert(key, Some(Stored { modified: 0, object }));
+    /// Returns the selected resources of one object, without their version.
+    pub fn select(&self, view: &View, object: &Object) -> Vec<(Position, api::Resource)> {
+        let source = Topic::of(&object.key()).filter(|topic| self.sources.contains(topic));
+        let (Some(source), Some(place)) = (source, view.place(object)) else {
+            return Vec::new();
+        };
+        let allows = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
+        let is_on_node = |node| matches!(object, Object::Replica(replica) if replica.node == Some(node));
+        let is_candidate = allows(&self.namespace, &place.namespace)
+            && allows(self.group(source), &place.group)
+            && (self.service.is_empty() || is_by_service(&source))
+            && self.node.is_none_or(is_on_node);
+        if !is_candidate {
+            return Vec::new();
         }
-        for resource in view.state.resources(self.kind) {
-            let key = Key::Resource(resource.key());
-            let stored = view.state.get(&key).cloned();
-            objects.insert(key, stored);
+        let positioned = |resource: api::Resource| {
+            let metadata = resource.metadata.as_ref()?;
+            let is_selected = allows(&self.name, &metadata.name) && self.labels.matches(&metadata.labels);
+            let position = is_selected.then(|| (place.clone(), metadata.name.clone()))?;
+            Some((position, resource))
+        };
+        let resources = view.resources(self.kind, object);
+        resources.into_iter().filter_map(positioned).collect()
+    }
+
+    /// Returns the objects that changed after the view's version, as they were at that version.
+    pub fn undo(&self, view: &View) -> Result<BTreeMap<Key, Option<Stored>>, Status> {
+        if view.version == view.state.revision() {
+            return Ok(BTreeMap::new());
         }
-        for change in view.later.iter().rev() {
-            objects.insert(change.key.clone(), change.before.clone());
+        let retained = view.history.after(&self.topics(), view.version, usize::MAX);
+        let (changes, _) = retained.ok_or_else(|| version_too_old(view.version))?;
+        let mut earlier = BTreeMap::new();
+        for change in changes {
+            let modified = change.modified_before;
+            let before = change.before.map(|object| Stored { modified, object });
+            earlier.entry(change.key).or_insert(before);
         }
-        let existing = objects.into_values().flatten();
-        existing.filter(|stored| self.select(stored).is_some()).collect()
+        Ok(earlier)
+    }
+
+    /// Returns up to `limit` resources after a position. `earlier` is the result of [`Self::undo`].
+    pub fn page(&self, view: &View, earlier: &BTreeMap<Key, Option<Stored>>, after: &Position, limit: usize) -> Page {
+        let selected = |stored: &Stored| {
+            let resources = self.select(view, &stored.object).into_iter();
+            let version = stored.modified;
+            resources
+                .filter(move |(position, _)| position > after)
+                .map(move |(position, resource)| (position, views::versioned(resource, version)))
+        };
+        let mut resources = Vec::new();
+        for source in &self.sources {
+            let end = resources.len().saturating_add(limit);
+            for stored in self.objects(view, *source, &after.0) {
+                if !earlier.contains_key(&stored.object.key()) {
+                    resources.extend(selected(stored));
+                }
+                if resources.len() > end {
+                    break;
+                }
+            }
+        }
+        let last = sort_and_find_end(&mut resources, limit);
+        for stored in earlier.values().flatten().chain(&built_in(self.kind)) {
+            let is_needed = |place: Place| place >= after.0 && last.as_ref().is_none_or(|last| place <= *last);
+            if view.place(&stored.object).is_some_and(is_needed) {
+                resources.extend(selected(stored));
+            }
+        }
+        let has_more = sort_and_find_end(&mut resources, limit).is_some();
+        resources.truncate(limit);
+        Page { resources, has_more }
+    }
+
+    /// Returns the group that all selected objects of a source have; empty if there is none.
+    fn group(&self, source: Topic) -> &str {
+        match source {
+            Topic::Resources(_) | Topic::Table(Table::Node) => &self.name,
+            Topic::Table(_) => &self.service,
+        }
+    }
+
+    /// Returns the current objects of a source that may be selected, in order, starting at a place.
+    fn objects<'a>(&'a self, view: &'a View, source: Topic, from: &'a Place) -> Objects<'a> {
+        let state = &view.state;
+        let group = if self.namespace.is_empty() {
+            ""
+        } else {
+            self.group(source)
+        };
+        let start = (self.namespace.as_str(), group).max((from.namespace.as_str(), from.group.as_str()));
+        let is_within = move |namespace: &str, name: &str| {
+            self.namespace.is_empty() || (namespace == self.namespace && (group.is_empty() || name == group))
+        };
+        let sorted = |objects: Objects<'a>| -> Objects<'a> {
+            let placed = objects.filter_map(|stored| Some((view.place(&stored.object)?, stored)));
+            let mut placed: Vec<_> = placed.filter(|(place, _)| place >= from).collect();
+            placed.sort_by(|left, right| left.0.cmp(&right.0));
+            Box::new(placed.into_iter().map(|(_, stored)| stored))
+        };
+        match (source, self.node) {
+            (Topic::Resources(kind), _) => {
+                let stored = state.resources_from(ResourceKey::new(kind, start.0, start.1));
+                let within = stored.take_while(move |(key, _)| is_within(key.namespace.as_str(), key.name.as_str()));
+                Box::new(within.map(|(_, stored)| stored))
+            }
+            (Topic::Table(Table::Replica), Some(node)) => {
+                let replicas = state.replicas_on(node);
+                sorted(Box::new(
+                    replicas.filter_map(move |one| state.get(&Key::Replica(one.id))),
+                ))
+            }
+            (Topic::Table(table), _) if is_by_service(&source) => {
+                let services = state
+                    .services_from(start.0, start.1)
+                    .take_while(move |service| is_within(service.namespace.as_str(), service.name.as_str()))
+                    .filter(move |service| self.service.is_empty() || self.service == service.name.as_str());
+                let keys = services.flat_map(move |service| keys_of(state, service, table, from));
+                Box::new(keys.filter_map(move |key| state.get(&key)))
+            }
+            (Topic::Table(table), _) => sorted(Box::new(state.table(table))),
+        }
     }
 }
 
-/// Returns the namespace and name, by which lists are ordered.
-pub fn position(resource: &Resource) -> (&str, &str) {
-    let namespace = resource.metadata.namespace.as_ref().map_or("", Name::as_str);
-    (namespace, resource.metadata.name.as_str())
+/// Sorts the resources, and returns the place of the first one that does not fit.
+fn sort_and_find_end(resources: &mut [(Position, api::Resource)], limit: usize) -> Option<Place> {
+    resources.sort_by(|left, right| left.0.cmp(&right.0));
+    resources.get(limit).map(|((place, _), _)| place.clone())
+}
+
+/// Returns the keys of a service's objects in a table, in order, without those before `from`.
+fn keys_of<'a>(state: &'a State, service: &Service, table: Table, from: &Place) -> Box<dyn Iterator<Item = Key> + 'a> {
+    let is_started = from.namespace == service.namespace.as_str() && from.group == service.name.as_str();
+    let first = if is_started { from.ordinal } else { 0 };
+    match table {
+        Table::Replica => {
+            let replicas = state.replicas_of(service.id).skip_while(move |one| one.id.0 < first);
+            Box::new(replicas.map(|one| Key::Replica(one.id)))
+        }
+        Table::Revision => {
+            let revisions = state.revisions_of(service.id);
+            Box::new(revisions.map(|one| Key::Revision(one.service, one.number)))
+        }
+        _ => Box::new(std::iter::once(Key::Service(service.id))),
+    }
+}
+
+/// Returns whether the objects of a source are grouped by service.
+fn is_by_service(source: &Topic) -> bool {
+    matches!(source, Topic::Table(Table::Service | Table::Replica | Table::Revision))
+}
+
+/// Returns the service in a name of the form `SERVICE`, `SERVICE.REVISION` or `SERVICE.SLOT.ID`.
+fn service_in_name(kind: api::Kind, name: &str) -> &str {
+    let parts = match kind {
+        api::Kind::Service => 1,
+        api::Kind::Revision => 2,
+        api::Kind::Replica => 3,
+        _ => return "",
+    };
+    name.rsplitn(parts, '.').last().unwrap_or(name)
 }
 
 /// Returns the resources of a kind that are compiled in. Their version is 0.
-pub fn built_in(kind: Kind) -> Vec<Resource> {
+fn built_in(kind: api::Kind) -> Vec<Stored> {
     let role = |name: &str| {
         let spec = Spec::Role(built_in_role(name)?.clone());
-        Some(Resource::new(None, Name::new(name).ok()?, spec))
+        let object = Arc::new(Object::from(Resource::new(None, Name::new(name).ok()?, spec)));
+        Some(Stored { modified: 0, object })
     };
-    let names = BUILT_IN_ROLES.into_iter().filter(|_| kind == Kind::Role);
+    let names = BUILT_IN_ROLES.into_iter().filter(|_| kind == api::Kind::Role);
     names.filter_map(role).collect()
 }

@@ -127,8 +127,7 @@ async fn versions_outside_the_history_are_rejected() {
     admin.create(reader("shop", "a")).await.expect("created");
     admin.create(reader("shop", "b")).await.expect("created");
     let old = page(&admin, "").await.expect("a page");
-    // Each change holds the padding twice.
-    for round in 0..RESOURCE_HISTORY_BYTES / (2 * PADDING_BYTES) + 2 {
+    for round in 0..RESOURCE_HISTORY_BYTES / PADDING_BYTES + 2 {
         let padded = edited(reader("shop", "a"), |metadata| {
             let padding = format!("{round}{}", "x".repeat(PADDING_BYTES));
             metadata.annotations.insert("padding".into(), padding);

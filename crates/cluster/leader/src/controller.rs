@@ -488,6 +488,7 @@ impl Controller {
                 revision: self.state.revision(),
                 key,
                 before: None,
+                modified_before: 0,
                 after,
             });
         }

@@ -78,7 +78,7 @@ pub struct Feed {
     current: ArcSwap<State>,
     revision: watch::Sender<u64>,
     /// Written before `current`, so it is never behind a state that a reader holds.
-    resource_history: watch::Sender<ResourceHistory>,
+    resource_history: Arc<ResourceHistory>,
     /// `None` once closed. Also orders publishing against subscribing.
     subscribers: Mutex<Option<Vec<Subscriber>>>,
 }
@@ -87,7 +87,7 @@ impl Feed {
     pub fn new(state: State) -> Self {
         Self {
             revision: watch::Sender::new(state.revision()),
-            resource_history: watch::Sender::new(ResourceHistory::starting_at(state.revision())),
+            resource_history: Arc::new(ResourceHistory::starting_at(state.revision())),
             current: ArcSwap::from_pointee(state),
             subscribers: Mutex::new(Some(Vec::new())),
         }
@@ -106,8 +106,8 @@ impl Feed {
         self.revision.subscribe()
     }
 
-    pub fn resource_history(&self) -> watch::Receiver<ResourceHistory> {
-        self.resource_history.subscribe()
+    pub fn resource_history(&self) -> Arc<ResourceHistory> {
+        self.resource_history.clone()
     }
 
     pub fn watch_from(&self) -> (State, ChangeFeed) {
@@ -125,13 +125,10 @@ impl Feed {
 
     pub fn publish(&self, update: &Update) {
         let (Update::Changes { state, .. } | Update::Reset { state }) = update;
-        self.resource_history.send_if_modified(|history| match update {
-            Update::Changes { changes, .. } => history.record(&self.current.load(), changes, state.revision()),
-            Update::Reset { .. } => {
-                history.reset(state.revision());
-                true
-            }
-        });
+        match update {
+            Update::Changes { changes, .. } => self.resource_history.record(changes, state.revision()),
+            Update::Reset { .. } => self.resource_history.reset(state.revision()),
+        }
         let mut subscribers = self.subscribers.lock().unwrap_or_else(PoisonError::into_inner);
         self.current.store(Arc::new(state.clone()));
         if let Some(subscribers) = subscribers.as_mut() {
@@ -144,7 +141,7 @@ impl Feed {
     /// Closes every feed.
     pub fn close(&self) {
         self.subscribers.lock().unwrap_or_else(PoisonError::into_inner).take();
-        self.resource_history.send_modify(ResourceHistory::close);
+        self.resource_history.close();
     }
 }
 

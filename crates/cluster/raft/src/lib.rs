@@ -53,6 +53,6 @@ pub use members::{Member, Members, Voting};
 pub use options::Options;
 pub use propose::Proposed;
 pub use replicated::Replicated;
-pub use resource_history::{RESOURCE_HISTORY_BYTES, ResourceChange, ResourceHistory};
+pub use resource_history::{RESOURCE_HISTORY_BYTES, ResourceHistory, Topic};
 pub use transport::{Method, Peer, Transport, TransportError};
 pub use wire::{PROPOSAL_BYTES_MAX, SNAPSHOT_FRAME_BYTES, WIRE_VERSION};

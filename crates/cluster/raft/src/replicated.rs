@@ -179,10 +179,9 @@ impl Replicated {
         self.inner.feed.watch_from()
     }
 
-    /// Returns a receiver of the recent changes of resources. It is notified only when a resource changes, a snapshot is
-    /// installed or the server stops. A borrow blocks the state machine, so keep it short.
+    /// Returns the recent changes of resources.
     #[must_use]
-    pub fn resource_history(&self) -> watch::Receiver<crate::ResourceHistory> {
+    pub fn resource_history(&self) -> Arc<crate::ResourceHistory> {
         self.inner.feed.resource_history()
     }
 

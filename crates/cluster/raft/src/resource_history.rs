@@ -1,175 +1,250 @@
-//! The recent changes of resources, from which watches resume and the pages of a list are read.
+//! The recent changes of each kind of object, from which watches resume and the pages of a list are read.
 //!
-//! **Invariant:** the history has every change of a resource after `start` and up to `revision`. Every server applies the
-//! same log, so a version from one server means the same on all others.
-//! Out of scope: other tables, whose changes cost no memory here and wake no reader; durability. After a restart, the
-//! history starts at the snapshot and is rebuilt from the log.
+//! **Invariant:** the log of a topic has every change after its `start` and up to the history's revision. Every server applies
+//! the same log, so a version from one server means the same on all others. Each topic has its own memory limit, so the
+//! changes of one never expire the versions of another.
+//! Out of scope: durability. After a restart, the history starts at the snapshot and is rebuilt from the log.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gantry_state::{Change, Key, State, Stored};
+use gantry_model::resource::Kind;
+use gantry_state::{Change, Key, Object, Table};
+use tokio::sync::watch;
 
-/// Maximum encoded size of the retained changes.
+/// Maximum size of the retained changes of one topic.
 pub const RESOURCE_HISTORY_BYTES: usize = 8 << 20;
 
-/// The size that a change counts for in addition to its objects.
-const CHANGE_OVERHEAD_BYTES: usize = 512;
+/// The size that every change counts for. It covers the change itself and a small object such as a replica.
+const CHANGE_BYTES: usize = 512;
 
-/// One resource before and after a transaction.
-#[derive(Debug)]
-pub struct ResourceChange {
-    /// The revision that made the change.
-    pub revision: u64,
-    /// The resource's key.
-    pub key: Key,
-    /// Before; `None` when it was created.
-    pub before: Option<Stored>,
-    /// After; `None` when it was deleted.
-    pub after: Option<Stored>,
-    bytes: usize,
+/// A set of objects with its own log of changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Topic {
+    /// The stored resources of one kind.
+    Resources(Kind),
+    /// A table whose objects are served as resources.
+    Table(Table),
 }
 
-/// The changes of resources since some revision, oldest first.
+impl Topic {
+    /// Returns the topic of an object; `None` if its changes are not retained.
+    #[must_use]
+    pub fn of(key: &Key) -> Option<Self> {
+        if let Key::Resource(key) = key {
+            return Some(Self::Resources(key.kind));
+        }
+        let table = key.table();
+        let is_retained = matches!(table, Table::Service | Table::Revision | Table::Replica | Table::Node);
+        is_retained.then_some(Self::Table(table))
+    }
+}
+
+/// The recent changes of all topics.
 #[derive(Debug)]
-pub struct ResourceHistory {
-    changes: VecDeque<Arc<ResourceChange>>,
-    bytes: usize,
+pub struct ResourceHistory(Mutex<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    logs: BTreeMap<Topic, Log>,
+    /// The revision of the snapshot that all logs start from.
     start: u64,
     revision: u64,
     is_closed: bool,
+    subscribers: Vec<(Vec<Topic>, watch::Sender<()>)>,
+}
+
+#[derive(Debug, Default)]
+struct Log {
+    /// Changes with their sizes, oldest first.
+    changes: VecDeque<(Change, usize)>,
+    bytes: usize,
+    /// The revision of the last discarded change.
+    start: u64,
 }
 
 impl ResourceHistory {
-    pub(crate) const fn starting_at(revision: u64) -> Self {
-        Self {
-            changes: VecDeque::new(),
-            bytes: 0,
+    /// Creates an empty history.
+    #[must_use]
+    pub fn starting_at(revision: u64) -> Self {
+        Self(Mutex::new(Inner {
             start: revision,
             revision,
-            is_closed: false,
-        }
+            ..Inner::default()
+        }))
     }
 
-    /// Returns the changes after `version`, and the version that they lead to; `None` if some are no longer retained.
-    /// The result ends with the transaction that reaches `limit` changes.
+    /// Returns the changes of `topics` after `version` in order, and the version that they lead to; `None` if some are no
+    /// longer retained. The result ends with the first transaction in which a topic reaches `limit` changes.
     #[must_use]
-    pub fn after(&self, version: u64, limit: usize) -> Option<(Vec<Arc<ResourceChange>>, u64)> {
-        if version < self.start {
+    pub fn after(&self, topics: &[Topic], version: u64, limit: usize) -> Option<(Vec<Change>, u64)> {
+        let inner = self.lock();
+        let logs = || topics.iter().filter_map(|topic| inner.logs.get(topic));
+        if version < inner.start || logs().any(|log| version < log.start) {
             return None;
         }
-        let first = self.changes.partition_point(|change| change.revision <= version);
-        let last = self.changes.get(first.saturating_add(limit.saturating_sub(1)));
-        let reached = last.map_or(self.revision, |change| change.revision).max(version);
-        let changes = self
-            .changes
-            .range(first..)
-            .take_while(|change| change.revision <= reached);
-        Some((changes.cloned().collect(), reached))
+        let ends = logs().filter_map(|log| log.after(version).nth(limit.saturating_sub(1)));
+        let end = ends.map(|change| change.revision).min();
+        let reached = end.unwrap_or(inner.revision).max(version);
+        let within = logs().flat_map(|log| log.after(version).take_while(|change| change.revision <= reached));
+        let mut changes: Vec<Change> = within.cloned().collect();
+        drop(inner);
+        changes.sort_by_key(|change| change.revision);
+        Some((changes, reached))
     }
 
-    /// Returns whether the server has stopped.
+    /// Returns the first retained change of an object after `version`.
     #[must_use]
-    pub const fn is_closed(&self) -> bool {
-        self.is_closed
+    pub fn next_change(&self, key: &Key, version: u64) -> Option<Change> {
+        let inner = self.lock();
+        let log = inner.logs.get(&Topic::of(key)?)?;
+        log.after(version).find(|change| change.key == *key).cloned()
     }
 
-    pub(crate) const fn close(&mut self) {
-        self.is_closed = true;
+    /// Returns a receiver that is notified when one of the topics changes or a snapshot is installed, and that is closed when
+    /// the server stops.
+    #[must_use]
+    pub fn subscribe(&self, topics: &[Topic]) -> watch::Receiver<()> {
+        let (sender, receiver) = watch::channel(());
+        let mut inner = self.lock();
+        if !inner.is_closed {
+            inner.subscribers.push((topics.to_vec(), sender));
+        }
+        receiver
+    }
+
+    pub(crate) fn close(&self) {
+        let mut inner = self.lock();
+        inner.is_closed = true;
+        inner.subscribers.clear();
     }
 
     /// Discards all changes, because a snapshot skipped some.
-    pub(crate) fn reset(&mut self, revision: u64) {
-        *self = Self {
-            is_closed: self.is_closed,
-            ..Self::starting_at(revision)
-        };
+    pub(crate) fn reset(&self, revision: u64) {
+        let mut inner = self.lock();
+        inner.logs.clear();
+        inner.start = revision;
+        inner.revision = revision;
+        inner.subscribers.retain(|(_, sender)| sender.send(()).is_ok());
     }
 
-    /// Records the changes that lead from `previous` to `revision`. Returns whether any was of a resource.
-    pub(crate) fn record(&mut self, previous: &State, changes: &[Change], revision: u64) -> bool {
-        let mut written = BTreeMap::new();
-        for change in changes.iter().filter(|change| matches!(change.key, Key::Resource(_))) {
-            let earlier = written.insert(&change.key, change.revision);
-            let modified = earlier.unwrap_or_else(|| previous.modified(&change.key));
-            self.push(ResourceChange::new(change, modified));
+    /// Records the changes that lead to `revision`.
+    pub(crate) fn record(&self, changes: &[Change], revision: u64) {
+        let mut inner = self.lock();
+        let mut changed = Vec::new();
+        for change in changes {
+            let Some(topic) = Topic::of(&change.key) else { continue };
+            inner.logs.entry(topic).or_default().push(change);
+            if !changed.contains(&topic) {
+                changed.push(topic);
+            }
         }
-        self.revision = revision;
-        !written.is_empty()
+        inner.revision = revision;
+        inner.subscribers.retain(|(topics, sender)| {
+            if topics.iter().any(|topic| changed.contains(topic)) {
+                sender.send_replace(());
+            }
+            !sender.is_closed()
+        });
     }
 
-    fn push(&mut self, change: ResourceChange) {
-        self.bytes += change.bytes;
-        self.changes.push_back(Arc::new(change));
-        while self.bytes > RESOURCE_HISTORY_BYTES {
-            let Some(oldest) = self.changes.pop_front() else { return };
-            self.bytes -= oldest.bytes;
-            self.start = oldest.revision;
-        }
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl ResourceChange {
-    fn new(change: &Change, previously_modified: u64) -> Self {
-        let objects = change.before.iter().chain(&change.after);
-        let sizes = objects.map(|object| rmp_serde::to_vec(&**object).map_or(0, |encoded| encoded.len()));
-        Self {
-            revision: change.revision,
-            key: change.key.clone(),
-            before: change.before.clone().map(|object| Stored {
-                modified: previously_modified,
-                object,
-            }),
-            after: change.after.clone().map(|object| Stored {
-                modified: change.revision,
-                object,
-            }),
-            bytes: CHANGE_OVERHEAD_BYTES + sizes.sum::<usize>(),
+impl Log {
+    fn after(&self, version: u64) -> impl Iterator<Item = &Change> {
+        let first = self.changes.partition_point(|(change, _)| change.revision <= version);
+        self.changes.range(first..).map(|(change, _)| change)
+    }
+
+    fn push(&mut self, change: &Change) {
+        let bytes = CHANGE_BYTES + replaced_bytes(change);
+        self.bytes += bytes;
+        while self.bytes > RESOURCE_HISTORY_BYTES {
+            let Some((oldest, oldest_bytes)) = self.changes.pop_front() else {
+                break;
+            };
+            self.bytes -= oldest_bytes;
+            self.start = oldest.revision;
         }
+        self.changes.push_back((change.clone(), bytes));
+    }
+}
+
+/// Returns the size of what only this change keeps in memory. The new object costs nothing: the state holds it, or else a
+/// later change does.
+fn replaced_bytes(change: &Change) -> usize {
+    match (change.before.as_deref(), change.after.as_deref()) {
+        (None | Some(Object::Replica(_)), _) => 0,
+        (Some(Object::Service(before)), Some(Object::Service(after))) if Arc::ptr_eq(&before.spec, &after.spec) => {
+            CHANGE_BYTES
+        }
+        (Some(before), _) => rmp_serde::to_vec(before).map_or(0, |encoded| encoded.len()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::resource::{Resource, Spec, UserSpec};
+    use gantry_model::resource::{Resource, RoleSpec, Spec, UserSpec};
     use gantry_model::{Name, Timestamp};
-    use gantry_state::{Op, Transaction};
+    use gantry_state::{Op, State, Transaction};
 
     use super::*;
 
-    /// Returns the history of one batch of transactions, each of which writes the named users.
+    const USERS: [Topic; 1] = [Topic::Resources(Kind::User)];
+    const ROLES: [Topic; 1] = [Topic::Resources(Kind::Role)];
+
+    /// Returns the history of transactions that each write the named users, or the role `role`.
     fn history(transactions: &[&[&str]]) -> ResourceHistory {
-        let (mut state, mut changes) = (State::default(), Vec::new());
+        let (mut state, history) = (State::default(), ResourceHistory::starting_at(0));
         for (index, names) in (1_u64..).zip(transactions) {
             let ops = names.iter().map(|name| {
-                let name = Name::new(*name).expect("valid name");
-                let mut user = Resource::new(None, name, Spec::User(UserSpec::default()));
-                user.metadata.generation = index;
-                Op::put(user)
+                let spec = match *name {
+                    "role" => Spec::Role(RoleSpec::default()),
+                    _ => Spec::User(UserSpec::default()),
+                };
+                Op::put(Resource::new(None, Name::new(*name).expect("valid name"), spec))
             });
-            changes.extend(state.apply(index, 1, &Transaction::new(Timestamp(1), ops.collect())).1);
+            let (_, changes) = state.apply(index, 1, &Transaction::new(Timestamp(1), ops.collect()));
+            history.record(&changes, index);
         }
-        let mut history = ResourceHistory::starting_at(0);
-        assert!(history.record(&State::default(), &changes, state.revision()));
         history
     }
 
     #[test]
     fn a_read_never_splits_a_transaction() {
         let history = history(&[&["a", "b"], &["a"], &[]]);
-        let (changes, reached) = history.after(0, 1).expect("retained");
+        let (changes, reached) = history.after(&USERS, 0, 1).expect("retained");
         assert_eq!((changes.len(), reached), (2, 1));
-        let (changes, reached) = history.after(1, usize::MAX).expect("retained");
+        let (changes, reached) = history.after(&USERS, 1, usize::MAX).expect("retained");
         assert_eq!((changes.len(), reached), (1, 3));
-        assert_eq!(changes[0].before.as_ref().map(|stored| stored.modified), Some(1));
+        assert_eq!(changes[0].modified_before, 1);
+    }
+
+    #[test]
+    fn topics_are_merged_in_order() {
+        let history = history(&[&["role"], &["a"], &["role"], &["a"]]);
+        let (changes, reached) = history.after(&[USERS[0], ROLES[0]], 0, 2).expect("retained");
+        let revisions: Vec<u64> = changes.iter().map(|change| change.revision).collect();
+        assert_eq!((revisions, reached), (vec![1, 2, 3], 3));
+    }
+
+    #[test]
+    fn changes_of_one_topic_do_not_expire_another() {
+        let churn = vec!["a"; RESOURCE_HISTORY_BYTES / CHANGE_BYTES + 1];
+        let history = history(&[&["role"], &churn]);
+        assert!(history.after(&USERS, 0, 1).is_none());
+        assert_eq!(history.after(&ROLES, 0, 1).expect("retained").0.len(), 1);
     }
 
     #[test]
     fn versions_before_a_snapshot_are_too_old() {
-        let mut history = history(&[&["a"]]);
+        let history = history(&[&["a"]]);
         history.reset(7);
-        assert!(history.after(6, 1).is_none());
-        assert!(history.after(7, 1).is_some());
-        assert!(ResourceHistory::starting_at(7).after(6, 1).is_none());
+        assert!(history.after(&USERS, 6, 1).is_none());
+        assert!(history.after(&USERS, 7, 1).is_some());
+        assert!(ResourceHistory::starting_at(7).after(&USERS, 6, 1).is_none());
     }
 }

@@ -346,6 +346,7 @@ impl State {
             revision: self.revision,
             key: key.clone(),
             before: Some(stored.object),
+            modified_before: stored.modified,
             after: None,
         });
         if let Key::Service(id) = key {
@@ -358,7 +359,9 @@ impl State {
             modified: self.revision,
             object: object.clone(),
         };
-        let before = self.objects.insert(&key, stored).map(|stored| stored.object);
+        let replaced = self.objects.insert(&key, stored);
+        let modified_before = replaced.as_ref().map_or(0, |stored| stored.modified);
+        let before = replaced.map(|stored| stored.object);
         match &before {
             Some(before) => self.indexes.replace(before, &object),
             None => self.indexes.insert(&object),
@@ -367,6 +370,7 @@ impl State {
             revision: self.revision,
             key,
             before,
+            modified_before,
             after: Some(object),
         });
     }

@@ -13,6 +13,8 @@ pub struct Change {
     pub key: Key,
     /// Before; `None` when it was created.
     pub before: Option<Arc<Object>>,
+    /// The revision that wrote `before`; 0 when it was created.
+    pub modified_before: u64,
     /// After; `None` when it was deleted.
     pub after: Option<Arc<Object>>,
 }

@@ -222,6 +222,14 @@ impl Indexes {
             .map(|(_, id)| *id)
     }
 
+    /// An invalid name counts as the smallest.
+    pub(crate) fn services_from(&self, namespace: &str, name: &str) -> impl Iterator<Item = ServiceId> + use<'_> {
+        let smallest = || Name::new("0").expect("\"0\" is a valid name and sorts before all others");
+        let [namespace, name] = [namespace, name].map(|text| Name::new(text).unwrap_or_else(|_| smallest()));
+        let first = (QualifiedName { namespace, name }, ServiceId(0));
+        self.service_by_name.range(first..).map(|(_, id)| *id)
+    }
+
     pub(crate) fn dependents(&self, name: &QualifiedName) -> impl Iterator<Item = ServiceId> + '_ {
         let range = (name.clone(), ServiceId(0))..=(name.clone(), ServiceId(u64::MAX));
         self.dependents.range(range).map(|(_, id)| *id)

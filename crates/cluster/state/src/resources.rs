@@ -18,6 +18,16 @@ impl State {
         from.map_while(move |(_, stored)| resource(stored).filter(|found| found.kind() == kind))
     }
 
+    /// The resources of the key's kind in order, starting at the key.
+    pub fn resources_from(&self, first: ResourceKey) -> impl Iterator<Item = (&ResourceKey, &Stored)> {
+        let kind = first.kind;
+        let from = self.objects.range(Key::Resource(first)..);
+        from.map_while(move |(key, stored)| match key {
+            Key::Resource(key) if key.kind == kind => Some((key, stored)),
+            _ => None,
+        })
+    }
+
     /// All roles and role bindings, which is the input of an authorizer.
     pub fn rbac(&self) -> impl Iterator<Item = &Resource> {
         self.resources(Kind::Role).chain(self.resources(Kind::RoleBinding))

@@ -185,6 +185,12 @@ impl State {
         self.indexes.services_in(namespace).filter_map(|id| self.service(id))
     }
 
+    /// All services in order of namespace and name, starting at the given ones, which may be empty.
+    pub fn services_from(&self, namespace: &str, name: &str) -> impl Iterator<Item = &Service> + use<'_> {
+        let ids = self.indexes.services_from(namespace, name);
+        ids.filter_map(|id| self.service(id))
+    }
+
     /// The services that have a startup dependency on the named service, satisfied or not.
     pub fn dependents_of(&self, namespace: &Name, name: &Name) -> impl Iterator<Item = &Service> {
         let dependency = QualifiedName {

@@ -1,0 +1,202 @@
+//! Presents stored objects as the resources of the API: stored resources as they are, and the objects of other tables as views.
+//!
+//! **Invariant:** every resource of an object is in the namespace of the object's [`Place`]. Authorization depends on this.
+
+use std::sync::Arc;
+
+use gantry_model::Name;
+use gantry_model::object::{Node, Replica, RevisionRecord, Service};
+use gantry_model::resource::Kind;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api;
+use gantry_raft::{Replicated, ResourceHistory, Topic};
+use gantry_rpc::status::from_error;
+use gantry_state::{Key, Object, State, Table};
+use tonic::Status;
+
+/// The store as one caller sees it.
+pub struct View {
+    /// Lists show this version. It is not newer than `state`.
+    pub version: u64,
+    pub state: State,
+    pub history: Arc<ResourceHistory>,
+}
+
+/// The position of an object in a list.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Place {
+    /// Empty for a cluster-scoped object.
+    pub namespace: String,
+    /// The name of the object, or of the service that it belongs to.
+    pub group: String,
+    /// The id of a replica, or the number of a revision.
+    pub ordinal: u64,
+}
+
+/// Returns where the resources of a kind come from. It is empty for an unknown kind.
+pub fn sources(kind: api::Kind) -> Vec<Topic> {
+    let table = match kind {
+        api::Kind::Service => Some(Table::Service),
+        api::Kind::Replica => Some(Table::Replica),
+        api::Kind::Revision => Some(Table::Revision),
+        api::Kind::Node => Some(Table::Node),
+        _ => None,
+    };
+    let stored = Kind::try_from(kind).ok().map(Topic::Resources);
+    stored.into_iter().chain(table.map(Topic::Table)).collect()
+}
+
+/// Returns the sources of a kind, and the tables in which its views look up their parents.
+pub fn topics(kind: api::Kind) -> Vec<Topic> {
+    let parent = match kind {
+        api::Kind::Replica => Some(Table::Revision),
+        api::Kind::Revision => Some(Table::Service),
+        _ => None,
+    };
+    sources(kind).into_iter().chain(parent.map(Topic::Table)).collect()
+}
+
+impl View {
+    /// Returns the view at `version`, or a linearizable one if that is 0.
+    pub async fn at(raft: &Replicated, version: u64) -> Result<Self, Status> {
+        let state = raft.linearizable().await;
+        let state = state.map_err(|error| from_error(&ApiError::from(error)))?;
+        if version > state.revision() {
+            let reason = format!("{version} is newer than the cluster's version");
+            let problem = ApiError::new(ErrorCode::Invalid, "resource_version", reason);
+            return Err(from_error(
+                &problem.hint("list again, and use the version of that list"),
+            ));
+        }
+        Ok(Self {
+            version: if version == 0 { state.revision() } else { version },
+            state,
+            history: raft.resource_history(),
+        })
+    }
+
+    /// Returns the position of an object; `None` if it is not served.
+    pub fn place(&self, object: &Object) -> Option<Place> {
+        let place = |namespace: &str, group: &str, ordinal| Place {
+            namespace: namespace.to_string(),
+            group: group.to_string(),
+            ordinal,
+        };
+        Some(match object {
+            Object::Resource(resource) => {
+                let key = resource.key();
+                place(&key.namespace, &key.name, 0)
+            }
+            Object::Node(node) => place("", &node.name, 0),
+            Object::Service(service) => place(service.namespace.as_str(), service.name.as_str(), 0),
+            Object::Replica(replica) => place(replica.namespace.as_str(), replica.service_name.as_str(), replica.id.0),
+            Object::Revision(revision) => Place {
+                ordinal: u64::from(revision.number),
+                ..self.place(self.parent(&Key::Service(revision.service))?.as_ref())?
+            },
+            _ => return None,
+        })
+    }
+
+    /// Returns the resources of one kind that an object is served as, without their version.
+    pub fn resources(&self, kind: api::Kind, object: &Object) -> Vec<api::Resource> {
+        match (kind, object) {
+            (_, Object::Resource(resource)) => vec![api::Resource::new(resource, 0)],
+            (api::Kind::Service, Object::Service(service)) => vec![service_resource(service)],
+            (api::Kind::Replica, Object::Replica(replica)) => vec![self.replica(replica)],
+            (api::Kind::Revision, Object::Revision(revision)) => self.revision(revision).into_iter().collect(),
+            (api::Kind::Node, Object::Node(node)) => vec![self.node(node)],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns an object that another one refers to, even if it was deleted after the view's version.
+    fn parent(&self, key: &Key) -> Option<Arc<Object>> {
+        let current = self.state.get(key).map(|stored| stored.object.clone());
+        current.or_else(|| {
+            let change = self.history.next_change(key, self.version)?;
+            change.before.or(change.after)
+        })
+    }
+
+    fn replica(&self, replica: &Replica) -> api::Resource {
+        let revision = self.parent(&Key::Revision(replica.service, replica.revision));
+        let labels = match revision.as_deref() {
+            Some(Object::Revision(revision)) => revision.spec.labels.clone(),
+            _ => Default::default(),
+        };
+        let metadata = api::ObjectMeta {
+            uid: replica.id.to_string(),
+            namespace: replica.namespace.to_string(),
+            name: format!("{}.{}", replica.name(), replica.id),
+            labels,
+            generation: 1,
+            owners: vec![owned_by(&replica.service_name, replica.service.to_string())],
+            created_at_ms: replica.created_at.0,
+            ..api::ObjectMeta::default()
+        };
+        view(metadata)
+    }
+
+    fn revision(&self, revision: &RevisionRecord) -> Option<api::Resource> {
+        let parent = self.parent(&Key::Service(revision.service))?;
+        let Object::Service(service) = parent.as_ref() else {
+            return None;
+        };
+        let metadata = api::ObjectMeta {
+            uid: format!("{}.{}", service.id, revision.number),
+            namespace: service.namespace.to_string(),
+            name: format!("{}.{}", service.name, revision.number),
+            labels: revision.spec.labels.clone(),
+            generation: 1,
+            owners: vec![owned_by(&service.name, service.id.to_string())],
+            created_at_ms: revision.created_at.0,
+            ..api::ObjectMeta::default()
+        };
+        Some(view(metadata))
+    }
+
+    fn node(&self, node: &Node) -> api::Resource {
+        view(api::ObjectMeta {
+            uid: node.id.to_string(),
+            name: node.name.clone(),
+            labels: node.labels.clone(),
+            created_at_ms: node.joined_at.0,
+            ..api::ObjectMeta::default()
+        })
+    }
+}
+
+/// Returns a service as a resource, without its version.
+pub fn service_resource(service: &Service) -> api::Resource {
+    view(api::ObjectMeta {
+        uid: service.id.to_string(),
+        namespace: service.namespace.to_string(),
+        name: service.name.to_string(),
+        labels: service.spec.labels.clone(),
+        generation: u64::from(service.revision),
+        created_at_ms: service.created_at.0,
+        ..api::ObjectMeta::default()
+    })
+}
+
+/// Returns the resource with this version.
+pub fn versioned(mut resource: api::Resource, version: u64) -> api::Resource {
+    resource.metadata.get_or_insert_default().resource_version = version;
+    resource
+}
+
+fn view(metadata: api::ObjectMeta) -> api::Resource {
+    api::Resource {
+        metadata: Some(metadata),
+        ..api::Resource::default()
+    }
+}
+
+fn owned_by(service: &Name, uid: String) -> api::OwnerReference {
+    api::OwnerReference {
+        kind: api::Kind::Service.into(),
+        name: service.to_string(),
+        uid,
+    }
+}

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{GenericResource, UserNamespace};
+use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu};
 
 use crate::limits::{LOCAL_POOL_SIZE_MIN, RESERVE_MEMORY_DEFAULT};
@@ -50,6 +51,8 @@ pub struct AgentConfig {
     pub reserve_memory: ByteSize,
     /// HTTP ingress listeners, opened once a service has an ingress rule.
     pub ingress: gantry_ingress::Config,
+    /// The cluster versions that the agent supports; fewer than the binary's if it emulates an older one.
+    pub versions: VersionRange,
 }
 
 /// Settings for joining a cluster.
@@ -87,6 +90,7 @@ impl Default for AgentConfig {
             reserve_cpu: MilliCpu::ZERO,
             reserve_memory: RESERVE_MEMORY_DEFAULT,
             ingress: gantry_ingress::Config::default(),
+            versions: VersionRange::CURRENT,
         }
     }
 }

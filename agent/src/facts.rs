@@ -44,6 +44,7 @@ pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
         arch: host_architecture().to_string(),
         kernel: kernel.release().to_string_lossy().into_owned(),
         version: env!("CARGO_PKG_VERSION").to_string(),
+        cluster_versions: config.versions,
         cpu: MilliCpu::cores(cores.get() as u64).saturating_sub(config.reserve_cpu),
         memory: memory.saturating_sub(config.reserve_memory),
         generic: generic(config),

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use gantry_model::object::ClusterConfig;
+use gantry_model::version::VersionRange;
 
 /// Default server port.
 pub const SERVER_PORT: u16 = gantry_model::system_ports::SERVER_PORT;
@@ -21,6 +22,8 @@ pub struct ServerConfig {
     pub names: Vec<String>,
     /// Join settings, needed only on the first start.
     pub join: Option<JoinConfig>,
+    /// The cluster versions that the server supports; fewer than the binary's if it emulates an older one.
+    pub versions: VersionRange,
 }
 
 impl ServerConfig {

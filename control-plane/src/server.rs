@@ -65,7 +65,10 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let channels = Channels::new(credentials.clone());
     let agent_runtime = AgentRuntime::start()
         .map_err(|error| ApiError::new(ErrorCode::Exhausted, "agent runtime", error.to_string()))?;
-    let options = Options::new(server, config.advertise.clone(), raft_dir);
+    let options = Options {
+        versions: config.versions,
+        ..Options::new(server, config.advertise.clone(), raft_dir)
+    };
     let raft = Replicated::open(options, Arc::new(GrpcTransport::new(channels.clone()))).await?;
     let context = Arc::new(Context {
         server,

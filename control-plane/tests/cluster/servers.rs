@@ -8,6 +8,7 @@ use futures::future::join_all;
 use gantry_control_plane::{InitConfig, InitReport, JoinConfig, ServerConfig};
 use gantry_env::System;
 use gantry_model::object::ClusterConfig;
+use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, DurationMs};
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::{ClusterStatusReply, Documents, Empty, ReadRequest};
@@ -23,6 +24,8 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 /// One server.
 pub struct Server {
     pub address: SocketAddr,
+    /// The versions with which the server is started.
+    pub versions: VersionRange,
     dir: TempDir,
     running: Option<(JoinHandle<Result<(), ApiError>>, CancellationToken)>,
 }
@@ -48,6 +51,7 @@ impl Server {
     fn new() -> Self {
         Self {
             address: unique_address(),
+            versions: VersionRange::CURRENT,
             dir: TempDir::new().expect("create temp dir"),
             running: None,
         }
@@ -61,6 +65,7 @@ impl Server {
             listen: self.address,
             advertise: self.address.to_string(),
             join,
+            versions: self.versions,
         };
         let task = tokio::spawn(gantry_control_plane::run(config, shutdown.clone()));
         self.running = Some((task, shutdown));

@@ -23,6 +23,7 @@ pub mod status;
 mod tls;
 pub mod udp_heartbeat;
 mod unauthenticated;
+mod version;
 
 pub use agent_runtime::AgentRuntime;
 pub use bearer::{Bearer, BearerChannel};
@@ -38,3 +39,4 @@ pub use pool::{Idempotency, ServerPool};
 pub use retry::RetryPolicy;
 pub use revocations::Revocations;
 pub use server::{ServeOptions, serve, serve_with_options};
+pub use version::supported_versions;

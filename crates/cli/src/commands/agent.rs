@@ -150,6 +150,7 @@ pub async fn run(args: AgentArgs) -> Outcome {
         .map(|advertise| daemon::with_port(&advertise, args.listen.port()));
     let fixed = (!args.listen.ip().is_unspecified()).then(|| args.listen.to_string());
     let config = AgentConfig {
+        versions: gantry_rpc::supported_versions()?,
         data_dir: args.data_dir,
         run_dir: args.run_dir,
         listen: args.listen,

@@ -226,6 +226,7 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
         advertise: advertise.clone(),
         name: args.name.clone(),
         config: ClusterConfig {
+            version: gantry_rpc::supported_versions()?.max,
             replica_pool: pools.replicas,
             node_prefix: args.node_prefix,
             service_pool: pools.services,

@@ -63,6 +63,7 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
         advertise: address.clone(),
         names: vec!["localhost".to_string()],
         join: None,
+        versions: gantry_rpc::supported_versions()?,
     };
     let server = gantry_control_plane::run(server, shutdown.clone());
     let agent = async {
@@ -74,6 +75,7 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
             advertise: SocketAddr::new(args.address, AGENT_PORT).to_string(),
             join,
             runs_server: true,
+            versions: gantry_rpc::supported_versions()?,
             ..args.node.into_config()
         };
         let context = match &global.context {
@@ -121,7 +123,10 @@ fn create_cluster(global: &Global, server_dir: &Path, address: &str) -> Result<(
         data_dir: server_dir.to_path_buf(),
         advertise: address.to_string(),
         name: "dev".to_string(),
-        config: ClusterConfig::default(),
+        config: ClusterConfig {
+            version: gantry_rpc::supported_versions()?.max,
+            ..ClusterConfig::default()
+        },
     };
     Config::from(global).check_overwrite(None)?;
     let report = init(&config, &System)?;

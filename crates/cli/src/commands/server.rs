@@ -46,6 +46,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
         listen: args.listen,
         names: [vec![daemon::host_name()], args.name].concat(),
         join: join.map(|(servers, token)| JoinConfig { servers, token }),
+        versions: gantry_rpc::supported_versions()?,
     };
     gantry_control_plane::run(config, daemon::shutdown_on_signal()?).await?;
     Ok(())

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use gantry_model::ServerId;
+use gantry_model::version::VersionRange;
 use openraft::{Config, SnapshotPolicy};
 
 /// Settings of one server.
@@ -14,6 +15,8 @@ pub struct Options {
     pub address: String,
     /// The Raft directory; created if missing.
     pub dir: PathBuf,
+    /// The cluster versions that this server supports.
+    pub versions: VersionRange,
     /// Interval between heartbeats. At 150 ms, four fit into the shortest lease, so one lost packet does not depose a
     /// leader.
     pub heartbeat_ms: u64,
@@ -53,6 +56,7 @@ impl Options {
             id,
             address: address.into(),
             dir: dir.into(),
+            versions: VersionRange::CURRENT,
             heartbeat_ms: 150,
             election_min_ms: 500,
             election_max_ms: 750,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use gantry_model::version::VersionRange;
 use gantry_state::State;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver as _;
@@ -159,6 +160,12 @@ impl Replicated {
     #[must_use]
     pub fn state(&self) -> State {
         self.inner.feed.state()
+    }
+
+    /// Returns the cluster versions that this server supports.
+    #[must_use]
+    pub fn versions(&self) -> VersionRange {
+        self.inner.options.versions
     }
 
     /// Evicts the applied entries from the log cache.

@@ -31,6 +31,7 @@ mod state;
 mod tables;
 mod transaction;
 mod trie;
+mod version;
 mod volumes;
 
 pub use allocation_index::Claim;

@@ -36,6 +36,7 @@ pub mod system_ports;
 mod tunnel;
 mod units;
 pub mod validate;
+pub mod version;
 
 pub use api_error::{ApiError, ErrorCode};
 pub use boxed_or_default::{BoxedOrDefault, StaticDefault};

@@ -12,6 +12,7 @@ mod macros;
 mod resource;
 mod status;
 mod values;
+mod version;
 
 use std::fmt::{self, Display};
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{IngressNodes, UserDefinedNetwork};
 use crate::net::Ipv4Net;
 use crate::spec::{Rebalance, Strategy};
+use crate::version::ClusterVersion;
 use crate::{DurationMs, Encryption, KeyEpoch, Timestamp};
 
 /// The cluster's singleton record.
@@ -58,6 +59,8 @@ impl std::fmt::Debug for RootCertificate {
 /// Settings of the cluster, given at `cluster init`; see also [`ClusterConfig::changeable`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterConfig {
+    /// The version whose features may be used. It never decreases.
+    pub version: ClusterVersion,
     /// The pool of replica addresses, split into one subnet per node.
     pub replica_pool: Ipv4Net,
     /// Prefix length of a node's subnet.
@@ -119,6 +122,7 @@ impl Default for ClusterConfig {
     fn default() -> Self {
         use std::net::Ipv4Addr;
         Self {
+            version: ClusterVersion::LATEST,
             replica_pool: Ipv4Net::new(Ipv4Addr::new(10, 128, 0, 0), 10),
             node_prefix: 24,
             service_pool: Ipv4Net::new(Ipv4Addr::new(10, 96, 0, 0), 12),

@@ -10,6 +10,7 @@ use super::NodeCondition;
 use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
 use crate::spec::{GenericResource, Taint, TaintEffect};
+use crate::version::VersionRange;
 use crate::{ByteSize, MilliCpu, NodeId, Timestamp, TunnelKey};
 
 /// One machine with an agent.
@@ -48,8 +49,11 @@ pub struct NodeFacts {
     pub arch: String,
     /// Kernel release.
     pub kernel: String,
-    /// Version of the agent.
+    /// The release of the agent.
     pub version: String,
+    /// The cluster versions that the agent supports.
+    #[serde(default)]
+    pub cluster_versions: VersionRange,
     /// CPU that replicas may reserve.
     pub cpu: MilliCpu,
     /// Memory that replicas may reserve.

@@ -353,9 +353,10 @@ impl Core {
         self.workers.insert(item.id, sender);
         let auxiliaries = item
             .spec
-            .auxiliary_containers
-            .iter()
-            .map(|one| (one.id(item.id), item.id));
+            .template
+            .container_ids(item.id)
+            .skip(1)
+            .map(|id| (id, item.id));
         self.auxiliaries.extend(auxiliaries);
         inbox
     }

@@ -138,7 +138,9 @@ async fn stop_replica(shared: &Shared, record: &Record) {
     let (id, attempt) = (record.item.id, record.machine.attempt());
     let of_image = record.image.as_ref().and_then(|image| image.stop_signal.as_deref());
     let number = spec
-        .container
+        .template
+        .first()
+        .spec
         .stop_signal
         .as_deref()
         .or(of_image)
@@ -149,11 +151,13 @@ async fn stop_replica(shared: &Shared, record: &Record) {
         .is_ok()
     {
         // Whatever still runs after the grace period is killed below.
-        let _ = tokio::time::timeout(spec.container.stop_grace().to_std(), runtime.wait(id, attempt)).await;
+        let _ = tokio::time::timeout(
+            spec.template.first().spec.stop_grace().to_std(),
+            runtime.wait(id, attempt),
+        )
+        .await;
     }
-    let mut containers = vec![id];
-    containers.extend(spec.auxiliary_containers.iter().map(|auxiliary| auxiliary.id(id)));
-    for container in containers {
+    for container in spec.template.container_ids(id) {
         if let Err(problem) = runtime.release(container).await {
             tracing::error!(%problem, replica = %id, "failed to stop a replica");
         }

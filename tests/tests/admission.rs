@@ -45,7 +45,7 @@ fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
 
 /// Calls `Apply` without the CLI, with one service: a valid spec, overridden by `fields`.
 fn apply_raw(cluster: &Cluster, fields: &Value) -> String {
-    let mut spec = json!({ "mode": { "replicated": { "replicas": 0 } }, "container": { "image": "busybox:v1" } });
+    let mut spec = json!({ "mode": { "replicated": { "replicas": 0 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "busybox:v1" } }] } });
     for (key, value) in fields.as_object().expect("fields") {
         spec[key] = value.clone();
     }
@@ -66,9 +66,13 @@ fn the_server_rejects_invalid_specs_from_any_client() {
     let port = |target: u16, published: u16| json!({ "ports": [{ "target": target, "published": published, "protocol": "tcp", "mode": "ingress" }] });
     let depends_on =
         |name: &str| json!({ "depends_on": { name: { "condition": "service_started", "required": true } } });
+    let limited = |key: &str| {
+        let container = json!({ "name": "main", "spec": { "image": "busybox:v1" }, "resources": { key: 1 } });
+        json!({ "template": { "containers": [container] } })
+    };
     for (fields, path) in [
-        (json!({ "resources": { "memory_limit": 1 } }), "resources.memory_limit"),
-        (json!({ "resources": { "memory_limt": 1 } }), "resources.memory_limt"),
+        (limited("memory_limit"), "template.containers[0].resources.memory_limit"),
+        (limited("memory_limt"), "template.containers[0].resources.memory_limt"),
         (port(0, 8080), "ports[0].target"),
         (port(80, 7600), "ports[0].published"),
         (depends_on("web"), "depends_on.web"),

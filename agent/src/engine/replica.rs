@@ -21,16 +21,19 @@ pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Cont
         .map(|one| NetworkMembership::new(&one.network))
         .collect();
     let address = (!spec.host_network && observed.pid.is_some()).then_some(IpAddr::V4(item.address));
-    let words = [&spec.container.entrypoint, &spec.container.command];
+    let words = [
+        &spec.template.first().spec.entrypoint,
+        &spec.template.first().spec.command,
+    ];
     Container {
         id: item.id,
         name: item.name(),
         node: node.to_string(),
         service: Some(format!("{}/{}", item.namespace, item.service_name)),
-        image_digest: spec.container.image_digest.clone().unwrap_or_default(),
+        image_digest: spec.template.first().spec.image_digest.clone().unwrap_or_default(),
         image_pulled: false,
         command: words.into_iter().flatten().flatten().cloned().collect(),
-        created_at: observed.started_at.unwrap_or(observed.at),
+        created_at: observed.started_at.get().unwrap_or(observed.at),
         address,
         addresses: networks
             .iter()
@@ -43,7 +46,7 @@ pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Cont
         spec: RunSpec {
             name: Some(item.name()),
             container: own_container(shared, record),
-            resources: spec.resources.clone(),
+            resources: spec.template.first().resources.clone(),
             restart: spec.restart.clone().into_inner(),
             unless_stopped: false,
             volumes_from: Vec::new(),
@@ -63,7 +66,7 @@ pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Cont
 /// Returns the container spec as it runs here, with on-node volume names.
 fn own_container(shared: &Shared, record: &Record) -> ContainerSpec {
     let first = containers(shared, &record.item).into_iter().next();
-    let mut container = first.unwrap_or_else(|| record.item.spec.container.clone());
+    let mut container = first.unwrap_or_else(|| record.item.spec.template.first().spec.clone());
     for mount in &mut container.mounts {
         if let MountKind::Volume { name, node_name, .. } = &mut mount.kind {
             *node_name = name_on_node(Some(&record.item.namespace), name.as_ref(), node_name.as_deref());
@@ -81,7 +84,7 @@ fn state(observed: &Observed) -> ContainerState {
             _ => ContainerStatus::Created,
         },
         pid: observed.pid,
-        started_at: observed.started_at,
+        started_at: observed.started_at.get(),
         finished_at: observed.last_exit.map(|exit| exit.at),
         exit_code: observed.last_exit.map(|exit| exit.code),
         oom_killed: observed.last_exit.is_some_and(|exit| exit.oom_killed),

@@ -96,29 +96,26 @@ impl NodeService {
         }
     }
 
-    /// Like `target`, but selects the replica's auxiliary container named `container`, unless that is empty.
+    /// Like `target`, but selects the replica's container named `container`, unless that is empty.
     pub(crate) async fn container_of(&self, text: &str, container: &str) -> Result<Target, ApiError> {
         if container.is_empty() {
             return self.target(text).await;
         }
         let record = self.record(text).await?;
-        let auxiliaries = &record.item.spec.auxiliary_containers;
-        let Some(auxiliary) = auxiliaries.iter().find(|one| one.name.as_str() == container) else {
-            let names: Vec<&str> = auxiliaries.iter().map(|one| one.name.as_str()).collect();
+        let template = &record.item.spec.template;
+        let Some(found) = template.get(container) else {
+            let names: Vec<&str> = template.all().map(|one| one.name.as_str()).collect();
             let reason = format!("has no container '{container}'");
             let problem = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
-            return Err(match names.is_empty() {
-                true => problem,
-                false => problem.hint(format!("available containers: {}", names.join(", "))),
-            });
+            return Err(problem.hint(format!("available containers: {}", names.join(", "))));
         };
         let (id, shared) = (record.item.id, Arc::clone(&self.shared));
         Ok(Target {
-            id: auxiliary.id(id),
+            id: template.container_id(id, &found.name),
             name: format!("{}/{container}", record.item.name()),
             containers: self.containers.clone(),
             pid: None,
-            resources: auxiliary.resources.clone(),
+            resources: found.resources.clone(),
             is_active: Box::new(move || shared.outbox.phase(id).is_some_and(|phase| !phase.is_terminal())),
         })
     }
@@ -164,7 +161,7 @@ impl NodeService {
             name: record.item.name(),
             containers: self.containers.clone(),
             pid: record.machine.observed().pid,
-            resources: record.item.spec.resources.clone(),
+            resources: record.item.spec.template.first().resources.clone(),
             is_active: Box::new(move || shared.outbox.phase(id).is_some_and(|phase| !phase.is_terminal())),
         })
     }

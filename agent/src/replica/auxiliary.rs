@@ -18,7 +18,7 @@ use futures::future::join_all;
 use gantry_lifecycle::{Attempt, Failure, RecoveredContainer, RestartTracker, describe_exit};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Exit;
-use gantry_model::spec::{AuxiliaryContainer, AuxiliaryRole, ContainerSpec, RestartPolicy};
+use gantry_model::spec::{Container, ContainerSpec, RestartPolicy};
 use gantry_model::{ApiError, DurationMs, Name, ReplicaId, Timestamp, signal};
 use nix::libc;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +30,25 @@ use crate::shared::Shared;
 
 /// The attempt number of every auxiliary container start, since they need not be distinguished.
 pub(super) const ATTEMPT: Attempt = Attempt(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AuxiliaryRole {
+    Init,
+    Sidecar,
+    Colocated,
+}
+
+fn role_of(container: &Container) -> AuxiliaryRole {
+    match (container.sidecar, &container.start_after) {
+        (true, _) => AuxiliaryRole::Sidecar,
+        (false, Some(_)) => AuxiliaryRole::Colocated,
+        (false, None) => AuxiliaryRole::Init,
+    }
+}
+
+fn auxiliaries(item: &ReplicaAssignment) -> Vec<&Container> {
+    item.spec.template.all().skip(1).collect()
+}
 
 /// Tracks the starts of a replica's auxiliary containers.
 #[derive(Debug, Clone, Default)]
@@ -46,10 +65,10 @@ impl StartTracker {
         &self,
         shared: &Arc<Shared>,
         item: &ReplicaAssignment,
-        auxiliary: &AuxiliaryContainer,
+        auxiliary: &Container,
     ) -> Result<(), Failure> {
         let ready = Arc::new(prepare_container(shared, item, ContainerRef::of(auxiliary, item)).await?);
-        let monitor = HealthMonitor::of(&auxiliary.container, &ready.image.config, shared.clock.now());
+        let monitor = HealthMonitor::of(&auxiliary.spec, &ready.image.config, shared.clock.now());
         self.monitors().insert(auxiliary.name.clone(), monitor);
         let (shared, closed) = (Arc::clone(shared), self.closed.clone());
         let start = self.in_flight.spawn(async move {
@@ -86,8 +105,8 @@ fn failure(reason: String) -> Failure {
 }
 
 /// Names a container for messages, e.g. `init container migrate` or `sidecar proxy`.
-fn describe(auxiliary: &AuxiliaryContainer) -> String {
-    let role = match auxiliary.role {
+fn describe(auxiliary: &Container) -> String {
+    let role = match role_of(auxiliary) {
         AuxiliaryRole::Init => "init container",
         AuxiliaryRole::Sidecar => "sidecar",
         AuxiliaryRole::Colocated => "container",
@@ -97,11 +116,9 @@ fn describe(auxiliary: &AuxiliaryContainer) -> String {
 
 /// Returns a status message that lists the init containers, or `None` if there are none.
 pub(super) fn init_message(item: &ReplicaAssignment) -> Option<String> {
-    let inits = item
-        .spec
-        .auxiliary_containers
-        .iter()
-        .filter(|one| one.role == AuxiliaryRole::Init);
+    let inits = auxiliaries(item)
+        .into_iter()
+        .filter(|one| role_of(one) == AuxiliaryRole::Init);
     let names: Vec<&str> = inits.map(|one| one.name.as_str()).collect();
     match names[..] {
         [] => None,
@@ -112,12 +129,7 @@ pub(super) fn init_message(item: &ReplicaAssignment) -> Option<String> {
 
 /// Returns the status message for a co-located container that has not started yet.
 pub(super) fn waiting_message(item: &ReplicaAssignment, index: usize) -> String {
-    let auxiliary = item
-        .spec
-        .auxiliary_containers
-        .get(index)
-        .map(describe)
-        .unwrap_or_default();
+    let auxiliary = auxiliaries(item).get(index).copied().map(describe).unwrap_or_default();
     format!("{auxiliary} starts when the main container is ready")
 }
 
@@ -129,8 +141,8 @@ pub(super) async fn start_before_main(
     starts: &StartTracker,
     is_first: bool,
 ) -> Result<(), Failure> {
-    for auxiliary in &item.spec.auxiliary_containers {
-        match auxiliary.role {
+    for auxiliary in auxiliaries(item) {
+        match role_of(auxiliary) {
             AuxiliaryRole::Init => run_to_completion(shared, item, starts, auxiliary).await?,
             AuxiliaryRole::Sidecar if is_first => {
                 let is_running = matches!(find(shared, item, auxiliary).await?, RecoveredContainer::Running { .. });
@@ -144,12 +156,12 @@ pub(super) async fn start_before_main(
     Ok(())
 }
 
-async fn find(
-    shared: &Shared,
-    item: &ReplicaAssignment,
-    auxiliary: &AuxiliaryContainer,
-) -> Result<RecoveredContainer, Failure> {
-    let found = shared.drivers.runtime.find(auxiliary.id(item.id), ATTEMPT).await;
+async fn find(shared: &Shared, item: &ReplicaAssignment, auxiliary: &Container) -> Result<RecoveredContainer, Failure> {
+    let found = shared
+        .drivers
+        .runtime
+        .find(item.spec.template.container_id(item.id, &auxiliary.name), ATTEMPT)
+        .await;
     found.map_err(|problem| failure(format!("{}: {problem}", describe(auxiliary))))
 }
 
@@ -157,14 +169,18 @@ async fn run_to_completion(
     shared: &Arc<Shared>,
     item: &ReplicaAssignment,
     starts: &StartTracker,
-    auxiliary: &AuxiliaryContainer,
+    auxiliary: &Container,
 ) -> Result<(), Failure> {
     match find(shared, item, auxiliary).await? {
         RecoveredContainer::Exited(exit) if exit.code == 0 => return Ok(()),
         RecoveredContainer::Running { .. } => {}
         RecoveredContainer::Exited(_) | RecoveredContainer::Missing => starts.launch(shared, item, auxiliary).await?,
     }
-    let exited = shared.drivers.runtime.wait(auxiliary.id(item.id), ATTEMPT).await;
+    let exited = shared
+        .drivers
+        .runtime
+        .wait(item.spec.template.container_id(item.id, &auxiliary.name), ATTEMPT)
+        .await;
     let exit = exited.map_err(|problem| failure(format!("{}: {problem}", describe(auxiliary))))?;
     if exit.code == 0 {
         return Ok(());
@@ -223,9 +239,9 @@ impl Supervisor {
         Self::all(item, role, |_| Stage::Backoff { until: now })
     }
 
-    fn all(item: &ReplicaAssignment, role: AuxiliaryRole, stage: impl Fn(&AuxiliaryContainer) -> Stage) -> Vec<Self> {
-        let auxiliaries = item.spec.auxiliary_containers.iter().enumerate();
-        let auxiliaries = auxiliaries.filter(|(_, one)| one.role == role);
+    fn all(item: &ReplicaAssignment, role: AuxiliaryRole, stage: impl Fn(&Container) -> Stage) -> Vec<Self> {
+        let auxiliaries = auxiliaries(item).into_iter().enumerate();
+        let auxiliaries = auxiliaries.filter(|(_, one)| role_of(one) == role);
         let supervisor = |(index, auxiliary)| Self {
             index,
             stage: stage(auxiliary),
@@ -243,7 +259,7 @@ impl Supervisor {
                 ..
             }
         );
-        let auxiliary = item.spec.auxiliary_containers.get(self.index).filter(|_| is_checked)?;
+        let auxiliary = auxiliaries(item).get(self.index).copied().filter(|_| is_checked)?;
         Some(format!("{} is waiting for its first health check", describe(auxiliary)))
     }
 
@@ -254,12 +270,12 @@ impl Supervisor {
         item: &ReplicaAssignment,
         starts: &StartTracker,
     ) -> (Self, Option<String>) {
-        let Some(auxiliary) = item.spec.auxiliary_containers.get(self.index) else {
+        let Some(auxiliary) = auxiliaries(item).get(self.index).copied() else {
             return std::future::pending().await;
         };
         let (reason, failed, ran) = match &mut self.stage {
             Stage::Running { since, health } => {
-                let id = auxiliary.id(item.id);
+                let id = item.spec.template.container_id(item.id, &auxiliary.name);
                 let next = tokio::select! {
                     exited = shared.drivers.runtime.wait(id, ATTEMPT) => Next::Exited(exited),
                     change = next_health_change(shared, auxiliary, id, health) => Next::Health(change),
@@ -267,7 +283,7 @@ impl Supervisor {
                 match next {
                     Next::Health(HealthChange::Healthy) => return (self, None),
                     Next::Health(HealthChange::Unhealthy(reason)) => {
-                        stop(shared, id, &auxiliary.container).await;
+                        stop(shared, id, &auxiliary.spec).await;
                         (reason, true, shared.clock.now().since(*since))
                     }
                     Next::Exited(Ok(exit)) => (describe_exit(exit), exit.code != 0, exit.at.since(*since)),
@@ -322,14 +338,14 @@ enum Next {
 /// Resolves when the container's health changes. Never resolves if it has no check.
 async fn next_health_change(
     shared: &Arc<Shared>,
-    auxiliary: &AuxiliaryContainer,
+    auxiliary: &Container,
     id: ReplicaId,
     health: &mut HealthSource,
 ) -> HealthChange {
     if let HealthSource::Unknown = health {
-        let image = shared.drivers.images.ensure(&auxiliary.container).await;
+        let image = shared.drivers.images.ensure(&auxiliary.spec).await;
         // The image is only missing if it was force-removed, in which case the check cannot be determined.
-        let monitor = image.map(|image| HealthMonitor::of(&auxiliary.container, &image.config, shared.clock.now()));
+        let monitor = image.map(|image| HealthMonitor::of(&auxiliary.spec, &image.config, shared.clock.now()));
         *health = monitor.map_or(HealthSource::Unchecked, HealthSource::of);
     }
     match health {
@@ -359,19 +375,17 @@ async fn stop(shared: &Shared, id: ReplicaId, container: &ContainerSpec) {
 /// Stops all auxiliary containers. Sidecars get their stop signal and grace period; anything left is killed.
 pub(super) async fn stop_all(shared: &Shared, item: &ReplicaAssignment, starts: &StartTracker) -> Result<(), ApiError> {
     starts.close().await;
-    let stops = item
-        .spec
-        .auxiliary_containers
-        .iter()
-        .map(|one| stop_one(shared, item.id, one));
+    let stops = auxiliaries(item)
+        .into_iter()
+        .map(|one| stop_one(shared, item.spec.template.container_id(item.id, &one.name), one));
     join_all(stops).await.into_iter().collect()
 }
 
-async fn stop_one(shared: &Shared, replica: ReplicaId, auxiliary: &AuxiliaryContainer) -> Result<(), ApiError> {
-    let (id, runtime, container) = (auxiliary.id(replica), &shared.drivers.runtime, &auxiliary.container);
+async fn stop_one(shared: &Shared, id: ReplicaId, auxiliary: &Container) -> Result<(), ApiError> {
+    let (runtime, container) = (&shared.drivers.runtime, &auxiliary.spec);
     let is_running = matches!(runtime.find(id, ATTEMPT).await, Ok(RecoveredContainer::Running { .. }));
     let grace = container.stop_grace();
-    if is_running && auxiliary.role != AuxiliaryRole::Init && grace > DurationMs::ZERO {
+    if is_running && role_of(auxiliary) != AuxiliaryRole::Init && grace > DurationMs::ZERO {
         let number = container.stop_signal.as_deref().and_then(signal::number);
         runtime.signal(id, ATTEMPT, number.unwrap_or(libc::SIGTERM)).await?;
         // A container that does not exit in time is killed by the release.
@@ -382,8 +396,8 @@ async fn stop_one(shared: &Shared, replica: ReplicaId, auxiliary: &AuxiliaryCont
 
 /// Removes the logs and anonymous volumes of released auxiliary containers.
 pub(super) async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), ApiError> {
-    for auxiliary in &item.spec.auxiliary_containers {
-        let id = auxiliary.id(item.id);
+    for auxiliary in auxiliaries(item) {
+        let id = item.spec.template.container_id(item.id, &auxiliary.name);
         shared.drivers.volumes.remove(id).await?;
         let disk = Arc::clone(shared);
         crate::drivers::blocking(move || disk.disk.remove_replica(id)).await?;

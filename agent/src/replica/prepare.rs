@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
-use gantry_model::spec::{AuxiliaryContainer, ContainerSpec, Resources, anonymous_prefix};
+use gantry_model::spec::{Container, ContainerSpec, Resources, anonymous_prefix};
 use gantry_model::{DurationMs, ReplicaId};
 use gantry_runtime::LaunchOptions;
 
@@ -32,12 +32,12 @@ pub(super) struct ContainerRef<'a> {
 
 impl<'a> ContainerRef<'a> {
     /// Refers to an auxiliary container.
-    pub(super) fn of(auxiliary: &'a AuxiliaryContainer, item: &ReplicaAssignment) -> Self {
+    pub(super) fn of(auxiliary: &'a Container, item: &ReplicaAssignment) -> Self {
         Self {
-            id: auxiliary.id(item.id),
+            id: item.spec.template.container_id(item.id, &auxiliary.name),
             name: format!("{}/{}", item.name(), auxiliary.name),
             auxiliary: auxiliary.name.as_str(),
-            container: &auxiliary.container,
+            container: &auxiliary.spec,
             resources: &auxiliary.resources,
         }
     }
@@ -47,8 +47,8 @@ impl<'a> ContainerRef<'a> {
             id: item.id,
             name: item.name(),
             auxiliary: "",
-            container: &item.spec.container,
-            resources: &item.spec.resources,
+            container: &item.spec.template.first().spec,
+            resources: &item.spec.template.first().resources,
         }
     }
 }

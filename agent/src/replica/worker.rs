@@ -14,7 +14,7 @@ use gantry_datapath::Connections;
 use gantry_lifecycle::{Action, Attempt, Event, Failure, Machine, Policy, RecoveredContainer, State};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::{Desired, Health, Observed};
-use gantry_model::spec::{AuxiliaryRole, HealthCheck, HealthTest};
+use gantry_model::spec::{HealthCheck, HealthTest};
 use gantry_model::{ApiError, DurationMs, ReplicaId, Timestamp, signal};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -165,7 +165,7 @@ impl Worker {
         let mut worker = Self::of(shared, record, inbox, shutdown);
         let now = worker.shared.clock.now();
         worker.record.machine.resume(now);
-        let started_at = worker.record.machine.observed().started_at;
+        let started_at = worker.record.machine.observed().started_at.get();
         if worker.uses_port_readiness() && started_at.is_some_and(|at| now < at.after(LISTEN_TIMEOUT)) {
             worker.readiness = Readiness::Unknown;
         }
@@ -275,7 +275,7 @@ impl Worker {
             draining.desired = draining.desired.max(desired);
             return true;
         }
-        let limit = self.record.item.spec.container.stop_grace();
+        let limit = self.record.item.spec.template.first().spec.stop_grace();
         let is_serving =
             self.is_running() && self.record.machine.observed().ready && self.readiness != Readiness::NotListening;
         if !is_serving || limit == DurationMs::ZERO {
@@ -303,7 +303,7 @@ impl Worker {
                 self.set_desired(draining.desired);
             }
             DrainStatus::Busy(count) => {
-                let limit = self.record.item.spec.container.stop_grace();
+                let limit = self.record.item.spec.template.first().spec.stop_grace();
                 self.step(Event::Note(traffic::describe(count, limit)));
                 self.watch_connections(Some(count), draining.until);
             }
@@ -381,13 +381,13 @@ impl Worker {
     /// Starts supervising sidecars and co-located containers. After a fresh start, co-located containers wait for
     /// readiness; after recovery they are already running.
     fn supervise_auxiliaries(&mut self, has_started: bool) {
-        if std::mem::replace(&mut self.is_supervising, true) || self.record.item.spec.auxiliary_containers.is_empty() {
+        if std::mem::replace(&mut self.is_supervising, true) || self.record.item.spec.template.all().count() == 1 {
             return;
         }
         let (item, now) = (&self.record.item, self.shared.clock.now());
-        let mut running = Supervisor::running(item, AuxiliaryRole::Sidecar, &self.starts, now);
+        let mut running = Supervisor::running(item, auxiliary::AuxiliaryRole::Sidecar, &self.starts, now);
         if has_started {
-            self.colocated = Supervisor::starting(item, AuxiliaryRole::Colocated, now);
+            self.colocated = Supervisor::starting(item, auxiliary::AuxiliaryRole::Colocated, now);
             let colocated = self.colocated.iter().map(|supervisor| supervisor.index);
             self.unready_containers = colocated
                 .map(|index| (index, auxiliary::waiting_message(item, index)))
@@ -397,7 +397,12 @@ impl Worker {
                 .filter_map(|one| Some((one.index, one.unready_reason(item)?)));
             self.unready_containers.extend(unready);
         } else {
-            running.extend(Supervisor::running(item, AuxiliaryRole::Colocated, &self.starts, now));
+            running.extend(Supervisor::running(
+                item,
+                auxiliary::AuxiliaryRole::Colocated,
+                &self.starts,
+                now,
+            ));
         }
         running.into_iter().for_each(|watch| self.supervise(watch));
     }
@@ -592,7 +597,7 @@ impl Worker {
     }
 
     fn stop_signal(&self) -> i32 {
-        let spec = self.record.item.spec.container.stop_signal.as_deref();
+        let spec = self.record.item.spec.template.first().spec.stop_signal.as_deref();
         let image = self
             .record
             .image

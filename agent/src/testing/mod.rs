@@ -34,11 +34,11 @@ pub(crate) fn node() -> NodeAssignment {
 pub(crate) fn spec() -> ServiceSpec {
     ServiceSpec {
         mode: Mode::Replicated { replicas: 1 },
-        container: ContainerSpec {
+        template: ContainerSpec {
             image: "web:v1".into(),
             ..ContainerSpec::default()
-        },
-        resources: Default::default(),
+        }
+        .into(),
         placement: Default::default(),
         restart: Default::default(),
         update: Default::default(),
@@ -74,7 +74,7 @@ pub(crate) fn replica(slot: u32) -> ReplicaAssignment {
 pub(crate) fn exclusive(slot: u32) -> ReplicaAssignment {
     let mut item = replica(slot);
     let spec = Arc::make_mut(&mut item.spec);
-    spec.container.stop_grace_period = Some(DurationMs::ZERO);
+    spec.template.containers[0].spec.stop_grace_period = Some(DurationMs::ZERO);
     spec.stateful = Some(Stateful {
         start: StartOrder::Parallel,
         exclusive: true,

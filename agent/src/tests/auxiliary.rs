@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::{AuxiliaryContainer, AuxiliaryRole, ContainerSpec, HealthCheck, HealthTest, Resources};
+use gantry_model::spec::{Container, ContainerSpec, HealthCheck, HealthTest};
 use gantry_model::{DurationMs, ReplicaId};
 
 use super::harness::Fixture;
@@ -13,21 +13,19 @@ use crate::testing::{replica, until};
 /// Returns a replica with the init container `migrate` and the sidecar `proxy`, and their IDs.
 fn with_auxiliaries() -> (ReplicaAssignment, u64, u64) {
     let mut item = replica(1);
-    let auxiliary = |name: &str, role| AuxiliaryContainer {
+    let auxiliary = |name: &str, sidecar| Container {
         name: name.parse().expect("a name"),
-        role,
-        container: ContainerSpec {
+        spec: ContainerSpec {
             image: "tools:v1".into(),
             ..ContainerSpec::default()
         },
-        resources: Resources::default(),
+        sidecar,
+        ..Container::default()
     };
-    let auxiliaries = vec![
-        auxiliary("migrate", AuxiliaryRole::Init),
-        auxiliary("proxy", AuxiliaryRole::Sidecar),
-    ];
-    let [migrate, proxy] = [0, 1].map(|index: usize| auxiliaries[index].id(item.id).0);
-    Arc::make_mut(&mut item.spec).auxiliary_containers = auxiliaries;
+    let template = &mut Arc::make_mut(&mut item.spec).template;
+    template.init_containers = vec![auxiliary("migrate", false), auxiliary("proxy", true)];
+    let [migrate, proxy] =
+        [0, 1].map(|index: usize| template.container_id(item.id, &template.init_containers[index].name).0);
     (item, migrate, proxy)
 }
 
@@ -166,9 +164,10 @@ async fn colocated_container_starts_after_main_is_ready_and_both_are_required() 
     let mut agent = fixture.start();
     let (mut item, _, app) = with_auxiliaries();
     let spec = Arc::make_mut(&mut item.spec);
-    spec.auxiliary_containers.remove(0);
-    spec.auxiliary_containers[0].role = AuxiliaryRole::Colocated;
-    spec.container.healthcheck = Some(Box::new(HealthCheck {
+    let mut colocated = std::mem::take(&mut spec.template.init_containers).remove(1);
+    (colocated.sidecar, colocated.start_after) = (false, Some(spec.template.first().name.clone()));
+    spec.template.containers.push(colocated);
+    spec.template.containers[0].spec.healthcheck = Some(Box::new(HealthCheck {
         interval: DurationMs(20),
         retries: 1000,
         ..HealthCheck::with_defaults(HealthTest::Shell("true".into()))
@@ -207,8 +206,8 @@ async fn unhealthy_sidecar_is_restarted_and_makes_the_replica_unready() {
     let mut agent = fixture.start();
     let (mut item, _, proxy) = with_auxiliaries();
     let spec = Arc::make_mut(&mut item.spec);
-    spec.auxiliary_containers.remove(0);
-    spec.auxiliary_containers[0].container.healthcheck = Some(Box::new(HealthCheck {
+    spec.template.init_containers.remove(0);
+    spec.template.init_containers[0].spec.healthcheck = Some(Box::new(HealthCheck {
         interval: DurationMs(20),
         retries: 3,
         ..HealthCheck::with_defaults(HealthTest::Shell("true".into()))

@@ -122,7 +122,7 @@ async fn container_that_ignores_signals_is_killed_after_the_grace_period() {
     let mut agent = fixture.start();
     agent.begin_session().await;
     let mut stubborn = replica(1);
-    let container = &mut Arc::make_mut(&mut stubborn.spec).container;
+    let container = &mut Arc::make_mut(&mut stubborn.spec).template.containers[0].spec;
     container.stop_grace_period = Some(DurationMs(50));
     container.stop_signal = Some("SIGINT".into());
     agent.send_full(vec![Assignment::Replica(stubborn.clone())]).await;
@@ -263,7 +263,9 @@ async fn a_stop_waits_for_connections_no_longer_than_the_grace_period() {
     let mut agent = fixture.start();
     agent.begin_session().await;
     let mut short = replica(1);
-    Arc::make_mut(&mut short.spec).container.stop_grace_period = Some(DurationMs(300));
+    Arc::make_mut(&mut short.spec).template.containers[0]
+        .spec
+        .stop_grace_period = Some(DurationMs(300));
     agent.send_full(vec![Assignment::Replica(short.clone())]).await;
     agent.until_phase(1, Phase::Running).await;
     let forever = Connections {
@@ -482,7 +484,7 @@ async fn unhealthy_container_is_restarted() {
     let mut agent = fixture.start();
     agent.begin_session().await;
     let mut checked = replica(1);
-    Arc::make_mut(&mut checked.spec).container.healthcheck = Some(Box::new(HealthCheck {
+    Arc::make_mut(&mut checked.spec).template.containers[0].spec.healthcheck = Some(Box::new(HealthCheck {
         interval: DurationMs(20),
         retries: 2,
         ..HealthCheck::with_defaults(HealthTest::Shell("true".into()))

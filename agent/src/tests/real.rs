@@ -262,7 +262,7 @@ fn import() -> Vec<ImportImageChunk> {
 fn shell(slot: u32, line: &str) -> ReplicaAssignment {
     let mut item = replica(slot);
     let spec = Arc::make_mut(&mut item.spec);
-    spec.container = ContainerSpec {
+    spec.template.containers[0].spec = ContainerSpec {
         image: "busybox:test".into(),
         command: Some(vec!["/bin/sh".into(), "-c".into(), line.into()]),
         ..ContainerSpec::default()
@@ -502,7 +502,7 @@ fn files_environment_dns_and_volumes_match_the_spec() {
         let (mut client, _) = host.with_image().await;
 
         let mut item = shell(1, SERVE);
-        let container = &mut Arc::make_mut(&mut item.spec).container;
+        let container = &mut Arc::make_mut(&mut item.spec).template.containers[0].spec;
         container.configs = vec![data_mount(1, "conf", "/etc/app.conf", 0o444)];
         container.secrets = vec![data_mount(2, "key", "/run/secrets/key", 0o400)];
         container.hostname = Some("{{.Service.Name}}-{{.Task.Slot}}".into());
@@ -577,15 +577,16 @@ fn exits_and_failed_checks_cause_restarts_and_missing_programs_are_rejected() {
         let (mut client, _) = host.with_image().await;
 
         let mut checked = shell(2, SERVE);
-        Arc::make_mut(&mut checked.spec).container.healthcheck = Some(Box::new(HealthCheck {
+        Arc::make_mut(&mut checked.spec).template.containers[0].spec.healthcheck = Some(Box::new(HealthCheck {
             interval: DurationMs(100),
             retries: 2,
             ..HealthCheck::with_defaults(HealthTest::Shell("echo sick; ! test -e /dev/shm/sick".into()))
         }));
         let mut impossible = shell(3, "");
-        Arc::make_mut(&mut impossible.spec).container.command = Some(vec!["/bin/absent".into()]);
+        Arc::make_mut(&mut impossible.spec).template.containers[0].spec.command = Some(vec!["/bin/absent".into()]);
         let mut absent = shell(4, "");
-        Arc::make_mut(&mut absent.spec).container.image_digest = Some(format!("sha256:{}", "0".repeat(64)));
+        Arc::make_mut(&mut absent.spec).template.containers[0].spec.image_digest =
+            Some(format!("sha256:{}", "0".repeat(64)));
         let items = [shell(1, SERVE), checked.clone(), impossible, absent];
         host.server
             .send(items.into_iter().map(Assignment::Replica).collect(), vec![], 0);
@@ -661,7 +662,7 @@ fn missing_image_is_fetched_from_another_node() {
         });
         let mut item = shell(5, SERVE);
         item.address = Ipv4Addr::new(10, 128, 1, 5);
-        let container = &mut Arc::make_mut(&mut item.spec).container;
+        let container = &mut Arc::make_mut(&mut item.spec).template.containers[0].spec;
         container.image_digest = Some(digest.clone());
         until("a session", || target.server.state().sessions > 0).await;
         target.server.send(vec![peer, Assignment::Replica(item)], vec![], 0);

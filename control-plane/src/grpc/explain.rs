@@ -302,7 +302,7 @@ mod tests {
 
     /// Returns a state with a service of which one replica is placed and one is pending.
     fn with_pending_replica(service: ServiceId, replicas: u32, now: Timestamp) -> State {
-        let spec = json!({ "mode": { "replicated": { "replicas": replicas } }, "container": { "image": "app:1" } });
+        let spec = json!({ "mode": { "replicated": { "replicas": replicas } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] } });
         let revision = json!({ "service": service, "number": 1, "spec": spec, "created_at": 1, "cause": "apply" });
         let record = json!({
             "id": service, "namespace": "shop", "name": "web", "spec": spec, "revision": 1, "created_at": 1, "updated_at": 1,

@@ -148,7 +148,7 @@ mod tests {
         let item = json!({
             "item": "replica", "id": id, "service": 7, "namespace": "shop", "service_name": "web", "slot": { "index": id },
             "revision": id % 2, "address": format!("10.1.2.{id}"), "desired": desired,
-            "spec": { "mode": "global", "container": { "image": image } },
+            "spec": { "mode": "global", "template": { "containers": [{ "name": "main", "spec": { "image": image } }] } },
         });
         HashedAssignment::new(from_value(item).expect("an item"))
     }

@@ -24,7 +24,7 @@ fn name(text: &str) -> Name {
 pub fn application(replicas: u32, image: &str) -> Application {
     let spec: ServiceSpec = serde_json::from_value(serde_json::json!({
         "mode": Mode::Replicated { replicas },
-        "container": ContainerSpec { image: image.into(), ..ContainerSpec::default() },
+        "template": { "containers": [{ "name": "main", "spec": ContainerSpec { image: image.into(), ..ContainerSpec::default() } }] },
         "networks": { "default": NetworkAttachment { network: "shop_default".into(), ..Default::default() } },
         "ports": [{ "target": 80, "published": 8080, "protocol": "tcp", "mode": "ingress" }],
     }))

@@ -37,12 +37,15 @@ fn service(namespace: &str, replicas: u32) -> Value {
     json!({
         "ports": ports,
         "mode": { "replicated": { "replicas": replicas } },
-        "container": {
-            "image": IMAGE,
-            "command": ["serve", "--listen", "0.0.0.0:8080"],
-            "environment": { "LOG_LEVEL": "info", "DATABASE_URL": "postgres://db:5432/app", "WORKERS": "4" },
-        },
-        "resources": { "cpu_reservation": MilliCpu(100), "memory_reservation": ByteSize::mib(64) },
+        "template": { "containers": [{
+            "name": "main",
+            "spec": {
+                "image": IMAGE,
+                "command": ["serve", "--listen", "0.0.0.0:8080"],
+                "environment": { "LOG_LEVEL": "info", "DATABASE_URL": "postgres://db:5432/app", "WORKERS": "4" },
+            },
+            "resources": { "cpu_reservation": MilliCpu(100), "memory_reservation": ByteSize::mib(64) },
+        }] },
         "networks": { "default": { "aliases": [], "network": format!("{namespace}_default") } },
     })
 }
@@ -74,7 +77,7 @@ mod tests {
             application
                 .services
                 .values()
-                .all(|spec| spec.resources.cpu_reservation.0 == 100)
+                .all(|spec| spec.template.containers[0].resources.cpu_reservation.0 == 100)
         );
         assert!(sizes("3,x").is_err());
     }

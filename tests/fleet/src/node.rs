@@ -461,7 +461,7 @@ impl Node {
             sequence: replica.sequence,
             ready: is_running,
             pid: is_running.then_some(1),
-            started_at: is_running.then_some(now),
+            started_at: is_running.then_some(now).into(),
             ready_since: is_running.then_some(now).into(),
             at: now,
             ..Observed::default()

@@ -196,10 +196,10 @@ mod tests {
     fn valid() -> Value {
         json!({
             "mode": { "replicated": { "replicas": 1 } },
-            "container": {
+            "template": { "containers": [{ "name": "main", "spec": {
                 "image": "app:1", "userns": "default", "environment": { "A": "1", "B": null }, "extra_hosts": [["a", "::1"]],
                 "mounts": [{ "type": "volume", "target": "/data", "name": "data", "subpath": null }],
-            },
+            } }] },
             "ports": [],
             "placement": { "constraints": ["node.role==worker"] },
         })
@@ -219,10 +219,13 @@ mod tests {
     fn an_unknown_field_is_rejected_at_any_depth() {
         for (parent, path) in [
             ("", "typo"),
-            ("/container", "container.typo"),
+            ("/template/containers/0/spec", "template.containers[0].spec.typo"),
             ("/mode/replicated", "mode.replicated.typo"),
             ("/placement", "placement.typo"),
-            ("/container/mounts/0", "container.mounts[0].typo"),
+            (
+                "/template/containers/0/spec/mounts/0",
+                "template.containers[0].spec.mounts[0].typo",
+            ),
         ] {
             let mut json = valid();
             json.pointer_mut(parent).expect("parent exists")["typo"] = json!(true);

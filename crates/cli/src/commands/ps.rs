@@ -259,7 +259,7 @@ fn status(replica: &Replica, now: Timestamp) -> String {
         Phase::Assigned | Phase::Preparing | Phase::Starting => {
             age::short(now.since(replica.assigned_at.get().unwrap_or(replica.created_at)))
         }
-        Phase::Running => age::short(now.since(observed.started_at.unwrap_or(observed.at))),
+        Phase::Running => age::short(now.since(observed.started_at.get().unwrap_or(observed.at))),
         Phase::Completed | Phase::Stopped | Phase::Failed | Phase::Rejected | Phase::Lost => age::ago(now, observed.at),
     };
     let phase = match replica.desired {
@@ -287,7 +287,7 @@ fn exit_before_restart(replica: &Replica) -> Option<gantry_model::phase::Exit> {
     let observed = &replica.observed;
     let awaits_restart = observed.phase == Phase::Running && !observed.ready && replica.desired == Desired::Run;
     let exit = observed.last_exit.filter(|_| awaits_restart)?;
-    (Some(exit.at) > observed.started_at).then_some(exit)
+    (Some(exit.at) > observed.started_at.get()).then_some(exit)
 }
 
 fn exit_suffix(exit: &gantry_model::phase::Exit) -> String {
@@ -364,7 +364,7 @@ mod tests {
             phase: Phase::Running,
             ready: true,
             health: Health::Healthy,
-            started_at: Some(Timestamp(0)),
+            started_at: Timestamp(0).into(),
             ..Observed::default()
         };
         let failed = Observed {
@@ -402,13 +402,13 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
             1,
             Observed {
                 phase: Phase::Running,
-                started_at: Some(Timestamp(1_000)),
+                started_at: Timestamp(1_000).into(),
                 last_exit: Some(exit).into(),
                 ..Observed::default()
             },
         );
         assert_eq!(status(&read.object, Timestamp(5_000)), "restarting 3s (exit 3)");
-        read.object.observed.started_at = Some(Timestamp(4_000));
+        read.object.observed.started_at = Timestamp(4_000).into();
         assert_eq!(status(&read.object, Timestamp(5_000)), "running 1s (not ready)");
         read.object.observed.phase = Phase::Rejected;
         assert!(is_shown(&read.object, true) && !is_shown(&read.object, false));

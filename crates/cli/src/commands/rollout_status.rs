@@ -185,7 +185,7 @@ pub fn crash_loop(
     let due = since.after(crash_loop_grace(spec, followed_count));
     let is_looping = |replica: &&&Replica| {
         let observed = &replica.observed;
-        let (Some(exit), Some(started_at)) = (*observed.last_exit, observed.started_at) else {
+        let (Some(exit), Some(started_at)) = (*observed.last_exit, observed.started_at.get()) else {
             return false;
         };
         let is_down = replica.is_active() && !observed.ready && started_at <= exit.at;
@@ -266,7 +266,7 @@ pub fn overdue(
 fn remaining_monitor_period(service: &Service, replica: &Replica, now: Timestamp) -> DurationMs {
     let spec = &service.spec;
     let is_verified = !spec.ports.is_empty() || !spec.ingress.is_empty() || replica.observed.health != Health::None;
-    let Some(since) = replica.observed.started_at.filter(|_| replica.is_ready()) else {
+    let Some(since) = replica.observed.started_at.get().filter(|_| replica.is_ready()) else {
         return DurationMs::ZERO;
     };
     if is_verified || spec.mode.is_job() {
@@ -456,8 +456,7 @@ mod tests {
     pub fn service(mode: Mode, revision: u32) -> Service {
         let spec = ServiceSpec {
             mode,
-            container: ContainerSpec::default(),
-            resources: Default::default(),
+            template: ContainerSpec::default().into(),
             placement: Default::default(),
             restart: Default::default(),
             update: Default::default(),
@@ -567,7 +566,7 @@ mod tests {
     fn replica_without_health_check_or_port_has_a_monitor_period() {
         let mut service = service(REPLICATED, 2);
         let mut one = replica(2, Phase::Running, true, Desired::Run);
-        one.observed.started_at = Some(Timestamp(7_000));
+        one.observed.started_at = Timestamp(7_000).into();
         let status =
             |service: &Service, one: &Replica| assess(service, [one].into_iter(), 2, Timestamp(9_000), &NO_NODES);
         assert_eq!(status(&service, &one).monitor_remaining, DurationMs::secs(3));
@@ -670,7 +669,7 @@ mod tests {
         let mut one = replica(1, Phase::Running, false, Desired::Run);
         one.observed.restarts = restarts;
         one.observed.ready_since = Timestamp(1).into();
-        one.observed.started_at = Some(Timestamp(60_000 - ran.0));
+        one.observed.started_at = Timestamp(60_000 - ran.0).into();
         let exit = Exit {
             code: 1,
             oom_killed: false,
@@ -709,7 +708,7 @@ mod tests {
     #[test]
     fn crash_loop_allows_for_the_start_period() {
         let mut service = service(REPLICATED, 1);
-        Arc::make_mut(&mut service.spec).container.healthcheck = Some(Box::new(HealthCheck {
+        Arc::make_mut(&mut service.spec).template.containers[0].spec.healthcheck = Some(Box::new(HealthCheck {
             start_period: DurationMs::secs(50),
             ..HealthCheck::inherit_from_image()
         }));

@@ -210,7 +210,7 @@ fn table(
             name.clone(),
             mode(&service).to_string(),
             replica_counts(&service, own(), down),
-            service.spec.container.image.clone(),
+            service.spec.template.first().spec.image.clone(),
             ports.join(","),
             rollout::format_state(&service),
             service.id.to_string(),
@@ -396,7 +396,7 @@ async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome
         } else {
             ""
         };
-        let container = &revision.spec.container;
+        let container = &revision.spec.template.first().spec;
         let cells = [
             format!("{}{current}", revision.number),
             age::ago(now, revision.created_at),
@@ -430,7 +430,7 @@ mod tests {
     fn counts_leave_out_down_nodes_and_show_completion() {
         let service: Service = from_value(json!({
             "id": ServiceId(1), "namespace": "shop", "name": "web", "revision": 1, "networks": {}, "ports": [],
-            "spec": { "mode": { "replicated": { "replicas": 2 } }, "container": { "image": "web" } },
+            "spec": { "mode": { "replicated": { "replicas": 2 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "web" } }] } },
             "created_at": 0, "updated_at": 0,
         }))
         .expect("a service");

@@ -214,7 +214,7 @@ mod tests {
             "facts": { "os": "linux", "arch": "amd64", "kernel": "", "version": "", "cpu": 4000, "memory": 1 << 30 },
         });
         let spec = serde_json::json!({
-            "mode": { "replicated": { "replicas": 1 } }, "container": { "image": "app:1" },
+            "mode": { "replicated": { "replicas": 1 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] },
             "autoscale": { "min": 1, "max": 4, "cpu": { "each": 100 } },
         });
         let revision = serde_json::json!({ "service": ServiceId(5), "number": 1, "spec": spec, "created_at": 1, "cause": "apply" });

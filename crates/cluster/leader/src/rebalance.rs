@@ -272,7 +272,7 @@ mod tests {
     /// A service with two serving replicas on node 1.
     fn unbalanced_service(id: u64, placement: Value) -> Vec<Op> {
         let spec = json!({
-            "mode": { "replicated": { "replicas": 2 } }, "container": { "image": "app:1" }, "placement": placement,
+            "mode": { "replicated": { "replicas": 2 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] }, "placement": placement,
         });
         let revision =
             json!({ "service": ServiceId(id), "number": 1, "spec": spec, "created_at": 1, "cause": "apply" });
@@ -407,10 +407,10 @@ mod tests {
         let mut fixture = Fixture::new(1, &json!({ "rebalance": "aggressive" }));
         let mount =
             json!({ "target": "/data", "read_only": false, "type": "volume", "name": "data", "no_copy": false });
-        let sidecar =
-            json!({ "name": "sync", "role": "sidecar", "container": { "image": "app:1", "mounts": [mount] } });
+        let sidecar = json!({ "name": "sync", "sidecar": true, "spec": { "image": "app:1", "mounts": [mount] } });
         edit(&mut fixture, 50, |spec| {
-            spec.auxiliary_containers
+            spec.template
+                .init_containers
                 .push(serde_json::from_value(sidecar).expect("a sidecar"))
         });
         fixture.write(100, vec![node(2)]);
@@ -428,7 +428,8 @@ mod tests {
             .expect("the revision")
             .clone();
         let spec = std::sync::Arc::make_mut(&mut revision.spec);
-        spec.container
+        spec.template.containers[0]
+            .spec
             .mounts
             .push(serde_json::from_value(mount).expect("a mount"));
         fixture.write(100, vec![put(Object::Revision(revision)), node(2)]);

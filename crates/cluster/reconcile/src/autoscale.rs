@@ -157,7 +157,7 @@ fn bounds(autoscale: &Autoscale, now: Timestamp) -> (u32, u32, String) {
 /// Returns the highest recommendation of all targets. A target without metrics recommends the current count.
 fn by_load(state: &State, service: &Service, autoscale: &Autoscale, current: u32, load: Load<'_>) -> Recommendation {
     let usage = load.usage;
-    let reserved = &service.spec.resources;
+    let reserved = &service.spec.template.first().resources;
     let amount = |target: (u64, u64)| target.0.saturating_mul(target.1) / 100;
     let cpu = autoscale.cpu.map(|target| {
         let each = match target {

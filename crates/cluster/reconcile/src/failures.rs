@@ -113,7 +113,7 @@ fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) ->
         .get()
         .unwrap_or(old.created_at)
         .max(reachable_since(builder, old));
-    let grace = builder.spec_of(old.revision).container.stop_grace();
+    let grace = builder.spec_of(old.revision).shutdown_time();
     Some((old.id, stop_requested_at.after(grace)))
 }
 

@@ -15,7 +15,7 @@ use crate::volumes;
 
 /// Returns the nodes that should run the service, in ID order.
 pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
-    let digest = service.spec.container.image_digest.as_deref();
+    let digest = service.spec.template.first().spec.image_digest.as_deref();
     let platform = digest
         .and_then(|digest| state.image(digest))
         .map(|image| image.platform.as_str());

@@ -36,7 +36,7 @@ pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usi
 
 fn takes_requests(spec: &ServiceSpec) -> bool {
     let is_exposed = !(spec.ports.is_empty() && spec.ingress.is_empty() && spec.expose.is_empty());
-    is_exposed || spec.container.healthcheck.is_some()
+    is_exposed || spec.template.first().spec.healthcheck.is_some() || spec.template.first().has_readiness_check()
 }
 
 /// Whether the current spec is stateless and mounts no shipped file that a replica has modified.

@@ -134,7 +134,7 @@ impl SchedulerCache {
     pub(crate) fn prepare<'a>(&mut self, request: &'a Request, now: Timestamp) -> SchedulingContext<'a> {
         let spec = &request.spec;
         let reservation = self.reservation_of(request.service, spec);
-        let digest = spec.container.image_digest.as_ref();
+        let digest = spec.template.first().spec.image_digest.as_ref();
         let mut image = digest.and_then(|digest| self.images.get_mut(digest));
         let replicas = match spec.mode {
             Mode::Replicated { replicas } => replicas,

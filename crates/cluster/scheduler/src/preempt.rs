@@ -207,7 +207,9 @@ impl SchedulerCache {
             Mode::Replicated { replicas } => (1..=replicas).map(Slot::Index).collect(),
             Mode::Global => {
                 let image = spec
-                    .container
+                    .template
+                    .first()
+                    .spec
                     .image_digest
                     .as_deref()
                     .and_then(|digest| state.image(digest));

@@ -41,7 +41,7 @@ enum Step<'a> {
 }
 
 /// The fields that differ between reports of the same transition: sequence, PID, start time, ready time, report time.
-type ReportFields = (u64, Option<u32>, Option<Timestamp>, MaybeTime, Timestamp);
+type ReportFields = (u64, Option<u32>, MaybeTime, MaybeTime, Timestamp);
 
 /// The last fully encoded replica and report.
 #[derive(Default)]

@@ -24,7 +24,7 @@
 //! it runs for the remainder of its lease.
 
 use crate::DurationMs;
-use crate::spec::{AuxiliaryRole, ServiceSpec};
+use crate::spec::ServiceSpec;
 
 /// Allowance for timer delays, a kill on a busy machine, and a leader that is slow to notice that it was deposed.
 const MARGIN: DurationMs = DurationMs::secs(2);
@@ -46,15 +46,17 @@ impl ServiceSpec {
     }
 
     /// Returns the maximum time from a replica's stop signal until its last container exits. Auxiliary containers stop
-    /// concurrently, after the main container.
+    /// concurrently, after the others.
     #[must_use]
     pub fn shutdown_time(&self) -> DurationMs {
-        let concurrent = self
-            .auxiliary_containers
-            .iter()
-            .filter(|one| one.role != AuxiliaryRole::Init);
-        let concurrent = concurrent.map(|one| one.container.stop_grace()).max();
-        self.container.stop_grace() + concurrent.unwrap_or_default()
+        let longest = |is_auxiliary: bool| {
+            let stage = self
+                .template
+                .long_running()
+                .filter(|one| one.is_auxiliary() == is_auxiliary);
+            stage.map(|one| one.spec.stop_grace()).max().unwrap_or_default()
+        };
+        longest(false) + longest(true)
     }
 }
 
@@ -69,7 +71,7 @@ pub fn replacement_delay(lease: DurationMs, spec: &ServiceSpec) -> DurationMs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::{AuxiliaryContainer, ContainerSpec};
+    use crate::spec::{Container, ContainerSpec};
 
     fn container(grace: u64) -> ContainerSpec {
         ContainerSpec {
@@ -84,7 +86,7 @@ mod tests {
     fn replacement_delay_covers_the_slowest_node() {
         for (lease, grace) in [(1, 0), (5, 10), (5, 3_600), (60, 0)] {
             let spec = ServiceSpec {
-                container: container(grace),
+                template: container(grace).into(),
                 ..ServiceSpec::default()
             };
             let lease = DurationMs::secs(lease);
@@ -98,22 +100,13 @@ mod tests {
     }
 
     #[test]
-    fn auxiliary_containers_stop_concurrently_after_the_main_container() {
-        let auxiliary = |name: &str, role, grace| AuxiliaryContainer {
-            name: name.parse().expect("valid name"),
-            role,
-            container: container(grace),
-            resources: Default::default(),
-        };
-        let spec = ServiceSpec {
-            container: container(10),
-            auxiliary_containers: vec![
-                auxiliary("migrate", AuxiliaryRole::Init, 100),
-                auxiliary("proxy", AuxiliaryRole::Sidecar, 3),
-                auxiliary("other", AuxiliaryRole::Colocated, 5),
-            ],
-            ..ServiceSpec::default()
-        };
+    fn auxiliary_containers_stop_concurrently_after_the_others() {
+        let named = |name: &str, grace| Container::new(name.parse().expect("valid name"), container(grace));
+        let mut spec = ServiceSpec::default();
+        spec.template.init_containers = vec![named("migrate", 100), named("proxy", 3)];
+        spec.template.init_containers[1].sidecar = true;
+        spec.template.containers = vec![named("web", 8), named("worker", 10), named("other", 5)];
+        spec.template.containers[2].start_after = "web".parse().ok();
         assert_eq!(spec.shutdown_time(), DurationMs::secs(15));
     }
 }

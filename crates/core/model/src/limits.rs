@@ -31,8 +31,10 @@ pub const ITEMS_MAX: usize = 16_384;
 pub const PORTS_PER_SERVICE_MAX: usize = ITEMS_MAX;
 /// Published ports of one application: more than there are port numbers, since addresses and protocols multiply them.
 pub const PORTS_MAX: usize = 100_000;
-/// Init containers and sidecars of one service.
-pub const AUXILIARY_CONTAINERS_MAX: usize = 64;
+/// Containers of a replica template; also its init containers with sidecars, and its volumes.
+pub const CONTAINERS_MAX: usize = 64;
+/// Hooks of one kind per container, and headers of a probe or hook.
+pub const HOOKS_MAX: usize = 64;
 /// Items of a list that the leader evaluates per node or per pass: constraints, affinities, tolerations, networks, schedules.
 pub const RULES_MAX: usize = 256;
 /// Finished runs that a cron job keeps, per outcome. Each run is a stored service.

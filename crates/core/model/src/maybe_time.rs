@@ -21,6 +21,12 @@ impl MaybeTime {
         if self.is_none() { None } else { Some(Timestamp(self.0)) }
     }
 
+    /// Returns whether the timestamp is present.
+    #[must_use]
+    pub const fn is_some(&self) -> bool {
+        !self.is_none()
+    }
+
     /// Returns whether the timestamp is absent.
     #[must_use]
     pub const fn is_none(&self) -> bool {

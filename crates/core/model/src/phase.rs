@@ -20,7 +20,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::boxed_or_default::static_default;
-use crate::{BoxedOrDefault, MaybeTime, Text, Timestamp};
+use crate::spec::ReplicaTemplate;
+use crate::{BoxedOrDefault, MaybeTime, Name, Text, Timestamp};
 
 /// The phase of a replica; the order of the variants is the rank, with gaps for insertion in [`Phase::rank`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -173,8 +174,8 @@ pub struct Observed {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
     /// When the current container started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub started_at: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "MaybeTime::is_none")]
+    pub started_at: MaybeTime,
     /// When the replica first became ready.
     #[serde(default, skip_serializing_if = "MaybeTime::is_none")]
     pub ready_since: MaybeTime,
@@ -187,6 +188,10 @@ pub struct Observed {
     /// Result of the health checks.
     #[serde(default)]
     pub health: Health,
+    /// The status of each container, init containers first. Empty if there is only one; see
+    /// [`Self::container_statuses`].
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub containers: BoxedOrDefault<Vec<ObservedContainer>>,
     /// When this was observed, by the agent's clock.
     #[serde(default)]
     pub at: Timestamp,
@@ -208,6 +213,105 @@ impl Observed {
             *self = report.clone();
         }
         is_newer
+    }
+
+    /// Returns the status of every container of `template`, init containers first. That of a single container is derived
+    /// from the replica's.
+    #[must_use]
+    pub fn container_statuses(&self, template: &ReplicaTemplate) -> Vec<ObservedContainer> {
+        if !self.containers.is_empty() {
+            return self.containers.to_vec();
+        }
+        if template.all().count() > 1 {
+            let all = template.init_containers.iter().chain(&template.containers);
+            return all.map(|one| ObservedContainer::waiting(one.name.clone())).collect();
+        }
+        let state = if self.phase.is_terminal() {
+            RunState::Terminated
+        } else if self.phase == Phase::Running && self.pid.is_some() {
+            RunState::Running
+        } else {
+            RunState::Waiting
+        };
+        vec![ObservedContainer {
+            name: template.first().name.clone(),
+            state,
+            ready: self.ready,
+            restarts: self.restarts,
+            started_at: self.started_at.get(),
+            last_exit: *self.last_exit,
+            health: self.health,
+            message: self.message.clone(),
+        }]
+    }
+}
+
+/// What an agent last reported about one container of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObservedContainer {
+    /// The container's name in the template.
+    pub name: Name,
+    /// Whether it waits, runs or has ended.
+    pub state: RunState,
+    /// Whether it runs and its hooks and probes have succeeded.
+    #[serde(default)]
+    pub ready: bool,
+    /// Number of restarts.
+    #[serde(default)]
+    pub restarts: u32,
+    /// When it last started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_at: Option<Timestamp>,
+    /// How it last exited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_exit: Option<Exit>,
+    /// Result of its probes or health check.
+    #[serde(default)]
+    pub health: Health,
+    /// Why it is not ready.
+    #[serde(default, skip_serializing_if = "Text::is_empty")]
+    pub message: Text,
+}
+
+static_default!(Vec<ObservedContainer>);
+
+/// The state of a container of a replica, as in Kubernetes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunState {
+    /// Not started yet, or waiting for a restart.
+    #[default]
+    Waiting,
+    /// Its process runs.
+    Running,
+    /// It has exited and will not be restarted.
+    Terminated,
+}
+
+impl fmt::Display for RunState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Waiting => "waiting",
+            Self::Running => "running",
+            Self::Terminated => "terminated",
+        })
+    }
+}
+
+impl ObservedContainer {
+    /// Returns the status of a container that has not started.
+    #[must_use]
+    pub fn waiting(name: Name) -> Self {
+        Self {
+            name,
+            state: RunState::Waiting,
+            ready: false,
+            restarts: 0,
+            started_at: None,
+            last_exit: None,
+            health: Health::None,
+            message: Text::default(),
+        }
     }
 }
 

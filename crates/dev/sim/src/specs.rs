@@ -55,7 +55,12 @@ impl Behavior {
     /// Returns the behavior of a spec's containers.
     #[must_use]
     pub fn of(spec: &ServiceSpec) -> Self {
-        let word = spec.container.environment.get(BEHAVIOR_VARIABLE).cloned().flatten();
+        let word = spec.template.containers[0]
+            .spec
+            .environment
+            .get(BEHAVIOR_VARIABLE)
+            .cloned()
+            .flatten();
         [Self::Crashes, Self::Flaky, Self::Unhealthy, Self::PrepareFails]
             .into_iter()
             .find(|one| Some(one.word()) == word.as_deref())
@@ -69,7 +74,7 @@ pub fn plain(mode: Mode) -> ServiceSpec {
     // Built from JSON, so that only fields without a default are needed.
     let document = serde_json::json!({
         "mode": mode,
-        "container": { "image": IMAGE, "stop_grace_period": 2_000 },
+        "template": { "containers": [{ "name": "main", "spec": { "image": IMAGE, "stop_grace_period": 2_000 } }] },
         "networks": { "default": { "network": "shop_default" } },
     });
     serde_json::from_value(document).expect("a valid spec")
@@ -89,12 +94,15 @@ pub fn random(name: &str, rng: &mut Rng) -> ServiceSpec {
     };
     let mut spec = plain(mode);
     let version = rng.below(3).to_string();
-    spec.container.environment.insert("VERSION".to_string(), Some(version));
+    spec.template.containers[0]
+        .spec
+        .environment
+        .insert("VERSION".to_string(), Some(version));
     add_behavior(&mut spec, rng);
     spec.update = update(rng).into();
     spec.rollback = update(rng).into();
-    spec.resources.cpu_reservation = MilliCpu(rng.below(3) * 300);
-    spec.resources.memory_reservation = ByteSize::mib(rng.below(3) * 256);
+    spec.template.containers[0].resources.cpu_reservation = MilliCpu(rng.below(3) * 300);
+    spec.template.containers[0].resources.memory_reservation = ByteSize::mib(rng.below(3) * 256);
     add_requirements(&mut spec, name, rng);
     if name == "db" && rng.one_in(2) {
         let start = rng.pick(&[StartOrder::Ordered, StartOrder::Parallel]);
@@ -115,9 +123,12 @@ fn add_behavior(spec: &mut ServiceSpec, rng: &mut Rng) {
         _ => Behavior::Good,
     };
     let word = Some(behavior.word().to_string());
-    spec.container.environment.insert(BEHAVIOR_VARIABLE.to_string(), word);
+    spec.template.containers[0]
+        .spec
+        .environment
+        .insert(BEHAVIOR_VARIABLE.to_string(), word);
     if behavior == Behavior::Unhealthy || rng.one_in(3) {
-        spec.container.healthcheck = Some(Box::new(HealthCheck {
+        spec.template.containers[0].spec.healthcheck = Some(Box::new(HealthCheck {
             interval: DurationMs(1_000),
             timeout: DurationMs(1_000),
             retries: 2,
@@ -208,7 +219,7 @@ pub fn add_volume_or_autoscale(spec: &mut ServiceSpec, name: &str, rng: &mut Rng
     if name == "db" && rng.one_in(2) {
         let rules = [VolumeRule::Stay, VolumeRule::Stay, VolumeRule::Prefer];
         spec.placement.volumes = rng.pick(&rules).unwrap_or_default();
-        spec.container.mounts.push(volume(Some("data")));
+        spec.template.containers[0].spec.mounts.push(volume(Some("data")));
     }
     if name == "web" && is_replicated && rng.one_in(3) {
         let min = rng.between(1, 3) as u32;
@@ -252,7 +263,8 @@ pub fn add_affinities(spec: &mut ServiceSpec, name: &str, rng: &mut Rng) {
     }
     if rng.one_in(3) {
         let (kind, value) = (GPU.to_string(), rng.between(1, 2));
-        spec.resources
+        spec.template.containers[0]
+            .resources
             .generic_reservations
             .push(GenericResource { kind, value });
     }
@@ -285,7 +297,10 @@ pub fn nightly(rng: &mut Rng) -> ServiceSpec {
     .into();
     if rng.one_in(4) {
         let word = Some(Behavior::Crashes.word().to_string());
-        spec.container.environment.insert(BEHAVIOR_VARIABLE.to_string(), word);
+        spec.template.containers[0]
+            .spec
+            .environment
+            .insert(BEHAVIOR_VARIABLE.to_string(), word);
     }
     spec
 }
@@ -308,10 +323,10 @@ fn volume(name: Option<&str>) -> Mount {
 /// Varies the volumes of a run by its seed: `web` shares the volume of `db` or has an anonymous one, or `db` has one per slot.
 pub fn vary_volumes(spec: &mut ServiceSpec, name: &str, seed: u64) {
     match (Rng::new(seed ^ 0x701).below(8), name) {
-        (0, "web") => spec.container.mounts.push(volume(Some("data"))),
-        (1, "web") => spec.container.mounts.push(volume(None)),
+        (0, "web") => spec.template.containers[0].spec.mounts.push(volume(Some("data"))),
+        (1, "web") => spec.template.containers[0].spec.mounts.push(volume(None)),
         (2..=4, "db") => {
-            for mount in &mut spec.container.mounts {
+            for mount in &mut spec.template.containers[0].spec.mounts {
                 if let MountKind::Volume { node_name, .. } = &mut mount.kind {
                     *node_name = Some(format!("shop_data.{VOLUME_SLOT}"));
                 }
@@ -340,9 +355,9 @@ fn update(rng: &mut Rng) -> UpdateConfig {
 #[must_use]
 pub fn healed(spec: &ServiceSpec) -> ServiceSpec {
     let mut healed = spec.clone();
-    healed.container.environment.remove(BEHAVIOR_VARIABLE);
+    healed.template.containers[0].spec.environment.remove(BEHAVIOR_VARIABLE);
     healed.placement = Placement::default().into();
-    healed.resources = Resources::default();
+    healed.template.containers[0].resources = Resources::default();
     healed.ports.clear();
     healed.update.strategy = RolloutStrategy::Rolling;
     healed.depends_on.clear();

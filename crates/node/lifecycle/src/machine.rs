@@ -273,6 +273,7 @@ impl Machine {
         let ran = self
             .observed
             .started_at
+            .get()
             .map_or(DurationMs::ZERO, |start| exit.at.since(start));
         *self.observed.last_exit = Some(exit);
         self.observed.pid = None;
@@ -294,7 +295,7 @@ impl Machine {
         let Some(check) = &self.health_check else {
             return vec![];
         };
-        let started_at = self.observed.started_at.unwrap_or(now);
+        let started_at = self.observed.started_at.get().unwrap_or(now);
         let retries = check.retries;
         // Early checks usually run before the program is up.
         let is_significant = !HealthState::is_early(check, started_at, now);
@@ -430,7 +431,7 @@ impl Machine {
         self.is_ending = false;
         self.advance_phase(Phase::Running);
         self.observed.pid = Some(pid);
-        self.observed.started_at = Some(started_at);
+        self.observed.started_at = started_at.into();
         self.observed.message = self.health_message.clone().unwrap_or_default().into();
         self.state = State::Running {
             health: HealthState::new(self.health_check.as_ref(), started_at),

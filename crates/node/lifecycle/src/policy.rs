@@ -39,8 +39,8 @@ impl Policy {
             is_job: spec.mode.is_job(),
             counts_starts: limit.is_some(),
             restart,
-            stop_grace: spec.container.stop_grace(),
-            health: spec.container.healthcheck.as_deref().cloned(),
+            stop_grace: spec.template.first().spec.stop_grace(),
+            health: spec.template.first().spec.healthcheck.as_deref().cloned(),
         }
     }
 }

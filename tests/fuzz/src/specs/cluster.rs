@@ -185,7 +185,7 @@ impl Cluster {
             phase,
             sequence: replica.observed.sequence + 1,
             ready: is_running,
-            started_at: Some(now),
+            started_at: now.into(),
             ready_since: is_running.then_some(now).into(),
             at: now,
             ..Observed::default()

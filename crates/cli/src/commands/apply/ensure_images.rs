@@ -12,7 +12,7 @@ use gantry_env::{Env, System};
 use gantry_model::container::PullPolicy;
 use gantry_model::object::{ImageRecord, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
-use gantry_model::spec::{Application, AuxiliaryRole, BuildSpec, ServiceSpec};
+use gantry_model::spec::{Application, BuildSpec, ServiceSpec};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference, Name, Timestamp};
 use gantry_proto::api::{Empty, PullImageRequest};
 use gantry_proto::kind;
@@ -182,14 +182,13 @@ fn in_namespace(image: &str, namespace: &Name) -> String {
 /// service.
 fn images<'a>(application: &'a Application, name: &Name, source: &ImageSource) -> Vec<(&'a str, ImageSource)> {
     let Some(service) = application.services.get(name) else {
-        let auxiliary = application
+        let mut colocated = application
             .services
             .values()
-            .flat_map(|service| &service.auxiliary_containers);
-        let mut colocated = auxiliary.filter(|item| item.role == AuxiliaryRole::Colocated);
+            .flat_map(|service| &service.template.containers);
         let matching = colocated.find(|item| item.name == *name);
         return matching
-            .map(|item| (item.container.image.as_str(), source.clone()))
+            .map(|item| (item.spec.image.as_str(), source.clone()))
             .into_iter()
             .collect();
     };
@@ -197,12 +196,9 @@ fn images<'a>(application: &'a Application, name: &Name, source: &ImageSource) -
         build: None,
         ..source.clone()
     };
-    let others = service
-        .auxiliary_containers
-        .iter()
-        .filter(|item| item.role != AuxiliaryRole::Colocated);
-    let others = others.map(|item| (item.container.image.as_str(), pulled.clone()));
-    std::iter::once((service.container.image.as_str(), source.clone()))
+    let others = service.template.init_containers.iter();
+    let others = others.map(|item| (item.spec.image.as_str(), pulled.clone()));
+    std::iter::once((service.template.first().spec.image.as_str(), source.clone()))
         .chain(others)
         .collect()
 }
@@ -298,7 +294,7 @@ fn with_images(mut spec: BuildSpec, application: &Application) -> BuildSpec {
         let service = context.strip_prefix(SERVICE_CONTEXT);
         let image = service.and_then(|name| {
             let found = application.services.iter().find(|(other, _)| other.as_str() == name);
-            found.map(|(_, service)| service.container.image.clone())
+            found.map(|(_, service)| service.template.first().spec.image.clone())
         });
         if let Some(image) = image {
             *context = format!("docker-image://{image}");
@@ -600,7 +596,7 @@ services:
         let images: Vec<&str> = application
             .services
             .values()
-            .map(|spec| spec.container.image.as_str())
+            .map(|spec| spec.template.containers[0].spec.image.as_str())
             .collect();
         assert_eq!(images, [format!("db:17@{image}").as_str(), "db:17"]);
     }

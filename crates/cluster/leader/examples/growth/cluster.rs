@@ -95,12 +95,15 @@ fn application(namespace: &str, sizes: &[u32]) -> Application {
     let service = |replicas: u32| {
         json!({
             "mode": { "replicated": { "replicas": replicas } },
-            "container": {
-                "image": IMAGE,
-                "command": ["serve", "--listen", "0.0.0.0:8080"],
-                "environment": { "LOG_LEVEL": "info", "DATABASE_URL": "postgres://db:5432/app", "WORKERS": "4" },
-            },
-            "resources": { "cpu_reservation": MilliCpu(100), "memory_reservation": ByteSize::mib(64) },
+            "template": { "containers": [{
+                "name": "main",
+                "spec": {
+                    "image": IMAGE,
+                    "command": ["serve", "--listen", "0.0.0.0:8080"],
+                    "environment": { "LOG_LEVEL": "info", "DATABASE_URL": "postgres://db:5432/app", "WORKERS": "4" },
+                },
+                "resources": { "cpu_reservation": MilliCpu(100), "memory_reservation": ByteSize::mib(64) },
+            }] },
             "networks": { "default": { "aliases": [], "network": format!("{namespace}_default") } },
         })
     };
@@ -307,7 +310,7 @@ fn respond(desired: Desired, now: Timestamp) -> Report {
         sequence: u64::from(!runs) + 1,
         ready: runs,
         pid: runs.then_some(1),
-        started_at: runs.then_some(now),
+        started_at: runs.then_some(now).into(),
         ready_since: runs.then_some(now).into(),
         at: now,
         ..Observed::default()

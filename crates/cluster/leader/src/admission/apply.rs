@@ -269,7 +269,7 @@ fn create_service(
         kind: "service",
         name: name.to_string(),
         details: vec![
-            format!("image: {}", spec.container.image),
+            format!("image: {}", spec.template.first().spec.image),
             format!("mode: {}", diff::mode(&spec.mode)),
         ],
         rollout: false,

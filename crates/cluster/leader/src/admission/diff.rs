@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use gantry_model::plural;
-use gantry_model::spec::{Delivery, Mode, ServiceSpec};
-use serde_json::Value;
+use gantry_model::spec::{Container, Delivery, Mode, ServiceSpec};
+use serde_json::{Value, json};
 
 /// Maximum length of a displayed value. Longer values are truncated.
 const VALUE_LENGTH_MAX: usize = 60;
@@ -25,7 +25,7 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
         &take_project_mounts(&mut to),
         &mut lines,
     );
-    let (Ok(from), Ok(to)) = (serde_json::to_value(from), serde_json::to_value(to)) else {
+    let (Ok(from), Ok(to)) = (by_container(from), by_container(to)) else {
         return Vec::new();
     };
     walk("", &from, &to, &mut lines);
@@ -41,6 +41,42 @@ pub fn mode(mode: &Mode) -> String {
         Mode::ReplicatedJob { completions, .. } => format!("job, {}", plural(completions, "completion")),
         Mode::GlobalJob => "global job".into(),
     }
+}
+
+/// Returns the spec as JSON with the fields of the first container at the top, and the other containers by name.
+fn by_container(mut spec: ServiceSpec) -> serde_json::Result<Value> {
+    let mut template = std::mem::take(&mut spec.template);
+    if template.labels == template.first().spec.labels {
+        template.labels.clear();
+    }
+    let names = |list: &[Container]| {
+        let names: Vec<&str> = list.iter().map(|one| one.name.as_str()).collect();
+        Some(names.join(", ")).filter(|names| !names.is_empty())
+    };
+    let mut value = serde_json::to_value(spec)?;
+    value["template"] = json!({
+        "labels": template.labels,
+        "volumes": template.volumes,
+        "containers": names(&template.containers),
+        "init_containers": names(&template.init_containers),
+    });
+    value["containers"] = json!({});
+    for (index, container) in template.all().enumerate() {
+        let Value::Object(mut fields) = serde_json::to_value(container)? else {
+            continue;
+        };
+        fields.remove("name");
+        fields.entry("probes").or_insert_with(|| json!({}));
+        fields.entry("hooks").or_insert_with(|| json!({}));
+        if index > 0 {
+            value["containers"][container.name.as_str()] = Value::Object(fields);
+            continue;
+        }
+        for (key, field) in fields {
+            value[if key == "spec" { "container" } else { key.as_str() }] = field;
+        }
+    }
+    Ok(value)
 }
 
 /// Removes the project mounts from the spec and describes them by source, so that their lines name the file.
@@ -169,14 +205,17 @@ mod tests {
     fn changed_project_file_is_named() {
         let shipping = |digit: &str| {
             let mut spec = ServiceSpec::default();
-            spec.container.project_mounts.push(gantry_model::spec::ProjectMount {
-                source: "./app.conf".to_string(),
-                delivery: Delivery::Copy {
-                    image: format!("sha256:{}", digit.repeat(64)),
-                    target: "/app.conf".to_string(),
-                    read_only: true,
-                },
-            });
+            spec.template.containers[0]
+                .spec
+                .project_mounts
+                .push(gantry_model::spec::ProjectMount {
+                    source: "./app.conf".to_string(),
+                    delivery: Delivery::Copy {
+                        image: format!("sha256:{}", digit.repeat(64)),
+                        target: "/app.conf".to_string(),
+                        read_only: true,
+                    },
+                });
             spec
         };
         assert_eq!(

@@ -78,7 +78,7 @@ pub fn scale(state: &State, env: &dyn Env, service: &Service, replicas: u32) -> 
 pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &ServiceEdit) -> Result<Decision, ApiError> {
     let mut spec = ServiceSpec::clone(&service.spec);
     if let Some(image) = &edit.image {
-        spec.container.image.clone_from(image);
+        spec.template.first_mut().spec.image.clone_from(image);
         images::pin(state, &mut spec, &service.object())?;
     }
     for entry in &edit.environment {
@@ -91,7 +91,11 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
             return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason)
                 .hint("use NAME=VALUE, or NAME to remove the variable"));
         }
-        spec.container.environment.insert(name.to_string(), value);
+        spec.template
+            .first_mut()
+            .spec
+            .environment
+            .insert(name.to_string(), value);
     }
     if let Some(update) = &edit.update {
         spec.update = update.clone().into();

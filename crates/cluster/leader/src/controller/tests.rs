@@ -30,7 +30,7 @@ pub(super) fn state() -> State {
         "status_since": 1, "joined_at": 1,
         "facts": { "os": "linux", "arch": "amd64", "kernel": "", "version": "", "cpu": 4000, "memory": ByteSize::mib(1024) },
     }));
-    let spec = serde_json::json!({ "mode": { "replicated": { "replicas": 1 } }, "container": { "image": "app:1" } });
+    let spec = serde_json::json!({ "mode": { "replicated": { "replicas": 1 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] } });
     let revision = serde_json::from_value(serde_json::json!({
         "service": ServiceId(5), "number": 1, "spec": spec, "created_at": 1, "cause": "apply",
     }));
@@ -142,8 +142,8 @@ fn backlog_hint_improves_packing() {
         let (cpu, mib) = if number < 20 { (750, 56) } else { (220, 192) };
         let mut spec = (*web.spec).clone();
         spec.mode = Mode::Replicated { replicas: 100 };
-        spec.resources.cpu_reservation = MilliCpu(cpu);
-        spec.resources.memory_reservation = ByteSize::mib(mib);
+        spec.template.containers[0].resources.cpu_reservation = MilliCpu(cpu);
+        spec.template.containers[0].resources.memory_reservation = ByteSize::mib(mib);
         let (id, spec) = (ServiceId(100 + number), std::sync::Arc::new(spec));
         let name = format!("s{number}").parse().expect("a name");
         let revision = RevisionRecord {
@@ -196,7 +196,7 @@ fn postponed_replicas_stay_in_the_backlog() {
     spec.mode = Mode::Replicated {
         replicas: OPS_PER_PASS as u32 + 7,
     };
-    spec.resources.cpu_reservation = MilliCpu(1);
+    spec.template.containers[0].resources.cpu_reservation = MilliCpu(1);
     let left = gantry_scheduler::Backlog::of(spec, 7);
     state.apply(2, 1, &Transaction::new(Timestamp(2), vec![Op::put(web)]));
     let mut controller = Controller::begin(1, state);
@@ -214,7 +214,7 @@ fn postponed_replicas_stay_in_the_backlog() {
 fn record_is_written_once_per_pass() {
     let service = |id: u64, more: serde_json::Value| -> Op {
         let spec = serde_json::json!({
-            "mode": { "replicated_job": { "completions": 1, "parallelism": 1 } }, "container": { "image": "app:1" },
+            "mode": { "replicated_job": { "completions": 1, "parallelism": 1 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] },
         });
         let mut service = serde_json::json!({
             "id": ServiceId(id), "namespace": "shop", "name": format!("s{id}"), "spec": spec, "revision": 1, "created_at": 1,
@@ -230,7 +230,7 @@ fn record_is_written_once_per_pass() {
         let mut state = state();
         let revision = serde_json::json!({
             "service": ServiceId(run), "number": 1, "created_at": 1, "cause": "apply",
-            "spec": { "mode": { "replicated_job": { "completions": 1, "parallelism": 1 } }, "container": { "image": "app:1" } },
+            "spec": { "mode": { "replicated_job": { "completions": 1, "parallelism": 1 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] } },
         });
         let replica = serde_json::json!({
             "id": ReplicaId(9), "service": ServiceId(run), "namespace": "shop", "service_name": format!("s{run}"),

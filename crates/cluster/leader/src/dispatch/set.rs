@@ -229,7 +229,7 @@ mod tests {
             .collect();
         let service: Service = from_value(json!({
             "id": ServiceId(id), "namespace": "a", "name": format!("s{id}"), "revision": 1, "networks": networks, "ports": ports,
-            "spec": { "mode": { "replicated": { "replicas": 1 } }, "container": { "image": "i" } },
+            "spec": { "mode": { "replicated": { "replicas": 1 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "i" } }] } },
             "created_at": 0, "updated_at": 0,
         }))
         .expect("a service");

@@ -102,7 +102,7 @@ fn claiming() -> [ServiceSpec; 3] {
         },
     ];
     for spec in &mut specs {
-        spec.container.read_only = true;
+        spec.template.containers[0].spec.read_only = true;
     }
     specs
 }
@@ -229,7 +229,7 @@ fn automatic_host_port_is_exclusive_and_stable() {
 
     cluster.apply(&application(&[("one", spec())]));
     let mut changed = on_host;
-    changed.container.read_only = true;
+    changed.template.containers[0].spec.read_only = true;
     cluster.apply(&application(&[("three", changed)]));
     assert_eq!(numbers(&cluster, "three"), all[2], "although lower ones are free");
     let back = admission::rollback(&cluster.state, &cluster.env, &cluster.service("three"), 1);
@@ -241,7 +241,10 @@ fn automatic_host_port_is_exclusive_and_stable() {
 fn user_can_roll_back_to_any_retained_revision() {
     let mut cluster = Cluster::new();
     for spec in claiming().into_iter().zip(["a", "b", "c"]).map(|(mut spec, step)| {
-        spec.container.environment.insert("STEP".into(), Some(step.into()));
+        spec.template.containers[0]
+            .spec
+            .environment
+            .insert("STEP".into(), Some(step.into()));
         spec
     }) {
         cluster.apply(&application(&[("one", spec)]));

@@ -28,10 +28,11 @@ fn sharing(replicas: u32, per_node: u32) -> Application {
     let mut db = spec();
     db.mode = Mode::Replicated { replicas };
     db.placement.max_replicas_per_node = per_node;
-    db.container
+    db.template.containers[0]
+        .spec
         .environment
         .insert("PER_NODE".to_string(), Some(per_node.to_string()));
-    db.container.mounts = vec![Mount {
+    db.template.containers[0].spec.mounts = vec![Mount {
         target: "/data".to_string(),
         read_only: false,
         kind: MountKind::Volume {

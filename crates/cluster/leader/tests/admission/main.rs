@@ -120,10 +120,11 @@ impl Cluster {
 
 fn spec() -> ServiceSpec {
     ServiceSpec {
-        container: ContainerSpec {
+        template: ContainerSpec {
             image: IMAGE.to_string(),
             ..ContainerSpec::default()
-        },
+        }
+        .into(),
         ..ServiceSpec::default()
     }
 }
@@ -148,7 +149,10 @@ fn canary() -> Cluster {
         steps: vec![step(10), step(50)],
     };
     cluster.apply(&application(&[("web", web.clone())]));
-    web.container.environment.insert("V".to_string(), Some("2".to_string()));
+    web.template.containers[0]
+        .spec
+        .environment
+        .insert("V".to_string(), Some("2".to_string()));
     assert_eq!(cluster.apply(&application(&[("web", web)])), ["web"]);
     cluster
 }
@@ -199,8 +203,8 @@ fn published_port_cannot_shadow_the_ingress() {
     assert!(admission::apply(&cluster.state, &cluster.env, &mixed, false).is_ok());
     // One service releases the port and the other gains its first rule.
     let mut silent = spec();
-    silent
-        .container
+    silent.template.containers[0]
+        .spec
         .environment
         .insert("V".to_string(), Some("2".to_string()));
     assert_eq!(
@@ -215,7 +219,7 @@ fn published_port_cannot_shadow_the_ingress() {
 fn external_volume_must_exist() {
     let mut cluster = Cluster::new();
     let mut db = spec();
-    db.container.mounts = vec![Mount {
+    db.template.containers[0].spec.mounts = vec![Mount {
         target: "/data".to_string(),
         read_only: false,
         kind: MountKind::Volume {
@@ -327,7 +331,8 @@ fn applying_a_service_whose_deletion_waits_for_a_down_node_names_the_node() {
         exclusive: true,
     });
     let volume = serde_json::json!({ "type": "volume", "target": "/data" });
-    db.container
+    db.template.containers[0]
+        .spec
         .mounts
         .push(serde_json::from_value(volume).expect("a mount"));
     assert!(db.is_pinned());
@@ -459,7 +464,10 @@ fn abort_rolls_back_to_source_revision() {
 fn superseding_update_rolls_back_to_last_complete_revision() {
     let mut cluster = canary();
     let mut web = ServiceSpec::clone(&cluster.service("web").spec);
-    web.container.environment.insert("V".to_string(), Some("3".to_string()));
+    web.template.containers[0]
+        .spec
+        .environment
+        .insert("V".to_string(), Some("3".to_string()));
     cluster.apply(&application(&[("web", web)]));
     let rollout = cluster.rollout("web");
     assert_eq!((rollout.from, rollout.to), (1, 3));
@@ -548,7 +556,7 @@ fn a_suspended_cron_job_keeps_its_revision() {
 
 fn token_user() -> ServiceSpec {
     let mut user = spec();
-    user.container.secrets.push(DataMount {
+    user.template.containers[0].spec.secrets.push(DataMount {
         source: name("token"),
         id: None,
         target: "/run/secrets/token".to_string(),
@@ -606,7 +614,10 @@ fn new_secret_version_rolls_out_to_unlisted_users() {
         .state
         .data_named(DataKind::Secret, &name("shop"), &name("token"));
     let web = cluster.service("web");
-    assert_eq!(web.spec.container.secrets[0].id, newest.map(|record| record.id));
+    assert_eq!(
+        web.spec.template.containers[0].spec.secrets[0].id,
+        newest.map(|record| record.id)
+    );
     assert!(web.rollout.is_some() && cluster.service("other").rollout.is_none());
     assert!(
         cluster.apply(&rotation).is_empty(),
@@ -659,7 +670,7 @@ fn certificate_is_renewed_in_place_when_due() {
     assert_eq!(cluster.service("web").revision, 1, "no replica is replaced");
 
     let mut next = ServiceSpec::clone(&cluster.service("web").spec);
-    next.container.read_only = true;
+    next.template.containers[0].spec.read_only = true;
     cluster.apply(&application(&[("web", next)]));
     let issued = certificate::store_issued(&cluster.state, &cluster.env, &first, b"third".into(), Timestamp(3_000));
     cluster.commit(&issued.expect("the service exists").transaction);

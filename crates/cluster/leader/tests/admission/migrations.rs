@@ -23,8 +23,8 @@ fn paused_migration() -> Cluster {
     };
     app.depends_on.insert(name("migrate"), dependency);
     cluster.apply(&application(&[("migrate", migrate.clone()), ("app", app.clone())]));
-    migrate
-        .container
+    migrate.template.containers[0]
+        .spec
         .environment
         .insert("RC".to_string(), Some("3".to_string()));
     cluster.apply(&application(&[("migrate", migrate), ("app", app)]));

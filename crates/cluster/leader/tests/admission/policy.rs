@@ -4,7 +4,7 @@ use gantry_leader::admission::policy::check_write;
 use gantry_model::object::{Replica, Slot};
 use gantry_model::resource::{NamespaceSpec, PodSecurityLevel, Quota, Resource, Spec};
 use gantry_model::spec::{
-    AuxiliaryContainer, AuxiliaryRole, Delivery, NamespaceMode, ProjectMount, Ulimit, User, UserNamespace,
+    Container, Delivery, ExecHook, Hook, NamespaceMode, ProjectMount, Ulimit, User, UserNamespace,
 };
 
 use super::*;
@@ -42,7 +42,7 @@ fn with(edit: impl FnOnce(&mut ServiceSpec)) -> ServiceSpec {
 }
 
 fn privileged() -> ServiceSpec {
-    with(|spec| spec.container.privileged = true)
+    with(|spec| spec.template.containers[0].spec.privileged = true)
 }
 
 fn mounting(volume: &str) -> ServiceSpec {
@@ -54,7 +54,7 @@ fn mounting(volume: &str) -> ServiceSpec {
         device: None,
     };
     with(|spec| {
-        spec.container.mounts.push(Mount {
+        spec.template.containers[0].spec.mounts.push(Mount {
             target: "/data".to_string(),
             read_only: false,
             kind,
@@ -74,29 +74,42 @@ fn assert_fails(result: Result<(), ApiError>, code: ErrorCode, text: &str) {
 
 #[test]
 fn baseline_rejects_host_access_unless_the_caller_is_exempt() {
-    let sidecar = AuxiliaryContainer {
+    let sidecar = Container {
         name: name("proxy"),
-        role: AuxiliaryRole::Sidecar,
-        container: privileged().container,
-        resources: Default::default(),
+        sidecar: true,
+        ..privileged().template.first().clone()
     };
+    let hook = Hook::Exec(ExecHook {
+        command: vec!["true".to_string()],
+        privileged: true,
+        ..ExecHook::default()
+    });
     for (spec, text) in [
         (privileged(), "privileged"),
         (
-            with(|spec| spec.auxiliary_containers.push(sidecar)),
+            with(|spec| spec.template.first_mut().hooks.pre_stop.push(hook)),
+            "privileged hook",
+        ),
+        (
+            with(|spec| spec.template.init_containers.push(sidecar)),
             "privileged in container proxy",
         ),
         (with(|spec| spec.host_network = true), "host network"),
         (
-            with(|spec| *spec.container.pid = NamespaceMode::Host),
+            with(|spec| *spec.template.containers[0].spec.pid = NamespaceMode::Host),
             "host PID namespace",
         ),
         (
-            with(|spec| spec.container.userns = UserNamespace::Node),
+            with(|spec| spec.template.containers[0].spec.userns = UserNamespace::Node),
             "host user namespace",
         ),
         (
-            with(|spec| spec.container.cap_add.push("cap_sys_admin".to_string())),
+            with(|spec| {
+                spec.template.containers[0]
+                    .spec
+                    .cap_add
+                    .push("cap_sys_admin".to_string())
+            }),
             "capability SYS_ADMIN",
         ),
         (with(|spec| spec.placement.priority = 1), "priority 1"),
@@ -113,7 +126,7 @@ fn baseline_rejects_host_access_unless_the_caller_is_exempt() {
 fn baseline_rejects_a_raised_nice_limit_but_not_memlock() {
     let limited = |name: &str, limit: i64| {
         with(|spec| {
-            spec.container.ulimits = [(
+            spec.template.containers[0].spec.ulimits = [(
                 name.to_string(),
                 Ulimit {
                     soft: limit,
@@ -147,12 +160,12 @@ fn configured_level_applies_to_admins() {
     assert_fails(cluster.write("web", spec(), ADMIN), ErrorCode::Denied, "non-root");
     cluster.write("old", scaled(0), ADMIN).expect("it adds no violation");
     let confined = with(|spec| {
-        spec.container.user = Some(Box::new(User {
+        spec.template.containers[0].spec.user = Some(Box::new(User {
             user: "1000".to_string(),
             group: None,
         }));
-        spec.container.no_new_privileges = true;
-        spec.container.cap_drop.push("ALL".to_string());
+        spec.template.containers[0].spec.no_new_privileges = true;
+        spec.template.containers[0].spec.cap_drop.push("ALL".to_string());
     });
     cluster.write("web", confined, EDITOR).expect("it meets the level");
 }
@@ -161,7 +174,7 @@ fn configured_level_applies_to_admins() {
 fn editor_can_only_delete_a_protected_service_without_volumes() {
     let mut cluster = Cluster::new();
     let mut agent = mounting("shop_data");
-    agent.container.privileged = true;
+    agent.template.containers[0].spec.privileged = true;
     cluster.write("agent", agent, ADMIN).expect("admins are exempt");
     assert_fails(
         cluster.write("agent", spec(), EDITOR),
@@ -196,7 +209,7 @@ fn volume_of_a_longer_namespace_is_rejected() {
         ..application(&[("web", spec())])
     });
     let seeding = with(|spec| {
-        spec.container.project_mounts.push(ProjectMount {
+        spec.template.containers[0].spec.project_mounts.push(ProjectMount {
             source: "./data".to_string(),
             delivery: Delivery::Seed {
                 image: format!("sha256:{}", "1".repeat(64)),
@@ -220,7 +233,7 @@ fn host_that_a_rollout_retains_belongs_to_its_namespace() {
         with(|spec| spec.ingress.push(IngressRule::new(host, path, Some(80))))
     };
     let mut cluster = Cluster::new();
-    let unrouted = with(|spec| spec.container.read_only = true);
+    let unrouted = with(|spec| spec.template.containers[0].spec.read_only = true);
     for spec in [routing("/login"), unrouted] {
         cluster.apply(&Application {
             namespace: name("bank"),
@@ -363,7 +376,7 @@ fn stopping_replicas_over_the_quota_block_new_ones() {
     };
     let changed = with(|spec| {
         spec.mode = Mode::Replicated { replicas: 1 };
-        spec.container.read_only = true;
+        spec.template.containers[0].spec.read_only = true;
     });
     cluster.commit(&stopping(1));
     cluster

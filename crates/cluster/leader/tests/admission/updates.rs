@@ -201,12 +201,13 @@ macro_rules! by_field {
 fn edits() -> Vec<(&'static str, Edit)> {
     by_field! {
         mode: [|s| s.mode = Mode::Replicated { replicas: 2 }, |s| s.mode = Mode::default()],
-        container: [
-            |s| s.container.hostname = Some("other".to_string()),
-            |s| s.container.healthcheck = Some(Box::new(gantry_model::spec::HealthCheck::inherit_from_image())),
+        template: [
+            |s| s.template.containers[0].spec.hostname = Some("other".to_string()),
+            |s| s.template.containers[0].spec.healthcheck = Some(Box::new(gantry_model::spec::HealthCheck::inherit_from_image())),
+            |s| s.template.init_containers = parsed!([{ "name": "log", "sidecar": true, "spec": { "image": IMAGE } }]),
+            |s| s.template.containers[0].resources.cpu_reservation = MilliCpu(100),
+            |s| s.template.labels = parsed!({ "tier": "front" }),
         ],
-        auxiliary_containers: [|s| s.auxiliary_containers = parsed!([{ "name": "log", "role": "sidecar", "container": { "image": IMAGE } }])],
-        resources: [|s| s.resources.cpu_reservation = MilliCpu(100)],
         placement: [|s| s.placement.max_replicas_per_node = 4, |s| s.placement.priority = 1],
         restart: [|s| s.restart.max_attempts = Some(3)],
         update: [|s| s.update.parallelism = 0, |s| s.update.parallelism = 2],
@@ -271,8 +272,8 @@ fn no_spec_change_drops_a_request() {
         for (row, (field, edit)) in edits().into_iter().enumerate() {
             let mut changed = base(replicas);
             edit(&mut changed);
-            changed
-                .container
+            changed.template.containers[0]
+                .spec
                 .environment
                 .insert("V".to_string(), Some("2".to_string()));
             if replicas == 1 && needs_two_replicas(&changed) {
@@ -338,7 +339,7 @@ fn another_service_can_take_over_a_retained_route() {
     let mut site = Site::new(&base(1));
     let mut web = base(1);
     let ingress = std::mem::take(&mut web.ingress);
-    web.container.hostname = Some("other".to_string());
+    web.template.containers[0].spec.hostname = Some("other".to_string());
     site.cluster.apply(&application(&[("web", web)]));
     assert!(site.assignment().ingress.is_some());
     site.cluster

@@ -23,8 +23,8 @@ impl Fixture {
     fn new(replicas: u32, autoscale: Autoscale) -> Self {
         let (mut world, _) = World::with_nodes(3);
         let mut spec = replicated(replicas);
-        spec.resources.cpu_reservation = MilliCpu(100);
-        spec.resources.memory_reservation = ByteSize::mib(64);
+        spec.template.containers[0].resources.cpu_reservation = MilliCpu(100);
+        spec.template.containers[0].resources.memory_reservation = ByteSize::mib(64);
         spec.autoscale = Some(Box::new(autoscale));
         let service = world.apply_spec("web", spec);
         world.rounds(6);

@@ -19,7 +19,7 @@ use crate::world::users::replicated;
 fn with_data(replicas: u32, volumes: VolumeRule) -> ServiceSpec {
     let mut spec = replicated(replicas);
     spec.placement.volumes = volumes;
-    spec.container.mounts.push(volume("data"));
+    spec.template.containers[0].spec.mounts.push(volume("data"));
     spec
 }
 
@@ -39,7 +39,10 @@ fn volume(name: &str) -> Mount {
 
 fn mounting(replicas: u32, volumes: &[&str]) -> ServiceSpec {
     let mut spec = replicated(replicas);
-    spec.container.mounts.extend(volumes.iter().copied().map(volume));
+    spec.template.containers[0]
+        .spec
+        .mounts
+        .extend(volumes.iter().copied().map(volume));
     spec
 }
 
@@ -103,7 +106,7 @@ fn recreated_service_is_placed_with_its_volumes() {
     }
     for (name, expected) in [("shop_data", [2, 2]), ("shop_own.{{.Task.Slot}}", [3, 1])] {
         let mut spec = with_data(3, VolumeRule::Prefer);
-        if let MountKind::Volume { node_name, .. } = &mut spec.container.mounts[0].kind {
+        if let MountKind::Volume { node_name, .. } = &mut spec.template.containers[0].spec.mounts[0].kind {
             *node_name = Some(name.to_string());
         }
         let id = world.apply_spec("db", spec);
@@ -126,7 +129,7 @@ fn global_service_is_not_pinned_to_the_node_with_data() {
     });
     let mut spec = with_data(1, VolumeRule::Stay);
     spec.mode = Mode::Global;
-    if let MountKind::Volume { node_name, .. } = &mut spec.container.mounts[0].kind {
+    if let MountKind::Volume { node_name, .. } = &mut spec.template.containers[0].spec.mounts[0].kind {
         *node_name = Some("shop_data".to_string());
     }
     let id = world.apply_spec("db", spec);
@@ -198,7 +201,7 @@ fn ordered_slots_restart_in_order_after_scale_in() {
 fn network_volume_does_not_pin() {
     let (mut world, _) = World::with_nodes(2);
     let mut spec = with_data(1, VolumeRule::Stay);
-    let MountKind::Volume { device, .. } = &mut spec.container.mounts[0].kind else {
+    let MountKind::Volume { device, .. } = &mut spec.template.containers[0].spec.mounts[0].kind else {
         panic!("a volume");
     };
     *device = Some(Box::new(VolumeDevice {
@@ -620,7 +623,7 @@ fn declared_volume_does_not_override_constraints() {
 fn a_written_host_path_whose_users_may_be_on_different_nodes_is_a_warning() {
     let binding = |source: &str, read_only: bool, node: Option<&str>| {
         let mut spec = replicated(1);
-        spec.container.mounts.push(Mount {
+        spec.template.containers[0].spec.mounts.push(Mount {
             target: "/uploads".to_string(),
             read_only,
             kind: MountKind::Bind {
@@ -688,7 +691,7 @@ fn project_directory_on_a_removed_node_is_explained_without_its_constraint() {
         spec.placement
             .constraints
             .push(format!("node.id=={node}").parse().expect("a constraint"));
-        spec.container.project_mounts.push(ProjectMount {
+        spec.template.containers[0].spec.project_mounts.push(ProjectMount {
             source: "./data".to_string(),
             delivery: Delivery::Bind { node, path },
         });

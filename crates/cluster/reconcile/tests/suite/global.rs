@@ -85,7 +85,7 @@ fn only_nodes_matching_constraints_get_a_replica() {
 fn old_replica_stops_first_if_successor_does_not_fit() {
     let (mut world, _) = World::with_nodes(3);
     let mut spec = plain(Mode::Global);
-    spec.resources.cpu_reservation = MilliCpu(2_500);
+    spec.template.containers[0].resources.cpu_reservation = MilliCpu(2_500);
     spec.update.order = UpdateOrder::StartFirst;
     let id = world.apply_spec("agent", spec.clone());
     world.rounds(6);
@@ -109,7 +109,7 @@ fn pending_replica_is_evaluated_only_against_its_node() {
     };
     let small = world.join("small", &small);
     let mut spec = plain(Mode::Global);
-    spec.resources.cpu_reservation = MilliCpu(500);
+    spec.template.containers[0].resources.cpu_reservation = MilliCpu(500);
     let id = world.apply_spec("agent", spec);
     world.rounds(6);
     let pending = world

@@ -11,7 +11,7 @@ use crate::world::users::replicated;
 
 fn with_file(content: &str) -> ServiceSpec {
     let mut spec = replicated(1);
-    spec.container.project_mounts.push(ProjectMount {
+    spec.template.containers[0].spec.project_mounts.push(ProjectMount {
         source: "./db.sqlite".to_string(),
         delivery: Delivery::Copy {
             image: format!("sha256:{}", content.repeat(64)),

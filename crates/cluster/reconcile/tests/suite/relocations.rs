@@ -20,7 +20,7 @@ fn relocate(world: &mut World, replica: &Replica) {
 /// Creates a service with one replica and requests its relocation.
 fn moving(world: &mut World, memory: ByteSize) -> (ServiceId, Replica, NodeId) {
     let mut spec = replicated(1);
-    spec.resources.memory_reservation = memory;
+    spec.template.containers[0].resources.memory_reservation = memory;
     let id = world.apply_spec("web", spec);
     world.rounds(6);
     let old = world.endpoints(id)[0].clone();

@@ -88,7 +88,7 @@ fn an_update_that_also_scales_in_keeps_serving() {
 fn sized(replicas: u32, cpu: u64) -> ServiceSpec {
     let mut spec = replicated(replicas);
     spec.expose = vec!["80".to_string()].into();
-    spec.resources.cpu_reservation = MilliCpu(cpu);
+    spec.template.containers[0].resources.cpu_reservation = MilliCpu(cpu);
     spec
 }
 

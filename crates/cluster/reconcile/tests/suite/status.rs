@@ -36,7 +36,7 @@ fn old_replicas_count_as_ready_during_a_rollout() {
     let id = world.apply_spec("web", replicated(3));
     world.rounds(6);
     let mut spec = replicated(3);
-    spec.container.image = "web:next".to_string();
+    spec.template.containers[0].spec.image = "web:next".to_string();
     world.apply_spec("web", spec);
     assert_eq!(converged(&world.state, id).message, "3 of 3 ready (0 new, 3 old)");
 }
@@ -56,7 +56,7 @@ fn replica_on_a_down_node_is_unknown() {
 fn replicas_with_the_same_reason_share_one_line() {
     let (mut world, _) = World::with_nodes(2);
     let mut spec = replicated(50);
-    spec.resources.memory_reservation = gantry_model::ByteSize::mib(8192);
+    spec.template.containers[0].resources.memory_reservation = gantry_model::ByteSize::mib(8192);
     let id = world.apply_spec("big", spec);
     world.rounds(2);
     let diagnosis = explain(&world.state, Target::Service(id)).expect("it exists");
@@ -71,7 +71,7 @@ fn replicas_with_the_same_reason_share_one_line() {
 fn unschedulable_replica_reports_its_shortfall() {
     let (mut world, _) = World::with_nodes(2);
     let mut spec = replicated(1);
-    spec.resources.memory_reservation = gantry_model::ByteSize::mib(8192);
+    spec.template.containers[0].resources.memory_reservation = gantry_model::ByteSize::mib(8192);
     let id = world.apply_spec("big", spec);
     world.rounds(2);
     let diagnosis = explain(&world.state, Target::Service(id)).expect("it exists");

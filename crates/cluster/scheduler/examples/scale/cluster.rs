@@ -6,7 +6,7 @@ use std::sync::Arc;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Availability, Node, NodeFacts, NodeStatus, Slot};
 use gantry_model::spec::{
-    ContainerSpec, EndpointMode, Mode, Placement, Resources, RestartPolicy, ServiceSpec, UpdateConfig,
+    Container, EndpointMode, Mode, Placement, Resources, RestartPolicy, ServiceSpec, UpdateConfig,
 };
 use gantry_model::{ByteSize, MilliCpu, Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{Request, SchedulerCache};
@@ -92,12 +92,15 @@ pub fn spec(replicas: u64, cpu: u64, mib: u64) -> ServiceSpec {
         mode: Mode::Replicated {
             replicas: replicas as u32,
         },
-        container: ContainerSpec::default(),
-        resources: Resources {
-            cpu_reservation: MilliCpu(cpu),
-            memory_reservation: ByteSize::mib(mib),
-            ..Resources::default()
-        },
+        template: Container {
+            resources: Resources {
+                cpu_reservation: MilliCpu(cpu),
+                memory_reservation: ByteSize::mib(mib),
+                ..Resources::default()
+            },
+            ..Container::default()
+        }
+        .into(),
         placement: Placement::default().into(),
         restart: RestartPolicy::default().into(),
         update: UpdateConfig::default().into(),

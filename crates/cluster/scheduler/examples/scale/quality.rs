@@ -100,8 +100,8 @@ fn used(batches: &[Vec<Request>], mut waiting: Backlog, cpu: MilliCpu, memory: B
 /// A lower bound on the node count: the total of each resource divided by one node's capacity.
 fn lower_bound(all: &[Request], cpu: MilliCpu, memory: ByteSize) -> u64 {
     let sum = |size: fn(&Request) -> u64| -> u64 { all.iter().map(size).sum() };
-    let by_cpu = sum(|one| one.spec.resources.cpu_reservation.0).div_ceil(cpu.0);
-    let by_memory = sum(|one| one.spec.resources.memory_reservation.0).div_ceil(memory.0);
+    let by_cpu = sum(|one| one.spec.template.containers[0].resources.cpu_reservation.0).div_ceil(cpu.0);
+    let by_memory = sum(|one| one.spec.template.containers[0].resources.memory_reservation.0).div_ceil(memory.0);
     by_cpu.max(by_memory)
 }
 
@@ -111,8 +111,8 @@ fn first_fit_decreasing(all: &[Request], cpu: MilliCpu, memory: ByteSize) -> u64
         .iter()
         .map(|one| {
             (
-                one.spec.resources.cpu_reservation.0,
-                one.spec.resources.memory_reservation.0,
+                one.spec.template.containers[0].resources.cpu_reservation.0,
+                one.spec.template.containers[0].resources.memory_reservation.0,
             )
         })
         .collect();

@@ -12,7 +12,7 @@ fn incremental_updates_match_a_rebuild() {
     let mut state = State::default();
     let mut cache = SchedulerCache::default();
     let mut wants = spec();
-    wants.resources.cpu_reservation = gantry_model::MilliCpu(500);
+    wants.template.containers[0].resources.cpu_reservation = gantry_model::MilliCpu(500);
     wants.ports.push(host_port(8080));
     let ended = Observed {
         phase: Phase::Failed,

@@ -89,25 +89,25 @@ fn each_filter_reports_its_reason() {
         ),
         (
             with_node(|_| ()),
-            spec_with(|spec| spec.resources.cpu_reservation = MilliCpu(4500)),
+            spec_with(|spec| spec.template.containers[0].resources.cpu_reservation = MilliCpu(4500)),
             "cpu",
             "needs 4.5 cores, 4 free",
         ),
         (
             with_node(|_| ()),
-            spec_with(|spec| spec.resources.memory_reservation = ByteSize::mib(5120)),
+            spec_with(|spec| spec.template.containers[0].resources.memory_reservation = ByteSize::mib(5120)),
             "memory",
             "needs 5 GiB, 4 GiB free",
         ),
         (
             with_node(|one| one.facts.generic = vec![gpus(1)]),
-            spec_with(|spec| spec.resources.generic_reservations = vec![gpus(2)]),
+            spec_with(|spec| spec.template.containers[0].resources.generic_reservations = vec![gpus(2)]),
             "generic_resource",
             "needs 2 gpu, 1 free",
         ),
         (
             with_node(|one| one.facts.generic = vec![disk(5)]),
-            spec_with(|spec| spec.resources.generic_reservations = vec![disk(8)]),
+            spec_with(|spec| spec.template.containers[0].resources.generic_reservations = vec![disk(8)]),
             "generic_resource",
             "needs 8 GiB of disk, 5 GiB free",
         ),
@@ -118,7 +118,7 @@ fn each_filter_reports_its_reason() {
                 one.labels
                     .extend(labels.map(|(key, value)| (key.to_string(), value.to_string())));
             }),
-            spec_with(|spec| spec.resources.generic_reservations = vec![disk(8)]),
+            spec_with(|spec| spec.template.containers[0].resources.generic_reservations = vec![disk(8)]),
             "generic_resource",
             "needs 8 GiB of disk, 7 GiB free",
         ),
@@ -126,14 +126,14 @@ fn each_filter_reports_its_reason() {
             with_node(|one| one.facts.devices = Some(vec!["a.com/gpu=0".into(), "a.com/gpu=all".into()])),
             spec_with(|spec| {
                 let kind = "a.com/gpu".into();
-                spec.resources.generic_reservations = vec![GenericResource { kind, value: 2 }];
+                spec.template.containers[0].resources.generic_reservations = vec![GenericResource { kind, value: 2 }];
             }),
             "generic_resource",
             "needs 2 a.com/gpu, 1 free",
         ),
         (
             with_node(|one| one.facts.devices = Some(vec!["a.com/gpu=0".into()])),
-            spec_with(|spec| spec.container.cdi_devices = vec!["a.com/gpu=1".into()]),
+            spec_with(|spec| spec.template.containers[0].spec.cdi_devices = vec!["a.com/gpu=1".into()]),
             "device",
             "has no device a.com/gpu=1",
         ),
@@ -215,7 +215,7 @@ fn known_image_platform_must_match() {
             manifest: gantry_model::object::ManifestMetadata::default(),
         })
     };
-    let wants = spec_with(|spec| spec.container.image_digest = Some("sha256:a".to_string()));
+    let wants = spec_with(|spec| spec.template.containers[0].spec.image_digest = Some("sha256:a".to_string()));
     assert_eq!(
         rejection(build_cache(vec![Object::from(node(1)), image("linux/amd64")]), &wants),
         None
@@ -238,7 +238,7 @@ fn failures_are_aggregated_with_the_closest_node() {
     medium.facts.memory = ByteSize::mib(120);
     let mut drained = node(3);
     drained.availability = Availability::Drain;
-    let wants = spec_with(|spec| spec.resources.memory_reservation = ByteSize::mib(512));
+    let wants = spec_with(|spec| spec.template.containers[0].resources.memory_reservation = ByteSize::mib(512));
     let decisions = cache_of(vec![small, medium, drained]).place(&[request(1, 9, &wants)], NOW);
     let why = decisions[0].result.as_ref().expect_err("nothing fits");
     let expected = "no suitable node: 2 nodes lack memory (closest: n2 lacks 392 MiB of 512 MiB), 1 node is drained";
@@ -337,7 +337,8 @@ fn system_reservations_and_overcommit_change_capacity() {
             one.labels.insert(key, value);
         })
     };
-    let cores = |cores| spec_with(|spec| spec.resources.cpu_reservation = MilliCpu::cores(cores));
+    let cores =
+        |cores| spec_with(|spec| spec.template.containers[0].resources.cpu_reservation = MilliCpu::cores(cores));
     assert_eq!(rejection(labelled("gantry.overcommit.cpu", "1.5"), &cores(6)), None);
     let refused = |reason: &str| Some(("cpu".to_string(), reason.to_string()));
     assert_eq!(

@@ -16,8 +16,8 @@ use crate::support::{NOW, host_port, labelled, node, put, replica, request, revi
 fn sized(milli: u64, priority: i32) -> ServiceSpec {
     let mut spec = spec();
     spec.mode = Mode::Replicated { replicas: 4 };
-    spec.resources.cpu_reservation = MilliCpu(milli);
-    spec.resources.memory_reservation = ByteSize::mib(64);
+    spec.template.containers[0].resources.cpu_reservation = MilliCpu(milli);
+    spec.template.containers[0].resources.memory_reservation = ByteSize::mib(64);
     spec.placement.priority = priority;
     spec
 }
@@ -262,8 +262,8 @@ fn any_running() -> impl Strategy<Value = Vec<(u64, u64, ServiceSpec)>> {
             spec.placement.max_unavailable = (number == 1).then_some(Amount::Count(1));
             spec.mode = Mode::Replicated { replicas: 1 };
             let room = free.get_mut(&at).expect("a node");
-            if *room >= spec.resources.cpu_reservation.0 {
-                *room -= spec.resources.cpu_reservation.0;
+            if *room >= spec.template.containers[0].resources.cpu_reservation.0 {
+                *room -= spec.template.containers[0].resources.cpu_reservation.0;
                 running.push((at, number, spec));
             }
         }

@@ -43,10 +43,13 @@ fn any_spec() -> impl proptest::strategy::Strategy<Value = ServiceSpec> {
     let plain = size.prop_map(|(halves, sizes, most, zone, port, rare)| {
         let mut spec = spec();
         match rare {
-            0 => spec.resources.generic_reservations.push(GenericResource {
-                kind: "gpu".into(),
-                value: 1,
-            }),
+            0 => spec.template.containers[0]
+                .resources
+                .generic_reservations
+                .push(GenericResource {
+                    kind: "gpu".into(),
+                    value: 1,
+                }),
             1 => spec.placement.tolerations.push(Toleration {
                 key: None,
                 value: None,
@@ -54,8 +57,8 @@ fn any_spec() -> impl proptest::strategy::Strategy<Value = ServiceSpec> {
             }),
             _ => {}
         }
-        spec.resources.cpu_reservation = MilliCpu(halves * 500);
-        spec.resources.memory_reservation = ByteSize::mib(sizes * 128);
+        spec.template.containers[0].resources.cpu_reservation = MilliCpu(halves * 500);
+        spec.template.containers[0].resources.memory_reservation = ByteSize::mib(sizes * 128);
         spec.placement.max_replicas_per_node = most;
         let zone = ["node.labels.zone==a", "node.labels.zone!=a"].get(zone as usize);
         spec.placement
@@ -168,8 +171,8 @@ fn check_allocations(nodes: &[Node], requests: &[Request], decisions: &[Decision
             .find(|node| node.id == placed.node)
             .expect("a node of the cluster");
         let on = given.entry(node.id).or_default();
-        on.cpu += request.spec.resources.cpu_reservation.0;
-        on.memory += request.spec.resources.memory_reservation.0;
+        on.cpu += request.spec.template.containers[0].resources.cpu_reservation.0;
+        on.memory += request.spec.template.containers[0].resources.memory_reservation.0;
         on.gpus += request.spec.reserved_generic().values().sum::<u64>();
         prop_assert!(on.gpus <= node.facts.generic[0].value, "devices are overcommitted");
         prop_assert!(node.taints().is_empty() || !request.spec.placement.tolerations.is_empty());

@@ -54,7 +54,7 @@ fn moves_from_node_with_two_replicas_to_empty_node() {
     let mut full = nodes();
     full[2].facts.cpu = MilliCpu(100);
     let mut wants = spec();
-    wants.resources.cpu_reservation = MilliCpu(200);
+    wants.template.containers[0].resources.cpu_reservation = MilliCpu(200);
     assert_eq!(
         target(&state(full, &wants, &[1, 1, 2]), Rebalance::Aggressive),
         None,
@@ -123,7 +123,7 @@ fn only_aggressive_mode_considers_affinity_and_load() {
         "moving the only replica gains nothing"
     );
     let mut reserves = spec();
-    reserves.resources.memory_reservation = ByteSize::mib(512);
+    reserves.template.containers[0].resources.memory_reservation = ByteSize::mib(512);
     assert_eq!(
         target(&loaded(&reserves, 3), Rebalance::Aggressive),
         None,

@@ -23,8 +23,8 @@ fn count(nodes: &[u64], node: u64) -> usize {
 
 fn reserving(milli: u64, mib: u64) -> ServiceSpec {
     let mut spec = spec();
-    spec.resources.cpu_reservation = MilliCpu(milli);
-    spec.resources.memory_reservation = ByteSize::mib(mib);
+    spec.template.containers[0].resources.cpu_reservation = MilliCpu(milli);
+    spec.template.containers[0].resources.memory_reservation = ByteSize::mib(mib);
     spec
 }
 
@@ -249,7 +249,7 @@ fn batch_packs_complementary_shapes_together() {
 fn image_locality_breaks_ties() {
     let digest = format!("sha256:{}", "1".repeat(64));
     for mut spec in [spec(), reserving(100, 64)] {
-        spec.container.image_digest = Some(digest.clone());
+        spec.template.containers[0].spec.image_digest = Some(digest.clone());
         let image = ImageRecord {
             digest: digest.clone(),
             nodes: [NodeId(2)].into(),

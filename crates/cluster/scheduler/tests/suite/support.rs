@@ -7,7 +7,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Availability, Node, NodeFacts, NodeStatus, Replica, RevisionRecord, Service, Slot};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{
-    ContainerSpec, EndpointMode, Mode, Placement, PortMode, PortSpec, Protocol, Resources, RestartPolicy, ServiceSpec,
+    ContainerSpec, EndpointMode, Mode, Placement, PortMode, PortSpec, Protocol, RestartPolicy, ServiceSpec,
     UpdateConfig,
 };
 use gantry_model::{ByteSize, MilliCpu, Name, NodeId, ReplicaId, ServiceId, Timestamp};
@@ -23,8 +23,7 @@ pub fn name(text: &str) -> Name {
 pub fn spec() -> ServiceSpec {
     ServiceSpec {
         mode: Mode::Replicated { replicas: 1 },
-        container: ContainerSpec::default(),
-        resources: Resources::default(),
+        template: ContainerSpec::default().into(),
         placement: Placement::default().into(),
         restart: RestartPolicy::default().into(),
         update: UpdateConfig::default().into(),

@@ -14,7 +14,7 @@ fn state(running: &[(u64, u64, u64)]) -> State {
     let mut objects: Vec<Object> = (1..=3).map(|number| Object::from(node(number))).collect();
     for (id, (at, number, milli)) in (1..).zip(running) {
         let mut wants = spec();
-        wants.resources.cpu_reservation = MilliCpu(*milli);
+        wants.template.containers[0].resources.cpu_reservation = MilliCpu(*milli);
         objects.push(service(*number, &format!("s{number}"), &wants));
         objects.push(revision(*number, 1, &wants));
         objects.push(Object::Replica(replica(id, *number, &node(*at), Phase::Running)));
@@ -28,8 +28,8 @@ fn headroom_counts_until_nothing_fits() {
     let state = state(&[(1, 10, 3000)]);
     let cache = SchedulerCache::from_state(&state);
     let mut wants = spec();
-    wants.resources.cpu_reservation = MilliCpu(1500);
-    wants.resources.memory_reservation = ByteSize::mib(64);
+    wants.template.containers[0].resources.cpu_reservation = MilliCpu(1500);
+    wants.template.containers[0].resources.memory_reservation = ByteSize::mib(64);
     let like = request(900, 900, &wants);
     let found = cache.headroom(&like, 100, NOW);
     assert_eq!(found.more, 4, "two on each of the free nodes");
@@ -67,7 +67,7 @@ fn node_removal_reschedules_replicas_that_fit() {
 fn pinned_replica_is_unschedulable_after_node_removal() {
     let mut wants = spec();
     wants.placement.volumes = VolumeRule::Stay;
-    wants.container.mounts = vec![Mount {
+    wants.template.containers[0].spec.mounts = vec![Mount {
         target: "/data".to_string(),
         read_only: false,
         kind: MountKind::Volume {
@@ -96,7 +96,7 @@ fn nodes_are_sorted_by_shortfall() {
     drained.availability = gantry_model::object::Availability::Drain;
     write(&mut state, vec![put(Object::from(drained)), put(Object::from(node(4)))]);
     let mut wants = spec();
-    wants.resources.cpu_reservation = MilliCpu(1500);
+    wants.template.containers[0].resources.cpu_reservation = MilliCpu(1500);
     let verdicts = SchedulerCache::from_state(&state).evaluate_nodes(&request(900, 900, &wants), NOW);
     let shown: Vec<(u64, &str)> = verdicts
         .iter()

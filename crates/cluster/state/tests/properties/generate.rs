@@ -352,13 +352,13 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
         };
         let spec = Arc::new(ServiceSpec {
             mode: Mode::Replicated { replicas },
-            container: ContainerSpec {
+            template: ContainerSpec {
                 image: format!("image:{id}"),
                 image_digest: Some(format!("sha256:{}", replicas % 3)),
                 environment: [("KEY".to_string(), None)].into(),
                 ..ContainerSpec::default()
-            },
-            resources: Default::default(),
+            }
+            .into(),
             placement: Placement::default().into(),
             restart: RestartPolicy::default().into(),
             update: UpdateConfig::default().into(),

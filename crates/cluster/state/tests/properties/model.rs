@@ -110,12 +110,12 @@ fn check_counts(state: &State) -> Result<(), TestCaseError> {
     );
     let run: BTreeSet<_> = state
         .services()
-        .flat_map(|one| &one.spec.container.image_digest)
+        .flat_map(|one| &one.spec.template.containers[0].spec.image_digest)
         .collect();
     prop_assert!(state.images_of_services().eq(run));
     let kept: BTreeSet<_> = state
         .revisions()
-        .flat_map(|one| &one.spec.container.image_digest)
+        .flat_map(|one| &one.spec.template.containers[0].spec.image_digest)
         .collect();
     prop_assert!(state.images_of_revisions().eq(kept));
     Ok(())

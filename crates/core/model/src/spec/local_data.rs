@@ -210,7 +210,7 @@ mod tests {
 
     fn spec(replicas: u32, mount: Value) -> ServiceSpec {
         let container = json!({ "image": "app:1", "mounts": [mount] });
-        from_value(json!({ "mode": { "replicated": { "replicas": replicas } }, "container": container }))
+        from_value(json!({ "mode": { "replicated": { "replicas": replicas } }, "template": { "containers": [{ "name": "main", "spec": container }] } }))
             .expect("a valid spec")
     }
 

@@ -2,7 +2,6 @@
 
 mod application;
 mod autoscale;
-mod auxiliary;
 mod balance;
 mod build;
 mod build_cache;
@@ -17,16 +16,17 @@ mod mount;
 mod placement;
 mod policy;
 mod port;
+mod probe;
 mod project_mount;
 mod provenance;
 mod restart;
 mod rollout;
 mod service;
 mod stateful;
+mod template;
 
 pub use application::{Application, DataKind, DataSpec, NetworkSpec, VolumeSpec};
 pub use autoscale::{Autoscale, ScaleTarget, ScheduledBounds, Usage};
-pub use auxiliary::{AuxiliaryContainer, AuxiliaryRole};
 pub use balance::Balance;
 pub use build::{BuildSecret, BuildSpec};
 pub use build_cache::{BuildCache, BuildCacheError};
@@ -48,6 +48,7 @@ pub use placement::{
 };
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
 pub use port::{PORT_AUTO_MAX, PORT_AUTO_MIN, PortMode, PortSpec, Protocol};
+pub use probe::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes};
 pub use project_mount::{Delivery, PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX, ProjectMount};
 pub use provenance::{Provenance, ProvenanceError};
 pub use restart::{RestartCondition, RestartPolicy};
@@ -57,3 +58,4 @@ pub use service::{
     Resources, ServiceSpec, SwapLimit,
 };
 pub use stateful::{StartOrder, Stateful};
+pub use template::{Container, ReplicaTemplate, SharedMount, SharedVolume};

@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Autoscale, AuxiliaryContainer, AuxiliaryRole, Balance, ContainerSpec, CronSpec, IngressRule, JobSpec,
-    NamespaceMode, Placement, PolicyRule, PortMode, PortSpec, RestartPolicy, Stateful, UpdateConfig,
+    Autoscale, Balance, ContainerSpec, CronSpec, IngressRule, JobSpec, NamespaceMode, Placement, PolicyRule, PortMode,
+    PortSpec, ReplicaTemplate, RestartPolicy, Stateful, UpdateConfig,
 };
 use crate::boxed_or_default::static_default;
 use crate::net::Ipv4Net;
@@ -19,13 +19,7 @@ pub struct ServiceSpec {
     /// Replicated, global or a job.
     pub mode: Mode,
     /// What each replica runs.
-    pub container: ContainerSpec,
-    /// Auxiliary containers of each replica: init containers first, in order, then sidecars.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub auxiliary_containers: Vec<AuxiliaryContainer>,
-    /// Reservations and limits of the main container; see [`Self::reserved`] for the whole replica.
-    #[serde(default)]
-    pub resources: Resources,
+    pub template: ReplicaTemplate,
     /// Where replicas may and should run.
     #[serde(default)]
     pub placement: BoxedOrDefault<Placement>,
@@ -95,18 +89,18 @@ pub struct ServiceSpec {
 static_default!(BlockIo, JobSpec, NamespaceMode, Placement, RestartPolicy, UpdateConfig);
 static_default!(Vec<super::ProjectMount>, Vec<String>);
 
-// With the `Arc` reference counts, a spec fills a 1,280-byte allocation. Large, rarely set fields are boxed.
-const _: () = assert!(size_of::<ServiceSpec>() <= 1264);
+// Large, rarely set fields are boxed, so that a spec with one container stays small.
+const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1408);
 
 impl ServiceSpec {
-    /// Iterates over all containers of a replica, starting with the main container.
+    /// Iterates over all containers of a replica, init containers last.
     pub fn containers(&self) -> impl Iterator<Item = &ContainerSpec> {
-        std::iter::once(&self.container).chain(self.auxiliary_containers.iter().map(|one| &one.container))
+        self.template.all().map(|one| &one.spec)
     }
 
     /// Iterates mutably over all containers of a replica.
     pub fn containers_mut(&mut self) -> impl Iterator<Item = &mut ContainerSpec> {
-        std::iter::once(&mut self.container).chain(self.auxiliary_containers.iter_mut().map(|one| &mut one.container))
+        self.template.all_mut().map(|one| &mut one.spec)
     }
 
     /// Returns the config and secret versions that the containers mount.
@@ -115,43 +109,27 @@ impl ServiceSpec {
         mounts.filter_map(|mount| mount.id)
     }
 
-    /// Returns the CPU and memory that a whole replica reserves: the sum over the containers that run concurrently, or
-    /// an init container's reservation if that is larger, since init containers run first.
+    /// Returns the CPU and memory that a whole replica reserves; see [`ReplicaTemplate::peak`].
     #[must_use]
     pub fn reserved(&self) -> (MilliCpu, ByteSize) {
-        let (mut cpu, mut memory) = (self.resources.cpu_reservation, self.resources.memory_reservation);
-        let (init, concurrent): (Vec<&AuxiliaryContainer>, Vec<&AuxiliaryContainer>) = self
-            .auxiliary_containers
-            .iter()
-            .partition(|one| one.role == AuxiliaryRole::Init);
-        for one in concurrent {
-            cpu += one.resources.cpu_reservation;
-            memory += one.resources.memory_reservation;
-        }
-        init.into_iter().fold((cpu, memory), |(cpu, memory), one| {
-            let own = &one.resources;
-            (cpu.max(own.cpu_reservation), memory.max(own.memory_reservation))
-        })
+        (
+            MilliCpu(self.template.peak(|one| one.cpu_reservation.0)),
+            ByteSize(self.template.peak(|one| one.memory_reservation.0)),
+        )
     }
 
     /// Returns the generic resources that a whole replica reserves, by kind, computed likewise.
     #[must_use]
     pub fn reserved_generic(&self) -> BTreeMap<&str, u64> {
-        let of = |init: bool| {
-            let auxiliary_containers = self
-                .auxiliary_containers
-                .iter()
-                .filter(move |one| (one.role == AuxiliaryRole::Init) == init);
-            auxiliary_containers.flat_map(|one| &one.resources.generic_reservations)
+        let peak = |kind: &str| {
+            self.template.peak(|resources| {
+                let of_kind = resources.generic_reservations.iter().filter(|one| one.kind == kind);
+                of_kind.map(|one| one.value).fold(0, u64::saturating_add)
+            })
         };
         let mut all: BTreeMap<&str, u64> = BTreeMap::new();
-        for one in self.resources.generic_reservations.iter().chain(of(false)) {
-            let sum = all.entry(&one.kind).or_default();
-            *sum = sum.saturating_add(one.value);
-        }
-        for one in of(true) {
-            let max = all.entry(&one.kind).or_default();
-            *max = one.value.max(*max);
+        for one in self.template.all().flat_map(|one| &one.resources.generic_reservations) {
+            all.entry(&one.kind).or_insert_with(|| peak(&one.kind));
         }
         all
     }
@@ -180,9 +158,7 @@ impl ServiceSpec {
                 .map(|attachment| (attachment.network.clone(), attachment.ipv6))
                 .collect()
         };
-        self.container != other.container
-            || self.auxiliary_containers != other.auxiliary_containers
-            || self.resources != other.resources
+        self.template != other.template
             || self.restart != other.restart
             // A container is bound to its node's lease when it starts.
             || self.is_exclusive() != other.is_exclusive()

@@ -98,12 +98,13 @@ fn references(at: Field<'_>, spec: &ServiceSpec, application: &Application) {
             }
         }
     };
-    mounts(at.key("container"), &spec.container);
-    for (index, auxiliary) in spec.auxiliary_containers.iter().enumerate() {
-        mounts(
-            at.key("auxiliary_containers").index(index).key("container"),
-            &auxiliary.container,
-        );
+    for (key, containers) in [
+        ("containers", &spec.template.containers),
+        ("init_containers", &spec.template.init_containers),
+    ] {
+        for (index, container) in containers.iter().enumerate() {
+            mounts(at.key("template").key(key).index(index).key("spec"), &container.spec);
+        }
     }
     for (index, rule) in spec.ingress.iter().enumerate() {
         let is_issued = rule.tls.as_ref().is_some_and(|tls| tls.acme.is_some());

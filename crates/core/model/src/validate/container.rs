@@ -67,7 +67,7 @@ impl MountTargets {
         collect(|root| self.check(root, path))
     }
 
-    fn check(&mut self, at: Field<'_>, path: &str) {
+    pub(super) fn check(&mut self, at: Field<'_>, path: &str) {
         if !self.0.insert(path.trim_end_matches('/').to_string()) {
             at.reject(format_args!("duplicate mount target '{path}'"));
         }
@@ -86,7 +86,7 @@ fn project_mount(at: Field<'_>, mount: &ProjectMount) {
     }
 }
 
-fn arguments(at: Field<'_>, arguments: &[String]) {
+pub(super) fn arguments(at: Field<'_>, arguments: &[String]) {
     at.list(arguments, ITEMS_MAX, |at, one| at.length(one.len(), ARGUMENT_BYTES_MAX));
 }
 
@@ -187,7 +187,7 @@ fn check_ulimit(at: Field<'_>, limit: &Ulimit) {
     }
 }
 
-fn target(at: Field<'_>, target: &str) {
+pub(super) fn target(at: Field<'_>, target: &str) {
     if !target.starts_with('/') || target.trim_end_matches('/').is_empty() {
         at.reject(format_args!("target '{target}' must be an absolute path other than /"));
     }

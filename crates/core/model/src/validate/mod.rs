@@ -12,6 +12,7 @@ mod resource;
 mod resources;
 mod run;
 mod service;
+mod template;
 #[cfg(test)]
 mod tests;
 

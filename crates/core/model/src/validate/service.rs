@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::Violations;
-use super::container::check_container;
 use super::field::{Field, collect};
-use super::resources::check_resources;
+use super::template::check_template;
 use crate::limits::{
-    AUXILIARY_CONTAINERS_MAX, CPU_MAX, CRON_HISTORY_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX,
-    PORTS_PER_SERVICE_MAX, REPLICAS_MAX, RULES_MAX, SIZE_MAX, SPEC_BYTES_MAX,
+    CPU_MAX, CRON_HISTORY_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX, PORTS_PER_SERVICE_MAX, REPLICAS_MAX,
+    RULES_MAX, SIZE_MAX, SPEC_BYTES_MAX,
 };
 use crate::spec::{
     Amount, Autoscale, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, Mode, NetworkAttachment, PREFERENCES_MAX,
@@ -32,7 +31,7 @@ impl ServiceSpec {
 
 pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     mode(at.key("mode"), spec.mode);
-    containers(at, spec);
+    check_template(at.key("template"), &spec.template);
     placement(at.key("placement"), &spec.placement);
     restart(at.key("restart"), spec);
     update(at.key("update"), &spec.update);
@@ -70,21 +69,6 @@ fn mode(at: Field<'_>, mode: Mode) {
         }
         Mode::Global | Mode::GlobalJob => {}
     }
-}
-
-fn containers(at: Field<'_>, spec: &ServiceSpec) {
-    check_container(at.key("container"), &spec.container);
-    check_resources(at.key("resources"), &spec.resources);
-    let mut names = BTreeSet::new();
-    at.key("auxiliary_containers")
-        .list(&spec.auxiliary_containers, AUXILIARY_CONTAINERS_MAX, |at, auxiliary| {
-            if !names.insert(auxiliary.name.clone()) {
-                let reason = format!("the service has another container named '{}'", auxiliary.name);
-                at.key("name").reject(reason);
-            }
-            check_container(at.key("container"), &auxiliary.container);
-            check_resources(at.key("resources"), &auxiliary.resources);
-        });
 }
 
 fn placement(at: Field<'_>, placement: &Placement) {

@@ -11,8 +11,8 @@ fn violations(services: Value) -> Vec<String> {
         if spec["mode"].is_null() {
             spec["mode"] = json!({ "replicated": { "replicas": 1 } });
         }
-        if spec["container"]["image"].is_null() {
-            spec["container"]["image"] = json!("app:1");
+        if spec["template"].is_null() {
+            spec["template"] = first(json!({}))["template"].take();
         }
     }
     let application: Application =
@@ -25,6 +25,15 @@ fn violations(services: Value) -> Vec<String> {
         .collect()
 }
 
+/// Returns a spec with one container that has the given fields.
+fn first(mut container: Value) -> Value {
+    container["name"] = json!("main");
+    if container["spec"]["image"].is_null() {
+        container["spec"]["image"] = json!("app:1");
+    }
+    json!({ "template": { "containers": [container] } })
+}
+
 fn port(published: u16, last: Option<u16>, protocol: &str) -> Value {
     json!({ "ports": [{ "target": 80, "published": published, "published_last": last, "protocol": protocol, "mode": "host" }] })
 }
@@ -35,7 +44,7 @@ fn depends_on(name: &str) -> Value {
 
 #[test]
 fn each_violation_names_its_field() {
-    let container = |fields: Value| json!({ "container": fields });
+    let container = |fields: Value| first(json!({ "spec": fields }));
     for (spec, path) in [
         (
             json!({ "mode": { "replicated": { "replicas": 4_000_000_000_u32 } } }),
@@ -47,10 +56,13 @@ fn each_violation_names_its_field() {
         ),
         (json!({ "autoscale": { "min": 1, "max": u32::MAX } }), "autoscale.max"),
         (json!({ "autoscale": { "min": 2, "max": 1 } }), "autoscale.max"),
-        (json!({ "resources": { "memory_limit": 1 } }), "resources.memory_limit"),
         (
-            json!({ "resources": { "cpu_reservation": u64::MAX } }),
-            "resources.cpu_reservation",
+            first(json!({ "resources": { "memory_limit": 1 } })),
+            "template.containers[0].resources.memory_limit",
+        ),
+        (
+            first(json!({ "resources": { "cpu_reservation": u64::MAX } })),
+            "template.containers[0].resources.cpu_reservation",
         ),
         (json!({ "placement": { "priority": i32::MIN } }), "placement.priority"),
         (json!({ "job": { "ttl": u64::MAX } }), "job.ttl"),
@@ -61,19 +73,22 @@ fn each_violation_names_its_field() {
         (port(7604, None, "udp"), "ports[0].published"),
         (port(7000, Some(8000), "tcp"), "ports[0].published"),
         (depends_on("web"), "depends_on.web"),
-        (container(json!({ "image": "" })), "container.image"),
-        (container(json!({ "command": ["a\0b"] })), "container.command[0]"),
+        (container(json!({ "image": "" })), "template.containers[0].spec.image"),
+        (
+            container(json!({ "command": ["a\0b"] })),
+            "template.containers[0].spec.command[0]",
+        ),
         (
             container(json!({ "labels": { "a": "x".repeat(300_000) } })),
-            "container.labels.a",
+            "template.containers[0].spec.labels.a",
         ),
         (
             container(json!({ "stop_grace_period": u64::MAX })),
-            "container.stop_grace_period",
+            "template.containers[0].spec.stop_grace_period",
         ),
         (
             container(json!({ "secrets": [{ "source": "s", "target": "/s", "uid": 0, "gid": 0, "mode": 0 }] })),
-            "container.secrets[0].source",
+            "template.containers[0].spec.secrets[0].source",
         ),
     ] {
         let found = violations(json!({ "web": spec }));
@@ -85,7 +100,8 @@ fn each_violation_names_its_field() {
 #[test]
 fn values_at_the_limits_pass() {
     let found = violations(json!({
-        "a": { "mode": { "replicated": { "replicas": 100_000 } }, "resources": { "memory_limit": 6 << 20 } },
+        "a": { "mode": { "replicated": { "replicas": 100_000 } } },
+        "f": first(json!({ "resources": { "memory_limit": 6 << 20 } })),
         "b": port(7602, None, "tcp"),
         "c": port(7602, None, "tcp"),
         "d": depends_on("a"),

@@ -34,7 +34,7 @@ impl Writes {
 
 /// Returns the names, on a simulated disk, of the volumes that a slot mounts.
 fn volumes(service: ServiceId, spec: &ServiceSpec, slot: Slot) -> Vec<String> {
-    let mounts = spec.container.mounts.iter();
+    let mounts = spec.template.containers[0].spec.mounts.iter();
     let names = mounts.filter_map(|mount| match &mount.kind {
         MountKind::Volume { name: None, .. } => Some(format!("{service}/{slot}")),
         MountKind::Volume { node_name, .. } => {

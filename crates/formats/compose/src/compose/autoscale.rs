@@ -21,8 +21,13 @@ pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autos
     let autoscale = Autoscale {
         min,
         max,
-        cpu: target(at, "cpu", spec.resources.cpu_reservation.0 > 0, "cpus"),
-        memory: target(at, "memory", spec.resources.memory_reservation.0 > 0, "memory"),
+        cpu: target(at, "cpu", spec.template.first().resources.cpu_reservation.0 > 0, "cpus"),
+        memory: target(
+            at,
+            "memory",
+            spec.template.first().resources.memory_reservation.0 > 0,
+            "memory",
+        ),
         requests_per_second: at.read("requests_per_second", |at| {
             u32::try_from(integer(at, 1, i64::from(u32::MAX))?).ok()
         }),

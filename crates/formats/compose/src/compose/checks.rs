@@ -28,7 +28,7 @@ fn check_dependencies(services: &mut [ParsedService], inactive: &BTreeSet<Name>,
         });
     }
     let is_unchecked = |service: &&ParsedService| {
-        let check = service.spec.container.healthcheck.as_ref();
+        let check = service.spec.template.first().spec.healthcheck.as_ref();
         check.is_some_and(|check| check.test == HealthTest::Disabled)
     };
     let unchecked: BTreeSet<&Name> = services

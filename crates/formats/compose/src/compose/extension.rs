@@ -9,7 +9,7 @@ use gantry_model::spec::{
 };
 
 use super::scalar::{choice, integer, name, non_empty_text, parsed};
-use super::{Context, auxiliary, keys, policy, workload};
+use super::{Context, keys, policy, workload};
 use crate::yaml::cursor::Cursor;
 
 const RULES: &[(&str, ServiceAffinityRule)] = &[
@@ -57,7 +57,6 @@ pub(crate) fn extend(service: &Cursor<'_>, service_name: &Name, spec: &mut Servi
         at.check_keys(keys::DISRUPTION);
         spec.placement.max_unavailable = at.read("max_unavailable", parsed);
     }
-    spec.auxiliary_containers = auxiliary::auxiliary_containers(&extension, &spec.container, context);
     if let Some(at) = extension.get("balance") {
         at.check_keys(keys::BALANCE);
         let near_zone = at.read("prefer", |at| choice(at, &[("node", false), ("zone", true)]));
@@ -204,7 +203,7 @@ fn reserve(at: &Cursor<'_>, spec: &mut ServiceSpec) {
             "disk" => parsed::<gantry_model::ByteSize>(&entry).map(|size| size.0),
             _ => integer(&entry, 1, i64::MAX).map(i64::unsigned_abs),
         };
-        let reservations = &mut spec.resources.generic_reservations;
+        let reservations = &mut spec.template.first_mut().resources.generic_reservations;
         let Some(value) = value else { continue };
         if matches!(entry.key(), "cpu" | "cpus" | "memory") {
             entry.error_key(

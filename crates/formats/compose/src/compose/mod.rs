@@ -4,7 +4,6 @@
 //! the error and continues with a default. The application is only returned if there were no errors.
 
 mod autoscale;
-mod auxiliary;
 pub(crate) mod bind_source;
 mod block_io;
 mod build;
@@ -38,6 +37,7 @@ pub(crate) mod scalar;
 mod service;
 mod shared_network;
 mod sources;
+mod template;
 mod traefik;
 mod validation;
 mod workload;

@@ -7,8 +7,7 @@ use gantry_model::spec::{Dependency, DependencyCondition, PortMode, ServiceSpec,
 
 use super::scalar::{boolean, choice, key_name, labels, name, non_empty_text, texts};
 use super::{
-    Context, ParsedService, autoscale, container, deploy, extension, image, ingress, keys, network, ports, resources,
-    restart,
+    Context, ParsedService, autoscale, deploy, extension, image, ingress, keys, network, ports, restart, template,
 };
 use crate::diagnostic::Site;
 use crate::limits::{PORTS_MAX, SERVICES_MAX};
@@ -87,8 +86,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
     let from_deploy = |read: fn(&Cursor<'_>) -> _| at.read("deploy", |deploy| Some(read(deploy))).unwrap_or_default();
     let mut spec = ServiceSpec {
         mode,
-        container: container::container(at, &name, context),
-        resources: resources::resources(at),
+        template: template::template(at, &name, context),
         placement: deploy::placement(at, mode).into(),
         restart: restart.unwrap_or_default().into(),
         update: from_deploy(deploy::update).into(),

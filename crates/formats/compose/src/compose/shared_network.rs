@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use gantry_model::Name;
-use gantry_model::spec::{AuxiliaryContainer, AuxiliaryRole, Dependency, Mode, RestartCondition};
+use gantry_model::spec::{Dependency, Mode, RestartCondition};
 
 use super::ParsedService;
-use super::auxiliary::inherit_shared;
+use super::template::inherit_shared;
 use crate::diagnostic::Sink;
 
 /// Merges all co-located services into their hosts.
@@ -78,8 +78,9 @@ fn redirect_dependencies(services: &mut [ParsedService], colocated: &ParsedServi
 }
 
 fn add_to_host(host: &mut ParsedService, colocated: ParsedService) {
-    let mut container = colocated.spec.container;
-    inherit_shared(&host.spec.container, &mut container);
+    let mut container = colocated.spec.template.first().clone();
+    inherit_shared(&host.spec.template.first().spec, &mut container.spec);
+    container.start_after = Some(host.name.clone());
     // It always starts after its host. Its other dependencies apply to the whole replica.
     let inherited: BTreeMap<Name, Dependency> = colocated
         .spec
@@ -92,10 +93,5 @@ fn add_to_host(host: &mut ParsedService, colocated: ParsedService) {
         host.depends_on.entry(name.clone()).or_insert(site);
         host.spec.depends_on.or_insert(name, dependency);
     }
-    host.spec.auxiliary_containers.push(AuxiliaryContainer {
-        name: colocated.name,
-        role: AuxiliaryRole::Colocated,
-        container,
-        resources: colocated.spec.resources,
-    });
+    host.spec.template.containers.push(container);
 }

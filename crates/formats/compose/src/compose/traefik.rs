@@ -57,7 +57,7 @@ pub(crate) fn rules(service: &Cursor<'_>, service_name: &Name, spec: &ServiceSpe
     ];
     let positions: BTreeMap<&str, Cursor<'_>> = lists.iter().flatten().flat_map(positions).collect();
     // The spec also has the labels of `label_file`, which have no position in the manifest.
-    let labels = spec.container.labels.iter().chain(&spec.labels);
+    let labels = spec.template.first().spec.labels.iter().chain(&spec.labels);
     let labels: Vec<Label<'_>> = labels
         .map(|(key, value)| Label {
             at: positions.get(key.as_str()).copied().unwrap_or(*service),

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::Name;
-use gantry_model::spec::{Application, AuxiliaryRole};
+use gantry_model::spec::Application;
 use gantry_model::validate::{FieldPath, Segment, Violation};
 
 use super::ParsedService;
@@ -24,9 +24,10 @@ const SOURCES: &[(&str, &[&str])] = &[
         &["x-gantry.job.parallelism", "deploy.replicas", "scale"],
     ),
     ("mode", &["deploy.replicas", "scale", "x-gantry.autoscale.min"]),
-    ("container.mounts", &["volumes", "tmpfs"]),
-    ("container.log", &["logging.options"]),
-    ("container", &[""]),
+    ("spec.mounts", &["volumes", "tmpfs"]),
+    ("spec.log", &["logging.options"]),
+    ("spec", &[""]),
+    ("template.labels", &["labels"]),
     (
         "resources.cpu_limit",
         &["deploy.resources.limits.cpus", "cpus", "cpu_quota"],
@@ -128,22 +129,24 @@ fn locate(violation: &Violation, application: &Application, root: &Cursor<'_>, s
     }
 }
 
-/// Returns the path of the Compose mapping that describes the service or its auxiliary container, and the rest of
+/// Returns the path of the Compose mapping that describes the service or one of its containers, and the rest of
 /// `path` below it.
 fn container_owner<'p>(application: &Application, service: &str, path: &'p [Segment]) -> (Vec<Segment>, &'p [Segment]) {
     let segments = |keys: &[&str]| keys.iter().map(|key| Segment::Key((*key).to_string())).collect();
-    if let [Segment::Key(key), Segment::Index(index), rest @ ..] = path
-        && key == "auxiliary_containers"
-        && let Some(auxiliary) = application
-            .services
-            .get(service)
-            .and_then(|spec| spec.auxiliary_containers.get(*index))
+    if let [Segment::Key(key), Segment::Key(list), Segment::Index(index), rest @ ..] = path
+        && key == "template"
+        && let Some(spec) = application.services.get(service)
+        && let Some(container) = match list.as_str() {
+            "containers" => spec.template.containers.get(*index),
+            "init_containers" => spec.template.init_containers.get(*index),
+            _ => None,
+        }
     {
-        let name = auxiliary.name.as_str();
-        let owner = match auxiliary.role {
-            AuxiliaryRole::Init => segments(&["services", service, "x-gantry", "init", name]),
-            AuxiliaryRole::Sidecar => segments(&["services", service, "x-gantry", "sidecars", name]),
-            AuxiliaryRole::Colocated => segments(&["services", name]),
+        let name = container.name.as_str();
+        let owner = match (list.as_str(), container.sidecar) {
+            ("containers", _) => segments(&["services", name]),
+            (_, true) => segments(&["services", service, "x-gantry", "sidecars", name]),
+            (_, false) => segments(&["services", service, "x-gantry", "init", name]),
         };
         return (owner, rest);
     }

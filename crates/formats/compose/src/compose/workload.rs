@@ -135,7 +135,7 @@ fn job(at: &Cursor<'_>, spec: &mut ServiceSpec) {
     }
     if at.read("indexed", boolean).unwrap_or(false) {
         let variable = INDEX_VARIABLE.to_string();
-        let environment = &mut spec.container.environment;
+        let environment = &mut spec.template.first_mut().spec.environment;
         environment.or_insert(variable, Some("{{.Task.Index}}".to_string()));
     }
     spec.job = JobSpec {
@@ -207,7 +207,7 @@ fn warn_about_shared_volume(at: &Cursor<'_>, spec: &ServiceSpec) {
         } if mount.kind.is_node_local_volume() => Some((name.clone(), node_name.contains(VOLUME_SLOT))),
         _ => None,
     };
-    let volumes: Vec<(Name, bool)> = spec.container.mounts.iter().filter_map(named).collect();
+    let volumes: Vec<(Name, bool)> = spec.template.first().spec.mounts.iter().filter_map(named).collect();
     if let Some((name, _)) = volumes.first()
         && !is_single
         && !volumes.iter().any(|(_, per_slot)| *per_slot)

@@ -1,6 +1,5 @@
 //! Init containers and sidecars.
 
-use gantry_model::spec::AuxiliaryRole;
 use gantry_model::{ByteSize, DurationMs, MilliCpu};
 
 use super::common::{line, load_texts};
@@ -33,20 +32,14 @@ fn auxiliary_containers_use_service_syntax() {
     let application = loaded.application.expect("valid");
     let service = application.services.values().next().expect("one service");
     let shown: Vec<_> = service
-        .auxiliary_containers
+        .template
+        .init_containers
         .iter()
-        .map(|item| (item.name.as_str(), item.role))
+        .map(|item| (item.name.as_str(), item.sidecar))
         .collect();
-    assert_eq!(
-        shown,
-        [
-            ("migrate", AuxiliaryRole::Init),
-            ("fetch", AuxiliaryRole::Init),
-            ("proxy", AuxiliaryRole::Sidecar),
-        ]
-    );
-    let proxy = &service.auxiliary_containers[2].container;
-    assert_eq!(proxy.hostname, service.container.hostname);
+    assert_eq!(shown, [("migrate", false), ("fetch", false), ("proxy", true),]);
+    let proxy = &service.template.init_containers[2].spec;
+    assert_eq!(proxy.hostname, service.template.containers[0].spec.hostname);
     assert_eq!((proxy.secrets.len(), proxy.mounts.len()), (1, 1));
     let check = proxy.healthcheck.as_ref().expect("sidecar has its own health check");
     assert_eq!(check.interval, DurationMs::secs(2));
@@ -131,11 +124,14 @@ fn service_sharing_a_network_becomes_a_colocated_container() {
             .1
     };
     let vpn = service("vpn");
-    let [app] = vpn.auxiliary_containers.as_slice() else {
-        panic!("{:?}", vpn.auxiliary_containers)
+    let [_, app] = vpn.template.containers.as_slice() else {
+        panic!("{:?}", vpn.template)
     };
-    assert_eq!((app.name.as_str(), app.role), ("app", AuxiliaryRole::Colocated));
-    assert_eq!(app.container.hostname.as_deref(), Some("out"));
+    assert_eq!(
+        (app.name.as_str(), app.start_after.clone()),
+        ("app", "vpn".parse().ok())
+    );
+    assert_eq!(app.spec.hostname.as_deref(), Some("out"));
     assert_eq!(vpn.reserved().1, ByteSize::mib(10));
     let dependencies = |name: &str| {
         service(name)

@@ -57,8 +57,8 @@ fn included_project_uses_its_own_directory_and_variables() {
     assert_eq!(messages(&loaded), Vec::<String>::new());
     let application = loaded.application.expect("valid");
     let service = |name| &application.services[&Name::new(name).expect("a name")];
-    assert_eq!(service("db").container.image, "db:17-1.2");
-    let source = |name| match &service(name).container.mounts[0].kind {
+    assert_eq!(service("db").template.containers[0].spec.image, "db:17-1.2");
+    let source = |name| match &service(name).template.containers[0].spec.mounts[0].kind {
         MountKind::Bind { source, .. } => source.clone(),
         other => panic!("a bind mount, not {other:?}"),
     };
@@ -127,7 +127,7 @@ fn service_from_another_file_is_extended_with_its_bases() {
     );
     assert_eq!(messages(&loaded), Vec::<String>::new());
     let application = loaded.application.expect("valid");
-    let container = &application.services.values().next().expect("one").container;
+    let container = &application.services.values().next().expect("one").template.containers[0].spec;
     assert_eq!(container.image, "r");
     let variables: Vec<_> = container
         .environment

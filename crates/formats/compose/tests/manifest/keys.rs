@@ -27,7 +27,7 @@ secrets:
     assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
     let application = loaded.application.expect("valid");
     let web = Name::new("web").expect("a name");
-    assert_eq!(application.services[&web].container.image, "shop-web");
+    assert_eq!(application.services[&web].template.containers[0].spec.image, "shop-web");
     let spec = loaded.images[&web].build.clone().expect("service has a build");
     assert_eq!(spec.context, "/srv/shop/web");
     assert_eq!(spec.dockerfile.as_deref(), Some("/srv/shop/web/docker/Dockerfile"));
@@ -123,7 +123,10 @@ services:
     assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
     let application = loaded.application.expect("valid");
     let service = application.services.values().next().expect("one");
-    let (resources, container) = (&service.resources, &service.container);
+    let (resources, container) = (
+        &service.template.containers[0].resources,
+        &service.template.containers[0].spec,
+    );
     assert_eq!(resources.cpuset_cpus.as_deref(), Some("0-3,7"));
     assert_eq!(resources.cpu_shares, Some(512));
     assert_eq!(resources.cpu_limit.map(|limit| limit.0), Some(500));
@@ -158,7 +161,7 @@ services:
     assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
     let application = loaded.application.expect("valid");
     let spec = &application.services[&Name::new("web").expect("a name")];
-    assert_eq!(spec.container.cdi_devices, ["nvidia.com/gpu=3"]);
+    assert_eq!(spec.template.containers[0].spec.cdi_devices, ["nvidia.com/gpu=3"]);
     assert_eq!(spec.reserved_generic(), [("nvidia.com/gpu", 3)].into());
     assert_eq!(spec.revisions_kept, 3.try_into().ok());
 }

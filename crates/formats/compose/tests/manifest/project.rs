@@ -22,7 +22,15 @@ fn namespace(texts: &[String], options: &Options) -> Result<String, String> {
         return Err(loaded.diagnostics.iter().map(common::line).collect());
     };
     let namespace = application.namespace.to_string();
-    let image = &application.services.values().next().expect("a service").container.image;
+    let image = &application
+        .services
+        .values()
+        .next()
+        .expect("a service")
+        .template
+        .containers[0]
+        .spec
+        .image;
     assert_eq!(image, &format!("i:{namespace}"));
     Ok(namespace)
 }

@@ -128,7 +128,7 @@ fn a_job_has_limits_and_indexes() {
         (job.job.deadline, job.job.ttl),
         (Some(DurationMs::secs(3600)), Some(DurationMs::secs(5400)))
     );
-    let index = &job.container.environment["JOB_COMPLETION_INDEX"];
+    let index = &job.template.containers[0].spec.environment["JOB_COMPLETION_INDEX"];
     assert_eq!(index.as_deref(), Some("{{.Task.Index}}"));
 }
 
@@ -175,8 +175,8 @@ volumes:
     };
     assert_eq!(db.stateful, Some(stateful));
     assert_eq!(db.placement.volumes, VolumeRule::Stay, "replicas stay with their data");
-    let names: Vec<&str> = db
-        .container
+    let names: Vec<&str> = db.template.containers[0]
+        .spec
         .mounts
         .iter()
         .filter_map(|mount| match &mount.kind {

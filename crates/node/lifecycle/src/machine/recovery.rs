@@ -22,7 +22,7 @@ impl Machine {
         match (&mut self.state, found) {
             (State::Running { .. }, RecoveredContainer::Running { pid, started_at }) => {
                 self.observed.pid = Some(pid);
-                self.observed.started_at = Some(started_at);
+                self.observed.started_at = started_at.into();
                 // The runtime's state is authoritative.
                 self.is_ending = false;
                 self.resume_health(now);
@@ -74,6 +74,7 @@ impl Machine {
         let ran = self
             .observed
             .started_at
+            .get()
             .map_or(DurationMs::ZERO, |start| now.since(start));
         *self.observed.last_exit = Some(exit);
         self.observed.pid = None;

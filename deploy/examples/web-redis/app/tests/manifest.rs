@@ -30,7 +30,7 @@ fn service<'a>(application: &'a Application, name: &str) -> &'a ServiceSpec {
 fn web_service_updates_one_by_one_with_rollback() {
     let application = application(None);
     let web = service(&application, "web");
-    assert_eq!(web.container.image, "web-redis:v1");
+    assert_eq!(web.template.containers[0].spec.image, "web-redis:v1");
     assert!(
         matches!(web.mode, Mode::Replicated { replicas: 2, .. }),
         "{:?}",
@@ -50,8 +50,11 @@ fn web_service_updates_one_by_one_with_rollback() {
     );
     let redis = web.depends_on.values().next().expect("a dependency");
     assert_eq!(redis.condition, DependencyCondition::Healthy);
-    assert_eq!(web.container.environment["REPLICA"].as_deref(), Some("{{.Task.Name}}"));
-    let check = web.container.healthcheck.as_ref().expect("a check");
+    assert_eq!(
+        web.template.containers[0].spec.environment["REPLICA"].as_deref(),
+        Some("{{.Task.Name}}")
+    );
+    let check = web.template.containers[0].spec.healthcheck.as_ref().expect("a check");
     assert_eq!(
         (check.interval, &check.test),
         (
@@ -68,8 +71,8 @@ fn versions_differ_only_in_the_image() {
         .services
         .get_mut(&Name::new("web").expect("a name"))
         .expect("the service");
-    assert_eq!(web.container.image, "web-redis:v2");
-    web.container.image = "web-redis:v1".to_string();
+    assert_eq!(web.template.containers[0].spec.image, "web-redis:v2");
+    web.template.containers[0].spec.image = "web-redis:v1".to_string();
     assert_eq!(one, two);
 }
 
@@ -77,10 +80,10 @@ fn versions_differ_only_in_the_image() {
 fn redis_keeps_its_data_in_a_volume() {
     let application = application(None);
     let redis = service(&application, "redis");
-    assert_eq!(redis.container.image, "gantry/redis:debian");
+    assert_eq!(redis.template.containers[0].spec.image, "gantry/redis:debian");
     assert_eq!(
-        redis
-            .container
+        redis.template.containers[0]
+            .spec
             .mounts
             .iter()
             .map(|mount| mount.target.as_str())

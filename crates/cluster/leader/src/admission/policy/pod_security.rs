@@ -6,9 +6,10 @@
 use gantry_model::Name;
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{
-    Acme, AuxiliaryContainer, BlockIo, ContainerSpec, DataMount, Delivery, HealthCheck, HostPattern, IngressRule,
-    IngressTls, LogLimits, Mount, MountKind, NamespaceMode, NetworkAttachment, Placement, PortMode, PortSpec,
-    ProjectMount, Resources, SecretRef, ServiceSpec, Ulimit, User, UserNamespace, VOLUME_SLOT,
+    Acme, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks, HostPattern,
+    HttpGet, IngressRule, IngressTls, LogLimits, Mount, MountKind, NamespaceMode, NetworkAttachment, Placement,
+    PortMode, PortSpec, Probe, ProbeAction, ProjectMount, ReplicaTemplate, Resources, SecretRef, ServiceSpec,
+    SharedMount, SharedVolume, Ulimit, User, UserNamespace, VOLUME_SLOT,
 };
 use gantry_state::State;
 
@@ -72,7 +73,7 @@ struct Checker<'a> {
     state: &'a State,
     namespace: &'a Name,
     is_restricted: bool,
-    /// The auxiliary container that is being checked.
+    /// The container that is being checked, unless it is the first.
     container: Option<&'a Name>,
     found: Vec<String>,
 }
@@ -93,9 +94,7 @@ impl<'a> Checker<'a> {
 
     fn service(&mut self, spec: &'a ServiceSpec) {
         let ServiceSpec {
-            container,
-            auxiliary_containers,
-            resources,
+            template,
             placement,
             ports,
             external_volumes,
@@ -135,18 +134,92 @@ impl<'a> Checker<'a> {
         for rule in ingress {
             self.ingress(rule);
         }
-        self.container(container);
-        self.resources(resources);
-        for AuxiliaryContainer {
-            name,
-            container,
-            resources,
-            role: _,
-        } in auxiliary_containers
-        {
-            self.container = Some(name);
-            self.container(container);
+        self.template(template);
+    }
+
+    fn template(&mut self, template: &'a ReplicaTemplate) {
+        let ReplicaTemplate {
+            containers,
+            init_containers,
+            volumes,
+            // Selectors match only within the namespace.
+            labels: _,
+        } = template;
+        // A shared volume starts empty and belongs to one replica.
+        for SharedVolume {
+            name: _,
+            memory: _,
+            size: _,
+        } in volumes.iter()
+        {}
+        for (index, container) in containers.iter().chain(init_containers).enumerate() {
+            let Container {
+                name,
+                spec,
+                resources,
+                probes,
+                hooks,
+                shared_mounts,
+                sidecar: _,
+                start_after: _,
+            } = container;
+            self.container = (index > 0).then_some(name);
+            self.container(spec);
             self.resources(resources);
+            for SharedMount {
+                volume: _,
+                target: _,
+                read_only: _,
+            } in shared_mounts.iter()
+            {}
+            for (_, probe) in probes.iter() {
+                Self::probe(probe);
+            }
+            let Hooks { post_start, pre_stop } = &**hooks;
+            for hook in post_start.iter().chain(pre_stop) {
+                self.hook(hook);
+            }
+        }
+    }
+
+    /// A probe runs with the privileges of its container, or connects to it from inside its network namespace.
+    fn probe(probe: &Probe) {
+        let Probe {
+            action,
+            initial_delay: _,
+            period: _,
+            timeout: _,
+            success_threshold: _,
+            failure_threshold: _,
+        } = probe;
+        let (ProbeAction::Exec(_)
+        | ProbeAction::Http(HttpGet {
+            port: _,
+            path: _,
+            tls: _,
+            headers: _,
+        })
+        | ProbeAction::Tcp { port: _ }
+        | ProbeAction::Grpc { port: _, service: _ }) = action;
+    }
+
+    fn hook(&mut self, hook: &Hook) {
+        match hook {
+            Hook::Exec(ExecHook {
+                user,
+                privileged,
+                command: _,
+                working_dir: _,
+                environment: _,
+            }) => {
+                self.reject_if(*privileged, "privileged hook");
+                let may_be_root = user.as_ref().is_some_and(|user| !is_non_root(user));
+                self.reject_if(
+                    self.is_restricted && may_be_root,
+                    "hook without a numeric non-root user",
+                );
+            }
+            Hook::Http(_) | Hook::Sleep(_) => {}
         }
     }
 

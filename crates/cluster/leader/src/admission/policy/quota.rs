@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::object::{DataRecord, Service};
 use gantry_model::phase::Desired;
 use gantry_model::resource::Quota;
-use gantry_model::spec::{AuxiliaryRole, Mode, Resources, ServiceSpec};
+use gantry_model::spec::{Mode, Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, DataId, ErrorCode, MilliCpu, Name, ServiceId};
 use gantry_state::{Key, Op, State};
 
@@ -125,8 +125,7 @@ pub(super) fn check_data(state: &State, namespace: &Name, written: &[&DataRecord
 /// Fails if the write adds containers without a limit on the quantity.
 fn require_limit(state: &State, service: &Service, quantity: Quantity) -> Result<(), ApiError> {
     let unlimited = |service: &Service| {
-        let auxiliary = service.spec.auxiliary_containers.iter().map(|one| &one.resources);
-        let all = auxiliary.chain([&service.spec.resources]);
+        let all = service.spec.template.all().map(|one| &one.resources);
         let count = all
             .filter(|resources| matches!(quantity.bounds(resources), Some((0, _))))
             .count();
@@ -209,22 +208,13 @@ impl Quantity {
         total
     }
 
-    /// Returns the sum over the concurrent containers, or the amount of an init container if that is larger.
+    /// Returns the largest sum over the containers that run at the same time.
     fn per_replica(self, spec: &ServiceSpec) -> u64 {
         let amount = |resources: &Resources| {
             self.bounds(resources)
                 .map_or(0, |(limit, reserved)| limit.max(reserved))
         };
-        let (mut concurrent, mut init) = (amount(&spec.resources), 0_u64);
-        for one in &spec.auxiliary_containers {
-            match one.role {
-                AuxiliaryRole::Init => init = init.max(amount(&one.resources)),
-                AuxiliaryRole::Sidecar | AuxiliaryRole::Colocated => {
-                    concurrent = concurrent.saturating_add(amount(&one.resources))
-                }
-            }
-        }
-        concurrent.max(init)
+        spec.template.peak(amount)
     }
 }
 

@@ -147,7 +147,7 @@ impl World {
             Phase::Preparing => next.phase = Phase::Starting,
             Phase::Starting => {
                 next.phase = Phase::Running;
-                next.started_at = Some(self.now);
+                next.started_at = self.now.into();
             }
             Phase::Running if broken || (fails && self.rng.one_in(3)) => return ended(replica, Phase::Failed),
             Phase::Running if fails || self.crashes(replica) => self.restart(&mut next),

@@ -42,8 +42,14 @@ fn check_capacity(world: &World, node: &Node, holding: &[&Replica]) {
             .spec
             .clone()
     };
-    let cpu: u64 = holding.iter().map(|one| spec(one).resources.cpu_reservation.0).sum();
-    let memory: u64 = holding.iter().map(|one| spec(one).resources.memory_reservation.0).sum();
+    let cpu: u64 = holding
+        .iter()
+        .map(|one| spec(one).template.containers[0].resources.cpu_reservation.0)
+        .sum();
+    let memory: u64 = holding
+        .iter()
+        .map(|one| spec(one).template.containers[0].resources.memory_reservation.0)
+        .sum();
     assert!(
         MilliCpu(cpu) <= node.facts.cpu,
         "{} allocates {cpu} of {:?}",

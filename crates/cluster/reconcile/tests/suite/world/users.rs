@@ -5,8 +5,7 @@ use std::sync::Arc;
 use gantry_model::object::{RevisionRecord, Rollout, RolloutKind, Service};
 use gantry_model::spec::{
     CanaryStep, ContainerSpec, Dependency, DependencyCondition, EndpointMode, FailureAction, Mode, Placement, PortMode,
-    PortSpec, Protocol, Resources, RestartPolicy, RolloutStrategy, ServiceSpec, StartOrder, Stateful, UpdateConfig,
-    UpdateOrder,
+    PortSpec, Protocol, RestartPolicy, RolloutStrategy, ServiceSpec, StartOrder, Stateful, UpdateConfig, UpdateOrder,
 };
 use gantry_model::{ByteSize, DurationMs, MilliCpu, Name, ServiceId};
 use gantry_state::{Object, Op};
@@ -17,11 +16,11 @@ use super::{Rng, World};
 pub fn plain(mode: Mode) -> ServiceSpec {
     ServiceSpec {
         mode,
-        container: ContainerSpec {
+        template: ContainerSpec {
             image: "app:1".to_string(),
             ..ContainerSpec::default()
-        },
-        resources: Resources::default(),
+        }
+        .into(),
         placement: Placement::default().into(),
         restart: RestartPolicy::default().into(),
         update: UpdateConfig::default().into(),
@@ -57,8 +56,8 @@ pub fn random_spec(rng: &mut Rng) -> ServiceSpec {
     let mut spec = plain(mode);
     spec.update = random_update(rng).into();
     spec.rollback = random_update(rng).into();
-    spec.resources.cpu_reservation = MilliCpu(rng.below(3) * 100);
-    spec.resources.memory_reservation = ByteSize::mib(rng.below(3) * 64);
+    spec.template.containers[0].resources.cpu_reservation = MilliCpu(rng.below(3) * 100);
+    spec.template.containers[0].resources.memory_reservation = ByteSize::mib(rng.below(3) * 64);
     if rng.one_in(4) {
         let text = ["node.labels.zone==a", "node.labels.zone!=a"][rng.below(2) as usize];
         spec.placement

@@ -1,0 +1,279 @@
+//! The replica template: the containers of a replica, which share its network namespace, host name and volumes.
+//!
+//! Init containers start one after the other; each must complete, or as a sidecar have started, before the next. Then
+//! the containers start. At shutdown, sidecars and containers with `start_after` stop after the others.
+
+use std::collections::BTreeMap;
+use std::hash::Hasher;
+
+use fnv::FnvHasher;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::{ContainerSpec, HealthTest, Hooks, Probes, Resources};
+use crate::boxed_or_default::static_default;
+use crate::{BoxedOrDefault, ByteSize, Name, ReplicaId, StaticDefault};
+
+/// What each replica of a service runs. Any change replaces the replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaTemplate {
+    /// Labels of the replicas, which frontends select by.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Init containers and sidecars, in start order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "exact")]
+    pub init_containers: Vec<Container>,
+    /// The containers; at least one. The first is the default for `logs` and `exec`.
+    #[serde(deserialize_with = "exact")]
+    pub containers: Vec<Container>,
+    /// Volumes that are created empty for each replica and deleted with it.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub volumes: BoxedOrDefault<Vec<SharedVolume>>,
+}
+
+/// Deserializes a list without spare capacity, which would quadruple the size of most specs.
+fn exact<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Container>, D::Error> {
+    Box::<[Container]>::deserialize(deserializer).map(Vec::from)
+}
+
+/// One container of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Container {
+    /// The name, unique within the template.
+    pub name: Name,
+    /// Image, process, mounts and isolation.
+    pub spec: ContainerSpec,
+    /// Reservations and limits.
+    #[serde(default)]
+    pub resources: Resources,
+    /// Init containers only: the container keeps running, and is restarted whenever it exits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sidecar: bool,
+    /// An earlier entry of `containers` that must be ready before this one first starts. Like a sidecar, the container
+    /// is then restarted whenever it exits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_after: Option<Name>,
+    /// Probes. If any is set, the image's health check is not used.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub probes: BoxedOrDefault<Probes>,
+    /// Lifecycle hooks.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub hooks: BoxedOrDefault<Hooks>,
+    /// Mounts of the template's volumes.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub shared_mounts: BoxedOrDefault<Vec<SharedMount>>,
+}
+
+/// A volume with the lifetime of one replica, like Kubernetes' `emptyDir`. It survives container restarts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedVolume {
+    /// The name, unique within the template.
+    pub name: Name,
+    /// Whether the volume is a tmpfs instead of a directory on the node's disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub memory: bool,
+    /// Maximum size of a volume in memory; half of the node's memory when absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<ByteSize>,
+}
+
+/// A mount of a [`SharedVolume`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedMount {
+    /// Name of the volume.
+    pub volume: Name,
+    /// Absolute path inside the container.
+    pub target: String,
+    /// Whether the mount is read-only.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
+}
+
+static_default!(Container, Hooks, Probes, Vec<SharedMount>, Vec<SharedVolume>);
+
+impl Default for ReplicaTemplate {
+    /// One default container.
+    fn default() -> Self {
+        Container::default().into()
+    }
+}
+
+impl From<Container> for ReplicaTemplate {
+    fn from(container: Container) -> Self {
+        Self {
+            labels: BTreeMap::new(),
+            init_containers: Vec::new(),
+            containers: vec![container],
+            volumes: BoxedOrDefault::default(),
+        }
+    }
+}
+
+impl From<ContainerSpec> for ReplicaTemplate {
+    /// One container named `main`.
+    fn from(spec: ContainerSpec) -> Self {
+        Self::from(Container {
+            spec,
+            ..Container::default()
+        })
+    }
+}
+
+impl ReplicaTemplate {
+    /// Returns the first of `containers`, or an empty container if the template is invalid and has none.
+    #[must_use]
+    pub fn first(&self) -> &Container {
+        self.containers.first().unwrap_or_else(|| Container::static_default())
+    }
+
+    /// Returns the first of `containers`, adding an empty one if there is none.
+    pub fn first_mut(&mut self) -> &mut Container {
+        if self.containers.is_empty() {
+            self.containers.push(Container::default());
+        }
+        &mut self.containers[0]
+    }
+
+    /// Iterates over `containers` and then `init_containers`.
+    pub fn all(&self) -> impl Iterator<Item = &Container> + Clone {
+        self.containers.iter().chain(&self.init_containers)
+    }
+
+    /// Iterates mutably over `containers` and then `init_containers`.
+    pub fn all_mut(&mut self) -> impl Iterator<Item = &mut Container> {
+        self.containers.iter_mut().chain(&mut self.init_containers)
+    }
+
+    /// Iterates over the containers and sidecars: all that run for the replica's lifetime.
+    pub fn long_running(&self) -> impl Iterator<Item = &Container> + Clone {
+        let sidecars = self.init_containers.iter().filter(|one| one.sidecar);
+        self.containers.iter().chain(sidecars)
+    }
+
+    /// Returns the container or init container with this name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Container> {
+        self.all().find(|one| one.name.as_str() == name)
+    }
+
+    /// Returns a container's id on the node: the replica's id for the first container, and otherwise one derived from it
+    /// and the name, so that it need not be stored.
+    #[must_use]
+    pub fn container_id(&self, replica: ReplicaId, name: &Name) -> ReplicaId {
+        if *name == self.first().name {
+            return replica;
+        }
+        // 64-bit FNV-1a: a fixed function, so that ids are stable across upgrades.
+        let mut hasher = FnvHasher::default();
+        hasher.write(&replica.0.to_le_bytes());
+        hasher.write(name.as_str().as_bytes());
+        ReplicaId(hasher.finish())
+    }
+
+    /// Iterates over the ids of all containers of a replica, in the order of [`Self::all`].
+    pub fn container_ids(&self, replica: ReplicaId) -> impl Iterator<Item = ReplicaId> {
+        self.all().map(move |one| self.container_id(replica, &one.name))
+    }
+
+    /// Returns the largest total of `amount` over the containers that run at the same time. An init container runs
+    /// together with the sidecars before it.
+    #[must_use]
+    pub fn peak(&self, amount: impl Fn(&Resources) -> u64) -> u64 {
+        let (mut running, mut peak) = (0_u64, 0);
+        for one in &self.init_containers {
+            let total = running.saturating_add(amount(&one.resources));
+            peak = total.max(peak);
+            if one.sidecar {
+                running = total;
+            }
+        }
+        let amounts = self.containers.iter().map(|one| amount(&one.resources));
+        amounts.fold(running, u64::saturating_add).max(peak)
+    }
+}
+
+impl Default for Container {
+    /// An empty container named `main`.
+    fn default() -> Self {
+        Self::new(Name::new("main").expect("a valid name"), ContainerSpec::default())
+    }
+}
+
+impl Container {
+    /// Returns a container without limits, probes or hooks.
+    #[must_use]
+    pub fn new(name: Name, spec: ContainerSpec) -> Self {
+        Self {
+            name,
+            spec,
+            resources: Resources::default(),
+            sidecar: false,
+            start_after: None,
+            probes: BoxedOrDefault::default(),
+            hooks: BoxedOrDefault::default(),
+            shared_mounts: BoxedOrDefault::default(),
+        }
+    }
+
+    /// Returns whether the container supports the others: it is restarted whenever it exits, and stops after them.
+    #[must_use]
+    pub fn is_auxiliary(&self) -> bool {
+        self.sidecar || self.start_after.is_some()
+    }
+
+    /// Returns whether the spec has a probe or health check that must succeed before the container is ready. The image
+    /// may have one as well.
+    #[must_use]
+    pub fn has_readiness_check(&self) -> bool {
+        let check = self.spec.healthcheck.as_ref();
+        self.probes.startup.is_some()
+            || self.probes.readiness.is_some()
+            || check.is_some_and(|check| check.test != HealthTest::Disabled)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MilliCpu;
+
+    fn container(name: &str, cpu: u64, sidecar: bool) -> Container {
+        let mut container = Container::new(Name::new(name).expect("valid name"), ContainerSpec::default());
+        container.resources.cpu_reservation = MilliCpu(cpu);
+        container.sidecar = sidecar;
+        container
+    }
+
+    #[test]
+    fn only_the_first_container_has_the_replica_id() {
+        let mut template = ReplicaTemplate::from(container("web", 0, false));
+        template.containers.push(container("logs", 0, false));
+        template.init_containers.push(container("proxy", 0, true));
+        let ids = |replica| template.container_ids(ReplicaId(replica)).collect::<Vec<_>>();
+        let (ids, other) = (ids(7), ids(8));
+        assert_eq!(ids[0], ReplicaId(7));
+        assert!(ids[1] != ids[0] && ids[1] != ids[2] && ids[1] != other[1]);
+    }
+
+    #[test]
+    fn peak_counts_an_init_container_with_the_sidecars_before_it() {
+        let peak = |init_containers| {
+            let template = ReplicaTemplate {
+                init_containers,
+                ..container("web", 100, false).into()
+            };
+            template.peak(|resources| resources.cpu_reservation.0)
+        };
+        assert_eq!(peak(vec![container("a", 500, false), container("b", 10, true)]), 500);
+        assert_eq!(peak(vec![container("b", 10, true), container("a", 500, false)]), 510);
+        assert_eq!(peak(vec![container("a", 50, false), container("b", 10, true)]), 110);
+    }
+
+    #[test]
+    fn stored_template_has_no_spare_capacity_and_may_be_empty() {
+        let stored = serde_json::to_string(&ReplicaTemplate::default()).expect("JSON");
+        let template: ReplicaTemplate = serde_json::from_str(&stored).expect("valid JSON");
+        assert_eq!(template.containers.capacity(), 1);
+        let empty: ReplicaTemplate = serde_json::from_str(r#"{"containers":[]}"#).expect("valid JSON");
+        assert_eq!(*empty.first(), Container::default());
+    }
+}

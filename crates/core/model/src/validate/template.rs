@@ -1,0 +1,200 @@
+//! Rules for a replica template: container names and order, probes, hooks and shared volumes.
+
+use std::collections::BTreeSet;
+
+use super::container::{MountTargets, arguments, check_container, target};
+use super::field::Field;
+use super::object::check_labels;
+use super::resources::check_resources;
+use crate::limits::{
+    ARGUMENT_BYTES_MAX, CONTAINERS_MAX, DURATION_MAX, HOOKS_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX,
+};
+use crate::spec::{Container, ExecHook, HealthTest, Hook, HttpGet, Probe, ProbeAction, ReplicaTemplate};
+use crate::{ByteSize, DurationMs, Name};
+
+/// The shortest period of a probe, which bounds the work that a spec can cause in an agent.
+const PERIOD_MIN: DurationMs = DurationMs(100);
+
+pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
+    check_labels(at.key("labels"), &template.labels);
+    if template.containers.is_empty() {
+        at.key("containers").reject("at least one container is required");
+    }
+    let mut names = BTreeSet::new();
+    at.key("containers")
+        .list(&template.containers, CONTAINERS_MAX, |at, one| {
+            if one.sidecar {
+                at.key("sidecar").reject("only an init container can be a sidecar");
+            }
+            if let Some(other) = one.start_after.as_ref().filter(|other| !names.contains(*other)) {
+                at.key("start_after")
+                    .reject(format_args!("no earlier container is named '{other}'"));
+            }
+            container(at, one, template, &mut names);
+        });
+    at.key("init_containers")
+        .list(&template.init_containers, CONTAINERS_MAX, |at, one| {
+            if one.start_after.is_some() {
+                at.key("start_after")
+                    .reject("init containers start in the order of the list");
+            }
+            if !one.sidecar && !one.probes.is_default() {
+                at.key("probes")
+                    .reject("an init container cannot have probes: its exit code determines success");
+            }
+            if !one.sidecar && !one.hooks.is_default() {
+                at.key("hooks").reject("an init container cannot have hooks");
+            }
+            container(at, one, template, &mut names);
+        });
+    let mut names = BTreeSet::new();
+    at.key("volumes").list(&template.volumes, CONTAINERS_MAX, |at, one| {
+        if !names.insert(one.name.clone()) {
+            at.key("name")
+                .reject(format_args!("duplicate shared volume '{}'", one.name));
+        }
+        if one.size.is_some() && !one.memory {
+            at.key("size").reject("only a volume in memory can have a size");
+        }
+        at.key("size").size(one.size);
+        // To the kernel, 0 is unlimited.
+        if one.size == Some(ByteSize(0)) {
+            at.key("size").reject("must not be 0");
+        }
+    });
+}
+
+fn container(at: Field<'_>, container: &Container, template: &ReplicaTemplate, names: &mut BTreeSet<Name>) {
+    if !names.insert(container.name.clone()) {
+        let reason = format!("the service has another container named '{}'", container.name);
+        at.key("name").reject(reason);
+    }
+    check_container(at.key("spec"), &container.spec);
+    check_resources(at.key("resources"), &container.resources);
+    for (kind, one) in container.probes.iter() {
+        probe(at.key("probes").key(kind), one, kind == "readiness");
+    }
+    let check = container.spec.healthcheck.as_ref();
+    if !container.probes.is_default() && check.is_some_and(|check| check.test != HealthTest::Disabled) {
+        at.key("probes").reject_with(
+            "a container cannot have both probes and a health check",
+            "replace the health check with a readiness and a liveness probe",
+        );
+    }
+    let hooks = at.key("hooks");
+    hooks
+        .key("post_start")
+        .list(&container.hooks.post_start, HOOKS_MAX, hook);
+    hooks.key("pre_stop").list(&container.hooks.pre_stop, HOOKS_MAX, hook);
+    shared_mounts(at.key("shared_mounts"), container, template);
+}
+
+fn shared_mounts(at: Field<'_>, container: &Container, template: &ReplicaTemplate) {
+    if container.shared_mounts.is_empty() {
+        return;
+    }
+    let mut targets = MountTargets::default();
+    let shipped = container
+        .spec
+        .project_mounts
+        .iter()
+        .filter_map(|one| one.target().map(String::as_str));
+    for path in container
+        .spec
+        .mounts
+        .iter()
+        .map(|one| one.target.as_str())
+        .chain(shipped)
+    {
+        // An invalid one is reported at its own field.
+        let _ = targets.add(path);
+    }
+    at.list(&container.shared_mounts, ITEMS_MAX, |at, one| {
+        target(at.key("target"), &one.target);
+        targets.check(at, &one.target);
+        if !template.volumes.iter().any(|volume| volume.name == one.volume) {
+            at.key("volume")
+                .reject(format_args!("shared volume '{}' is not declared", one.volume));
+        }
+    });
+}
+
+fn probe(at: Field<'_>, probe: &Probe, is_readiness: bool) {
+    at.key("initial_delay").duration(probe.initial_delay);
+    at.key("period").within(probe.period, PERIOD_MIN..=DURATION_MAX);
+    at.key("timeout").within(probe.timeout, DurationMs(1)..=DURATION_MAX);
+    at.key("failure_threshold")
+        .within(probe.failure_threshold, 1..=u32::MAX);
+    if is_readiness {
+        at.key("success_threshold")
+            .within(probe.success_threshold, 1..=u32::MAX);
+    } else if probe.success_threshold != 1 {
+        at.key("success_threshold")
+            .reject("must be 1 for a startup or liveness probe");
+    }
+    let at = at.key("action");
+    match &probe.action {
+        ProbeAction::Exec(words) => command(at.key("exec"), words),
+        ProbeAction::Http(request) => http(at.key("http"), request),
+        ProbeAction::Tcp { port } => at.key("tcp").key("port").port(*port),
+        ProbeAction::Grpc { port, service } => {
+            at.key("grpc").key("port").port(*port);
+            at.key("grpc")
+                .key("service")
+                .length(service.len(), IDENTIFIER_BYTES_MAX);
+        }
+    }
+}
+
+fn hook(at: Field<'_>, hook: &Hook) {
+    match hook {
+        Hook::Exec(exec) => exec_hook(at.key("exec"), exec),
+        Hook::Http(request) => http(at.key("http"), request),
+        Hook::Sleep(duration) => at.key("sleep").duration(*duration),
+    }
+}
+
+fn exec_hook(at: Field<'_>, hook: &ExecHook) {
+    command(at.key("command"), &hook.command);
+    if let Some(user) = &hook.user {
+        at.key("user").identifier(&user.user);
+    }
+    if let Some(directory) = &hook.working_dir {
+        at.key("working_dir").absolute_path(directory);
+    }
+    let at = at.key("environment");
+    for (name, value) in hook.environment.iter() {
+        if name.is_empty() {
+            at.reject("a variable name must not be empty");
+        }
+        at.key(name).length(name.len() + 1 + value.len(), ARGUMENT_BYTES_MAX);
+    }
+}
+
+fn command(at: Field<'_>, words: &[String]) {
+    if words.is_empty() {
+        at.reject("the command must not be empty");
+    }
+    arguments(at, words);
+}
+
+fn http(at: Field<'_>, request: &HttpGet) {
+    at.key("port").port(request.port);
+    at.key("path").length(request.path.len(), PATH_BYTES_MAX);
+    if !request.path.starts_with('/') || !request.path.bytes().all(|byte| byte.is_ascii_graphic()) {
+        at.key("path")
+            .reject("must start with '/' and contain only visible ASCII characters");
+    }
+    at.key("headers")
+        .list(&request.headers, HOOKS_MAX, |at, (name, value)| {
+            // A token of RFC 9110, 5.6.2.
+            let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+            if name.is_empty() || !name.bytes().all(is_token) {
+                at.reject(format_args!("invalid header name '{name}'"));
+            }
+            if value.contains(char::is_control) {
+                at.reject(format_args!("header '{name}' must not contain control characters"));
+            }
+            at.length(name.len() + value.len(), PATH_BYTES_MAX);
+        });
+}

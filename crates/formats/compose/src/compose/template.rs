@@ -1,0 +1,73 @@
+//! The replica template of a service: its own container, and `x-gantry: {init: …, sidecars: …}` in Compose's service
+//! syntax.
+
+use gantry_model::Name;
+use gantry_model::spec::{Container, ContainerSpec, ReplicaTemplate};
+
+use super::scalar::key_name;
+use super::{Context, container, keys, resources};
+use crate::yaml::cursor::Cursor;
+
+/// Reads the containers of a service. Its own container has its name, and that container's labels are the replica's.
+pub(crate) fn template(service: &Cursor<'_>, name: &Name, context: &Context<'_>) -> ReplicaTemplate {
+    let mut template = ReplicaTemplate::from(one_container(service, name.clone(), context));
+    template.labels = template.first().spec.labels.clone();
+    let Some(extension) = service.get("x-gantry") else {
+        return template;
+    };
+    for (key, is_sidecar) in [("init", false), ("sidecars", true)] {
+        let Some(list) = extension.get(key) else { continue };
+        for entry in list.all_entries() {
+            let Some(mut container) = init_container(&entry, is_sidecar, context) else {
+                continue;
+            };
+            inherit_shared(&template.first().spec, &mut container.spec);
+            if template.get(container.name.as_str()).is_some() {
+                entry.error_key(format!("duplicate container name '{}'", container.name), None);
+            }
+            template.init_containers.push(container);
+        }
+    }
+    template
+}
+
+fn one_container(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> Container {
+    let spec = container::container(at, &name, context);
+    Container {
+        resources: resources::resources(at),
+        ..Container::new(name, spec)
+    }
+}
+
+/// Copies the settings shared by all containers of a replica: host name and name resolution.
+pub(crate) fn inherit_shared(main: &ContainerSpec, container: &mut ContainerSpec) {
+    container.hostname.clone_from(&main.hostname);
+    container.domainname.clone_from(&main.domainname);
+    container.dns.clone_from(&main.dns);
+    container.dns_search.clone_from(&main.dns_search);
+    container.dns_opt.clone_from(&main.dns_opt);
+    container.extra_hosts.clone_from(&main.extra_hosts);
+}
+
+fn init_container(at: &Cursor<'_>, is_sidecar: bool, context: &Context<'_>) -> Option<Container> {
+    let name = key_name(at)?;
+    if !at.check_keys(keys::AUXILIARY) {
+        if at.is_null() {
+            at.error_key("'image' is missing", None);
+        }
+        return None;
+    }
+    if let Some(deploy) = at.get("deploy") {
+        deploy.check_keys(keys::AUXILIARY_DEPLOY);
+    }
+    if !is_sidecar && let Some(check) = at.get("healthcheck") {
+        check.error_key(
+            "an init container cannot have a health check: its exit code determines success",
+            None,
+        );
+    }
+    Some(Container {
+        sidecar: is_sidecar,
+        ..one_container(at, name, context)
+    })
+}

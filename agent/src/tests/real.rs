@@ -389,6 +389,8 @@ fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         members: BTreeMap::new(),
         policy: None,
         ingress: None,
+        vip_ports: Vec::new(),
+        has_selector: false,
     }))
 }
 

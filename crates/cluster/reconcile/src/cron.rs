@@ -183,7 +183,10 @@ fn run_spec(spec: &ServiceSpec) -> ServiceSpec {
     ServiceSpec {
         cron: None,
         ports: Vec::new(),
-        endpoint_mode: EndpointMode::Dnsrr,
+        endpoint_mode: match spec.endpoint_mode {
+            EndpointMode::Vip | EndpointMode::Dnsrr => EndpointMode::Dnsrr,
+            EndpointMode::None => EndpointMode::None,
+        },
         ..spec.clone()
     }
 }

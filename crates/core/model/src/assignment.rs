@@ -13,7 +13,7 @@ use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
 use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
-use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortSpec, ServiceSpec};
+use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, ServiceSpec};
 use crate::{DataId, Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, SmallMap, TunnelKey};
 
 /// One entry of an agent's assignment set. The tag is not `kind`, because configs and secrets have a field of that
@@ -161,6 +161,13 @@ pub struct ServiceAssignment {
     /// The service's HTTP ingress configuration, served by every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<ServiceIngress>,
+    /// The ports of the virtual IPs. If there are none, every port is forwarded unchanged.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vip_ports: Vec<PortMapping>,
+    /// Whether the endpoints are selected by label. Their network membership and policies then come from the assignments of their
+    /// services, and `members` only tells which endpoints are on which network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_selector: bool,
 }
 
 /// A delta for a service whose only change is in its replicas. Replicas change one at a time, and a service may have
@@ -268,10 +275,13 @@ impl ServiceAssignment {
             members: _,
             policy,
             ingress,
+            vip_ports,
+            has_selector,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
             && (&self.ports, &self.policy, &self.ingress) == (ports, policy, ingress)
+            && (&self.vip_ports, &self.has_selector) == (vip_ports, has_selector)
     }
 
     /// Applies a delta.

@@ -30,14 +30,15 @@ const REPLICAS_MAX: usize = 64;
 /// The old and new version of a service.
 type ServiceUpdate<'a> = (&'a Arc<ServiceAssignment>, &'a Arc<ServiceAssignment>);
 
-/// The number of services that claim each address.
+/// The number of services that claim each address. A frontend with a selector claims none: its part has nothing keyed by them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AddressRefCounts(OrdMap<Ipv4Addr, u32>);
 
 impl AddressRefCounts {
     pub(crate) fn of<'a>(services: impl IntoIterator<Item = &'a Arc<ServiceAssignment>>) -> Self {
         let mut counts = Self::default();
-        for address in services.into_iter().flat_map(|service| claimed_addresses(service)) {
+        let owners = services.into_iter().filter(|service| !service.has_selector);
+        for address in owners.flat_map(|service| claimed_addresses(service)) {
             *counts.0.entry(address).or_default() += 1;
         }
         counts
@@ -45,6 +46,9 @@ impl AddressRefCounts {
 
     /// Updates the addresses that a service claims. Returns `None` if another service also claims a changed address.
     fn update(&mut self, (old, new): ServiceUpdate<'_>) -> Option<()> {
+        if new.has_selector {
+            return Some(());
+        }
         let (before, after) = (claimed_addresses(old), claimed_addresses(new));
         for address in changed_addresses(old, new) {
             let (was_claimed, is_claimed) = (before.contains(&address), after.contains(&address));
@@ -389,6 +393,8 @@ mod tests {
             members: BTreeMap::from([("shop_default".to_string(), hosts.iter().map(address).collect())]),
             policy: None,
             ingress: None,
+            vip_ports: Vec::new(),
+            has_selector: false,
         }
     }
 

@@ -95,9 +95,7 @@ pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) {
     let mut isolation = Isolation {
         network,
         facts: facts(network),
-        ids: network
-            .services
-            .values()
+        ids: workloads(network)
             .map(|service| (name_of(service), service.id))
             .collect(),
         table,
@@ -159,6 +157,12 @@ pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>);
 pub(crate) fn published(network: &NodeNetwork) -> String {
     let pool = network.service_pool;
     format!("ct status dnat ct original ip daddr != {pool} ct original ip daddr != @{FIXED}")
+}
+
+/// Returns the assignments that own their replicas. Selecting a replica never makes it a member of a network or a peer of a policy.
+fn workloads(network: &NodeNetwork) -> impl Iterator<Item = &ServiceAssignment> {
+    let all = network.services.values().map(Arc::as_ref);
+    all.filter(|service| !service.has_selector)
 }
 
 fn name_of(service: &ServiceAssignment) -> QualifiedName {
@@ -241,7 +245,7 @@ impl<'a, T: Table> Isolation<'a, T> {
             .values()
             .flat_map(|replica| &replica.networks)
             .collect();
-        for service in network.services.values() {
+        for service in workloads(network) {
             let networks: BTreeSet<&String> = service.networks.keys().chain(service.members.keys()).collect();
             for name in networks.intersection(&here) {
                 let set = members_set(name);
@@ -359,8 +363,7 @@ impl<'a, T: Table> Isolation<'a, T> {
                 (peer_set(*id), service.into_iter().collect())
             }
             PolicyPeer::Namespace(namespace) => {
-                let services = network.services.values().map(Arc::as_ref);
-                let in_namespace = services.filter(|service| service.namespace == *namespace);
+                let in_namespace = workloads(network).filter(|service| service.namespace == *namespace);
                 (peers_set(namespace), in_namespace.collect())
             }
         };

@@ -94,7 +94,8 @@ impl Rules {
         rules
     }
 
-    /// Maps the service's virtual IP on each network to the replicas on that network, usually all of them.
+    /// Maps the service's virtual IP on each network to the replicas on that network, usually all of them. With port mappings,
+    /// other ports have no entry and are rejected.
     fn add_virtual_addresses(&mut self, service: &ServiceAssignment) {
         let all = addresses(service);
         let sticky = service.balance.sticky;
@@ -111,14 +112,22 @@ impl Rules {
             if targets.is_empty() {
                 continue;
             }
-            let entry = Arc::new(LbEntry {
+            let entry = |port| LbEntry {
                 sticky,
-                targets,
-                port: None,
+                targets: targets.clone(),
+                port,
                 port_overrides: BTreeMap::new(),
-            });
-            for vip in vips {
-                self.ruleset.lb_table.insert(vip, Arc::clone(&entry));
+            };
+            if service.vip_ports.is_empty() {
+                let entry = Arc::new(entry(None));
+                for vip in vips {
+                    self.ruleset.lb_table.insert(vip, Arc::clone(&entry));
+                }
+            } else if let Some(vip) = attached.vip {
+                for mapping in &service.vip_ports {
+                    let key = Key::AddressPort(vip.into(), mapping.protocol, mapping.port);
+                    self.ruleset.lb_table.insert(key, Arc::new(entry(Some(mapping.target))));
+                }
             }
         }
     }
@@ -318,6 +327,7 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
             None,
             &[
                 lookup(MatchKey::Address),
+                format!("ip daddr {vips} {}", lookup(MatchKey::AddressPort)),
                 // The DNS server stays reachable for replicas when a service publishes port 53.
                 format!("ip daddr {gateway} meta l4proto {{ {tcp}, {udp} }} th dport 53 return"),
                 host::skip_wildcard_listeners(),

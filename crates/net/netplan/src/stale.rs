@@ -39,9 +39,12 @@ impl StaleFlows {
         for (before, after) in [(&old.ruleset, &new.ruleset), (&old.ruleset_ipv6, &new.ruleset_ipv6)] {
             for key in after.lb_table.rerouted_since(&before.lb_table) {
                 // Without a rule, packets to the service pool are refused, and refused packets leave no entry.
-                if !matches!(key, Key::Address(vip) if new.service_pool.contains(vip)) {
-                    stale.add(key);
+                if let Key::Address(vip) | Key::AddressPort(IpAddr::V4(vip), ..) = key
+                    && new.service_pool.contains(vip)
+                {
+                    continue;
                 }
+                stale.add(key);
                 if let Some(entry) = udp_port(key).and(after.lb_table.get(key)) {
                     stale.targets.extend(&entry.targets);
                 }

@@ -18,7 +18,7 @@ use gantry_model::assignment::ServiceAssignment;
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
-use gantry_model::spec::{EndpointMode, PortSpec, Protocol};
+use gantry_model::spec::{EndpointMode, PortMode, PortSpec, Protocol};
 use imbl::OrdMap;
 
 use crate::{NodeNetwork, isolation, mapped_ipv6};
@@ -77,7 +77,7 @@ pub struct ZoneService {
     pub network: String,
     /// Its ready replicas on that network.
     pub replicas: Vec<(Ipv4Addr, Slot)>,
-    /// Its published ports.
+    /// Its published ports, and those of its virtual IP.
     pub ports: Vec<PortSpec>,
     /// Whether it has IPv6 on that network.
     pub ipv6: bool,
@@ -212,7 +212,7 @@ impl Zone {
                 table.entry(name).or_default().push(zone_entry.clone());
             }
         }
-        self.add_owners(&named, Some(attached.address));
+        self.add_owner(&named, Some(attached.address), None);
     }
 
     fn add_service(&mut self, network: &str, service: &ServiceAssignment, attached: &ServiceNetwork) {
@@ -227,18 +227,36 @@ impl Zone {
                 let all: BTreeSet<Ipv4Addr> = service.endpoints.iter().map(|one| one.address).collect();
                 all.into_iter().collect()
             }
-            (EndpointMode::Vip, None) | (EndpointMode::Dnsrr, _) => Arc::clone(&endpoints),
+            (EndpointMode::Vip, None) | (EndpointMode::Dnsrr | EndpointMode::None, _) => Arc::clone(&endpoints),
         };
+        let mapped = service.vip_ports.iter().map(|mapping| PortSpec {
+            target: mapping.target,
+            published: None,
+            published_last: None,
+            protocol: mapping.protocol,
+            mode: PortMode::default(),
+            host_ip: None,
+            interface: None,
+            name: mapping.name.clone(),
+        });
         let named = Arc::new(ZoneService {
             namespace: service.namespace.clone(),
             name: service.name.clone(),
             network: network.to_string(),
             replicas: replicas.into_iter().collect(),
-            ports: service.ports.clone(),
+            ports: service.ports.iter().cloned().chain(mapped).collect(),
             ipv6: attached.ipv6,
             vip_ipv6: attached.vip_ipv6,
         });
-        self.add_owners(&named, attached.vip);
+        self.add_owner(&named, attached.vip, None);
+        if !service.has_selector {
+            for (address, slot) in &named.replicas {
+                self.add_owner(&named, Some(*address), Some(*slot));
+            }
+        }
+        if service.endpoint_mode == EndpointMode::None {
+            return;
+        }
         // A rollout has removed the last replica from this network and withdrawn the names.
         if attached.names.is_empty() && members.is_empty() && !service.members.is_empty() {
             return;
@@ -256,13 +274,11 @@ impl Zone {
         }
     }
 
-    fn add_owners(&mut self, named: &Arc<ZoneService>, vip: Option<Ipv4Addr>) {
-        let replicas = named.replicas.iter().map(|(address, slot)| (*address, Some(*slot)));
-        for (address, slot) in replicas.chain(vip.map(|vip| (vip, None))) {
-            let services = Vec::new();
-            let owner = self.owners.entry(address).or_insert(AddressOwner { services, slot });
-            owner.services.push(Arc::clone(named));
-        }
+    fn add_owner(&mut self, named: &Arc<ZoneService>, address: Option<Ipv4Addr>, slot: Option<Slot>) {
+        let Some(address) = address else { return };
+        let services = Vec::new();
+        let owner = self.owners.entry(address).or_insert(AddressOwner { services, slot });
+        owner.services.push(Arc::clone(named));
     }
 
     /// Resolves a name for the client at `source`. Returns `None` if the name is not visible to the client.

@@ -118,6 +118,8 @@ prop_compose! {
             members: BTreeMap::new(),
             policy: None,
             ingress: None,
+vip_ports: Vec::new(),
+has_selector: false,
         }
     }
 }

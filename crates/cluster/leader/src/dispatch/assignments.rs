@@ -285,6 +285,8 @@ fn service_assignment(state: &State, service: &Service) -> ServiceAssignment {
         members,
         policy: service.spec.policy.clone(),
         ingress: ingress::of(state, service),
+        vip_ports: Vec::new(),
+        has_selector: false,
     }
 }
 

@@ -70,6 +70,8 @@ fn hash_service(service: &ServiceAssignment, hasher: &mut DefaultHasher) {
         members,
         policy,
         ingress,
+        vip_ports,
+        has_selector,
     } = service;
     (id, namespace, name, members).hash(hasher);
     // Cluster-assigned IDs need no collision-resistant hash.
@@ -87,7 +89,16 @@ fn hash_service(service: &ServiceAssignment, hasher: &mut DefaultHasher) {
         all = mix(all ^ one);
     }
     hasher.write_u64(all);
-    let rest = (endpoint_mode, balance, networks, ports, policy, ingress);
+    let rest = (
+        endpoint_mode,
+        balance,
+        networks,
+        ports,
+        policy,
+        ingress,
+        vip_ports,
+        has_selector,
+    );
     hash_json(serde_json::to_vec(&rest), hasher);
 }
 

@@ -177,6 +177,7 @@ impl<'a> AddressAllocator<'a> {
             let vip = match spec.endpoint_mode {
                 // Clients may have cached the address from before the mode changed.
                 EndpointMode::Dnsrr => kept,
+                EndpointMode::None => None,
                 EndpointMode::Vip => Some(match attachment.ipv4_address.or(kept) {
                     Some(vip) => vip,
                     None => self.allocate_vip(object)?,

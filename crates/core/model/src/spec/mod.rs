@@ -47,7 +47,7 @@ pub use placement::{
     Toleration, VolumeRule, WEIGHT_MAX, version_parts,
 };
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
-pub use port::{PORT_AUTO_MAX, PORT_AUTO_MIN, PortMode, PortSpec, Protocol};
+pub use port::{PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};
 pub use probe::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes};
 pub use project_mount::{Delivery, PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX, ProjectMount};
 pub use provenance::{Provenance, ProvenanceError};

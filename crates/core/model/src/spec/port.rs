@@ -1,4 +1,4 @@
-//! Ports that a service publishes.
+//! Published ports, and the ports of virtual IPs.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -36,6 +36,20 @@ pub struct PortSpec {
     /// Display name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+}
+
+/// A port of a virtual IP, and the container port that it forwards to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortMapping {
+    /// The name in SRV records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// TCP or UDP.
+    pub protocol: Protocol,
+    /// The port that clients connect to.
+    pub port: u16,
+    /// The port inside the container.
+    pub target: u16,
 }
 
 /// Transport protocol.

@@ -383,6 +383,8 @@ pub enum EndpointMode {
     Vip,
     /// To the addresses of all ready replicas, round robin.
     Dnsrr,
+    /// Not at all: the service has no frontend, and is reached only through frontends that select its replicas.
+    None,
 }
 
 /// How a service is attached to a network.

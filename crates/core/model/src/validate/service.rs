@@ -10,9 +10,9 @@ use crate::limits::{
     RULES_MAX, SIZE_MAX, SPEC_BYTES_MAX,
 };
 use crate::spec::{
-    Amount, Autoscale, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, Mode, NetworkAttachment, PREFERENCES_MAX,
-    PRIORITY_MAX, Placement, PortSpec, RolloutStrategy, ScaleTarget, ServiceAffinityRule, ServiceSpec, UpdateConfig,
-    WEIGHT_MAX,
+    Amount, Autoscale, EndpointMode, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, Mode, NetworkAttachment,
+    PREFERENCES_MAX, PRIORITY_MAX, Placement, PortSpec, RolloutStrategy, ScaleTarget, ServiceAffinityRule, ServiceSpec,
+    UpdateConfig, WEIGHT_MAX,
 };
 use crate::{ByteSize, MilliCpu, Name, system_ports};
 
@@ -158,6 +158,16 @@ fn networks(at: Field<'_>, spec: &ServiceSpec) {
     if spec.host_network && has_own_network {
         at.key("host_network")
             .reject("a service on the host network cannot have published ports, ingress rules or networks");
+    }
+    let has_address =
+        |one: &NetworkAttachment| !one.aliases.is_empty() || one.ipv4_address.is_some() || one.ipv6_address.is_some();
+    if spec.endpoint_mode == EndpointMode::None
+        && (!spec.ports.is_empty() || !spec.ingress.is_empty() || spec.networks.values().any(has_address))
+    {
+        at.key("endpoint_mode").reject_with(
+            "a service without a frontend cannot have published ports, ingress rules, aliases or static addresses",
+            "set them on a frontend or route that selects the service",
+        );
     }
     let at = at.key("networks");
     at.count(spec.networks.len(), RULES_MAX);

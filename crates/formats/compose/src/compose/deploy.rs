@@ -24,7 +24,11 @@ const MODES: &[(&str, ModeName)] = &[
     ("global-job", ModeName::GlobalJob),
 ];
 
-const ENDPOINT_MODES: &[(&str, EndpointMode)] = &[("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::Dnsrr)];
+const ENDPOINT_MODES: &[(&str, EndpointMode)] = &[
+    ("vip", EndpointMode::Vip),
+    ("dnsrr", EndpointMode::Dnsrr),
+    ("none", EndpointMode::None),
+];
 const ORDERS: &[(&str, UpdateOrder)] = &[
     ("stop-first", UpdateOrder::StopFirst),
     ("start-first", UpdateOrder::StartFirst),

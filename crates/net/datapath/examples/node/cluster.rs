@@ -70,6 +70,8 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> ServiceAssignmen
         members: BTreeMap::from([(network_of(number), members)]),
         policy: None,
         ingress: None,
+        vip_ports: Vec::new(),
+        has_selector: false,
     }
 }
 

@@ -704,6 +704,8 @@ pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> ServiceAssignment
         members: BTreeMap::new(),
         policy: None,
         ingress: None,
+        vip_ports: Vec::new(),
+        has_selector: false,
     }
 }
 

@@ -75,6 +75,8 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> ServiceAs
         members: BTreeMap::new(),
         policy: None,
         ingress: None,
+        vip_ports: Vec::new(),
+        has_selector: false,
     }
 }
 
@@ -98,6 +100,44 @@ fn rules_of(network: &NodeNetwork, table: &str) -> String {
 #[test]
 fn the_gateway_is_the_first_usable_address() {
     assert_eq!(network().plan().gateway.address, Ipv4Addr::new(10, 128, 1, 1));
+}
+
+#[test]
+fn selector_maps_ports_and_adds_no_members() {
+    let mut workload = service(7, "shop", "web", &["back"]);
+    workload.endpoint_mode = EndpointMode::None;
+    workload.networks.values_mut().for_each(|network| network.vip = None);
+    let mut frontend = service(8, "shop", "web", &["back"]);
+    frontend.has_selector = true;
+    frontend.vip_ports = vec![gantry_model::spec::PortMapping {
+        name: None,
+        protocol: Protocol::Tcp,
+        port: 80,
+        target: 8080,
+    }];
+    let mut before = network();
+    before.add_service(workload);
+    before.add_service(frontend.clone());
+    let plan = before.plan();
+    let rules = render_nft(&plan, "t");
+    assert!(
+        rules.contains("10.192.0.8 . tcp . 80 . 1 : 10.128.2.3 . 8080"),
+        "{rules}"
+    );
+    assert_eq!(plan.ruleset.lb_table.iter().count(), 1, "other ports are rejected");
+    assert_eq!(
+        plan.zone.networks["back"]["web"].len(),
+        1,
+        "only the frontend has the name"
+    );
+
+    let mut after = before.clone();
+    frontend.endpoints.push(endpoint(REMOTE, 9));
+    after.add_service(frontend);
+    let changed = after.plan_after(&before, &plan);
+    assert_eq!(changed, after.plan());
+    assert_eq!(changed.ruleset.sets, plan.ruleset.sets);
+    assert!(changed.zone.owners.get(endpoint(REMOTE, 9).address).is_none());
 }
 
 #[test]

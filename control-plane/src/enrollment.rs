@@ -9,6 +9,7 @@ use gantry_leader::is_valid_name;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::{CertificateAuthority, Subject, Token, Validity};
+use gantry_proto::Convert;
 use gantry_proto::api::enrollment_server::Enrollment;
 use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_rpc::require;
@@ -149,7 +150,7 @@ impl EnrollmentService {
         let members = self.context.raft.members();
         Ok(EnrollReply {
             id: subject.id,
-            role: subject.role.to_string(),
+            role: subject.role.to_proto(),
             certificate_pem,
             ca_pem: cluster.root.certificate_pem.clone(),
             servers: members.servers.iter().map(|server| server.address.clone()).collect(),

@@ -331,7 +331,7 @@ impl Server {
             .expect("a valid request");
         EnrollReply {
             id: subject.id,
-            role: "agent".into(),
+            role: gantry_proto::api::MemberRole::Agent.into(),
             certificate_pem,
             ca_pem: self.ca.certificate_pem().to_string(),
             servers: vec![self.address.to_string()],

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, HOST_ACCESS, IDENTITIES, IMAGES, JOIN_TOKENS, NETWORKS, NODES,
-    REGISTRY_TOKENS, REPLICAS, REPLICAS_EXEC, REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
+    AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC,
+    REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Scope};
@@ -90,15 +90,9 @@ fn document_resource(document_kind: &str, namespace: &str) -> (&'static str, Sco
         kind::REPLICA => (REPLICAS, Scope::of(namespace)),
         kind::CONFIG => (CONFIGS, Scope::of(namespace)),
         kind::SECRET => (SECRETS, Scope::of(namespace)),
-        kind::EVENT => (EVENTS, Scope::of(namespace)),
         kind::NODE => (NODES, Scope::Shared),
-        kind::IMAGE | kind::TAG => (IMAGES, Scope::Shared),
         "cluster" => (CLUSTER, Scope::Shared),
-        kind::NAMESPACE => (Kind::Namespace.plural(), Scope::of(namespace)),
         kind::NETWORK => (NETWORKS, Scope::Cluster),
-        kind::TOKEN => (JOIN_TOKENS, Scope::Cluster),
-        kind::REGISTRY_TOKEN => (REGISTRY_TOKENS, Scope::Cluster),
-        kind::IDENTITY => (IDENTITIES, Scope::Cluster),
         _ => (WILDCARD, Scope::Cluster),
     }
 }
@@ -122,10 +116,7 @@ pub fn read(message: Bytes, _: &Identity) -> Derived {
 pub fn watch(message: Bytes, _: &Identity) -> Derived {
     let request: api::WatchDocumentsRequest = decode(message)?;
     let mut kinds: BTreeSet<&str> = request.kinds.iter().map(String::as_str).collect();
-    // A watch of namespaces reports changed services, and one without kinds reports the revision.
-    if kinds.contains(kind::NAMESPACE) {
-        kinds.insert(kind::SERVICE);
-    } else if kinds.is_empty() {
+    if kinds.is_empty() {
         kinds.insert("cluster");
     }
     let mut requirement = Requirement::default();
@@ -134,6 +125,25 @@ pub fn watch(message: Bytes, _: &Identity) -> Derived {
         requirement.add(WATCH, resource, scope);
     }
     Ok(requirement)
+}
+
+pub fn list_namespaces(message: Bytes, _: &Identity) -> Derived {
+    let request: api::ListNamespacesRequest = decode(message)?;
+    Ok(Requirement::new(
+        LIST,
+        Kind::Namespace.plural(),
+        Scope::of(&request.namespace),
+    ))
+}
+
+pub fn list_events(message: Bytes, _: &Identity) -> Derived {
+    let request: api::EventsRequest = decode(message)?;
+    Ok(Requirement::new(LIST, EVENTS, Scope::of(&request.namespace)))
+}
+
+pub fn watch_events(message: Bytes, _: &Identity) -> Derived {
+    let request: api::EventsRequest = decode(message)?;
+    Ok(Requirement::new(WATCH, EVENTS, Scope::of(&request.namespace)))
 }
 
 /// The fields of an application that determine its permissions. Skipping the rest keeps a large apply from being decoded twice.
@@ -448,8 +458,6 @@ mod tests {
             ("service", "b/web", "get services 'web' in namespace b"),
             ("replica", "b/web", "get replicas in namespace b"),
             ("replica", "/web", "get replicas cluster-wide"),
-            ("event", "b/web", "list events in namespace a"),
-            ("namespace", "b/web", "list namespaces in namespace a"),
             ("other", "", "list * cluster-wide"),
         ] {
             let request = api::ReadRequest {

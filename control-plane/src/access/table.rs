@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gantry_auth::resource::{
     CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, NETWORKS, NODES, NODES_PROXY, REGISTRY_TOKENS, SERVERS,
 };
-use gantry_auth::verb::{CREATE, DELETE, GET, UPDATE};
+use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE};
 use gantry_auth::{Attributes, Scope};
 use gantry_model::ApiError;
 use gantry_model::object::Role;
@@ -98,10 +98,18 @@ pub fn method(path: &str) -> Option<Method> {
 }
 
 fn cluster(name: &str) -> Option<Method> {
+    let cluster_list = |resource| unary(Rule::Fixed(LIST, resource, Scope::Cluster), Audit::Read);
     let cluster_write = |verb, resource| unary(Rule::Fixed(verb, resource, Scope::Cluster), Audit::Write);
     Some(match name {
         "Read" => read(requests::read),
         "Watch" => stream(Rule::ByRequest(requests::watch), Audit::Read),
+        "ListNamespaces" => read(requests::list_namespaces),
+        "ListEvents" => read(requests::list_events),
+        "WatchEvents" => stream(Rule::ByRequest(requests::watch_events), Audit::Read),
+        "ListImages" => unary(Rule::Fixed(LIST, IMAGES, Scope::Shared), Audit::Read),
+        "ListTokens" => cluster_list(JOIN_TOKENS),
+        "ListRegistryTokens" => cluster_list(REGISTRY_TOKENS),
+        "ListIdentities" => cluster_list(IDENTITIES),
         "Apply" => write(requests::apply),
         "Plan" => read(requests::plan),
         "Delete" => write(requests::delete),

@@ -7,9 +7,10 @@ use gantry_model::object::Role;
 use gantry_model::spec::{Application, ServiceSpec, UpdateConfig};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId, system_ports};
 use gantry_pki::Peer;
+use gantry_proto::Convert;
 use gantry_proto::api::cluster_server::Cluster;
 use gantry_proto::api::{
-    ApplyReply, ApplyRequest, ChangeServerRequest, Chunk, ClusterStatusReply, ControlCronJobRequest,
+    self, ApplyReply, ApplyRequest, ChangeServerRequest, Chunk, ClusterStatusReply, ControlCronJobRequest,
     ControlRolloutRequest, CreateJoinTokenRequest, CreateNetworkRequest, CreateRegistryTokenRequest, CreateTokenReply,
     DeleteServicesRequest, Document, Documents, Empty, ExecInput, ExecOutput, ExplainReply, ExplainRequest,
     ExportImageRequest, ImportImageChunk, ImportImageReply, LogRecord, LogsRequest, PlanReply, PlanRequest,
@@ -24,8 +25,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::ResponseStream;
 use super::{
-    actions, explain, find, logs, members, networks, nodes, plan, proxy, read, removal, settings, tags, tokens, watch,
-    wire,
+    actions, events, explain, find, lists, logs, members, networks, nodes, plan, proxy, read, removal, settings, tags,
+    tokens, watch, wire,
 };
 use crate::access::qualify;
 use crate::call::Call;
@@ -126,14 +127,14 @@ impl ClusterService {
         Ok(reply)
     }
 
+    async fn state(&self) -> Result<State, Status> {
+        let state = self.context.raft.linearizable().await;
+        state.map_err(|error| to_status(error.into()))
+    }
+
     /// Returns the current state of a service.
     async fn current(&self, namespace: &str, name: &str) -> RpcResult<ServiceReply> {
-        let state = self
-            .context
-            .raft
-            .linearizable()
-            .await
-            .map_err(|error| to_status(error.into()))?;
+        let state = self.state().await?;
         let service = find::service(&state, namespace, name).map_err(to_status)?;
         let document = gantry_proto::encode("service", service);
         Ok(Response::new(ServiceReply {
@@ -207,6 +208,7 @@ fn edit(request: &UpdateServiceRequest) -> Result<ServiceEdit, ApiError> {
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     type WatchStream = ResponseStream<WatchReply>;
+    type WatchEventsStream = ResponseStream<api::EventBatch>;
     type LogsStream = ResponseStream<LogRecord>;
     type ExecStream = ResponseStream<ExecOutput>;
     type ExportImageStream = ResponseStream<Chunk>;
@@ -241,6 +243,48 @@ impl Cluster for ClusterService {
             .map_err(to_status)
     }
 
+    async fn list_namespaces(
+        &self,
+        request: Request<api::ListNamespacesRequest>,
+    ) -> RpcResult<api::ListNamespacesReply> {
+        let state = self.state().await?;
+        Ok(Response::new(lists::namespaces(&state, &request.get_ref().namespace)))
+    }
+
+    async fn list_events(&self, request: Request<api::EventsRequest>) -> RpcResult<api::EventBatch> {
+        Ok(Response::new(events::list(
+            &self.context.raft.state(),
+            request.get_ref(),
+        )))
+    }
+
+    async fn watch_events(&self, request: Request<api::EventsRequest>) -> RpcResult<Self::WatchEventsStream> {
+        Ok(Response::new(events::watch(&self.context, request.into_inner())))
+    }
+
+    async fn list_images(&self, _: Request<Empty>) -> RpcResult<api::ImageCatalog> {
+        let state = self.state().await?;
+        Ok(Response::new(lists::images(&state, current_call()?.is_shared_only)))
+    }
+
+    async fn list_tokens(&self, _: Request<Empty>) -> RpcResult<api::ListTokensReply> {
+        let state = self.state().await?;
+        let tokens = state.tokens().map(Convert::to_proto).collect();
+        Ok(Response::new(api::ListTokensReply { tokens }))
+    }
+
+    async fn list_registry_tokens(&self, _: Request<Empty>) -> RpcResult<api::ListRegistryTokensReply> {
+        let state = self.state().await?;
+        let tokens = state.registry_tokens().map(Convert::to_proto).collect();
+        Ok(Response::new(api::ListRegistryTokensReply { tokens }))
+    }
+
+    async fn list_identities(&self, _: Request<Empty>) -> RpcResult<api::ListIdentitiesReply> {
+        let state = self.state().await?;
+        let identities = state.identities().map(Convert::to_proto).collect();
+        Ok(Response::new(api::ListIdentitiesReply { identities }))
+    }
+
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyReply> {
         let request = request.into_inner();
         let application = self.application(&request).map_err(to_status)?;
@@ -271,12 +315,7 @@ impl Cluster for ClusterService {
 
     async fn plan(&self, request: Request<PlanRequest>) -> RpcResult<PlanReply> {
         let request = request.into_inner();
-        let state = self
-            .context
-            .raft
-            .linearizable()
-            .await
-            .map_err(|error| to_status(error.into()))?;
+        let state = self.state().await?;
         self.dry_run(&state, request).map(Response::new).map_err(to_status)
     }
 
@@ -462,11 +501,10 @@ impl Cluster for ClusterService {
         Ok(Response::new(RevokeTokensReply { revoked }))
     }
 
-    async fn revoke_identity(&self, request: Request<RevokeIdentityRequest>) -> RpcResult<Document> {
+    async fn revoke_identity(&self, request: Request<RevokeIdentityRequest>) -> RpcResult<api::IdentityRecord> {
         let (actor, call) = (actor(&request)?, current_call()?);
         let revoked = identities::revoke(&self.context, &actor, &call.credential, request.get_ref()).await;
-        let document = gantry_proto::encode(gantry_proto::kind::IDENTITY, &revoked.map_err(to_status)?);
-        Ok(Response::new(document))
+        wire::respond(revoked.map(|record| record.to_proto()))
     }
 
     async fn create_registry_token(&self, request: Request<CreateRegistryTokenRequest>) -> RpcResult<CreateTokenReply> {
@@ -476,8 +514,11 @@ impl Cluster for ClusterService {
             .map_err(to_status)
     }
 
-    async fn revoke_registry_token(&self, request: Request<RevokeTokensRequest>) -> RpcResult<RevokeTokensReply> {
-        let revoked = tokens::revoke_for_registry(&self.context, &request.into_inner().id)
+    async fn revoke_registry_token(
+        &self,
+        request: Request<api::RevokeRegistryTokenRequest>,
+    ) -> RpcResult<RevokeTokensReply> {
+        let revoked = tokens::revoke_for_registry(&self.context, &request.into_inner().token)
             .await
             .map_err(to_status)?;
         Ok(Response::new(RevokeTokensReply { revoked }))

@@ -6,6 +6,7 @@ use gantry_model::limits::IDENTIFIER_BYTES_MAX;
 use gantry_model::object::{RegistryAction, RegistryToken, RepositoryPattern, Role, TokenRecord};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{CertificateAuthority, RegistrySecret, Token};
+use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
 use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, Transaction};
 
@@ -20,10 +21,7 @@ pub const TOKEN_TTL_DEFAULT: DurationMs = DurationMs::secs(24 * 3600);
 /// # Errors
 /// Fails if the role is unknown or `user`, or the write fails.
 pub async fn create(context: &Context, request: &CreateJoinTokenRequest) -> Result<CreateTokenReply, ApiError> {
-    let role: Role = request
-        .role
-        .parse()
-        .map_err(|reason: String| ApiError::new(ErrorCode::Invalid, format!("role {}", request.role), reason))?;
+    let role = Role::from_proto(request.role).map_err(|error| error.within("role"))?;
     if role == Role::User {
         return Err(ApiError::new(ErrorCode::Invalid, "role user", "requires a named user")
             .hint("create a user and its token with `gantry user add NAME --role ROLE`"));
@@ -61,11 +59,16 @@ pub async fn create(context: &Context, request: &CreateJoinTokenRequest) -> Resu
 /// # Errors
 /// Fails if no token matches or the write fails.
 pub async fn revoke(context: &Context, request: &RevokeTokensRequest) -> Result<u32, ApiError> {
+    let role = request.role.map(Role::from_proto).transpose();
+    let role = role.map_err(|error| error.within("role"))?;
+    if role.is_none() && request.id.is_empty() {
+        return Err(ApiError::new(ErrorCode::Invalid, "token", "requires an ID or a role"));
+    }
     let mut revoked = 0;
     context
         .commit(|state| {
             let is_match = |token: &&TokenRecord| {
-                (request.role.is_empty() || token.role.as_str() == request.role)
+                role.is_none_or(|role| role == token.role)
                     && (request.id.is_empty() || token.id.to_string() == request.id)
             };
             let ops: Vec<Op> = state
@@ -75,7 +78,7 @@ pub async fn revoke(context: &Context, request: &RevokeTokensRequest) -> Result<
                 .collect();
             revoked = u32::try_from(ops.len()).unwrap_or(u32::MAX);
             if ops.is_empty() {
-                let object = format!("token {}{}", request.role, request.id);
+                let object = format!("token {}{}", role.map_or("", Role::as_str), request.id);
                 return Err(ApiError::new(ErrorCode::NotFound, object, "not found"));
             }
             Ok(Decision {
@@ -101,8 +104,8 @@ pub async fn create_for_registry(
     }
     let object = || format!("registry token {}", request.name);
     let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, object(), reason);
-    let actions = request.actions.iter().map(|action| action.parse().map_err(invalid));
-    let actions: BTreeSet<RegistryAction> = actions.collect::<Result<_, _>>()?;
+    let actions = BTreeSet::<RegistryAction>::from_proto(request.actions.clone());
+    let actions = actions.map_err(|error| error.within("actions"))?;
     if actions.is_empty() || request.repositories.is_empty() {
         return Err(invalid(
             "requires at least one action and a repository pattern".to_string(),

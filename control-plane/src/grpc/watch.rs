@@ -62,11 +62,10 @@ fn watched_kinds(requested: &[String]) -> Result<Vec<(String, Table)>, ApiError>
 }
 
 fn watched(kind: &str) -> Result<(String, Table), ApiError> {
-    let events = (kind == "event").then_some(Table::Cluster);
-    let table = read::table(kind).or(events);
+    let table = read::table(kind);
     table.map(|table| (kind.to_string(), table)).ok_or_else(|| {
         ApiError::new(ErrorCode::Invalid, format!("kind {kind}"), "cannot be watched")
-            .hint("use node, service, replica, revision, image, tag or event")
+            .hint("use node, service, replica or revision")
     })
 }
 
@@ -82,14 +81,13 @@ impl Watch {
         if send_snapshot.is_err() || self.send_synced(&state).await.is_err() {
             return;
         }
-        let mut events_seen = last_event(&state);
         loop {
             let update = tokio::select! {
                 () = self.replies.closed() => return,
                 update = feed.next() => update,
             };
             let sent = match update {
-                Ok(Update::Changes { state, changes }) => self.send_changes(&state, &changes, &mut events_seen).await,
+                Ok(Update::Changes { state, changes }) => self.send_changes(&state, &changes).await,
                 Ok(Update::Reset { state }) => self.resync(&state).await,
                 Err(FeedError::Lagged) => {
                     let (state, fresh): (State, ChangeFeed) = context.raft.watch_from();
@@ -145,13 +143,9 @@ impl Watch {
         .await
     }
 
-    async fn send_changes(&self, state: &State, changes: &[Change], events_seen: &mut u64) -> Result<(), ()> {
+    async fn send_changes(&self, state: &State, changes: &[Change]) -> Result<(), ()> {
         for change in changes {
-            if !self
-                .kinds
-                .iter()
-                .any(|(kind, table)| kind != "event" && *table == change.key.table())
-            {
+            if !self.kinds.iter().any(|(_, table)| *table == change.key.table()) {
                 continue;
             }
             let deleted = change.after.is_none();
@@ -169,44 +163,10 @@ impl Watch {
             })
             .await?;
         }
-        if self.kinds.iter().any(|(kind, _)| kind == "event") {
-            let new: Vec<_> = state
-                .events()
-                .rev()
-                .take_while(|event| event.sequence > *events_seen)
-                .filter(|event| read::is_event_within(&event.object, &self.namespace))
-                .collect();
-            for event in new.into_iter().rev() {
-                let document = gantry_proto::encode("event", &event);
-                let reply = WatchReply {
-                    document: Some(document),
-                    revision: state.revision(),
-                    ..WatchReply::default()
-                };
-                self.send(reply).await?;
-            }
-            *events_seen = last_event(state);
-        }
         Ok(())
     }
 
     async fn send(&self, reply: WatchReply) -> Result<(), ()> {
         self.replies.send(Ok(reply)).await.map_err(|_| ())
-    }
-}
-
-fn last_event(state: &State) -> u64 {
-    state.events().next_back().map_or(0, |event| event.sequence)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_repeated_kind_is_watched_once() {
-        let kinds = watched_kinds(&["tag", "event", "tag"].map(str::to_string)).expect("valid kinds");
-        let names: Vec<&str> = kinds.iter().map(|(kind, _)| kind.as_str()).collect();
-        assert_eq!(names, ["tag", "event"]);
     }
 }

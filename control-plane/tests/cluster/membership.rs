@@ -24,7 +24,13 @@ async fn three_server_cluster_survives_leader_failure() {
     assert_eq!(status.name, "test");
     assert_eq!(status.servers.len(), 3, "a stopped server stays a member");
     cluster.servers[leader].start(None);
-    let tokens = cluster.read("token").await.expect("tokens are readable").items.len();
+    let list = |channel| async move {
+        ClusterClient::new(channel)
+            .list_tokens(gantry_proto::api::Empty {})
+            .await
+    };
+    let listed = cluster.pool.call(Idempotency::Idempotent, list).await;
+    let tokens = listed.expect("tokens are readable").tokens.len();
     assert_eq!(tokens, 2, "bootstrap state survives a failover");
 }
 

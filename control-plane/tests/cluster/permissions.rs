@@ -230,15 +230,15 @@ fn resources(table: &mut Table) {
 fn reads(table: &mut Table) {
     table.service = "gantry.api.v1.Cluster";
     for (kinds, namespace, admitted) in [
-        ("service revision replica config event", SHOP, VIEWERS),
-        ("service revision replica config event", "", CLUSTER_VIEWERS),
+        ("service revision replica config", SHOP, VIEWERS),
+        ("service revision replica config", "", CLUSTER_VIEWERS),
         ("secret", SHOP, EDITORS),
         ("secret", "", CLUSTER_EDITORS),
-        ("node image tag cluster", "", ANY_VIEWER),
-        ("namespace network", "", CLUSTER_VIEWERS),
-        ("token registry_token identity unknown", "", CLUSTER_ADMINS),
+        ("node", "", ANY_VIEWER),
+        ("network", "", CLUSTER_VIEWERS),
+        ("unknown", "", CLUSTER_ADMINS),
         // A namespace in the request does not make a cluster-scoped kind namespaced.
-        ("token registry_token identity unknown", SHOP, CLUSTER_ADMINS),
+        ("unknown", SHOP, CLUSTER_ADMINS),
     ] {
         for kind in kinds.split(' ') {
             table.add(
@@ -264,7 +264,12 @@ fn reads(table: &mut Table) {
         namespace: SHOP
     });
     table.add("Watch", CLUSTER_ADMINS, mixed);
-    table.add_empty("ClusterStatus", ANY_VIEWER);
+    table.add_empty("ClusterStatus ListImages", ANY_VIEWER);
+    table.add_empty("ListTokens ListRegistryTokens ListIdentities", CLUSTER_ADMINS);
+    // The first field of each of these requests is the namespace.
+    let methods = "ListNamespaces ListEvents WatchEvents";
+    table.add(methods, VIEWERS, message!(api::EventsRequest { namespace: SHOP }));
+    table.add_empty(methods, CLUSTER_VIEWERS);
 }
 
 fn workloads(table: &mut Table) {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gantry_model::explain::Event;
 use gantry_model::object::{Replica, RolloutState, Service};
 use gantry_model::spec::{Application, ContainerSpec, Mode, NetworkAttachment, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name};
@@ -396,13 +395,15 @@ async fn scale_up_is_scheduled_in_the_same_raft_entry() {
             .await
             .expect("apply succeeds");
         let replicas = cluster.ready(count as usize).await;
-        let events = cluster.read("event").await.expect("read events").items;
-        let events = events
-            .iter()
-            .map(|one| gantry_proto::decode::<Event>(one, "event").expect("an event"));
+        let listed = cluster
+            .admin()
+            .cluster()
+            .list_events(gantry_proto::api::EventsRequest::default())
+            .await;
+        let events = listed.expect("read events").into_inner().events.into_iter();
         let updated_at = events
             .filter(|event| event.kind == "updated")
-            .map(|event| event.at)
+            .map(|event| gantry_model::Timestamp(event.at_ms))
             .max();
         was_scheduled_inline |= replicas.iter().any(|replica| replica.assigned_at.get() == updated_at);
     }

@@ -156,7 +156,7 @@ async fn deleting_a_token_or_binding_ends_only_the_calls_that_need_it() {
 async fn objects_of_another_namespace_are_not_found_by_id() {
     // A prefix of `shop`, to catch filters that compare text.
     const OWN: &str = "sho";
-    const KINDS: [&str; 4] = ["service", "revision", "replica", "event"];
+    const KINDS: [&str; 3] = ["service", "revision", "replica"];
     let (cluster, _agents) = with_agents(1, 1).await;
     cluster.apply(&application(1, "app:v1")).await.expect("applied");
     let replica = cluster.ready(1).await.remove(0);
@@ -164,7 +164,7 @@ async fn objects_of_another_namespace_are_not_found_by_id() {
     let mut api = outsider.cluster();
 
     let (_, count) = watch(&cluster.admin(), "shop", &KINDS).await.expect("the watch opens");
-    assert!(count >= 3, "the objects exist");
+    assert!(count >= 2, "the objects exist");
     assert_eq!(watch(&outsider, OWN, &KINDS).await.expect("the watch opens").1, 0);
 
     let id = replica.id.to_string();

@@ -6,9 +6,8 @@ use std::time::Duration;
 use clap::{Args, Parser, ValueEnum};
 use clap_complete::engine::CompletionCandidate;
 use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
-use gantry_client::{Client, json};
-use gantry_proto::kind;
-use serde_json::Value;
+use gantry_client::Client;
+use gantry_model::ApiError;
 
 use crate::args::{Cli, Global};
 use crate::failure::Outcome;
@@ -47,18 +46,20 @@ pub fn registration(args: &CompletionArgs) -> Outcome {
 
 /// Completes service names.
 pub fn services(current: &OsStr) -> Vec<CompletionCandidate> {
-    names(kind::SERVICE, current, service_name)
+    names(current, async |client: &Client| {
+        let services = client.services("").await?.into_iter().map(|service| service.object);
+        Ok(services.map(|one| format!("{}/{}", one.namespace, one.name)).collect())
+    })
 }
 
 /// Completes replica and service names.
 pub fn replicas(current: &OsStr) -> Vec<CompletionCandidate> {
-    let mut found = names(kind::REPLICA, current, |json| {
-        let slot = json["slot"]["index"].as_u64()?;
-        Some(format!(
-            "{}/{}.{slot}",
-            json["namespace"].as_str()?,
-            json["service_name"].as_str()?
-        ))
+    let mut found = names(current, async |client: &Client| {
+        let replicas = client.replicas("", "").await?.into_iter().map(|replica| replica.object);
+        let numbered = replicas.filter(|one| one.slot.index().is_some());
+        Ok(numbered
+            .map(|one| format!("{}/{}", one.namespace, one.name()))
+            .collect())
     });
     found.extend(services(current));
     found
@@ -66,48 +67,43 @@ pub fn replicas(current: &OsStr) -> Vec<CompletionCandidate> {
 
 /// Completes node names.
 pub fn nodes(current: &OsStr) -> Vec<CompletionCandidate> {
-    names(kind::NODE, current, name)
+    names(current, async |client: &Client| {
+        Ok(client.node_names().await?.into_values().collect())
+    })
 }
 
 /// Completes namespace names.
 pub fn namespaces(current: &OsStr) -> Vec<CompletionCandidate> {
-    names(kind::NAMESPACE, current, name)
+    names(current, async |client: &Client| {
+        Ok(client.namespaces("").await?.into_iter().map(|one| one.name).collect())
+    })
 }
 
 /// Completes image references.
 pub fn images(current: &OsStr) -> Vec<CompletionCandidate> {
-    names(kind::TAG, current, |json| {
-        json["reference"].as_str().map(ToString::to_string)
+    names(current, async |client: &Client| {
+        let (_, tags) = client.images().await?;
+        Ok(tags.into_iter().map(|tag| tag.reference).collect())
     })
 }
 
-fn name(json: &Value) -> Option<String> {
-    json["name"].as_str().map(ToString::to_string)
-}
-
-fn service_name(json: &Value) -> Option<String> {
-    Some(format!("{}/{}", json["namespace"].as_str()?, json["name"].as_str()?))
-}
-
 /// Returns the matching names. Never fails: without a cluster there are no candidates.
-fn names(kind: &str, current: &OsStr, name: impl Fn(&Value) -> Option<String>) -> Vec<CompletionCandidate> {
+fn names(
+    current: &OsStr,
+    list: impl AsyncFnOnce(&Client) -> Result<Vec<String>, ApiError>,
+) -> Vec<CompletionCandidate> {
     let Some(current) = current.to_str() else {
         return Vec::new();
     };
-    let found = documents(kind).unwrap_or_default();
     let fits = |name: &String| {
         let short = name.split_once('/').map_or(name.as_str(), |(_, short)| short);
         name.starts_with(current) || short.starts_with(current)
     };
-    found
-        .iter()
-        .filter_map(&name)
-        .filter(fits)
-        .map(CompletionCandidate::new)
-        .collect()
+    let found = query(list).unwrap_or_default();
+    found.into_iter().filter(fits).map(CompletionCandidate::new).collect()
 }
 
-fn documents(kind: &str) -> Option<Vec<Value>> {
+fn query(list: impl AsyncFnOnce(&Client) -> Result<Vec<String>, ApiError>) -> Option<Vec<String>> {
     // The cluster is selected only by the environment, because the partial command line is not parsed here.
     let global = Cli::try_parse_from(["gantry", "ps"]).map_or_else(|_| Global::default(), |cli| cli.global);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -116,8 +112,6 @@ fn documents(kind: &str) -> Option<Vec<Value>> {
         .ok()?;
     runtime.block_on(async {
         let client = Client::open(&global).await.ok()?;
-        let read = client.documents(kind, "", "");
-        let (documents, _) = tokio::time::timeout(TIMEOUT, read).await.ok()?.ok()?;
-        Some(documents.iter().map(json).collect())
+        tokio::time::timeout(TIMEOUT, list(&client)).await.ok()?.ok()
     })
 }

@@ -1,21 +1,26 @@
 //! The cluster API client. It selects a server automatically and decodes documents into model types.
 
 mod access;
+mod cluster;
+mod events;
 
 use gantry_env::{Env, System};
 use gantry_model::object::{Node, Replica, Role, Service};
-use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, Timestamp};
 use gantry_pki::{AccessSecret, CaDigest, KeyRequest, Peer, certificate_der};
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::enrollment_client::EnrollmentClient;
 use gantry_proto::api::{Document, Empty, ReadRequest, RenewRequest};
-use gantry_rpc::{Bearer, BearerChannel, Channels, Credentials, Idempotency, ServerPool, WithLimits, status};
+use gantry_rpc::{
+    Bearer, BearerChannel, Channels, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, status,
+};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tonic::{Response, Status};
+use tonic::{Response, Status, Streaming};
 
+pub use self::events::EventWatch;
 use crate::context::{self, Config, Context};
 
 /// Maximum time that certificate renewal may delay [`Client::open`].
@@ -27,10 +32,20 @@ const SERVERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for diagnosing a broken stream.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How a watch reconnects. The timeout covers an election and the restart of a single server.
+const RECONNECT: RetryPolicy = RetryPolicy {
+    timeout: DurationMs::secs(60),
+    on_retry: |_| {},
+};
+
+/// Delay after a watch breaks, in case its server accepts the next one and fails again.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+
 /// The object of a [`stream_problem`] for which the peer sent no error details.
 const STREAM_PEER: &str = "server";
 
-/// A cluster API client.
+/// A cluster API client. Clones share its connections.
+#[derive(Clone)]
 pub struct Client {
     pool: ServerPool,
     bearer: Bearer,
@@ -247,6 +262,21 @@ pub fn json(document: &Document) -> Value {
     serde_json::from_slice(&document.json).unwrap_or(Value::Null)
 }
 
+/// Returns whether an error concerns the server rather than the request.
+fn is_transient(problem: &ApiError) -> bool {
+    matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout)
+}
+
+/// Returns the next message of a watch, or `None` if it can be resumed on another connection.
+async fn receive<T>(stream: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
+    match stream.message().await {
+        Ok(message) => Ok(message),
+        // Only a status that the server sent has details; HTTP/2 failures map to several codes.
+        Err(status) if status.details().is_empty() || is_transient(&stream_problem(&status)) => Ok(None),
+        Err(status) => Err(stream_problem(&status)),
+    }
+}
+
 /// Converts the status of a broken or rejected stream into an error.
 pub fn stream_problem(status: &Status) -> ApiError {
     status::to_error(status, STREAM_PEER)
@@ -264,20 +294,12 @@ pub async fn diagnose(config: impl Into<Config>, problem: ApiError) -> ApiError 
     }
 }
 
-/// Sends a request that any server can process without a leader. Succeeds if there are no credentials to check.
+/// Sends a request that needs no permission. Succeeds if there are no credentials to check.
 async fn probe(config: Config) -> Result<(), ApiError> {
     let Ok(client) = Client::open(config).await else {
         return Ok(());
     };
-    let read = client.call(Idempotency::Idempotent, |mut cluster| async move {
-        let request = ReadRequest {
-            kind: "cluster".to_string(),
-            stale: true,
-            ..ReadRequest::default()
-        };
-        cluster.read(request).await
-    });
-    read.await.map(drop)
+    client.who_am_i().await.map(drop)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use gantry_env::System;
 use gantry_model::object::{ClusterConfig, Role};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::Identity;
+use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, Empty};
 use gantry_rpc::Idempotency;
 use tokio_util::sync::CancellationToken;
@@ -154,7 +155,7 @@ async fn join(global: &Global, agent_dir: &Path, address: &str) -> Result<Option
         return Ok(None);
     }
     let request = CreateJoinTokenRequest {
-        role: Role::Agent.to_string(),
+        role: Role::Agent.to_proto(),
         ttl_ms: DurationMs::secs(600).0,
     };
     let reply = client

@@ -3,13 +3,12 @@
 //! **Invariant:** past events are printed once and in time order. Later events are printed as they arrive.
 
 use clap::Args;
-use gantry_client::{Client, Engine, Fetched, parse, stream_problem};
+use gantry_client::{Client, Engine, EventWatch, Fetched, parse, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::explain::Event;
 use gantry_model::{ApiError, EngineEvent, Subject, Timestamp};
-use gantry_proto::api::{Document, Documents, WatchDocumentsRequest, WatchEventsRequest, WatchReply};
+use gantry_proto::api::{Document, Documents, WatchEventsRequest};
 use gantry_proto::kind;
-use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 use tonic::Streaming;
 
@@ -53,7 +52,7 @@ struct FormattedEvent {
 /// Prints events, oldest first.
 pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
     let mut node = watch_node(global, args).await?;
-    let mut cluster = match cluster_events(global, args).await {
+    let cluster = match cluster_events(global, args).await {
         // Standalone containers do not need a server.
         Err(problem) if node.is_some() => {
             output::note(&format!("showing only this node's events: {problem}"));
@@ -61,15 +60,8 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
         }
         cluster => cluster?,
     };
-    let mut past = Vec::new();
-    if let Some(stream) = &mut cluster {
-        while let Some(reply) = receive(stream).await? {
-            if reply.synced {
-                break;
-            }
-            past.extend(cluster_event(&reply, args)?);
-        }
-    }
+    let (past, mut cluster) = cluster.unzip();
+    let mut past = format_cluster_events(past.unwrap_or_default(), args);
     if let Some(stream) = &mut node {
         past.extend(node_events(&receive(stream).await?.unwrap_or_default())?);
     }
@@ -91,7 +83,7 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
     while cluster.is_some() || node.is_some() {
         let events = tokio::select! {
             () = &mut deadline => return Ok(()),
-            reply = next(&mut cluster) => reply?.map(|reply| cluster_event(&reply, args)).transpose()?.unwrap_or_default(),
+            events = next_of_cluster(&mut cluster) => format_cluster_events(events?, args),
             documents = next(&mut node) => documents?.map(|documents| node_events(&documents)).transpose()?.unwrap_or_default(),
         };
         for formatted in events {
@@ -138,21 +130,19 @@ async fn watch_node(global: &Global, args: &EventsArgs) -> Result<Option<Streami
         .map_err(|status| stream_problem(&status))
 }
 
-async fn cluster_events(global: &Global, args: &EventsArgs) -> Result<Option<Streaming<WatchReply>>, ApiError> {
+async fn cluster_events(global: &Global, args: &EventsArgs) -> Result<Option<(Vec<Event>, EventWatch)>, ApiError> {
     if args.node.name().is_some() {
         return Ok(None);
     }
-    let client = Client::open(global).await?;
-    let request = WatchDocumentsRequest {
-        kinds: vec![kind::EVENT.to_string()],
-        namespace: global.namespace(),
-        only_changes: false,
-    };
-    let stream = client.call(Idempotency::Idempotent, |mut cluster| {
-        let request = request.clone();
-        async move { cluster.watch(request).await }
-    });
-    stream.await.map(Some)
+    Client::open(global).await?.events(&global.namespace()).await.map(Some)
+}
+
+/// Returns the next events. Never resolves without a watch.
+async fn next_of_cluster(watch: &mut Option<EventWatch>) -> Result<Vec<Event>, ApiError> {
+    match watch {
+        Some(watch) => watch.next().await,
+        None => std::future::pending().await,
+    }
 }
 
 fn print(format: Format, args: &EventsArgs, formatted: &FormattedEvent) -> Outcome {
@@ -175,21 +165,16 @@ fn print(format: Format, args: &EventsArgs, formatted: &FormattedEvent) -> Outco
     Ok(())
 }
 
-fn cluster_event(reply: &WatchReply, args: &EventsArgs) -> Result<Vec<FormattedEvent>, ApiError> {
-    let Some(document) = &reply.document else {
-        return Ok(Vec::new());
-    };
-    let Fetched { object: event, json } = parse::<Event>(document, kind::EVENT)?;
-    if !matches_filters(&event, &args.filter) {
-        return Ok(Vec::new());
-    }
-    Ok(vec![FormattedEvent {
+fn format_cluster_events(events: Vec<Event>, args: &EventsArgs) -> Vec<FormattedEvent> {
+    let selected = events.into_iter().filter(|event| matches_filters(event, &args.filter));
+    let formatted = selected.map(|event| FormattedEvent {
         at: event.at,
         line: line(event.at, &event.object, &event.kind, &message_with_actor(&event)),
         docker: docker_swarm_event(&event),
+        json: json!(event),
         object: event.object,
-        json,
-    }])
+    });
+    formatted.collect()
 }
 
 fn message_with_actor(event: &Event) -> String {

@@ -1,12 +1,14 @@
 //! `gantry cluster identity`: lists and revokes the identities issued by the cluster.
 
 use clap::Subcommand;
-use gantry_client::{Client, Config, Context, Fetched, parse};
+use gantry_client::{Client, Config, Context};
 use gantry_env::{Env, System};
+use gantry_model::ApiError;
 use gantry_model::object::{IdentityRecord, Role};
+use gantry_proto::Convert;
 use gantry_proto::api::RevokeIdentityRequest;
-use gantry_proto::kind;
 use gantry_rpc::Idempotency;
+use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
@@ -39,18 +41,16 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     let client = Client::open(global).await?;
     match command {
         Command::Ls { all, role } => {
-            let mut records: Vec<Fetched<IdentityRecord>> = client.read(kind::IDENTITY, "", "").await?;
+            let mut records = client.identities().await?;
             let now = System.now();
-            records.retain(|Fetched { object, .. }| {
-                (all || object.is_active(now)) && role.is_none_or(|role| role == object.role)
-            });
+            records.retain(|record| (all || record.is_active(now)) && role.is_none_or(|role| role == record.role));
             list(global, records)
         }
         Command::Revoke { identity, force } => revoke(global, &client, RevokeIdentityRequest { identity, force }).await,
     }
 }
 
-fn list(global: &Global, mut records: Vec<Fetched<IdentityRecord>>) -> Outcome {
+fn list(global: &Global, mut records: Vec<IdentityRecord>) -> Outcome {
     // A client with a bearer token may have no identity.
     let own = Context::load(&Config::from(global))
         .map(|(own, _)| own.id)
@@ -61,8 +61,9 @@ fn list(global: &Global, mut records: Vec<Fetched<IdentityRecord>>) -> Outcome {
             .map(Column::new)
             .into(),
     );
-    records.sort_by_key(|read| (read.object.role, read.object.issued_at));
-    for Fetched { object: record, json } in records {
+    records.sort_by_key(|record| (record.role, record.issued_at));
+    for record in records {
+        let json = json!(record);
         let status = match record.revoked_at {
             Some(_) => "revoked",
             None if !record.is_active(now) => "expired",
@@ -84,14 +85,14 @@ fn list(global: &Global, mut records: Vec<Fetched<IdentityRecord>>) -> Outcome {
 }
 
 async fn revoke(global: &Global, client: &Client, request: RevokeIdentityRequest) -> Outcome {
-    let document = client
+    let reply = client
         .call(Idempotency::NonIdempotent, |mut cluster| {
             let request = request.clone();
             async move { cluster.revoke_identity(request).await }
         })
         .await?;
-    let Fetched { object: record, json } = parse::<IdentityRecord>(&document, kind::IDENTITY)?;
-    output::object(global.output, &record.id, &json, || match &record.user {
+    let record = IdentityRecord::from_proto(reply).map_err(ApiError::from)?;
+    output::object(global.output, &record.id, &json!(record), || match &record.user {
         Some(user) => format!("identity {} of user {} revoked\n", record.id, user.name),
         None => format!("{} {} revoked\n", record.role, record.id),
     })?;

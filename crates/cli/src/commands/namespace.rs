@@ -2,11 +2,10 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use gantry_auth::verb;
-use gantry_client::{Client, json};
+use gantry_client::Client;
 use gantry_model::resource::{Kind, NamespaceSpec, PodSecurityLevel, Resource, Spec};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name};
-use gantry_proto::kind;
-use serde_json::Value;
+use gantry_proto::api::NamespaceSummary;
 
 use crate::args::Global;
 use crate::failure::Outcome;
@@ -137,16 +136,17 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
 }
 
 /// Returns the summaries of all namespaces, or else of those in which the user has a role, even if they are empty.
-async fn summaries(client: &Client) -> Result<Vec<Value>, ApiError> {
+async fn summaries(client: &Client) -> Result<Vec<NamespaceSummary>, ApiError> {
     if client.is_allowed(verb::LIST, Kind::Namespace.plural()).await? {
-        let (documents, _) = client.documents(kind::NAMESPACE, "", "").await?;
-        return Ok(documents.iter().map(json).collect());
+        return client.namespaces("").await;
     }
     let mut summaries = Vec::new();
     for name in client.who_am_i().await?.namespaces {
-        let empty = || serde_json::json!({ "name": name, "services": 0, "replicas": 0, "ready": 0 });
-        match client.documents(kind::NAMESPACE, &name, "").await {
-            Ok((documents, _)) => summaries.push(documents.first().map_or_else(empty, json)),
+        match client.namespaces(&name).await {
+            Ok(mut found) => summaries.push(found.pop().unwrap_or(NamespaceSummary {
+                name,
+                ..NamespaceSummary::default()
+            })),
             // A custom role need not allow listing its namespace.
             Err(error) if error.code == ErrorCode::Denied => {}
             Err(error) => return Err(error),
@@ -162,11 +162,15 @@ async fn list(global: &Global) -> Outcome {
         Column::new("SERVICES"),
         Column::new("REPLICAS"),
     ]);
-    for json in summaries(&client).await? {
-        let number = |key: &str| json[key].as_u64().unwrap_or_default();
-        let name = json["name"].as_str().unwrap_or_default().to_string();
-        let replicas = format!("{}/{}", number("ready"), number("replicas"));
-        let cells = [name.clone(), number("services").to_string(), replicas];
+    for NamespaceSummary {
+        name,
+        services,
+        replicas,
+        ready,
+    } in summaries(&client).await?
+    {
+        let json = serde_json::json!({ "name": name, "services": services, "replicas": replicas, "ready": ready });
+        let cells = [name.clone(), services.to_string(), format!("{ready}/{replicas}")];
         table.push(name, cells, json);
     }
     output::list(

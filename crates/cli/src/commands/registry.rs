@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use gantry_client::{Client, Config, Fetched};
+use gantry_client::{Client, Config};
 use gantry_env::{Env, System};
-use gantry_model::object::{RegistryAction, RegistryToken};
+use gantry_model::object::RegistryAction;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
-use gantry_proto::api::{CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
-use gantry_proto::kind;
+use gantry_proto::Convert;
+use gantry_proto::api::{CreateRegistryTokenRequest, CreateTokenReply, RevokeRegistryTokenRequest};
 use gantry_rpc::Idempotency;
 use serde_json::json;
 
@@ -76,10 +76,7 @@ async fn token(global: &Global, command: TokenCommand) -> Outcome {
         TokenCommand::Create(args) => show(global, &args, &create(&client, &args).await?),
         TokenCommand::Ls => list(global, &client).await,
         TokenCommand::Revoke { token } => {
-            let request = RevokeTokensRequest {
-                role: String::new(),
-                id: token,
-            };
+            let request = RevokeRegistryTokenRequest { token };
             let reply = client
                 .call(Idempotency::NonIdempotent, |mut cluster| {
                     let request = request.clone();
@@ -105,7 +102,7 @@ async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, 
     }
     let request = CreateRegistryTokenRequest {
         name: args.name.clone(),
-        actions: actions(args).iter().map(ToString::to_string).collect(),
+        actions: actions(args).to_proto(),
         repositories: args.repository.clone(),
         ttl_ms: args.ttl.unwrap_or_default().0,
     };
@@ -142,7 +139,7 @@ fn action_list(actions: &BTreeSet<RegistryAction>) -> String {
 }
 
 async fn list(global: &Global, client: &Client) -> Outcome {
-    let tokens: Vec<Fetched<RegistryToken>> = client.read(kind::REGISTRY_TOKEN, "", "").await?;
+    let tokens = client.registry_tokens().await?;
     let now = System.now();
     let mut table = Table::new(vec![
         Column::new("ID"),
@@ -152,7 +149,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         Column::new("CREATED"),
         Column::new("EXPIRES"),
     ]);
-    for Fetched { object: token, json } in tokens {
+    for token in tokens {
         let expires = token.expires_at.map(|at| age::until(now, at));
         let cells = [
             token.id.to_string(),
@@ -162,7 +159,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
             age::ago(now, token.created_at),
             expires.unwrap_or_default(),
         ];
-        table.push(token.id.to_string(), cells, json);
+        table.push(token.id.to_string(), cells, json!(token));
     }
     output::list(global.output, &table, "no registry tokens found")?;
     Ok(())

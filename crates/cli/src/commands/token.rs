@@ -1,12 +1,12 @@
 //! `gantry cluster token`: manages join tokens.
 
 use clap::{Args, Subcommand};
-use gantry_client::{Client, Fetched};
+use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::object::{Role, TokenRecord};
+use gantry_model::object::Role;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateTokenReply, RevokeTokensRequest};
-use gantry_proto::kind;
 use gantry_rpc::Idempotency;
 use serde_json::json;
 
@@ -47,13 +47,13 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Ls => list(global, &client).await,
         Command::Rotate(args) => {
             // Revoke first: if the command is interrupted, having no valid token is safer than keeping a leaked one.
-            revoke(&client, args.role.as_str(), "").await?;
+            revoke(&client, Some(args.role), "").await?;
             show(global, &args, &create(&client, &args).await?)
         }
         Command::Revoke { token } => {
             let revoked = match token.parse::<Role>() {
-                Ok(role) => revoke(&client, role.as_str(), "").await?,
-                Err(_) => revoke(&client, "", &token).await?,
+                Ok(role) => revoke(&client, Some(role), "").await?,
+                Err(_) => revoke(&client, None, &token).await?,
             };
             if revoked == 0 {
                 let problem = ApiError::new(ErrorCode::NotFound, format!("token {token}"), "does not exist");
@@ -67,7 +67,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 
 async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, ApiError> {
     let request = CreateJoinTokenRequest {
-        role: args.role.to_string(),
+        role: args.role.to_proto(),
         ttl_ms: args.ttl.unwrap_or_default().0,
     };
     client
@@ -78,9 +78,9 @@ async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, 
         .await
 }
 
-async fn revoke(client: &Client, role: &str, id: &str) -> Result<u32, ApiError> {
+async fn revoke(client: &Client, role: Option<Role>, id: &str) -> Result<u32, ApiError> {
     let request = RevokeTokensRequest {
-        role: role.to_string(),
+        role: role.as_ref().map(Convert::to_proto),
         id: id.to_string(),
     };
     let reply = client
@@ -104,7 +104,7 @@ fn show(global: &Global, args: &CreateArgs, reply: &CreateTokenReply) -> Outcome
 }
 
 async fn list(global: &Global, client: &Client) -> Outcome {
-    let tokens: Vec<Fetched<TokenRecord>> = client.read(kind::TOKEN, "", "").await?;
+    let tokens = client.join_tokens().await?;
     let now = System.now();
     let mut table = Table::new(vec![
         Column::new("ID"),
@@ -112,14 +112,14 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         Column::new("CREATED"),
         Column::new("EXPIRES"),
     ]);
-    for Fetched { object: token, json } in tokens {
+    for token in tokens {
         let cells = [
             token.id.to_string(),
             token.role.to_string(),
             age::ago(now, token.created_at),
             age::until(now, token.expires_at),
         ];
-        table.push(token.id.to_string(), cells, json);
+        table.push(token.id.to_string(), cells, json!(token));
     }
     output::list(global.output, &table, "no tokens found")?;
     Ok(())

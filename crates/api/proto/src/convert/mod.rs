@@ -9,6 +9,7 @@
 #[macro_use]
 mod macros;
 
+mod records;
 mod resource;
 mod status;
 mod values;

@@ -82,7 +82,7 @@ impl Enrollment for TestEnrollment {
         let certificate_pem = certificate.map_err(|error| status::from_error(&error.into()))?;
         Ok(Response::new(EnrollReply {
             id: ID.to_string(),
-            role: token.role.to_string(),
+            role: gantry_proto::Convert::to_proto(&token.role),
             certificate_pem,
             ca_pem: self.ca.certificate_pem().to_string(),
             servers: vec!["10.0.0.1:7600".to_string()],

@@ -148,10 +148,10 @@ impl Binds {
         }
         let mut ready = nodes(client).await?;
         ready.retain(|node| node.status == NodeStatus::Ready);
-        let images = client.read::<ImageRecord>(kind::IMAGE, "", "").await?;
-        let images = images.iter().map(|image| &image.object);
+        let (images, _) = client.images().await?;
         let is_on_ready_node = |image: &&ImageRecord| ready.iter().any(|node| image.nodes.contains(&node.id));
         let available = images
+            .iter()
             .filter(is_on_ready_node)
             .filter(|image| image.removing_since.is_none());
         let available: BTreeSet<&String> = available.map(|image| &image.digest).collect();

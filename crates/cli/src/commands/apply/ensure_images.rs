@@ -10,12 +10,11 @@ use gantry_client::{Client, Engine};
 use gantry_compose::ImageSource;
 use gantry_env::{Env, System};
 use gantry_model::container::PullPolicy;
-use gantry_model::object::{ImageRecord, TagRecord};
+use gantry_model::object::TagRecord;
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{Application, BuildSpec, ServiceSpec};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference, Name, Timestamp};
 use gantry_proto::api::{Empty, PullImageRequest};
-use gantry_proto::kind;
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
@@ -353,15 +352,15 @@ pub async fn cluster_images(client: &Client) -> Result<ClusterImages, ApiError> 
 
 /// Returns the digests of the images stored on at least one node.
 async fn available(client: &Client) -> Result<BTreeSet<String>, ApiError> {
-    let images = client.read::<ImageRecord>(kind::IMAGE, "", "").await?.into_iter();
-    let present = images.filter(|image| !image.object.nodes.is_empty());
-    Ok(present.map(|image| image.object.digest).collect())
+    let images = client.images().await?.0.into_iter();
+    let present = images.filter(|image| !image.nodes.is_empty());
+    Ok(present.map(|image| image.digest).collect())
 }
 
 /// Returns the tag records by reference.
 async fn tags(client: &Client) -> Result<BTreeMap<String, TagRecord>, ApiError> {
-    let tags = client.read::<TagRecord>(kind::TAG, "", "").await?.into_iter();
-    Ok(tags.map(|tag| (tag.object.reference.clone(), tag.object)).collect())
+    let tags = client.images().await?.1.into_iter();
+    Ok(tags.map(|tag| (tag.reference.clone(), tag)).collect())
 }
 
 /// Runs the builds and pulls sequentially. A reference to the digest of a pulled index is replaced by one to the pulled image,

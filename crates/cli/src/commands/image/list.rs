@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, Fetched};
+use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::object::{ImageRecord, TagRecord};
 use gantry_model::{ApiError, ErrorCode, ImageReference, NodeId, Timestamp};
-use gantry_proto::kind;
 use serde_json::json;
 
 use crate::args::Global;
@@ -100,7 +99,7 @@ struct Selector<'a> {
 }
 
 impl<'a> Selector<'a> {
-    fn new(args: &'a ListArgs, images: &[Fetched<ImageRecord>], tags: &[Fetched<TagRecord>]) -> Result<Self, ApiError> {
+    fn new(args: &'a ListArgs, images: &[ImageRecord], tags: &[TagRecord]) -> Result<Self, ApiError> {
         let mut requested = Self {
             args,
             before: Vec::new(),
@@ -137,26 +136,20 @@ impl<'a> Selector<'a> {
 }
 
 /// Returns the creation time of the image with this name or digest.
-fn creation_time(
-    named: &str,
-    images: &[Fetched<ImageRecord>],
-    tags: &[Fetched<TagRecord>],
-) -> Result<Timestamp, ApiError> {
+fn creation_time(named: &str, images: &[ImageRecord], tags: &[TagRecord]) -> Result<Timestamp, ApiError> {
     let reference = named
         .parse::<ImageReference>()
         .ok()
         .map(|reference| reference.to_string());
-    let tagged = tags
-        .iter()
-        .find(|tag| Some(&tag.object.reference) == reference.as_ref());
+    let tagged = tags.iter().find(|tag| Some(&tag.reference) == reference.as_ref());
     let is_match = |image: &ImageRecord| {
         let digests = [&image.digest, &image.config_digest];
         let by_digest = |digest: &String| {
             digest.strip_prefix("sha256:").is_some_and(|hex| hex.starts_with(named)) || digest == named
         };
-        tagged.is_some_and(|tag| tag.object.digest == image.digest) || digests.into_iter().any(by_digest)
+        tagged.is_some_and(|tag| tag.digest == image.digest) || digests.into_iter().any(by_digest)
     };
-    let found = images.iter().find(|image| is_match(&image.object));
+    let found = images.iter().find(|image| is_match(image));
     let found = found.ok_or_else(|| {
         ApiError::new(
             ErrorCode::NotFound,
@@ -164,7 +157,7 @@ fn creation_time(
             "not found in the cluster",
         )
     })?;
-    Ok(found.object.created_at.unwrap_or_default())
+    Ok(found.created_at.unwrap_or_default())
 }
 
 /// Returns whether a name, with or without its tag, matches a pattern in the syntax of Go's `path.Match`.
@@ -194,22 +187,21 @@ fn matches(text: &[u8], pattern: &[u8]) -> bool {
 pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
     let _ = (args.all, args.digests);
     let client = Client::open(global).await?;
-    let mut images: Vec<Fetched<ImageRecord>> = client.read(kind::IMAGE, "", "").await?;
-    images.sort_by_key(|image| std::cmp::Reverse(image.object.created_at));
-    let tags: Vec<Fetched<TagRecord>> = client.read(kind::TAG, "", "").await?;
+    let (mut images, tags) = client.images().await?;
+    images.sort_by_key(|image| std::cmp::Reverse(image.created_at));
     let requested = Selector::new(args, &images, &tags)?;
     if args.quiet {
         let named = |image: &ImageRecord| {
-            let mut names = tags.iter().filter(|tag| tag.object.digest == image.digest).peekable();
+            let mut names = tags.iter().filter(|tag| tag.digest == image.digest).peekable();
             match names.peek() {
-                Some(_) => names.any(|tag| requested.selects(image, Some(&tag.object.reference))),
+                Some(_) => names.any(|tag| requested.selects(image, Some(&tag.reference))),
                 None => requested.selects(image, None),
             }
         };
-        let ids = images.iter().filter(|image| named(&image.object));
+        let ids = images.iter().filter(|image| named(image));
         let ids = ids.map(|image| match args.no_trunc {
-            true => format!("{}\n", image.object.config_digest),
-            false => format!("{}\n", short_id(&image.object)),
+            true => format!("{}\n", image.config_digest),
+            false => format!("{}\n", short_id(image)),
         });
         output::emit(&ids.collect::<String>())?;
         return Ok(());
@@ -225,8 +217,8 @@ pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
 }
 
 fn table(
-    images: &[Fetched<ImageRecord>],
-    tags: &[Fetched<TagRecord>],
+    images: &[ImageRecord],
+    tags: &[TagRecord],
     nodes: &BTreeMap<NodeId, String>,
     (requested, now): (&Selector<'_>, Timestamp),
 ) -> Table {
@@ -239,12 +231,12 @@ fn table(
         Column::new("CREATED"),
         Column::wide("ID"),
     ]);
-    for Fetched { object: image, json } in images {
-        let mut json = json.clone();
+    for image in images {
+        let mut json = json!(image);
         let tags: Vec<&str> = tags
             .iter()
-            .filter(|tag| tag.object.digest == image.digest)
-            .map(|tag| tag.object.reference.as_str())
+            .filter(|tag| tag.digest == image.digest)
+            .map(|tag| tag.reference.as_str())
             .collect();
         json["references"] = tags.iter().map(|tag| familiar(tag)).collect::<Vec<_>>().into();
         let shown = tags.iter().filter(|tag| requested.selects(image, Some(tag)));

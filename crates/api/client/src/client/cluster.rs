@@ -1,0 +1,67 @@
+//! The lists of the `Cluster` service, decoded into model types.
+
+use gantry_model::ApiError;
+use gantry_model::object::{IdentityRecord, ImageRecord, RegistryToken, TagRecord, TokenRecord};
+use gantry_proto::Convert;
+use gantry_proto::api::cluster_client::ClusterClient;
+use gantry_proto::api::{self, Empty};
+use gantry_rpc::{BearerChannel, Idempotency};
+use tonic::{Response, Status};
+
+use super::Client;
+
+impl Client {
+    /// Sends a request that changes nothing. Each attempt gets a copy of it.
+    pub(super) async fn query<R: Clone, T, F, Fut>(&self, request: &R, call: F) -> Result<T, ApiError>
+    where
+        F: Fn(ClusterClient<BearerChannel>, R) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let reply = self.call(Idempotency::Idempotent, |cluster| call(cluster, request.clone()));
+        reply.await
+    }
+
+    /// Returns the summary of one namespace, or of all if `namespace` is empty.
+    pub async fn namespaces(&self, namespace: &str) -> Result<Vec<api::NamespaceSummary>, ApiError> {
+        let request = api::ListNamespacesRequest {
+            namespace: namespace.to_string(),
+        };
+        let reply = self.query(&request, |mut cluster, request| async move {
+            cluster.list_namespaces(request).await
+        });
+        Ok(reply.await?.namespaces)
+    }
+
+    /// Returns the cluster's images and tags.
+    pub async fn images(&self) -> Result<(Vec<ImageRecord>, Vec<TagRecord>), ApiError> {
+        let reply = self.query(&Empty {}, |mut cluster, request| async move {
+            cluster.list_images(request).await
+        });
+        let api::ImageCatalog { images, tags } = reply.await?;
+        Ok((Convert::from_proto(images)?, Convert::from_proto(tags)?))
+    }
+
+    /// Returns the join tokens.
+    pub async fn join_tokens(&self) -> Result<Vec<TokenRecord>, ApiError> {
+        let reply = self.query(&Empty {}, |mut cluster, request| async move {
+            cluster.list_tokens(request).await
+        });
+        Ok(Convert::from_proto(reply.await?.tokens)?)
+    }
+
+    /// Returns the tokens of the built-in registry.
+    pub async fn registry_tokens(&self) -> Result<Vec<RegistryToken>, ApiError> {
+        let reply = self.query(&Empty {}, |mut cluster, request| async move {
+            cluster.list_registry_tokens(request).await
+        });
+        Ok(Convert::from_proto(reply.await?.tokens)?)
+    }
+
+    /// Returns all issued identities, including revoked ones.
+    pub async fn identities(&self) -> Result<Vec<IdentityRecord>, ApiError> {
+        let reply = self.query(&Empty {}, |mut cluster, request| async move {
+            cluster.list_identities(request).await
+        });
+        Ok(Convert::from_proto(reply.await?.identities)?)
+    }
+}

@@ -1,0 +1,50 @@
+//! Conversions of events, images, tokens and identities.
+//!
+//! **Invariant:** the digest of a token's secret is never encoded.
+
+use gantry_model::explain::Event;
+use gantry_model::object::{
+    BlobRef, IdentityRecord, ImageRecord, ManifestKind, ManifestMetadata, RegistryAction, RegistryToken,
+    RepositoryPattern, Role, TagRecord, TokenRecord,
+};
+use gantry_model::resource::UserRef;
+
+use super::{Convert, DecodeError};
+use crate::api;
+
+message! { Event => api::Event { sequence, at as at_ms, object, kind, message, actor } }
+
+message! { ImageRecord => api::ImageRecord {
+    digest, config_digest, size as size_bytes, platform, created_at as created_at_ms, nodes, pinned_on,
+    removing_since as removing_since_ms, manifest,
+} }
+message! { ManifestMetadata => api::ManifestMetadata {
+    media_type, size as size_bytes, kind, blobs, volumes, manifests, subject, artifact_type,
+} }
+enumeration! { ManifestKind => api::ManifestKind { Image, Index, Artifact } default Image }
+message! { BlobRef => api::BlobRef { digest, size as size_bytes } }
+message! { TagRecord => api::TagRecord { reference, digest, updated_at as updated_at_ms } }
+
+enumeration! { Role => api::MemberRole { Server, Agent, Admin, User } }
+message! { UserRef => api::UserRef { name, uid } }
+message! { TokenRecord => api::TokenRecord {
+    id, role, created_at as created_at_ms, expires_at as expires_at_ms, user,
+} except { secret_sha256: String::new() } }
+message! { IdentityRecord => api::IdentityRecord {
+    id, role, name, issued_at as issued_at_ms, expires_at as expires_at_ms, revoked_at as revoked_at_ms, leaving, user,
+} }
+
+enumeration! { RegistryAction => api::RegistryAction { Pull, Push, Delete } }
+message! { RegistryToken => api::RegistryToken {
+    id, name, actions, repositories, created_at as created_at_ms, expires_at as expires_at_ms,
+} except { secret_sha256: String::new() } }
+
+impl Convert<String> for RepositoryPattern {
+    fn to_proto(&self) -> String {
+        self.0.clone()
+    }
+
+    fn from_proto(pattern: String) -> Result<Self, DecodeError> {
+        Ok(Self(pattern))
+    }
+}

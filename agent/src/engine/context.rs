@@ -221,7 +221,12 @@ impl EngineContext {
     pub(super) fn process_of(&self, text: &str) -> Result<u32, ApiError> {
         let pid = match self.find(text)? {
             Some((_, entry)) => entry.view.borrow().record.lifecycle.state.pid,
-            None => self.replica(text)?.machine.observed().pid,
+            None => self
+                .replica(text)?
+                .machine
+                .observed()
+                .pid
+                .map(std::num::NonZeroU32::get),
         };
         pid.ok_or_else(|| {
             ApiError::new(

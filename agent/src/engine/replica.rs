@@ -83,7 +83,7 @@ fn state(observed: &Observed) -> ContainerState {
             phase if phase.is_terminal() => ContainerStatus::Exited,
             _ => ContainerStatus::Created,
         },
-        pid: observed.pid,
+        pid: observed.pid.map(std::num::NonZeroU32::get),
         started_at: observed.started_at.get(),
         finished_at: observed.last_exit.map(|exit| exit.at),
         exit_code: observed.last_exit.map(|exit| exit.code),

@@ -160,7 +160,7 @@ impl NodeService {
             id,
             name: record.item.name(),
             containers: self.containers.clone(),
-            pid: record.machine.observed().pid,
+            pid: record.machine.observed().pid.map(std::num::NonZeroU32::get),
             resources: record.item.spec.template.first().resources.clone(),
             is_active: Box::new(move || shared.outbox.phase(id).is_some_and(|phase| !phase.is_terminal())),
         })

@@ -568,7 +568,7 @@ impl Worker {
 
     fn watch_process(&mut self) {
         let (shared, id, attempt) = (Arc::clone(&self.shared), self.id(), self.record.machine.attempt());
-        let Some(pid) = self.record.machine.observed().pid else {
+        let Some(pid) = self.record.machine.observed().pid.map(std::num::NonZeroU32::get) else {
             return;
         };
         self.tasks.spawn(async move {

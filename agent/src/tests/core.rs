@@ -24,7 +24,10 @@ async fn a_replica_runs_and_its_set_is_acknowledged() {
     agent.until_phase(1, Phase::Running).await;
     agent.until_acknowledged().await;
     let observed = agent.observed(1);
-    assert!(observed.ready && observed.pid == Some(1001), "{observed:?}");
+    assert!(
+        observed.ready && observed.pid.map(std::num::NonZeroU32::get) == Some(1001),
+        "{observed:?}"
+    );
     assert!(fixture.machine.state().attached.contains(&ReplicaId(1)));
     agent.stop().await;
     assert!(
@@ -156,7 +159,11 @@ async fn a_new_agent_adopts_what_runs_without_touching_it() {
     .await;
     assert_eq!(fixture.machine.state().launches, 2, "nothing was started");
     let observed = agent.observed(1);
-    assert!(observed.ready && observed.pid == fixture.machine.container(1).map(|container| container.pid));
+    assert!(
+        observed.ready
+            && observed.pid.map(std::num::NonZeroU32::get)
+                == fixture.machine.container(1).map(|container| container.pid)
+    );
     assert!(observed.sequence >= sequence);
 
     // Restarts also work without a server.

@@ -439,7 +439,7 @@ fn replica_runs_is_adopted_by_the_next_agent_and_is_removed_cleanly() {
         assert_eq!(exec(&mut client, 1, &["sh", "-c", "exit 7"], b"").await.1, 7);
 
         agent.stop().await;
-        let pid = observed.pid.expect("checked above");
+        let pid = observed.pid.expect("checked above").get();
         assert!(
             Path::new(&format!("/proc/{pid}")).exists(),
             "the container outlives its agent"

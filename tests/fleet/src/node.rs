@@ -460,7 +460,7 @@ impl Node {
             phase,
             sequence: replica.sequence,
             ready: is_running,
-            pid: is_running.then_some(1),
+            pid: is_running.then_some(std::num::NonZeroU32::MIN),
             started_at: is_running.then_some(now).into(),
             ready_since: is_running.then_some(now).into(),
             at: now,

@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use gantry_model::explain::Explanation;
@@ -41,7 +42,7 @@ enum Step<'a> {
 }
 
 /// The fields that differ between reports of the same transition: sequence, PID, start time, ready time, report time.
-type ReportFields = (u64, Option<u32>, MaybeTime, MaybeTime, Timestamp);
+type ReportFields = (u64, Option<NonZeroU32>, MaybeTime, MaybeTime, Timestamp);
 
 /// The last fully encoded replica and report.
 #[derive(Default)]

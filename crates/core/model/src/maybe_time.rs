@@ -1,4 +1,4 @@
-//! An optional timestamp with the size of a plain one, for records that exist by the million.
+//! An optional timestamp of six bytes, for records that exist by the million.
 
 use std::fmt;
 
@@ -6,19 +6,25 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::Timestamp;
 
-/// Serializes like `Option<Timestamp>`. `u64::MAX` represents `None`; that timestamp is stored as one millisecond
-/// earlier.
+/// Serializes like `Option<Timestamp>`. Holds 48 bits, of which the largest value represents `None`; later timestamps,
+/// in the year 10889, are clamped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct MaybeTime(u64);
+pub struct MaybeTime([u8; 6]);
+
+const NONE_MILLIS: u64 = (1 << 48) - 1;
 
 impl MaybeTime {
     /// The absent timestamp.
-    pub const NONE: Self = Self(u64::MAX);
+    pub const NONE: Self = Self([u8::MAX; 6]);
 
     /// Returns the timestamp, if present.
     #[must_use]
     pub const fn get(self) -> Option<Timestamp> {
-        if self.is_none() { None } else { Some(Timestamp(self.0)) }
+        if self.is_none() {
+            None
+        } else {
+            Some(Timestamp(self.millis()))
+        }
     }
 
     /// Returns whether the timestamp is present.
@@ -30,7 +36,12 @@ impl MaybeTime {
     /// Returns whether the timestamp is absent.
     #[must_use]
     pub const fn is_none(&self) -> bool {
-        self.0 == Self::NONE.0
+        self.millis() == NONE_MILLIS
+    }
+
+    const fn millis(self) -> u64 {
+        let [a, b, c, d, e, f] = self.0;
+        u64::from_le_bytes([a, b, c, d, e, f, 0, 0])
     }
 }
 
@@ -42,7 +53,8 @@ impl Default for MaybeTime {
 
 impl From<Timestamp> for MaybeTime {
     fn from(time: Timestamp) -> Self {
-        Self(time.millis().min(Self::NONE.0 - 1))
+        let [bytes @ .., _, _] = time.millis().min(NONE_MILLIS - 1).to_le_bytes();
+        Self(bytes)
     }
 }
 

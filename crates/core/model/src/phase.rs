@@ -16,6 +16,7 @@
 //! **Invariant:** a report with a lower rank, or with an equal rank and no newer sequence, is ignored.
 
 use std::fmt;
+use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
@@ -172,7 +173,7 @@ pub struct Observed {
     pub message: Text,
     /// Host PID of the container's first process, while it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pid: Option<u32>,
+    pub pid: Option<NonZeroU32>,
     /// When the current container started.
     #[serde(default, skip_serializing_if = "MaybeTime::is_none")]
     pub started_at: MaybeTime,

@@ -430,7 +430,7 @@ impl Machine {
         self.has_run = true;
         self.is_ending = false;
         self.advance_phase(Phase::Running);
-        self.observed.pid = Some(pid);
+        self.observed.pid = std::num::NonZeroU32::new(pid);
         self.observed.started_at = started_at.into();
         self.observed.message = self.health_message.clone().unwrap_or_default().into();
         self.state = State::Running {

@@ -309,7 +309,7 @@ fn respond(desired: Desired, now: Timestamp) -> Report {
         phase,
         sequence: u64::from(!runs) + 1,
         ready: runs,
-        pid: runs.then_some(1),
+        pid: runs.then_some(std::num::NonZeroU32::MIN),
         started_at: runs.then_some(now).into(),
         ready_since: runs.then_some(now).into(),
         at: now,

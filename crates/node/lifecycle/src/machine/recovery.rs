@@ -21,7 +21,7 @@ impl Machine {
     pub(super) fn on_recovered(&mut self, found: RecoveredContainer, now: Timestamp) -> Vec<Action> {
         match (&mut self.state, found) {
             (State::Running { .. }, RecoveredContainer::Running { pid, started_at }) => {
-                self.observed.pid = Some(pid);
+                self.observed.pid = std::num::NonZeroU32::new(pid);
                 self.observed.started_at = started_at.into();
                 // The runtime's state is authoritative.
                 self.is_ending = false;

@@ -150,7 +150,10 @@ fn a_replica_without_a_check_is_ready_when_it_runs() {
         (observed.phase, observed.ready, observed.health),
         (Phase::Running, true, Health::None)
     );
-    assert_eq!((observed.pid, observed.ready_since.get()), (Some(7), Some(fixture.now)));
+    assert_eq!(
+        (observed.pid.map(std::num::NonZeroU32::get), observed.ready_since.get()),
+        (Some(7), Some(fixture.now))
+    );
 }
 
 #[test]

@@ -142,6 +142,24 @@ macro_rules! oneof {
     }};
 }
 
+/// Converts a list to and from a message with the field `items`, for places in which a field cannot be `repeated`.
+macro_rules! list {
+    ($item:ty => $message:ty) => {
+        impl $crate::Convert<$message> for Vec<$item> {
+            fn to_proto(&self) -> $message {
+                type Message = $message;
+                Message {
+                    items: $crate::Convert::to_proto(self),
+                }
+            }
+
+            fn from_proto(message: $message) -> Result<Self, $crate::DecodeError> {
+                $crate::convert::field("items", message.items)
+            }
+        }
+    };
+}
+
 /// The result of decoding an enum or `oneof` that is not set.
 macro_rules! unset {
     () => {

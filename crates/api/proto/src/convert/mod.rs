@@ -9,9 +9,16 @@
 #[macro_use]
 mod macros;
 
+mod build;
+mod container;
+mod node;
 mod records;
 mod resource;
+mod service;
+mod service_spec;
+mod standalone;
 mod status;
+mod template;
 mod values;
 mod version;
 

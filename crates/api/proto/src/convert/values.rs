@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::num::NonZeroU8;
+use std::num::{NonZeroU8, NonZeroU32};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use gantry_model::{
 };
 
 use super::{Convert, DecodeError};
+use crate::api;
 
 text!(Name, Digest, ImageReference, LinkName);
 text!(Ipv4Net, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr);
@@ -52,6 +53,9 @@ lossless! {
     Timestamp => u64: |time| time.0, Timestamp;
     MaybeTime => Option<u64>: |time| time.get().map(|time| time.0), |time| time.map(Timestamp).into();
     Ipv4Addr => u32: |address| address.to_bits(), Ipv4Addr::from_bits;
+    (String, String) => api::NameValue:
+        |(name, value)| api::NameValue { name: name.clone(), value: value.clone() }, |pair| (pair.name, pair.value);
+    Option<String> => api::OptionalString: |value| api::OptionalString { value: value.clone() }, |text| text.value;
     DataId => u64: |id| id.0, DataId;
     NodeId => u64: |id| id.0, NodeId;
     ReplicaId => u64: |id| id.0, ReplicaId;
@@ -86,6 +90,18 @@ impl Convert<u32> for NonZeroU8 {
         valid.ok_or_else(|| DecodeError::new(format_args!("{number} is not between 1 and 255")))
     }
 }
+
+impl Convert<u32> for NonZeroU32 {
+    fn to_proto(&self) -> u32 {
+        self.get()
+    }
+
+    fn from_proto(number: u32) -> Result<Self, DecodeError> {
+        Self::new(number).ok_or_else(|| DecodeError::new("must not be 0"))
+    }
+}
+
+list!(String => api::StringList);
 
 impl<M: Convert<P>, P> Convert<Option<P>> for Option<M> {
     fn to_proto(&self) -> Option<P> {

@@ -56,6 +56,12 @@ impl StopReason {
     pub const fn is_empty(&self) -> bool {
         self.0.is_none()
     }
+
+    /// Returns the cause, unless the reason is empty.
+    #[must_use]
+    pub fn cause(&self) -> Option<StopCause> {
+        self.0.as_ref().map(|details| details.cause)
+    }
 }
 
 impl fmt::Display for StopReason {

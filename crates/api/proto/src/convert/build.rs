@@ -1,0 +1,43 @@
+//! Conversions for `build.proto`.
+
+use gantry_model::{build, spec};
+
+use crate::api;
+
+message! { build::BuildRequest => api::BuildRequest {
+    spec, dockerfile, dockerfile_name, tags, annotations, source_date_epoch, contexts, push, output, registry_auth,
+} }
+
+message! { spec::BuildSpec => api::BuildSpec {
+    context, dockerfile, dockerfile_inline, target, args, labels, tags, platforms, network, pull, no_cache,
+    no_cache_filter, cache_from, cache_to, additional_contexts, secrets, ssh, extra_hosts, shm_size as shm_size_bytes,
+    ulimits, privileged, host_network, provenance,
+} }
+
+enumeration! { build::BuildOutputKind => api::BuildOutputKind { Image, Tar, Oci, Docker, Discard } default Image }
+
+message! { spec::BuildSecret => api::BuildSecret { id, file, environment } }
+
+enumeration! { spec::Provenance => api::Provenance { None, Min, Max } default None }
+
+message! { build::ContextEntry => api::ContextEntry { path, mode, uid, gid, mtime_ns, inode, kind } }
+
+oneof! { build::ContextEntryKind => api::ContextEntryKind, kind: api::context_entry_kind::Kind {
+    Dir,
+    File { digest, size } in api::context_entry_kind::File,
+    Link { target } in api::context_entry_kind::Link,
+} }
+
+oneof! { build::BuildEvent => api::BuildEvent, kind: api::build_event::Kind {
+    Step { id, title, line } in api::build_event::Step,
+    Started { id, at as at_ms } in api::build_event::Started,
+    Progress { id, what, current, total } in api::build_event::Progress,
+    Log { id, stream, data } in api::build_event::Log,
+    Done { id, at as at_ms, cached } in api::build_event::Done,
+    Failed { id, at as at_ms, reason, exit_code } in api::build_event::Failed,
+    Warning { rule, message, line } in api::build_event::Warning,
+} }
+
+message! { build::BuildResult => api::BuildResult {
+    digest, pushed_digest, images, config_digest, references, size_bytes, caches,
+} }

@@ -1,0 +1,40 @@
+//! Conversions for `template.proto`.
+
+use gantry_model::{DurationMs, spec};
+
+use crate::api;
+
+message! { spec::ReplicaTemplate => api::ReplicaTemplate { labels, init_containers, containers, volumes } }
+
+message! { spec::Container => api::Container {
+    name = Self::default().name,
+    spec, resources, sidecar, start_after, probes, hooks, shared_mounts,
+} }
+
+message! { spec::SharedVolume => api::SharedVolume { name, memory, size as size_bytes } }
+
+message! { spec::Probes => api::Probes { startup, readiness, liveness } }
+
+message! { spec::Hooks => api::Hooks { post_start, pre_stop } }
+
+message! { spec::SharedMount => api::SharedMount { volume, target, read_only } }
+
+message! { spec::Probe => api::Probe {
+    action, initial_delay as initial_delay_ms,
+    period as period_ms = DurationMs::secs(10),
+    timeout as timeout_ms = DurationMs::secs(1),
+    success_threshold = 1,
+    failure_threshold = 3,
+} }
+
+oneof! { spec::Hook => api::Hook, kind: api::hook::Kind { Exec(exec), Http(http), Sleep(sleep) } }
+
+oneof! { spec::ProbeAction => api::ProbeAction, kind: api::probe_action::Kind {
+    Exec(exec), Http(http),
+    Tcp { port } in api::probe_action::Tcp,
+    Grpc { port, service } in api::probe_action::Grpc,
+} }
+
+message! { spec::ExecHook => api::ExecHook { command, user, privileged, working_dir, environment } }
+
+message! { spec::HttpGet => api::HttpGet { port, path = "/".to_string(), tls, headers } }

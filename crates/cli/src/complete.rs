@@ -47,7 +47,7 @@ pub fn registration(args: &CompletionArgs) -> Outcome {
 /// Completes service names.
 pub fn services(current: &OsStr) -> Vec<CompletionCandidate> {
     names(current, async |client: &Client| {
-        let services = client.services("").await?.into_iter().map(|service| service.object);
+        let services = client.services("").await?.into_iter();
         Ok(services.map(|one| format!("{}/{}", one.namespace, one.name)).collect())
     })
 }
@@ -55,7 +55,7 @@ pub fn services(current: &OsStr) -> Vec<CompletionCandidate> {
 /// Completes replica and service names.
 pub fn replicas(current: &OsStr) -> Vec<CompletionCandidate> {
     let mut found = names(current, async |client: &Client| {
-        let replicas = client.replicas("", "").await?.into_iter().map(|replica| replica.object);
+        let replicas = client.replicas("", "").await?.into_iter();
         let numbered = replicas.filter(|one| one.slot.index().is_some());
         Ok(numbered
             .map(|one| format!("{}/{}", one.namespace, one.name()))

@@ -168,42 +168,51 @@ impl Client {
         documents.iter().map(|document| parse(document, kind)).collect()
     }
 
+    async fn objects<T: DeserializeOwned>(&self, kind: &str, namespace: &str, name: &str) -> Result<Vec<T>, ApiError> {
+        let (documents, _) = self.documents(kind, namespace, name).await?;
+        documents.iter().map(|one| gantry_proto::decode(one, kind)).collect()
+    }
+
     /// Returns the services of a namespace, or of all namespaces if it is empty.
-    ///
-    /// # Errors
-    /// See [`Client::read`].
-    pub async fn services(&self, namespace: &str) -> Result<Vec<Fetched<Service>>, ApiError> {
-        self.read(gantry_proto::kind::SERVICE, namespace, "").await
+    pub async fn services(&self, namespace: &str) -> Result<Vec<Service>, ApiError> {
+        self.objects("service", namespace, "").await
     }
 
     /// Returns the service with the given name.
-    ///
-    /// # Errors
-    /// See [`Client::read`].
-    pub async fn service(&self, namespace: &str, name: &str) -> Result<Fetched<Service>, ApiError> {
-        let mut found = self.read(gantry_proto::kind::SERVICE, namespace, name).await?;
-        found
-            .pop()
-            .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("service {name}"), "does not exist"))
+    pub async fn service(&self, namespace: &str, name: &str) -> Result<Service, ApiError> {
+        let found = self.objects("service", namespace, name).await?.pop();
+        found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("service {name}"), "does not exist"))
+    }
+
+    /// Returns the revisions of a service, oldest first.
+    pub async fn revisions(&self, service: &Service) -> Result<Vec<gantry_model::object::RevisionRecord>, ApiError> {
+        self.objects("revision", service.namespace.as_str(), service.name.as_str())
+            .await
     }
 
     /// Returns the replicas of a namespace, optionally filtered by name.
-    ///
-    /// # Errors
-    /// See [`Client::read`].
-    pub async fn replicas(&self, namespace: &str, name: &str) -> Result<Vec<Fetched<Replica>>, ApiError> {
-        self.read(gantry_proto::kind::REPLICA, namespace, name).await
+    pub async fn replicas(&self, namespace: &str, name: &str) -> Result<Vec<Replica>, ApiError> {
+        self.objects("replica", namespace, name).await
+    }
+
+    /// Returns all nodes.
+    pub async fn nodes(&self) -> Result<Vec<Node>, ApiError> {
+        self.objects("node", "", "").await
+    }
+
+    /// Returns a node by name, id or id prefix.
+    pub async fn node(&self, name: &str) -> Result<Node, ApiError> {
+        let found = self.objects("node", "", name).await?.pop();
+        found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("node {name}"), "does not exist"))
     }
 
     /// Returns the names of all nodes by id.
-    ///
-    /// # Errors
-    /// See [`Client::read`].
     pub async fn node_names(&self) -> Result<BTreeMap<NodeId, String>, ApiError> {
-        let nodes: Vec<Fetched<Node>> = self.read(gantry_proto::kind::NODE, "", "").await?;
-        Ok(nodes
+        Ok(self
+            .nodes()
+            .await?
             .into_iter()
-            .map(|node| (node.object.id, node.object.name))
+            .map(|node| (node.id, node.name))
             .collect())
     }
 }

@@ -217,12 +217,7 @@ async fn partition_services(
 ) -> Result<(Vec<Service>, Vec<Service>), ApiError> {
     let reads_all = client.is_allowed(verb::LIST, resource::SERVICES).await?;
     let scope = if reads_all { "" } else { namespace };
-    let known: Vec<Service> = client
-        .services(scope)
-        .await?
-        .into_iter()
-        .map(|read| read.object)
-        .collect();
+    let known = client.services(scope).await?;
     let is_named = |service: &&Service| {
         service.namespace.as_str() == namespace && (names.is_empty() || names.contains(&service.name.to_string()))
     };

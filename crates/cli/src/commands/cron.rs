@@ -1,10 +1,9 @@
 //! `gantry cron`: manages cron jobs.
 
 use clap::Subcommand;
-use gantry_client::{Client, Fetched};
+use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::Timestamp;
-use gantry_model::object::Service;
 use gantry_model::spec::CronSpec;
 use gantry_proto::api::ControlCronJobRequest;
 use gantry_proto::api::control_cron_job_request::Action;
@@ -55,7 +54,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         Column::new("NEXT"),
         Column::wide("CONCURRENCY"),
     ]);
-    for Fetched { object: service, json } in client.services(&global.namespace()).await? {
+    for service in client.services(&global.namespace()).await? {
         let Some(cron) = service.spec.cron.clone() else {
             continue;
         };
@@ -70,7 +69,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
             next(&cron, now),
             format!("{:?}", cron.concurrency).to_lowercase(),
         ];
-        table.push(name, cells, json);
+        table.push(name, cells, serde_json::json!(service));
     }
     output::list(
         global.output,
@@ -90,19 +89,19 @@ fn next(cron: &CronSpec, now: Timestamp) -> String {
 
 async fn runs(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {
     let (namespace, name) = global.qualified(&args.service);
-    let cron = client.service(&namespace, &name).await?.object;
-    let mut runs: Vec<Fetched<Service>> = client.services(&namespace).await?;
-    runs.retain(|run| run.object.owner == Some(cron.id));
-    runs.sort_by_key(|run| std::cmp::Reverse(run.object.created_at));
+    let cron = client.service(&namespace, &name).await?;
+    let mut runs = client.services(&namespace).await?;
+    runs.retain(|run| run.owner == Some(cron.id));
+    runs.sort_by_key(|run| std::cmp::Reverse(run.created_at));
     let now = System.now();
     let mut table = Table::new(vec![Column::new("RUN"), Column::new("STARTED"), Column::new("STATE")]);
-    for Fetched { object: run, json } in runs {
+    for run in runs {
         let state = match rollout::format_state(&run) {
             state if state.is_empty() => "running".to_string(),
             state => state,
         };
         let cells = [run.name.to_string(), age::ago(now, run.created_at), state];
-        table.push(run.name.to_string(), cells, json);
+        table.push(run.name.to_string(), cells, serde_json::json!(run));
     }
     output::list(global.output, &table, "no runs found")?;
     Ok(())

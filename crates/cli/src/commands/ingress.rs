@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use gantry_agent::IngressReport;
-use gantry_client::{Client, Engine, Fetched, parse, stream_problem};
+use gantry_client::{Client, Engine, parse, stream_problem};
 use gantry_env::System;
-use gantry_model::object::{Node, NodeStatus};
+use gantry_model::object::NodeStatus;
 use gantry_model::spec::{IngressRedirect, IngressRule, IngressTls};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::Empty;
@@ -67,7 +67,7 @@ async fn list(global: &Global) -> Outcome {
         Column::wide("TIMEOUT"),
         Column::wide("RETRIES"),
     ]);
-    for Fetched { object: service, .. } in client.services(&global.namespace()).await? {
+    for service in client.services(&global.namespace()).await? {
         let name = format!("{}/{}", service.namespace, service.name);
         for rule in &service.spec.ingress {
             let cells = [
@@ -169,11 +169,8 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
 
 async fn ready_nodes(global: &Global) -> Result<Vec<String>, ApiError> {
     let client = Client::open(global).await?;
-    let nodes: Vec<Fetched<Node>> = client.read(kind::NODE, "", "").await?;
-    let ready = nodes
-        .into_iter()
-        .map(|node| node.object)
-        .filter(|node| node.status == NodeStatus::Ready);
+    let nodes = client.nodes().await?;
+    let ready = nodes.into_iter().filter(|node| node.status == NodeStatus::Ready);
     Ok(ready.map(|node| node.name).collect())
 }
 

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, Fetched, parse};
+use gantry_client::{Client, parse};
 use gantry_env::{Env, System};
 use gantry_model::object::{Availability, Node};
 use gantry_model::{ApiError, Timestamp};
@@ -124,7 +124,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 }
 
 async fn list(global: &Global, client: &Client) -> Outcome {
-    let nodes: Vec<Fetched<Node>> = client.read(kind::NODE, "", "").await?;
+    let nodes = client.nodes().await?;
     let table = table(nodes, System.now());
     output::list(
         global.output,
@@ -134,7 +134,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
     Ok(())
 }
 
-fn table(nodes: Vec<Fetched<Node>>, now: Timestamp) -> Table {
+fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
     let mut table = Table::new(vec![
         Column::new("ID"),
         Column::new("NAME"),
@@ -150,7 +150,7 @@ fn table(nodes: Vec<Fetched<Node>>, now: Timestamp) -> Table {
         Column::wide("LABELS"),
         Column::wide("JOINED"),
     ]);
-    for Fetched { object: node, json } in nodes {
+    for node in nodes {
         let labels: Vec<String> = node
             .labels
             .iter()
@@ -176,7 +176,7 @@ fn table(nodes: Vec<Fetched<Node>>, now: Timestamp) -> Table {
             labels.join(","),
             age::ago(now, node.joined_at),
         ];
-        table.push(node.name.as_str(), cells, json);
+        table.push(node.name.as_str(), cells, serde_json::json!(node));
         table.add_docker(serde_json::json!({ "Hostname": node.name }));
     }
     table
@@ -185,12 +185,12 @@ fn table(nodes: Vec<Fetched<Node>>, now: Timestamp) -> Table {
 async fn inspect(global: &Global, client: &Client, args: &NodeArgs) -> Outcome {
     let mut found = Vec::new();
     for name in &args.nodes {
-        let nodes: Vec<Fetched<Node>> = client.read(kind::NODE, "", name).await?;
-        found.extend(nodes.into_iter().map(|node| InspectedObject {
-            name: node.object.name,
-            json: node.json,
+        let node = client.node(name).await?;
+        found.push(InspectedObject {
+            json: serde_json::json!(node),
+            name: node.name,
             docker: serde_json::Value::Null,
-        }));
+        });
     }
     output::inspect(global.output, &found)?;
     Ok(())
@@ -214,14 +214,14 @@ async fn update(client: &Client, node: &str, availability: String, labels: Vec<S
             async move { cluster.update_node(request).await }
         })
         .await?;
-    let node: Fetched<Node> = parse(&document, kind::NODE)?;
-    let result = match node.object.availability {
+    let node: Node = parse(&document, kind::NODE)?.object;
+    let result = match node.availability {
         _ if request.availability.is_empty() => "updated",
         Availability::Active => "is active",
         Availability::Pause => "is paused",
         Availability::Drain => "is draining",
     };
-    output::emit(&format!("node {} {result}\n", node.object.name))?;
+    output::emit(&format!("node {} {result}\n", node.name))?;
     Ok(())
 }
 
@@ -235,22 +235,20 @@ async fn set_availability(client: &Client, args: &NodeArgs, availability: Availa
 /// Promotes or demotes servers. A node's server is found by matching the host of its address.
 async fn change_servers(client: &Client, args: &NodeArgs, action: Action) -> Outcome {
     for name in &args.nodes {
-        let nodes: Vec<Fetched<Node>> = client.read(kind::NODE, "", name).await?;
-        for Fetched { object: node, .. } in nodes {
-            let server = server_on(client, &node).await?;
-            let request = ChangeServerRequest {
-                action: action as i32,
-                server,
-                address: String::new(),
-            };
-            client
-                .call(Idempotency::NonIdempotent, |mut cluster| {
-                    let request = request.clone();
-                    async move { cluster.change_server(request).await }
-                })
-                .await?;
-            output::emit(&format!("{}\n", node.name))?;
-        }
+        let node = client.node(name).await?;
+        let server = server_on(client, &node).await?;
+        let request = ChangeServerRequest {
+            action: action as i32,
+            server,
+            address: String::new(),
+        };
+        client
+            .call(Idempotency::NonIdempotent, |mut cluster| {
+                let request = request.clone();
+                async move { cluster.change_server(request).await }
+            })
+            .await?;
+        output::emit(&format!("{}\n", node.name))?;
     }
     Ok(())
 }
@@ -326,8 +324,7 @@ mod tests {
             },
             joined_at: Timestamp(0),
         };
-        let json = serde_json::to_value(&node).expect("a node");
-        let text = table(vec![Fetched { object: node, json }], Timestamp(300_000)).render(false);
+        let text = table(vec![node], Timestamp(300_000)).render(false);
         let expected = "\
 ID              NAME    STATUS     AVAILABILITY   ADDRESS         CPU   MEMORY
 0000000000007   alpha   ready 5m   drain          10.0.0.7:7601   2.5   1.5 GiB

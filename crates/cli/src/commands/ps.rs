@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, Engine, Fetched};
+use gantry_client::{Client, Engine};
 use gantry_env::{Env, System};
-use gantry_model::object::{Node, NodeStatus, Replica, Slot};
+use gantry_model::object::{NodeStatus, Replica, Slot};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp};
 
@@ -134,20 +134,19 @@ async fn replicas(global: &Global, client: &Client, args: &ReplicaArgs) -> Resul
         let (namespace, name) = global.qualified(text);
         replicas.extend(client.replicas(&namespace, &name).await?);
     }
-    replicas.sort_by_cached_key(|read| order(&read.object));
-    replicas.dedup_by_key(|read| read.object.id);
+    replicas.sort_by_cached_key(order);
+    replicas.dedup_by_key(|replica| replica.id);
     if !args.all {
         let mut last = None;
-        replicas.retain(|read| {
-            let slot_key = Some((read.object.service, read.object.slot));
+        replicas.retain(|replica| {
+            let slot_key = Some((replica.service, replica.slot));
             let is_newest = std::mem::replace(&mut last, slot_key) != slot_key;
-            is_shown(&read.object, is_newest)
+            is_shown(replica, is_newest)
         });
     }
-    let nodes: Vec<Fetched<Node>> = client.read(gantry_proto::kind::NODE, "", "").await?;
-    let nodes = nodes.iter().map(|read| &read.object);
-    let names: BTreeMap<_, _> = nodes.clone().map(|node| (node.id, node.name.clone())).collect();
-    let down = nodes.filter(|node| node.status == NodeStatus::Down);
+    let nodes = client.nodes().await?;
+    let names: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node.name.clone())).collect();
+    let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
     let down_since: BTreeMap<_, _> = down.map(|node| (node.id, node.status_since)).collect();
     Ok(table(replicas, &names, &down_since, System.now()))
 }
@@ -179,7 +178,7 @@ fn order(
 }
 
 fn table(
-    replicas: Vec<Fetched<Replica>>,
+    replicas: Vec<Replica>,
     nodes: &BTreeMap<NodeId, String>,
     down_since: &BTreeMap<NodeId, Timestamp>,
     now: Timestamp,
@@ -196,7 +195,7 @@ fn table(
         Column::wide("DESIRED"),
         Column::wide("CREATED"),
     ]);
-    for Fetched { object: replica, json } in replicas {
+    for replica in replicas {
         let node = replica
             .node
             .map(|id| nodes.get(&id).cloned().unwrap_or_else(|| id.to_string()));
@@ -228,7 +227,7 @@ fn table(
             desired_name(replica.desired).to_string(),
             age::ago(now, replica.created_at),
         ];
-        table.push(name, cells, json);
+        table.push(name, cells, serde_json::json!(replica));
         table.add_docker(docker);
     }
     table
@@ -329,10 +328,10 @@ mod tests {
     use gantry_model::phase::{Exit, Observed};
     use gantry_model::{Name, ReplicaId, ServiceId};
 
-    fn replica(slot: u32, observed: Observed) -> Fetched<Replica> {
+    fn replica(slot: u32, observed: Observed) -> Replica {
         let name = |text: &str| Name::new(text).expect("a valid name");
         let placed = observed.phase != Phase::Pending;
-        let object = Replica {
+        Replica {
             id: ReplicaId(slot.into()),
             service: ServiceId(1),
             namespace: name("shop"),
@@ -353,9 +352,7 @@ mod tests {
             desired_since: Default::default(),
             held: false,
             relocation: None,
-        };
-        let json = serde_json::to_value(&object).expect("a replica");
-        Fetched { object, json }
+        }
     }
 
     #[test]
@@ -407,13 +404,13 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
                 ..Observed::default()
             },
         );
-        assert_eq!(status(&read.object, Timestamp(5_000)), "restarting 3s (exit 3)");
-        read.object.observed.started_at = Timestamp(4_000).into();
-        assert_eq!(status(&read.object, Timestamp(5_000)), "running 1s (not ready)");
-        read.object.observed.phase = Phase::Rejected;
-        assert!(is_shown(&read.object, true) && !is_shown(&read.object, false));
-        read.object.desired = Desired::Stop;
-        assert!(!is_shown(&read.object, true), "the replica is no longer desired");
+        assert_eq!(status(&read, Timestamp(5_000)), "restarting 3s (exit 3)");
+        read.observed.started_at = Timestamp(4_000).into();
+        assert_eq!(status(&read, Timestamp(5_000)), "running 1s (not ready)");
+        read.observed.phase = Phase::Rejected;
+        assert!(is_shown(&read, true) && !is_shown(&read, false));
+        read.desired = Desired::Stop;
+        assert!(!is_shown(&read, true), "the replica is no longer desired");
     }
 
     #[test]
@@ -426,10 +423,10 @@ ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
                 ..Observed::default()
             },
         );
-        read.object.desired = Desired::Stop;
-        assert_eq!(status(&read.object, Timestamp(1000)), "stopping 1s");
-        read.object.observed.phase = Phase::Stopped;
-        assert_eq!(status(&read.object, Timestamp(1000)), "stopped 1s ago");
+        read.desired = Desired::Stop;
+        assert_eq!(status(&read, Timestamp(1000)), "stopping 1s");
+        read.observed.phase = Phase::Stopped;
+        assert_eq!(status(&read, Timestamp(1000)), "stopped 1s ago");
     }
 
     #[test]

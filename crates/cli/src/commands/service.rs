@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, Fetched, parse};
+use gantry_client::{Client, parse};
 use gantry_env::{Env, System};
-use gantry_model::object::{Node, NodeStatus, Replica, RevisionRecord, Service, Slot};
+use gantry_model::object::{NodeStatus, Replica, Service, Slot};
 use gantry_model::phase::Phase;
 use gantry_model::spec::Mode;
-use gantry_model::{ApiError, NodeId, Timestamp};
+use gantry_model::{NodeId, Timestamp};
 use gantry_proto::api::{
     RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest, UpdateServiceRequest,
 };
@@ -161,9 +161,9 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 async fn list(global: &Global, client: &Client) -> Outcome {
     let services = client.services(&global.namespace()).await?;
     let replicas = client.replicas(&global.namespace(), "").await?;
-    let nodes: Vec<Fetched<Node>> = client.read(kind::NODE, "", "").await?;
-    let down = nodes.iter().filter(|read| read.object.status == NodeStatus::Down);
-    let down: BTreeSet<NodeId> = down.map(|read| read.object.id).collect();
+    let nodes = client.nodes().await?;
+    let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
+    let down: BTreeSet<NodeId> = down.map(|node| node.id).collect();
     let table = table(services, &replicas, &down, System.now());
     output::list(
         global.output,
@@ -173,12 +173,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
     Ok(())
 }
 
-fn table(
-    services: Vec<Fetched<Service>>,
-    replicas: &[Fetched<Replica>],
-    down: &BTreeSet<NodeId>,
-    now: Timestamp,
-) -> Table {
+fn table(services: Vec<Service>, replicas: &[Replica], down: &BTreeSet<NodeId>, now: Timestamp) -> Table {
     let mut table = Table::new(vec![
         Column::new("NAME"),
         Column::new("MODE"),
@@ -191,13 +186,8 @@ fn table(
         Column::wide("ADDRESS"),
         Column::wide("UPDATED"),
     ]);
-    for Fetched { object: service, json } in services {
-        let own = || {
-            replicas
-                .iter()
-                .map(|read| &read.object)
-                .filter(|replica| replica.service == service.id)
-        };
+    for service in services {
+        let own = || replicas.iter().filter(|replica| replica.service == service.id);
         let ports: Vec<String> = service.ports.iter().map(ToString::to_string).collect();
         let vips: Vec<String> = service
             .networks
@@ -218,7 +208,7 @@ fn table(
             vips.join(","),
             age::ago(now, service.updated_at),
         ];
-        table.push(name, cells, json);
+        table.push(name, cells, serde_json::json!(service));
     }
     table
 }
@@ -275,8 +265,8 @@ async fn inspect(global: &Global, client: &Client, args: &ServicesArg) -> Outcom
         let (namespace, name) = global.qualified(text);
         let service = client.service(&namespace, &name).await?;
         found.push(InspectedObject {
-            name: format!("{}/{}", service.object.namespace, service.object.name),
-            json: service.json,
+            name: format!("{}/{}", service.namespace, service.name),
+            json: serde_json::json!(service),
             docker: serde_json::Value::Null,
         });
     }
@@ -380,8 +370,8 @@ pub async fn wait_for(client: &Client, args: &WaitArgs, services: &[Service]) ->
 
 async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {
     let (namespace, name) = global.qualified(&args.service);
-    let service = client.service(&namespace, &name).await?.object;
-    let revisions = revisions(client, &service).await?;
+    let service = client.service(&namespace, &name).await?;
+    let revisions = client.revisions(&service).await?;
     let now = System.now();
     let mut table = Table::new(vec![
         Column::new("REVISION"),
@@ -390,7 +380,7 @@ async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome
         Column::new("CAUSE"),
         Column::wide("DIGEST"),
     ]);
-    for Fetched { object: revision, json } in revisions {
+    for revision in revisions.iter().rev() {
         let current = if revision.number == service.revision {
             " (current)"
         } else {
@@ -404,19 +394,10 @@ async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome
             revision.cause.clone(),
             container.image_digest.clone().unwrap_or_default(),
         ];
-        table.push(revision.number.to_string(), cells, json);
+        table.push(revision.number.to_string(), cells, serde_json::json!(revision));
     }
     output::list(global.output, &table, "no revisions found")?;
     Ok(())
-}
-
-/// Returns the service's revisions, newest first.
-async fn revisions(client: &Client, service: &Service) -> Result<Vec<Fetched<RevisionRecord>>, ApiError> {
-    let namespace = service.namespace.as_str();
-    let mut revisions: Vec<Fetched<RevisionRecord>> =
-        client.read(kind::REVISION, namespace, service.name.as_str()).await?;
-    revisions.sort_by_key(|revision| std::cmp::Reverse(revision.object.number));
-    Ok(revisions)
 }
 
 #[cfg(test)]

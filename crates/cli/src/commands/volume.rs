@@ -3,16 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand};
-use gantry_client::{Client, Engine, Fetched, stream_problem};
+use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
-use gantry_model::object::{Node, NodeStatus};
+use gantry_model::object::NodeStatus;
 use gantry_model::spec::VOLUME_SLOT;
 use gantry_model::{ApiError, ByteSize};
 use gantry_proto::api::{
     CreateVolumeRequest, ListVolumesRequest, PruneVolumesRequest, RemoveVolumeRequest, VolumeRequest,
 };
-use gantry_proto::kind;
 use serde_json::{Value, json};
 
 use super::container::{NodeArgs, confirm, for_each_container, inspect_each, labels, name_line};
@@ -275,9 +274,9 @@ pub async fn remove_everywhere(
     is_selected: impl Fn(&Volume) -> bool,
     in_use: &BTreeSet<String>,
 ) -> Outcome {
-    let nodes: Vec<Fetched<Node>> = client.read(kind::NODE, "", "").await?;
+    let nodes = client.nodes().await?;
     let mut outcome = Ok(());
-    for node in nodes.into_iter().map(|node| node.object) {
+    for node in nodes {
         if node.status != NodeStatus::Ready {
             output::note(&format!("node {} is down, so its volumes were not removed", node.name));
             continue;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_compose::{Diagnostic, Location, Severity, Source, render};
-use gantry_model::object::{ImageRecord, Node, NodeStatus, VolumeRecord};
+use gantry_model::object::{ImageRecord, NodeStatus, VolumeRecord};
 use gantry_model::spec::{
     Application, Constraint, ContainerSpec, Delivery, Mount, MountKind, ProjectMount, ServiceSpec, VolumeSpec,
 };
@@ -115,10 +115,10 @@ async fn deployed(client: &Client, namespace: &Name) -> Result<Deployed, Failure
         .await?;
     let records: Vec<VolumeRecord> = records.into_iter().map(|record| record.object).collect();
     let recorded = records.iter().filter_map(|record| record.directory.clone());
-    let containers = services.iter().flat_map(|service| service.object.spec.containers());
+    let containers = services.iter().flat_map(|service| service.spec.containers());
     let current = containers.flat_map(|container| container.project_mounts.iter().cloned());
     let mounts = recorded.chain(current).collect();
-    let nodes = nodes(client).await?;
+    let nodes = client.nodes().await?;
     let has_host_access = client.is_allowed(verb::USE, resource::HOST_ACCESS).await?;
     Ok(Deployed {
         local: roots::local_node(&nodes).filter(|_| has_host_access),
@@ -126,11 +126,6 @@ async fn deployed(client: &Client, namespace: &Name) -> Result<Deployed, Failure
         records,
         nodes,
     })
-}
-
-async fn nodes(client: &Client) -> Result<Vec<Node>, Failure> {
-    let nodes = client.read::<Node>(kind::NODE, "", "").await?;
-    Ok(nodes.into_iter().map(|node| node.object).collect())
 }
 
 impl Binds {
@@ -146,7 +141,7 @@ impl Binds {
         if self.archives.is_empty() {
             return Ok(());
         }
-        let mut ready = nodes(client).await?;
+        let mut ready = client.nodes().await?;
         ready.retain(|node| node.status == NodeStatus::Ready);
         let (images, _) = client.images().await?;
         let is_on_ready_node = |image: &&ImageRecord| ready.iter().any(|node| image.nodes.contains(&node.id));

@@ -37,8 +37,7 @@ async fn find_replica(global: &Global, name: &str) -> Result<Option<(String, Str
         Err(ambiguous) if ambiguous.code == ErrorCode::Invalid => return Err(ambiguous),
         Err(_) => return Ok(None),
     };
-    let replicas = replicas.into_iter().map(|read| read.object);
-    let placed = replicas.filter(|replica| replica.node.is_some());
+    let placed = replicas.into_iter().filter(|replica| replica.node.is_some());
     let Some(replica) = placed.max_by_key(|one| (one.is_endpoint(), one.is_active(), one.created_at, one.id)) else {
         return Ok(None);
     };

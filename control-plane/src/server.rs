@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::config::ServerConfig;
-use crate::context::Context;
+use crate::context::{Context, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{AccessService, ClusterService, EngineRelay, NodeAgentRelay, ResourcesService, with_discovery};
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
@@ -67,9 +67,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         .map_err(|error| ApiError::new(ErrorCode::Exhausted, "agent runtime", error.to_string()))?;
     let options = Options {
         versions: config.versions,
-        ..Options::new(server, config.advertise.clone(), raft_dir)
+        ..Options::new(server, config.advertise.clone(), &raft_dir)
     };
-    let raft = Replicated::open(options, Arc::new(GrpcTransport::new(channels.clone()))).await?;
+    let peer_builds = Arc::<PeerBuilds>::default();
+    let transport = GrpcTransport::new(channels.clone(), config.versions, peer_builds.clone());
+    let raft = Replicated::open(options, Arc::new(transport)).await?;
     let context = Arc::new(Context {
         server,
         listen_port: config.listen.port(),
@@ -79,6 +81,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         term: ArcSwapOption::empty(),
         term_started: Default::default(),
         pending_audit: Default::default(),
+        peer_builds,
     });
 
     let udp_heartbeats = Arc::new(UdpHeartbeats::default());
@@ -121,7 +124,10 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let outcome = tokio::select! {
         outcome = membership => outcome,
         () = shutdown.cancelled() => Ok(()),
-        reason = context.raft.stopped() => Err(store_failed(&config.data_dir, &reason)),
+        reason = context.raft.stopped() => match gantry_raft::check_version(&raft_dir, config.versions) {
+            Ok(()) => Err(store_failed(&config.data_dir, &reason)),
+            Err(error) => Err(error.into()),
+        },
     };
     tracing::info!("stopping");
     context.raft.clone().shutdown().await;

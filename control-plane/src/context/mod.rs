@@ -4,6 +4,7 @@
 
 mod audit;
 mod commit;
+mod peer_builds;
 
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use gantry_state::State;
 use tokio::sync::watch;
 
 use self::audit::PendingAudit;
+pub use self::peer_builds::{Build, PeerBuilds};
 use crate::term_state::TermHandle;
 
 /// Shared by all services of one server.
@@ -37,6 +39,8 @@ pub struct Context {
     pub term_started: watch::Sender<u64>,
     /// The audit records that wait for the next batch.
     pub pending_audit: PendingAudit,
+    /// What the other servers run, as far as this one has learned it as leader.
+    pub peer_builds: Arc<PeerBuilds>,
 }
 
 /// Heartbeat interval and lease duration of nodes.

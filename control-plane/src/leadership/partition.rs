@@ -10,7 +10,8 @@ use gantry_env::{Env, FreshIds, System};
 use gantry_model::object::{ClusterConfig, ClusterRecord, Node, NodeFacts, NodeStatus, Role};
 use gantry_model::{DurationMs, NodeId, ServerId, Timestamp};
 use gantry_pki::{CertificateAuthority, Subject, Validity};
-use gantry_raft::{Method, Options, Peer, Replicated, Transport, TransportError};
+use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
+use gantry_raft::{Options, Peer, Replicated, Transport, TransportError};
 use gantry_rpc::{Channels, Credentials};
 use gantry_state::{NewEvent, Object, Op, Outcome, Precondition, Transaction};
 use tempfile::TempDir;
@@ -60,13 +61,12 @@ impl Transport for TestTransport {
     fn call<'a>(
         &'a self,
         peer: &'a Peer,
-        method: Method,
-        payload: Vec<u8>,
+        request: Request,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<u8>, TransportError>> {
+    ) -> BoxFuture<'a, Result<Response, TransportError>> {
         Box::pin(async move {
             let server = self.net.server(self.from, peer.id)?;
-            let response = server.handle(method, payload).await;
+            let response = server.handle(peer.id, request).await;
             let response = response.map_err(|error| TransportError::NotSent(error.to_string()))?;
             // If the partition starts while the request is in flight, the response is lost too.
             let arrived = self.net.server(peer.id, self.from);
@@ -79,8 +79,9 @@ impl Transport for TestTransport {
     fn send_snapshot<'a>(
         &'a self,
         peer: &'a Peer,
-        _frames: mpsc::Receiver<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<Vec<u8>, TransportError>> {
+        _header: SnapshotHeader,
+        _chunks: mpsc::Receiver<Vec<u8>>,
+    ) -> BoxFuture<'a, Result<Vote, TransportError>> {
         let refused = TransportError::NotSent(format!("unexpected snapshot transfer to {}", peer.id));
         Box::pin(async move { Err(refused) })
     }
@@ -116,6 +117,7 @@ impl Server {
             term: ArcSwapOption::empty(),
             term_started: Default::default(),
             pending_audit: Default::default(),
+            peer_builds: Default::default(),
         });
         let stop = CancellationToken::new();
         Self {

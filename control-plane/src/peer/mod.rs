@@ -1,5 +1,8 @@
-//! Server-to-server transport of `raft` frames over gRPC.
+//! `gantry.internal.v1.Raft`: the transport of `raft` over gRPC.
 
+mod compression;
+mod consensus;
+mod forwarding;
 mod service;
 mod transport;
 

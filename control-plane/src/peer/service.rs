@@ -1,27 +1,34 @@
-//! Receives Raft frames from other servers.
+//! Receives Raft requests from other servers.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use gantry_proto::internal::RaftFrame;
+use gantry_model::ServerId;
 use gantry_proto::internal::raft_server::Raft;
-use gantry_raft::{HandleError, Method, WIRE_VERSION};
+use gantry_proto::internal::{
+    AppendReply, AppendRequest, ChangeMembersRequest, ForwardedReply, InstallSnapshotReply, ProposeRequest,
+    ReadIndexRequest, SnapshotFrame, TransferLeaderReply, TransferLeaderRequest, VoteReply, VoteRequest,
+};
+use gantry_proto::{Convert, DecodeError};
+use gantry_raft::HandleError;
+use gantry_raft::wire::{self, Forwarded, Proposal};
 use gantry_rpc::Caller;
 use tokio::sync::mpsc;
-use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::context::Context;
+use super::compression::Compression;
+use super::{consensus, forwarding};
+use crate::context::{Build, Context};
 
-/// Number of snapshot frames buffered ahead of the disk writer.
-const FRAMES_AHEAD: usize = 4;
+/// Number of snapshot chunks buffered ahead of the disk writer.
+const CHUNKS_AHEAD: usize = 4;
 
 /// The receiving side of Raft.
 #[derive(Clone)]
 pub struct RaftService {
     context: Arc<Context>,
-    /// Source address of the leader's last frame.
+    /// Source address of the leader's last append.
     leader: Arc<Mutex<Option<SocketAddr>>>,
 }
 
@@ -36,7 +43,7 @@ impl RaftService {
     }
 
     /// Notifies Raft when the leader's connection closes.
-    fn watch_leader(&self, request: &Request<RaftFrame>) {
+    fn watch_leader(&self, request: &Request<AppendRequest>) {
         let Some(caller) = request.extensions().get::<Caller>() else {
             return;
         };
@@ -51,79 +58,137 @@ impl RaftService {
         });
     }
 
-    async fn handle(&self, method: Method, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
-        let frame = check_version(request.into_inner())?;
-        let response = self
-            .context
-            .raft
-            .handle(method, frame)
-            .await
-            .map_err(rejection_status)?;
-        Ok(Response::new(RaftFrame {
-            version: WIRE_VERSION,
-            payload: response.into(),
+    fn compression(&self) -> Compression {
+        Compression::of(self.context.raft.versions())
+    }
+
+    async fn handle(&self, to: u64, request: wire::Request) -> Result<wire::Response, Status> {
+        let handled = self.context.raft.handle(ServerId(to), request).await;
+        handled.map_err(rejected)
+    }
+
+    async fn forward(&self, to: u64, request: wire::Request) -> Result<Response<ForwardedReply>, Status> {
+        Ok(Response::new(match self.handle(to, request).await? {
+            wire::Response::Propose(attempt) => forwarding::encode_proposed(attempt),
+            wire::Response::ReadIndex(attempt) => forwarding::encode_read_index(attempt),
+            wire::Response::ChangeMembers(attempt) => forwarding::encode_changed(attempt),
+            wire::Response::Append(_) | wire::Response::Vote(_) | wire::Response::TransferLeader(_) => {
+                return Err(mismatched());
+            }
         }))
     }
 }
 
-fn check_version(frame: RaftFrame) -> Result<Vec<u8>, Status> {
-    if frame.version == WIRE_VERSION {
-        return Ok(frame.payload.into());
-    }
-    Err(Status::failed_precondition(format!(
-        "unsupported frame version {}, expected {WIRE_VERSION}: run the same version of gantry on all servers",
-        frame.version
-    )))
+/// `FAILED_PRECONDITION` guarantees to the sender that the request had no effect.
+fn rejected(error: HandleError) -> Status {
+    Status::failed_precondition(error.to_string())
 }
 
-/// `FAILED_PRECONDITION` guarantees to the sender that the frame had no effect.
-fn rejection_status(error: HandleError) -> Status {
-    Status::failed_precondition(error.to_string())
+fn malformed(error: DecodeError) -> Status {
+    tracing::warn!(%error, "failed to decode a request of another server, which may use a newer cluster version");
+    Status::failed_precondition(format!("malformed request: {error}"))
+}
+
+fn mismatched() -> Status {
+    Status::internal("the response belongs to another kind of request")
 }
 
 #[tonic::async_trait]
 impl Raft for RaftService {
-    async fn append(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
+    async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendReply>, Status> {
         self.watch_leader(&request);
-        self.handle(Method::Append, request).await
+        let to = request.get_ref().to;
+        let request = consensus::decode_append(request.into_inner(), self.compression()).map_err(malformed)?;
+        let wire::Response::Append(response) = self.handle(to, wire::Request::Append(request)).await? else {
+            return Err(mismatched());
+        };
+        let Build { release, versions } = Build::own(self.context.raft.versions());
+        Ok(Response::new(AppendReply {
+            outcome: consensus::encode_appended(response),
+            release,
+            cluster_versions: versions.to_proto(),
+        }))
     }
 
-    async fn vote(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
-        self.handle(Method::Vote, request).await
+    async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
+        let request = request.into_inner();
+        let vote = consensus::decode_vote_request(&request).map_err(malformed)?;
+        let vote = if request.pre_vote {
+            wire::Request::PreVote(vote)
+        } else {
+            wire::Request::Vote(vote)
+        };
+        let wire::Response::Vote(response) = self.handle(request.to, vote).await? else {
+            return Err(mismatched());
+        };
+        Ok(Response::new(consensus::encode_voted(&response)))
     }
 
-    async fn transfer_leader(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
-        self.handle(Method::TransferLeader, request).await
+    async fn transfer_leader(
+        &self,
+        request: Request<TransferLeaderRequest>,
+    ) -> Result<Response<TransferLeaderReply>, Status> {
+        let request = request.into_inner();
+        let transfer = wire::Request::TransferLeader(consensus::decode_transfer(&request).map_err(malformed)?);
+        let wire::Response::TransferLeader(response) = self.handle(request.to, transfer).await? else {
+            return Err(mismatched());
+        };
+        Ok(Response::new(consensus::encode_transferred(response)))
     }
 
-    async fn propose(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
-        self.handle(Method::Propose, request).await
+    async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ForwardedReply>, Status> {
+        let ProposeRequest {
+            to,
+            timeout_ms,
+            transaction,
+        } = request.into_inner();
+        let request = Proposal::decode(transaction.to_vec()).map_err(|error| malformed(DecodeError::new(error)))?;
+        self.forward(to, wire::Request::Propose(Forwarded { timeout_ms, request }))
+            .await
     }
 
-    async fn read_index(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
-        self.handle(Method::ReadIndex, request).await
+    async fn read_index(&self, request: Request<ReadIndexRequest>) -> Result<Response<ForwardedReply>, Status> {
+        let ReadIndexRequest { to, timeout_ms } = request.into_inner();
+        self.forward(
+            to,
+            wire::Request::ReadIndex(Forwarded {
+                timeout_ms,
+                request: (),
+            }),
+        )
+        .await
     }
 
-    async fn change_members(&self, request: Request<RaftFrame>) -> Result<Response<RaftFrame>, Status> {
-        self.handle(Method::ChangeMembers, request).await
+    async fn change_members(&self, request: Request<ChangeMembersRequest>) -> Result<Response<ForwardedReply>, Status> {
+        let ChangeMembersRequest { to, timeout_ms, change } = request.into_inner();
+        let request = forwarding::decode_change(change).map_err(malformed)?;
+        self.forward(to, wire::Request::ChangeMembers(Forwarded { timeout_ms, request }))
+            .await
     }
 
-    async fn install_snapshot(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<RaftFrame>, Status> {
+    async fn install_snapshot(
+        &self,
+        request: Request<Streaming<SnapshotFrame>>,
+    ) -> Result<Response<InstallSnapshotReply>, Status> {
         let mut incoming = request.into_inner();
-        let (sender, frames) = mpsc::channel(FRAMES_AHEAD);
+        let (to, header) = consensus::decode_header(incoming.message().await?).map_err(malformed)?;
+        let (compression, (sender, chunks)) = (self.compression(), mpsc::channel(CHUNKS_AHEAD));
         let pump = async move {
-            while let Some(frame) = incoming.next().await {
-                if sender.send(check_version(frame?)?).await.is_err() {
+            while let Some(frame) = incoming.message().await? {
+                let chunk = consensus::decode_chunk(frame, compression).map_err(malformed)?;
+                if sender.send(chunk).await.is_err() {
                     break;
                 }
             }
             Ok::<(), Status>(())
         };
-        let (pumped, response) = tokio::join!(pump, self.context.raft.handle_snapshot(ReceiverStream::new(frames)));
+        let installing = self
+            .context
+            .raft
+            .handle_snapshot(to, header, ReceiverStream::new(chunks));
+        let (pumped, installed) = tokio::join!(pump, installing);
         pumped?;
-        Ok(Response::new(RaftFrame {
-            version: WIRE_VERSION,
-            payload: response.map_err(rejection_status)?.into(),
-        }))
+        let vote = consensus::encode_vote(&installed.map_err(rejected)?);
+        Ok(Response::new(InstallSnapshotReply { vote }))
     }
 }

@@ -1,39 +1,54 @@
-//! Sends Raft frames to other servers.
+//! Sends Raft requests to other servers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use gantry_proto::internal::RaftFrame;
+use gantry_model::version::VersionRange;
 use gantry_proto::internal::raft_client::RaftClient;
-use gantry_raft::{Method, PROPOSAL_BYTES_MAX, Peer, SNAPSHOT_FRAME_BYTES, Transport, TransportError, WIRE_VERSION};
+use gantry_proto::internal::{ChangeMembersRequest, ProposeRequest, ReadIndexRequest, VoteRequest};
+use gantry_proto::{Convert, DecodeError};
+use gantry_raft::wire::{Request, Response, SNAPSHOT_CHUNK_BYTES, SnapshotHeader, Vote};
+use gantry_raft::{PROPOSAL_BYTES_MAX, Peer, Transport, TransportError};
 use gantry_rpc::status::is_unsent;
 use gantry_rpc::{Channels, Remote};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
+
+use super::compression::Compression;
+use super::{consensus, forwarding};
+use crate::context::{Build, PeerBuilds};
 
 /// Maximum frame size: an append with one maximum-size proposal plus a full batch, and the frame's own fields.
 pub const FRAME_BYTES_MAX: usize = 2 * PROPOSAL_BYTES_MAX + (64 << 10);
 
-const _: () = assert!(SNAPSHOT_FRAME_BYTES < FRAME_BYTES_MAX);
+const _: () = assert!(SNAPSHOT_CHUNK_BYTES <= PROPOSAL_BYTES_MAX);
 
 /// Timeout of a snapshot transfer. The raft crate's own timeout is no longer than this.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
 
-/// Carries frames over the cluster's mutually authenticated channels.
+/// Carries requests over the cluster's mutually authenticated channels.
 #[derive(Clone)]
 pub struct GrpcTransport {
     channels: Channels,
+    versions: VersionRange,
+    peers: Arc<PeerBuilds>,
 }
 
 impl GrpcTransport {
-    /// Creates a transport over the given channels.
+    /// Creates a transport for a server with these versions. It records what the other servers run in `peers`.
     #[must_use]
-    pub const fn new(channels: Channels) -> Self {
-        Self { channels }
+    pub const fn new(channels: Channels, versions: VersionRange, peers: Arc<PeerBuilds>) -> Self {
+        Self {
+            channels,
+            versions,
+            peers,
+        }
     }
 
     fn client(&self, peer: &Peer) -> RaftClient<Channel> {
@@ -42,57 +57,114 @@ impl GrpcTransport {
             .max_decoding_message_size(limit)
             .max_encoding_message_size(limit)
     }
-}
 
-fn frame(payload: Vec<u8>) -> RaftFrame {
-    RaftFrame {
-        version: WIRE_VERSION,
-        payload: payload.into(),
+    fn compression(&self, peer: &Peer) -> Compression {
+        Compression::between(self.versions, self.peers.get(peer.id).map(|build| build.versions))
+    }
+
+    async fn send(&self, peer: &Peer, request: Request, timeout: Duration) -> Result<Response, TransportError> {
+        let (mut client, to) = (self.client(peer), peer.id);
+        Ok(match request {
+            Request::Append(request) => {
+                let request = consensus::encode_append(to, &request, self.compression(peer));
+                let reply = received(client.append(within(timeout, request)).await);
+                // After a failure, the server may come back with another release.
+                let reply = reply.inspect_err(|_| self.peers.set(to, None))?;
+                let build = Build {
+                    release: reply.release,
+                    versions: VersionRange::from_proto(reply.cluster_versions).map_err(undecodable)?,
+                };
+                self.peers.set(to, Some(build));
+                Response::Append(consensus::decode_appended(reply.outcome).map_err(undecodable)?)
+            }
+            Request::Vote(request) => vote(client, consensus::encode_vote_request(to, &request), timeout).await?,
+            Request::PreVote(request) => {
+                let request = VoteRequest {
+                    pre_vote: true,
+                    ..consensus::encode_vote_request(to, &request)
+                };
+                vote(client, request, timeout).await?
+            }
+            Request::TransferLeader(request) => {
+                let request = within(timeout, consensus::encode_transfer(to, &request));
+                let reply = received(client.transfer_leader(request).await)?;
+                Response::TransferLeader(consensus::decode_transferred(reply).map_err(undecodable)?)
+            }
+            Request::Propose(forwarded) => {
+                let request = ProposeRequest {
+                    to: to.0,
+                    timeout_ms: forwarded.timeout_ms,
+                    transaction: Bytes::copy_from_slice(forwarded.request.encoded()),
+                };
+                let reply = received(client.propose(within(timeout, request)).await)?;
+                Response::Propose(forwarding::decode_proposed(reply))
+            }
+            Request::ReadIndex(forwarded) => {
+                let request = ReadIndexRequest {
+                    to: to.0,
+                    timeout_ms: forwarded.timeout_ms,
+                };
+                let reply = received(client.read_index(within(timeout, request)).await)?;
+                Response::ReadIndex(forwarding::decode_read_index(reply))
+            }
+            Request::ChangeMembers(forwarded) => {
+                let request = ChangeMembersRequest {
+                    to: to.0,
+                    timeout_ms: forwarded.timeout_ms,
+                    change: Some(forwarding::encode_change(forwarded.request)),
+                };
+                let reply = received(client.change_members(within(timeout, request)).await)?;
+                Response::ChangeMembers(forwarding::decode_changed(reply))
+            }
+        })
     }
 }
 
-/// A frame counts as not sent if the connection failed or the receiver returned `FAILED_PRECONDITION`, which it does
-/// only for frames that it did not process. In all other cases the frame may have arrived.
-fn transport_error(status: &Status) -> TransportError {
-    let text = status.message().to_string();
-    let not_sent = status.code() == Code::FailedPrecondition || is_unsent(status);
-    if not_sent {
-        TransportError::NotSent(text)
-    } else {
-        TransportError::Lost(text)
-    }
+async fn vote(
+    mut client: RaftClient<Channel>,
+    request: VoteRequest,
+    timeout: Duration,
+) -> Result<Response, TransportError> {
+    let reply = received(client.vote(within(timeout, request)).await)?;
+    consensus::decode_voted(&reply).map(Response::Vote).map_err(undecodable)
+}
+
+fn within<T>(timeout: Duration, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
+/// A request counts as not sent if the connection failed or the receiver returned `FAILED_PRECONDITION`, which it does
+/// only for requests that it did not process. In all other cases the request may have arrived.
+fn received<T>(response: Result<tonic::Response<T>, Status>) -> Result<T, TransportError> {
+    response.map(tonic::Response::into_inner).map_err(|status| {
+        let text = status.message().to_string();
+        if status.code() == Code::FailedPrecondition || is_unsent(&status) {
+            TransportError::NotSent(text)
+        } else {
+            TransportError::Lost(text)
+        }
+    })
+}
+
+fn undecodable(error: DecodeError) -> TransportError {
+    TransportError::Lost(format!("malformed response: {error}"))
 }
 
 impl Transport for GrpcTransport {
     fn call<'a>(
         &'a self,
         peer: &'a Peer,
-        method: Method,
-        payload: Vec<u8>,
+        request: Request,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<u8>, TransportError>> {
+    ) -> BoxFuture<'a, Result<Response, TransportError>> {
         async move {
-            let mut client = self.client(peer);
-            let mut request = Request::new(frame(payload));
-            request.set_timeout(timeout);
-            let response = async {
-                match method {
-                    Method::Append => client.append(request).await,
-                    Method::Vote => client.vote(request).await,
-                    Method::TransferLeader => client.transfer_leader(request).await,
-                    Method::Propose => client.propose(request).await,
-                    Method::ReadIndex => client.read_index(request).await,
-                    Method::ChangeMembers => client.change_members(request).await,
-                }
-            };
-            match tokio::time::timeout(timeout, response).await {
-                Ok(Ok(response)) => Ok(response.into_inner().payload.into()),
-                Ok(Err(status)) => Err(transport_error(&status)),
-                Err(_) => Err(TransportError::Lost(format!(
-                    "no response from {} within {timeout:?}",
-                    peer.address
-                ))),
-            }
+            let response = tokio::time::timeout(timeout, self.send(peer, request, timeout)).await;
+            response.unwrap_or_else(|_| {
+                let reason = format!("no response from {} within {timeout:?}", peer.address);
+                Err(TransportError::Lost(reason))
+            })
         }
         .boxed()
     }
@@ -100,15 +172,16 @@ impl Transport for GrpcTransport {
     fn send_snapshot<'a>(
         &'a self,
         peer: &'a Peer,
-        frames: mpsc::Receiver<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<Vec<u8>, TransportError>> {
+        header: SnapshotHeader,
+        chunks: mpsc::Receiver<Vec<u8>>,
+    ) -> BoxFuture<'a, Result<Vote, TransportError>> {
+        let compression = self.compression(peer);
+        let chunks = ReceiverStream::new(chunks).map(move |chunk| consensus::encode_chunk(chunk, compression));
+        let frames = tokio_stream::once(consensus::encode_header(peer.id, &header)).chain(chunks);
         async move {
-            let mut request = Request::new(ReceiverStream::new(frames).map(frame));
-            request.set_timeout(SNAPSHOT_DEADLINE);
-            match self.client(peer).install_snapshot(request).await {
-                Ok(response) => Ok(response.into_inner().payload.into()),
-                Err(status) => Err(transport_error(&status)),
-            }
+            let request = within(SNAPSHOT_DEADLINE, frames);
+            let reply = received(self.client(peer).install_snapshot(request).await)?;
+            consensus::decode_vote(reply.vote).map_err(undecodable)
         }
         .boxed()
     }

@@ -11,14 +11,12 @@ use gantry_model::ServerId;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use serde::{Deserialize, Serialize};
 
 use crate::leader::{Deadline, LeaderRequest, Routed, hint_of};
 use crate::members::{Members, Voting};
 use crate::replicated::Inner;
-use crate::transport::Method;
 use crate::types::{Metrics, ServerAddress};
-use crate::wire::Attempt;
+use crate::wire::{Attempt, Forwarded, Request, Response};
 use crate::{ChangeError, Replicated};
 
 /// Maximum lag in entries for promoting a learner; a fraction of a second of a busy log.
@@ -29,20 +27,58 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 type ChangeAttempt = Attempt<(), ChangeError>;
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A change of the membership or of the leader.
+#[derive(Debug, Clone)]
 pub enum Change {
-    Add { id: u64, address: String },
-    Promote { id: u64 },
-    Demote { id: u64 },
-    Remove { id: u64 },
-    Transfer { to: Option<u64>, from: u64 },
+    /// Adds a learner, or updates the address of a member.
+    Add {
+        /// The server.
+        id: u64,
+        /// Its address.
+        address: String,
+    },
+    /// Makes a learner a voter.
+    Promote {
+        /// The server.
+        id: u64,
+    },
+    /// Makes a voter a learner.
+    Demote {
+        /// The server.
+        id: u64,
+    },
+    /// Removes a member.
+    Remove {
+        /// The server.
+        id: u64,
+    },
+    /// Transfers leadership.
+    Transfer {
+        /// The successor; `None` for the most up-to-date voter.
+        to: Option<u64>,
+        /// The leader at the time of the request; 0 if unknown.
+        from: u64,
+    },
 }
 
 impl LeaderRequest for Change {
-    const METHOD: Method = Method::ChangeMembers;
     const RETRY_AFTER: Option<Duration> = Some(Duration::from_secs(15));
     type Response = ();
     type Failure = ChangeError;
+
+    fn forwarded(self, timeout_ms: u64) -> Request {
+        Request::ChangeMembers(Forwarded {
+            timeout_ms,
+            request: self,
+        })
+    }
+
+    fn attempt_in(response: Response) -> Option<ChangeAttempt> {
+        let Response::ChangeMembers(attempt) = response else {
+            return None;
+        };
+        Some(attempt)
+    }
 
     async fn attempt(self, inner: &Inner, timeout: Duration) -> ChangeAttempt {
         let deadline = Deadline::after(timeout);

@@ -1,6 +1,7 @@
 //! MessagePack with named fields, protected by a CRC-32 in storage.
 //!
-//! Fields are named so that new ones can be added. RocksDB checksums its own blocks; this checksum also covers
+//! Fields are named so that new ones can be added; an unknown one is an error.
+//! RocksDB checksums its own blocks; this checksum also covers
 //! corruption in memory on the way there, and binds a value to its key.
 
 use std::io;

@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use gantry_model::{ApiError, ErrorCode, ServerId};
-use serde::{Deserialize, Serialize};
 
 /// A failure to start a server.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +26,9 @@ pub enum OpenError {
         /// The format that this version reads.
         supported: u32,
     },
+    /// The directory is at a cluster version that this server does not support.
+    #[error(transparent)]
+    UnsupportedVersion(ApiError),
     /// Another process holds the lock.
     #[error("{} is in use by another process", path.display())]
     Locked {
@@ -83,6 +85,9 @@ pub enum ProposeError {
         /// The encoded size.
         bytes: usize,
     },
+    /// Definitely not applied: the transaction uses a feature that the cluster version lacks.
+    #[error(transparent)]
+    Unsupported(ApiError),
     /// Definitely not applied: this server has stopped.
     #[error("Raft has stopped on this server: {reason}")]
     Stopped {
@@ -109,7 +114,7 @@ pub enum ReadError {
 }
 
 /// A failed membership change or leadership transfer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// No leader with a quorum was found, or the change did not complete in time.
     #[error("the servers did not agree on the change within {waited_ms} ms")]
@@ -145,14 +150,14 @@ pub enum ChangeError {
     Stopped(String),
 }
 
-/// A frame that was not processed. To the sender, this is [`crate::TransportError::NotSent`].
+/// A request that was not processed. To the sender, this is [`crate::TransportError::NotSent`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HandleError {
-    /// The frame cannot be decoded.
-    #[error("malformed frame: {0}")]
-    Malformed(String),
-    /// The frame is addressed to another server.
-    #[error("this is server {this}, the frame is for {expected}")]
+    /// An entry uses a feature that this server does not support.
+    #[error(transparent)]
+    Unsupported(ApiError),
+    /// The request is addressed to another server.
+    #[error("this is server {this}, the request is for {expected}")]
     OtherServer {
         /// The receiving server.
         this: ServerId,
@@ -186,6 +191,7 @@ impl From<OpenError> for ApiError {
         let (code, hint) = match &error {
             OpenError::Io { .. } => (ErrorCode::Internal, "check its owner, its mode and the free disk space"),
             OpenError::UnsupportedFormat { .. } => (ErrorCode::Invalid, "run the version of gantry that wrote it"),
+            OpenError::UnsupportedVersion(problem) => return problem.clone(),
             OpenError::Locked { .. } => (
                 ErrorCode::Conflict,
                 "stop the other gantry server, or give this one its own directory",
@@ -211,6 +217,7 @@ impl From<ProposeError> for ApiError {
                 "check whether the change was applied before retrying",
             ),
             ProposeError::TooLarge { .. } => (ErrorCode::Invalid, "split it into smaller changes"),
+            ProposeError::Unsupported(problem) => return problem.clone(),
             ProposeError::Stopped { .. } => (ErrorCode::Unavailable, RESTART),
         };
         Self::new(code, "cluster", error.to_string()).hint(hint)

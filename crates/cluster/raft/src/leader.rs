@@ -10,26 +10,28 @@ use gantry_env::{Env, System};
 use gantry_model::{DurationMs, ServerId};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::ForwardToLeader;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
-use crate::codec::{decode, encode};
 use crate::leadership::address_of;
 use crate::replicated::Inner;
-use crate::transport::{Method, Peer, TransportError};
+use crate::transport::{Peer, TransportError};
 use crate::types::{ServerAddress, TypeConfig};
-use crate::wire::{Attempt, Envelope, Forwarded, LeaderHint};
+use crate::wire::{Attempt, LeaderHint, Request, Response};
 
 /// Delay before the next attempt to find the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A request that only the leader can handle.
-pub trait LeaderRequest: Serialize + DeserializeOwned + Clone + Send + Sync + 'static {
-    const METHOD: Method;
+pub trait LeaderRequest: Clone + Send + Sync + 'static {
     /// Set for idempotent requests, which are retried if a leader does not respond within this time.
     const RETRY_AFTER: Option<Duration>;
-    type Response: Serialize + DeserializeOwned + Send;
-    type Failure: Serialize + DeserializeOwned + Send;
+    type Response: Send;
+    type Failure: Send;
+
+    /// Returns the request to send to another server.
+    fn forwarded(self, timeout_ms: u64) -> Request;
+
+    /// Returns the attempt in that server's response, or `None` if it answers another kind of request.
+    fn attempt_in(response: Response) -> Option<Attempt<Self::Response, Self::Failure>>;
 
     /// Attempts the request on this server, which may not be the leader.
     fn attempt(
@@ -119,20 +121,15 @@ impl Inner {
             id: ServerId(leader.id),
             address: leader.server.address.clone(),
         };
-        let body = Forwarded {
-            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
-            request,
-        };
-        let frame = match encode(&Envelope { to: leader.id, body }) {
-            Ok(frame) => frame,
-            Err(error) => return Attempt::Unknown(error.to_string()),
-        };
-        let call = self.transport.call(&peer, R::METHOD, frame, timeout);
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let call = self.transport.call(&peer, request.forwarded(timeout_ms), timeout);
         match tokio::time::timeout(timeout, call).await {
             Err(_) => Attempt::Unknown(format!("server {} did not respond in time", peer.id)),
             Ok(Err(TransportError::NotSent(_))) => Attempt::Redirect(None),
             Ok(Err(TransportError::Lost(reason))) => Attempt::Unknown(reason),
-            Ok(Ok(response)) => decode(&response).unwrap_or_else(|error| Attempt::Unknown(error.to_string())),
+            Ok(Ok(response)) => {
+                R::attempt_in(response).unwrap_or_else(|| Attempt::Unknown("unexpected response".to_string()))
+            }
         }
     }
 

@@ -8,8 +8,8 @@
 //! or an error.
 //! **Invariant:** a term has one leader, so `Precondition::Term` rejects every write of a deposed leader.
 //!
-//! A server's files under [`Options::dir`]: `FORMAT` (layout version), `log/` (RocksDB: entries, vote, committed,
-//! purged) and `snapshots/` (the newest state as one checksummed file).
+//! A server's files under [`Options::dir`]: `FORMAT` (layout version), `CLUSTER_VERSION`, `log/` (RocksDB: entries, vote,
+//! committed, purged) and `snapshots/` (the newest state as one checksummed file).
 //! Out of scope: gRPC and TLS (the caller supplies a [`Transport`]), what is written (`control-plane`), and its meaning
 //! (`state`).
 
@@ -42,9 +42,9 @@ mod snapshot;
 mod suite;
 mod transport;
 mod types;
-mod wire;
+pub mod wire;
 
-pub use dir::lock_file;
+pub use dir::{check_version, lock_file};
 pub use error::{ChangeError, HandleError, OpenError, ProposeError, ReadError};
 pub use feed::{ChangeFeed, FEED_UPDATES_MAX, FeedError, Update};
 pub use leadership::{Leader, Leadership};
@@ -54,5 +54,5 @@ pub use options::Options;
 pub use propose::Proposed;
 pub use replicated::Replicated;
 pub use resource_history::{RESOURCE_HISTORY_BYTES, ResourceHistory, Topic};
-pub use transport::{Method, Peer, Transport, TransportError};
-pub use wire::{PROPOSAL_BYTES_MAX, SNAPSHOT_FRAME_BYTES, WIRE_VERSION};
+pub use transport::{Peer, Transport, TransportError};
+pub use wire::PROPOSAL_BYTES_MAX;

@@ -13,6 +13,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use openraft::{EntryPayload, OptionalSend};
 use tokio::task::spawn_blocking;
 
+use crate::dir::VersionFile;
 use crate::feed::{Feed, Update};
 use crate::log_store::Database;
 use crate::snapshot::{LoadedSnapshot, Snapshot, SnapshotFile, Snapshots};
@@ -30,10 +31,17 @@ pub struct StateMachine {
     snapshots: Arc<Snapshots>,
     feed: Arc<Feed>,
     dir_lock: Arc<Database>,
+    version: VersionFile,
 }
 
 impl StateMachine {
-    pub fn new(loaded: LoadedSnapshot, snapshots: Arc<Snapshots>, feed: Arc<Feed>, dir_lock: Arc<Database>) -> Self {
+    pub fn new(
+        loaded: LoadedSnapshot,
+        snapshots: Arc<Snapshots>,
+        feed: Arc<Feed>,
+        dir_lock: Arc<Database>,
+        version: VersionFile,
+    ) -> Self {
         Self {
             state: loaded.state,
             applied: loaded.meta.last_log_id,
@@ -41,6 +49,7 @@ impl StateMachine {
             snapshots,
             feed,
             dir_lock,
+            version,
         }
     }
 
@@ -109,6 +118,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 let reply = self.apply_entry(entry, &mut changes);
                 responses.extend(responder.map(|responder| (responder, reply)));
             }
+            self.version.record(self.state.cluster_version())?;
             self.publish(changes, &mut responses);
         }
         Ok(())
@@ -119,13 +129,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
-        let (snapshots, meta) = (self.snapshots.clone(), meta.clone());
-        let loaded = spawn_blocking(move || {
-            let loaded = snapshot.load()?;
-            snapshots.install(&meta, &snapshot)?;
-            Ok::<_, io::Error>(loaded)
-        })
-        .await??;
+        let (snapshots, meta, file) = (self.snapshots.clone(), meta.clone(), snapshot.clone());
+        let loaded = spawn_blocking(move || file.load()).await??;
+        self.version.record(loaded.state.cluster_version())?;
+        spawn_blocking(move || snapshots.install(&meta, &snapshot)).await??;
         self.state = loaded.state;
         self.applied = loaded.meta.last_log_id;
         self.membership = loaded.meta.last_membership;

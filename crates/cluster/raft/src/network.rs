@@ -1,7 +1,7 @@
-//! Openraft's network layer, which sends its requests as frames over the [`Transport`].
+//! Openraft's network layer, which sends its requests over the [`Transport`].
 //!
 //! Every method is implemented, because openraft's defaults grant every pre-vote and cannot transfer leadership.
-//! Out of scope: pipelining of appends, since frames of a unary transport may be reordered. While one append is in
+//! Out of scope: pipelining of appends, since requests of a unary transport may be reordered. While one append is in
 //! flight, the next one batches new entries, so throughput depends on the batch size and latency on the round trip.
 
 use std::future::Future;
@@ -20,19 +20,16 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     VoteRequest, VoteResponse,
 };
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 
-use crate::codec::{decode, encode};
 use crate::commit_coalescer::{LINGER, coalesce_commits};
 use crate::snapshot::{Snapshot, SnapshotFile};
-use crate::transport::{Method, Peer, Transport, TransportError};
+use crate::transport::{Peer, Transport, TransportError};
 use crate::types::{ServerAddress, TypeConfig, Vote};
-use crate::wire::{Envelope, SNAPSHOT_FRAME_BYTES, SnapshotHeader, VoteCall};
+use crate::wire::{Request, Response, SNAPSHOT_CHUNK_BYTES, SnapshotHeader};
 
-/// Frames of a snapshot read ahead of the network.
-const SNAPSHOT_FRAMES_AHEAD: usize = 4;
+/// Chunks of a snapshot read ahead of the network.
+const SNAPSHOT_CHUNKS_AHEAD: usize = 4;
 
 /// Timeout of an append with entries: enough for a full one at 10 Mbit/s, plus its fsync.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,19 +70,23 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl PeerClient {
-    async fn request<B, A>(&self, method: Method, body: B, timeout: Duration) -> Result<A, RPCError<TypeConfig>>
-    where
-        B: Serialize,
-        A: DeserializeOwned,
-    {
-        let to = self.peer.id.0;
-        let frame = encode(&Envelope { to, body }).map_err(|error| network_error(&error))?;
+    async fn request(&self, request: Request, timeout: Duration) -> Result<Response, RPCError<TypeConfig>> {
         // The transport enforces the timeout; this one guards against a transport that hangs.
-        let response = tokio::time::timeout(timeout, self.transport.call(&self.peer, method, frame, timeout))
+        tokio::time::timeout(timeout, self.transport.call(&self.peer, request, timeout))
             .await
             .map_err(|error| network_error(&error))?
-            .map_err(|error| rpc_error(&error))?;
-        decode(&response).map_err(|error| network_error(&error))
+            .map_err(|error| rpc_error(&error))
+    }
+
+    async fn request_vote(
+        &self,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let Response::Vote(response) = self.request(request, timeout).await? else {
+            return Err(unexpected_response());
+        };
+        Ok(response)
     }
 }
 
@@ -102,7 +103,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         } else {
             APPEND_TIMEOUT
         };
-        self.request(Method::Append, request, timeout).await
+        let Response::Append(response) = self.request(Request::Append(request), timeout).await? else {
+            return Err(unexpected_response());
+        };
+        Ok(response)
     }
 
     fn stream_append<'s, S>(
@@ -123,7 +127,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let timeout = option.soft_ttl().max(VOTE_TIMEOUT);
-        self.request(Method::Vote, VoteCall::Vote(request), timeout).await
+        self.request_vote(Request::Vote(request), timeout).await
     }
 
     async fn pre_vote(
@@ -131,8 +135,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request(Method::Vote, VoteCall::PreVote(request), option.soft_ttl())
-            .await
+        self.request_vote(Request::PreVote(request), option.soft_ttl()).await
     }
 
     async fn transfer_leader(
@@ -140,8 +143,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request(Method::TransferLeader, request, option.soft_ttl().max(VOTE_TIMEOUT))
-            .await
+        let timeout = option.soft_ttl().max(VOTE_TIMEOUT);
+        let Response::TransferLeader(response) = self.request(Request::TransferLeader(request), timeout).await? else {
+            return Err(unexpected_response());
+        };
+        Ok(response)
     }
 
     async fn full_snapshot(
@@ -151,43 +157,42 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let head = SnapshotHeader {
+        let header = SnapshotHeader {
             vote,
             meta: snapshot.meta,
             bytes: snapshot.snapshot.bytes,
         };
-        let to = self.peer.id.0;
-        let head = encode(&Envelope { to, body: head }).map_err(|error| network_error(&error))?;
-        let (sender, frames) = mpsc::channel(SNAPSHOT_FRAMES_AHEAD);
+        let (sender, chunks) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
         // The reader exits when the receiver is dropped.
-        let reader = tokio::task::spawn_blocking(move || send_frames(head, &snapshot.snapshot, &sender));
-        let sent = self.transport.send_snapshot(&self.peer, frames);
+        let reader = tokio::task::spawn_blocking(move || send_chunks(&snapshot.snapshot, &sender));
+        let sent = self.transport.send_snapshot(&self.peer, header, chunks);
         let response = match select(sent, Box::pin(cancel)).await {
             Either::Left((response, _)) => response.map_err(|error| rpc_error(&error))?,
             Either::Right((closed, _)) => return Err(closed.into()),
         };
         let read = reader.await.map_err(|error| network_error(&error))?;
         read.map_err(|error| network_error(&error))?;
-        Ok(decode(&response).map_err(|error| network_error(&error))?)
+        Ok(SnapshotResponse::new(response))
     }
 }
 
-/// Sends the header and then the file; stops early if the receiver is dropped.
-fn send_frames(head: Vec<u8>, snapshot: &SnapshotFile, frames: &mpsc::Sender<Vec<u8>>) -> std::io::Result<()> {
-    if frames.blocking_send(head).is_err() {
-        return Ok(());
-    }
+/// Sends the file; stops early if the receiver is dropped.
+fn send_chunks(snapshot: &SnapshotFile, chunks: &mpsc::Sender<Vec<u8>>) -> std::io::Result<()> {
     let mut position = 0;
     while position < snapshot.bytes {
-        let length = (snapshot.bytes - position).min(SNAPSHOT_FRAME_BYTES as u64);
-        let mut frame = vec![0; length as usize];
-        snapshot.file.read_exact_at(&mut frame, position)?;
+        let length = (snapshot.bytes - position).min(SNAPSHOT_CHUNK_BYTES as u64);
+        let mut chunk = vec![0; length as usize];
+        snapshot.file.read_exact_at(&mut chunk, position)?;
         position += length;
-        if frames.blocking_send(frame).is_err() {
+        if chunks.blocking_send(chunk).is_err() {
             return Ok(());
         }
     }
     Ok(())
+}
+
+fn unexpected_response() -> RPCError<TypeConfig> {
+    network_error(&TransportError::Lost("unexpected response".to_string()))
 }
 
 fn network_error<E: std::error::Error + 'static>(error: &E) -> RPCError<TypeConfig> {

@@ -7,14 +7,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use gantry_state::Transaction;
-use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde::ser::{SerializeStruct, Serializer};
-use serde::{Deserialize, Serialize};
+use serde::de::{Deserializer, Visitor};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::codec::{decode, encode};
-
-/// The name of the only field. The proposal is a struct so that later versions can add fields.
-const TRANSACTION: &str = "transaction";
 
 /// A transaction together with its encoded form.
 #[derive(Clone)]
@@ -29,9 +25,23 @@ struct Encoded {
 
 impl Proposal {
     /// Encodes a transaction.
-    pub fn new(transaction: Transaction) -> std::io::Result<Self> {
+    pub(crate) fn new(transaction: Transaction) -> std::io::Result<Self> {
         let bytes = encode(&transaction)?;
         Ok(Self::from_parts(transaction, bytes))
+    }
+
+    /// Decodes the stored form of a transaction.
+    ///
+    /// # Errors
+    /// Fails if the bytes are malformed, or contain a field or an operation that this binary does not know.
+    pub fn decode(bytes: Vec<u8>) -> std::io::Result<Self> {
+        Ok(Self::from_parts(decode(&bytes)?, bytes))
+    }
+
+    /// Returns the stored form of the transaction.
+    #[must_use]
+    pub fn encoded(&self) -> &[u8] {
+        &self.encoded.bytes
     }
 
     fn from_parts(transaction: Transaction, bytes: Vec<u8>) -> Self {
@@ -40,12 +50,12 @@ impl Proposal {
     }
 
     /// Returns the transaction.
-    pub fn transaction(&self) -> &Transaction {
+    pub(crate) fn transaction(&self) -> &Transaction {
         &self.encoded.transaction
     }
 
     /// Returns the encoded size of the transaction.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.encoded.bytes.len()
     }
 }
@@ -64,60 +74,11 @@ impl fmt::Display for Proposal {
 
 impl Serialize for Proposal {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut proposal = serializer.serialize_struct("Proposal", 1)?;
-        proposal.serialize_field(TRANSACTION, &Raw(&self.encoded.bytes))?;
-        proposal.end()
-    }
-}
-
-struct Raw<'a>(&'a [u8]);
-
-impl Serialize for Raw<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(self.0)
+        serializer.serialize_bytes(self.encoded())
     }
 }
 
 impl<'de> Deserialize<'de> for Proposal {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_struct("Proposal", &[TRANSACTION], ProposalVisitor)
-    }
-}
-
-struct ProposalVisitor;
-
-impl<'de> Visitor<'de> for ProposalVisitor {
-    type Value = Proposal;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a proposal")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Proposal, A::Error> {
-        let FromBytes(proposal) = fields
-            .next_element()?
-            .ok_or_else(|| A::Error::missing_field(TRANSACTION))?;
-        Ok(proposal)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Proposal, A::Error> {
-        let mut found = None;
-        while let Some(field) = fields.next_key::<String>()? {
-            if field == TRANSACTION {
-                let FromBytes(proposal) = fields.next_value()?;
-                found = Some(proposal);
-            } else {
-                fields.next_value::<IgnoredAny>()?;
-            }
-        }
-        found.ok_or_else(|| A::Error::missing_field(TRANSACTION))
-    }
-}
-
-/// A proposal decoded from the bytes of its transaction.
-struct FromBytes(Proposal);
-
-impl<'de> Deserialize<'de> for FromBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_byte_buf(TransactionBytes)
     }
@@ -126,19 +87,18 @@ impl<'de> Deserialize<'de> for FromBytes {
 struct TransactionBytes;
 
 impl<'de> Visitor<'de> for TransactionBytes {
-    type Value = FromBytes;
+    type Value = Proposal;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("a transaction")
     }
 
-    fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<FromBytes, E> {
+    fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Proposal, E> {
         self.visit_byte_buf(bytes.to_vec())
     }
 
-    fn visit_byte_buf<E: serde::de::Error>(self, bytes: Vec<u8>) -> Result<FromBytes, E> {
-        let transaction = decode(&bytes).map_err(E::custom)?;
-        Ok(FromBytes(Proposal::from_parts(transaction, bytes)))
+    fn visit_byte_buf<E: serde::de::Error>(self, bytes: Vec<u8>) -> Result<Proposal, E> {
+        Proposal::decode(bytes).map_err(E::custom)
     }
 }
 

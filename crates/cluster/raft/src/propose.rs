@@ -1,16 +1,15 @@
 //! The write path, which appends transactions to the log.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use gantry_state::{Outcome, Transaction};
 use openraft::errors::{ClientWriteError, RaftError};
-use serde::{Deserialize, Serialize};
 
 use crate::leader::{Deadline, LeaderRequest, Routed, hint_of};
 use crate::replicated::Inner;
-use crate::transport::Method;
 use crate::types::Proposal;
-use crate::wire::{Attempt, PROPOSAL_BYTES_MAX};
+use crate::wire::{Attempt, Forwarded, PROPOSAL_BYTES_MAX, Request, Response};
 use crate::{ProposeError, Replicated};
 
 /// The result of a proposal that a majority stored.
@@ -20,21 +19,27 @@ pub struct Proposed {
     pub outcome: Outcome,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-pub struct Propose(Proposal);
-
-/// A proposal has no permanent failure at the leader; a rejected transaction is an outcome.
-#[derive(Serialize, Deserialize)]
-pub enum Never {}
-
-impl LeaderRequest for Propose {
-    const METHOD: Method = Method::Propose;
+impl LeaderRequest for Proposal {
     const RETRY_AFTER: Option<Duration> = None;
     type Response = Outcome;
-    type Failure = Never;
+    type Failure = Infallible;
 
-    async fn attempt(self, inner: &Inner, timeout: Duration) -> Attempt<Outcome, Never> {
-        let write = inner.raft.client_write(self.0);
+    fn forwarded(self, timeout_ms: u64) -> Request {
+        Request::Propose(Forwarded {
+            timeout_ms,
+            request: self,
+        })
+    }
+
+    fn attempt_in(response: Response) -> Option<Attempt<Outcome, Infallible>> {
+        let Response::Propose(attempt) = response else {
+            return None;
+        };
+        Some(attempt)
+    }
+
+    async fn attempt(self, inner: &Inner, timeout: Duration) -> Attempt<Outcome, Infallible> {
+        let write = inner.raft.client_write(self);
         match tokio::time::timeout(timeout, write).await {
             Err(_) => Attempt::Unknown("a majority of the servers did not store it in time".to_string()),
             Ok(Ok(written)) => match written.data.outcome {
@@ -56,10 +61,13 @@ impl Replicated {
     /// # Errors
     /// See [`ProposeError`]; each variant states whether the transaction may have been applied.
     pub async fn propose(&self, transaction: Transaction) -> Result<Proposed, ProposeError> {
+        // The version never decreases, so a stale state can only refuse too much.
+        let admitted = self.shared_state().check_features(&transaction);
+        admitted.map_err(ProposeError::Unsupported)?;
         let proposal = encoded(transaction)?;
         let timeout = Duration::from_millis(self.inner.options.deadline_ms);
         let deadline = Deadline::after(timeout);
-        match self.inner.route_to_leader(Propose(proposal), timeout).await {
+        match self.inner.route_to_leader(proposal, timeout).await {
             Routed::Done(outcome) => {
                 if let Outcome::Committed { revision } = outcome {
                     self.inner.wait_applied(revision, deadline.remaining()).await;

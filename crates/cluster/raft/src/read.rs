@@ -1,30 +1,41 @@
 //! Linearizable reads (ReadIndex, Ongaro's dissertation, section 6.4).
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use gantry_state::State;
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
-use serde::{Deserialize, Serialize};
 
 use crate::leader::{Deadline, LeaderRequest, Routed, hint_of};
-use crate::propose::Never;
 use crate::replicated::Inner;
-use crate::transport::Method;
-use crate::wire::Attempt;
+use crate::wire::{Attempt, Forwarded, Request, Response};
 use crate::{ReadError, Replicated};
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone)]
 pub struct ReadIndex {}
 
 impl LeaderRequest for ReadIndex {
-    const METHOD: Method = Method::ReadIndex;
     const RETRY_AFTER: Option<Duration> = Some(Duration::from_secs(2));
     type Response = u64;
-    type Failure = Never;
+    type Failure = Infallible;
+
+    fn forwarded(self, timeout_ms: u64) -> Request {
+        Request::ReadIndex(Forwarded {
+            timeout_ms,
+            request: (),
+        })
+    }
+
+    fn attempt_in(response: Response) -> Option<Attempt<u64, Infallible>> {
+        let Response::ReadIndex(attempt) = response else {
+            return None;
+        };
+        Some(attempt)
+    }
 
     /// Does not rely on the lease: a majority confirms leadership after the read was requested, so clocks play no part.
-    async fn attempt(self, inner: &Inner, timeout: Duration) -> Attempt<u64, Never> {
+    async fn attempt(self, inner: &Inner, timeout: Duration) -> Attempt<u64, Infallible> {
         let confirmed = inner.raft.get_read_log_id(ReadPolicy::ReadIndex);
         match tokio::time::timeout(timeout, confirmed).await {
             Ok(Ok((read, _))) => Attempt::Done(read.index()),

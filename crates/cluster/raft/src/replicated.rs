@@ -13,7 +13,7 @@ use openraft::errors::{InitializeError, RaftError};
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 
-use crate::dir::Dir;
+use crate::dir::{Dir, VersionFile};
 use crate::feed::{ChangeFeed, Feed};
 use crate::leadership::{Leadership, follow};
 use crate::log_cache::LogCache;
@@ -67,6 +67,7 @@ struct Stores {
     log: OpenedLog,
     snapshots: Snapshots,
     loaded: LoadedSnapshot,
+    version: VersionFile,
 }
 
 impl Replicated {
@@ -87,6 +88,7 @@ impl Replicated {
             snapshots.clone(),
             feed.clone(),
             stores.log.store.dir_lock(),
+            stores.version,
         );
         let awaited_index = watch::Sender::new(0);
         let network = Network {
@@ -291,11 +293,17 @@ impl Inner {
 
 async fn open_stores(options: Options) -> Result<Stores, OpenError> {
     let opened = spawn_blocking(move || {
+        let version = VersionFile::open(&options.dir, options.versions)?;
         let dir = Dir::open(&options.dir)?;
         // Open the log first, because its lock also keeps other processes out of the snapshots.
         let log = LogStore::open(&dir.log, options.id)?;
         match Snapshots::open(&dir.snapshots) {
-            Ok((snapshots, loaded)) => Ok(Stores { log, snapshots, loaded }),
+            Ok((snapshots, loaded)) => Ok(Stores {
+                log,
+                snapshots,
+                loaded,
+                version,
+            }),
             Err(error) => {
                 let OpenedLog {
                     store, close_handle, ..

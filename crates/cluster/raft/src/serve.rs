@@ -6,110 +6,125 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use gantry_model::ServerId;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use gantry_model::version::ClusterVersion;
 
-use crate::change::Change;
-use crate::codec::{decode, encode};
 use crate::leader::LeaderRequest;
-use crate::propose::Propose;
 use crate::read::ReadIndex;
 use crate::replicated::Inner;
 use crate::snapshot::{Snapshot, SnapshotFile};
-use crate::transport::Method;
-use crate::wire::{Envelope, Forwarded, SnapshotHeader, VoteCall};
+use crate::wire::{Attempt, Payload, Proposal, Request, Response, SnapshotHeader, Vote};
 use crate::{HandleError, Replicated};
 
 impl Replicated {
-    /// Handles a frame that another server sent with [`crate::Transport::call`].
+    /// Handles a request that another server sent to the server `to` with [`crate::Transport::call`].
     ///
     /// # Errors
-    /// Fails if the frame was not processed; see [`HandleError`].
-    pub async fn handle(&self, method: Method, payload: Vec<u8>) -> Result<Vec<u8>, HandleError> {
+    /// Fails if the request was not processed; see [`HandleError`].
+    pub async fn handle(&self, to: ServerId, request: Request) -> Result<Response, HandleError> {
         let (inner, raft) = (&self.inner, &self.inner.raft);
-        match method {
-            Method::Append => {
-                let request = inner.decode_request(&payload)?;
+        inner.check_recipient(to)?;
+        Ok(match request {
+            Request::Append(request) => {
+                for entry in &request.entries {
+                    if let Payload::Normal(proposal) = &entry.payload {
+                        inner.check_supported(proposal)?;
+                    }
+                }
                 inner.appends_received.fetch_add(1, Ordering::Relaxed);
-                encode_response(&raft.append_entries(request).await.map_err(stopped)?)
+                Response::Append(raft.append_entries(request).await.map_err(stopped)?)
             }
-            Method::Vote => match inner.decode_request(&payload)? {
-                VoteCall::Vote(request) => encode_response(&raft.vote(request).await.map_err(stopped)?),
-                VoteCall::PreVote(request) => encode_response(&raft.pre_vote(request).await.map_err(stopped)?),
-            },
-            Method::TransferLeader => {
-                let request = inner.decode_request(&payload)?;
-                encode_response(&raft.handle_transfer_leader(request).await.map_err(stopped)?)
+            Request::Vote(request) => Response::Vote(raft.vote(request).await.map_err(stopped)?),
+            Request::PreVote(request) => Response::Vote(raft.pre_vote(request).await.map_err(stopped)?),
+            Request::TransferLeader(request) => {
+                Response::TransferLeader(raft.handle_transfer_leader(request).await.map_err(stopped)?)
             }
-            Method::Propose => inner.handle_forwarded::<Propose>(&payload).await,
-            Method::ReadIndex => inner.handle_forwarded::<ReadIndex>(&payload).await,
-            Method::ChangeMembers => inner.handle_forwarded::<Change>(&payload).await,
-        }
+            Request::Propose(forwarded) => {
+                inner.check_supported(&forwarded.request)?;
+                Response::Propose(inner.handle_forwarded(forwarded.request, forwarded.timeout_ms).await)
+            }
+            Request::ReadIndex(forwarded) => {
+                Response::ReadIndex(inner.handle_forwarded(ReadIndex {}, forwarded.timeout_ms).await)
+            }
+            Request::ChangeMembers(forwarded) => {
+                Response::ChangeMembers(inner.handle_forwarded(forwarded.request, forwarded.timeout_ms).await)
+            }
+        })
     }
 
-    /// Receives a snapshot that another server sent with [`crate::Transport::send_snapshot`]. A stream that ends early is
-    /// discarded.
+    /// Receives a snapshot that another server sent with [`crate::Transport::send_snapshot`], and returns this server's vote. A
+    /// stream that ends early is discarded.
     ///
     /// # Errors
     /// Fails if the snapshot was not installed; see [`HandleError`].
-    pub async fn handle_snapshot<S>(&self, mut frames: S) -> Result<Vec<u8>, HandleError>
+    pub async fn handle_snapshot<S>(&self, to: ServerId, header: SnapshotHeader, chunks: S) -> Result<Vote, HandleError>
     where
         S: Stream<Item = Vec<u8>> + Send + Unpin,
     {
-        let missing = || HandleError::Malformed("the snapshot has no first frame".to_string());
-        let first = frames.next().await.ok_or_else(missing)?;
-        let head: SnapshotHeader = self.inner.decode_request(&first)?;
-        let received = self.inner.receive(&head, frames).await?;
+        self.inner.check_recipient(to)?;
+        let received = self.inner.receive(&header, chunks).await?;
         let snapshot = Snapshot {
-            meta: head.meta,
+            meta: header.meta,
             snapshot: received,
         };
-        let installed = self.inner.raft.install_full_snapshot(head.vote, snapshot).await;
-        encode_response(&installed.map_err(stopped)?)
+        let installed = self.inner.raft.install_full_snapshot(header.vote, snapshot).await;
+        Ok(installed.map_err(stopped)?.vote)
     }
 }
 
 impl Inner {
-    fn decode_request<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, HandleError> {
+    /// A server that took over another's address must not respond in its place.
+    fn check_recipient(&self, to: ServerId) -> Result<(), HandleError> {
         if let Some(reason) = self.stopped() {
             return Err(HandleError::Stopped(reason));
         }
-        let envelope: Envelope<T> = decode(payload).map_err(|error| HandleError::Malformed(error.to_string()))?;
-        if envelope.to == self.options.id.0 {
-            return Ok(envelope.body);
+        if to == self.options.id {
+            return Ok(());
         }
         Err(HandleError::OtherServer {
             this: self.options.id,
-            expected: ServerId(envelope.to),
+            expected: to,
         })
     }
 
-    /// Attempts a forwarded request on this server only. A request is never forwarded twice, so it cannot loop.
-    async fn handle_forwarded<R: LeaderRequest>(&self, payload: &[u8]) -> Result<Vec<u8>, HandleError> {
-        let forwarded: Forwarded<R> = self.decode_request(payload)?;
-        let timeout = Duration::from_millis(forwarded.timeout_ms);
-        let attempt = forwarded.request.attempt(self, timeout).await;
-        self.awaited_index.send_replace(self.feed.shared_state().revision());
-        encode_response(&attempt)
+    /// A server that emulates an older version refuses the entries that a binary of that version could not decode.
+    fn check_supported(&self, proposal: &Proposal) -> Result<(), HandleError> {
+        let versions = self.options.versions;
+        if versions.max == ClusterVersion::LATEST {
+            return Ok(());
+        }
+        let mut used = proposal.transaction().features();
+        used.try_for_each(|(_, feature)| versions.check_feature("log entry", feature))
+            .map_err(HandleError::Unsupported)
     }
 
-    /// Stores the frames in a temporary file that is deleted unless it is installed.
-    async fn receive<S>(&self, head: &SnapshotHeader, mut frames: S) -> Result<SnapshotFile, HandleError>
+    /// Attempts a forwarded request on this server only. A request is never forwarded twice, so it cannot loop.
+    async fn handle_forwarded<R: LeaderRequest>(
+        &self,
+        request: R,
+        timeout_ms: u64,
+    ) -> Attempt<R::Response, R::Failure> {
+        let attempt = request.attempt(self, Duration::from_millis(timeout_ms)).await;
+        self.awaited_index.send_replace(self.feed.shared_state().revision());
+        attempt
+    }
+
+    /// Stores the chunks in a temporary file that is deleted unless it is installed.
+    async fn receive<S>(&self, header: &SnapshotHeader, mut chunks: S) -> Result<SnapshotFile, HandleError>
     where
         S: Stream<Item = Vec<u8>> + Send + Unpin,
     {
         let failed = |error: std::io::Error| HandleError::Snapshot(error.to_string());
         let mut snapshot = self.snapshots.temporary().map_err(failed)?;
-        while let Some(frame) = frames.next().await {
+        while let Some(chunk) = chunks.next().await {
             let file = snapshot.file.clone();
-            snapshot.bytes += frame.len() as u64;
-            tokio::task::spawn_blocking(move || (&*file).write_all(&frame))
+            snapshot.bytes += chunk.len() as u64;
+            tokio::task::spawn_blocking(move || (&*file).write_all(&chunk))
                 .await
                 .map_err(|error| failed(error.into()))?
                 .map_err(failed)?;
         }
-        if snapshot.bytes != head.bytes {
-            let message = format!("received {} of {} bytes", snapshot.bytes, head.bytes);
+        if snapshot.bytes != header.bytes {
+            let message = format!("received {} of {} bytes", snapshot.bytes, header.bytes);
             return Err(HandleError::Snapshot(message));
         }
         let checked = snapshot.clone();
@@ -122,10 +137,6 @@ impl Inner {
         .map_err(failed)?;
         Ok(snapshot)
     }
-}
-
-fn encode_response<T: Serialize>(value: &T) -> Result<Vec<u8>, HandleError> {
-    encode(value).map_err(|error| HandleError::Malformed(error.to_string()))
 }
 
 fn stopped<E: std::fmt::Display>(error: E) -> HandleError {

@@ -1,12 +1,14 @@
 //! Openraft's own test suite over these stores.
 
 use gantry_model::ServerId;
+use gantry_model::version::VersionRange;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt as _;
 use std::sync::Arc;
 use tempfile::TempDir;
 
+use crate::dir::VersionFile;
 use crate::feed::Feed;
 use crate::log_store::{CloseHandle, LogStore};
 use crate::machine::StateMachine;
@@ -41,6 +43,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, StoreGuard> for Builder {
         let loaded = LoadedSnapshot::default();
         let feed = Arc::new(Feed::new(loaded.state.clone()));
         let dir_lock = log.store.dir_lock();
+        let version = VersionFile::open(dir.path(), VersionRange::CURRENT).expect("no version file");
         let dir = StoreGuard {
             close_handle: Some(log.close_handle),
             _dir: dir,
@@ -48,7 +51,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, StoreGuard> for Builder {
         Ok((
             dir,
             log.store,
-            StateMachine::new(loaded, Arc::new(snapshots), feed, dir_lock),
+            StateMachine::new(loaded, Arc::new(snapshots), feed, dir_lock, version),
         ))
     }
 }

@@ -16,10 +16,15 @@ openraft::declare_raft_types!(
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 
-pub type Entry = openraft::alias::EntryOf<TypeConfig>;
+/// A log entry.
+pub type Entry = openraft::alias::DefaultEntryOf<TypeConfig>;
+/// The term and index of an entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
+/// A term and the candidate voted for in it.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
+/// A membership and the entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
+/// The last entry and the membership that a snapshot includes.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub type Metrics = openraft::RaftMetrics<TypeConfig>;
 
@@ -31,6 +36,8 @@ pub struct Reply {
 
 /// The address at which other servers reach a server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServerAddress {
+    /// `host:port`.
     pub address: String,
 }

@@ -1,58 +1,100 @@
-//! The frames exchanged between servers, and their limits.
+//! The requests and responses between servers, and their limits. The [`crate::Transport`] encodes them.
 
-use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
 
-use crate::types::{ServerAddress, SnapshotMeta, TypeConfig, Vote};
+use gantry_state::Outcome;
 
-/// The frame format version; the transport rejects a server with a different one.
-pub const WIRE_VERSION: u32 = 6;
+use crate::ChangeError;
+pub use crate::change::Change;
+use crate::types::TypeConfig;
+pub use crate::types::{Entry, LogId, Proposal, ServerAddress, SnapshotMeta, StoredMembership, Vote};
 
 /// Maximum size of the entries in one append. gRPC rejects messages over 4 MiB by default.
-pub const APPEND_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const APPEND_BYTES_MAX: usize = 1024 * 1024;
 
-/// Maximum encoded size of a transaction. An append carries at least one entry, so it must fit into one message with
-/// its envelope.
+/// Maximum encoded size of a transaction. An append carries at least one entry, so it must fit into one message.
 pub const PROPOSAL_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Bytes of one frame of a snapshot.
-pub const SNAPSHOT_FRAME_BYTES: usize = 1024 * 1024;
+/// Bytes of one chunk of a snapshot.
+pub const SNAPSHOT_CHUNK_BYTES: usize = 1024 * 1024;
 
 const _: () = assert!(APPEND_BYTES_MAX <= PROPOSAL_BYTES_MAX && PROPOSAL_BYTES_MAX < 4 * 1024 * 1024);
 
-/// Wraps every request with its recipient's id, so that a server that took over another's address does not respond in
-/// its place.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(bound(serialize = "T: Serialize", deserialize = "T: Deserialize<'de>"))]
-pub struct Envelope<T> {
-    pub to: u64,
-    pub body: T,
-}
+/// The content of an [`Entry`].
+pub type Payload = openraft::alias::EntryPayloadOf<TypeConfig>;
+/// The voters and learners.
+pub type Membership = openraft::Membership<u64, ServerAddress>;
+/// Entries or a heartbeat of the leader.
+pub type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
+/// The response to an [`AppendRequest`].
+pub type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
+/// A candidate's request for a vote or a pre-vote.
+pub type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
+/// The response to a [`VoteRequest`].
+pub type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
+/// The leader's instruction to its successor to start an election immediately.
+pub type TransferLeaderRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;
+/// Why a server rejects a [`TransferLeaderRequest`].
+pub type TransferLeaderError = openraft::raft::TransferLeaderError<TypeConfig>;
 
-/// `Method::Vote`.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum VoteCall {
-    Vote(openraft::raft::VoteRequest<TypeConfig>),
+/// A request to another server.
+#[derive(Debug)]
+pub enum Request {
+    /// Entries or a heartbeat of the leader.
+    Append(AppendRequest),
+    /// A vote.
+    Vote(VoteRequest),
     /// A pre-vote, which changes no state on the receiver.
-    PreVote(openraft::raft::VoteRequest<TypeConfig>),
+    PreVote(VoteRequest),
+    /// A leadership transfer.
+    TransferLeader(TransferLeaderRequest),
+    /// A transaction for the leader.
+    Propose(Forwarded<Proposal>),
+    /// A request for the index that a linearizable read must have applied.
+    ReadIndex(Forwarded<()>),
+    /// A membership change for the leader.
+    ChangeMembers(Forwarded<Change>),
 }
 
-/// First frame of a snapshot; its bytes follow.
-#[derive(Debug, Serialize, Deserialize)]
+/// The response to the [`Request`] of the same name.
+#[derive(Debug)]
+pub enum Response {
+    /// Whether the entries were stored.
+    Append(AppendResponse),
+    /// Whether the vote or pre-vote was granted.
+    Vote(VoteResponse),
+    /// Whether the successor starts an election.
+    TransferLeader(Result<(), TransferLeaderError>),
+    /// The outcome of the transaction; a rejection is an outcome too.
+    Propose(Attempt<Outcome, Infallible>),
+    /// The index.
+    ReadIndex(Attempt<u64, Infallible>),
+    /// Whether the change was committed.
+    ChangeMembers(Attempt<(), ChangeError>),
+}
+
+/// What precedes the chunks of a snapshot.
+#[derive(Debug)]
 pub struct SnapshotHeader {
+    /// The leader's vote.
     pub vote: Vote,
+    /// The last entry and the membership that the snapshot includes.
     pub meta: SnapshotMeta,
+    /// The size of all chunks.
     pub bytes: u64,
 }
 
-/// A request forwarded to the leader, with its remaining timeout.
-#[derive(Debug, Serialize, Deserialize)]
+/// A request forwarded to the leader.
+#[derive(Debug)]
 pub struct Forwarded<T> {
+    /// The remaining timeout.
     pub timeout_ms: u64,
+    /// The request.
     pub request: T,
 }
 
 /// The result of attempting a leader request on one server.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub enum Attempt<A, E> {
     /// The request succeeded.
     Done(A),
@@ -65,8 +107,10 @@ pub enum Attempt<A, E> {
 }
 
 /// The presumed leader.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaderHint {
+    /// Its server ID.
     pub id: u64,
+    /// Its address.
     pub server: ServerAddress,
 }

@@ -1,15 +1,16 @@
 //! Caches the results of static filters, which depend only on node records.
 //!
-//! Services with the same constraints, tolerations, node affinities, devices and platform share an equivalence class. A
-//! class re-evaluates only the records that changed since its last use.
+//! Services with the same constraints, tolerations, node affinities, devices, required version and platform share an
+//! equivalence class. A class re-evaluates only the records that changed since its last use.
 
 use gantry_model::ServiceId;
 use gantry_model::id_map::IdMap;
 use gantry_model::object::Node;
 use gantry_model::spec::{Placement, ServiceSpec, TaintEffect, WEIGHT_MAX};
+use gantry_model::version::ClusterVersion;
 use std::collections::HashMap;
 
-use crate::constraint::{holds, missing_device, static_failure, untolerated};
+use crate::constraint::{holds, missing_device, outdated_agent, static_failure, untolerated};
 use crate::nodes::{NodeIx, Nodes};
 
 /// Maximum number of cached classes. A class for 10,000 nodes takes 1 to 21 KB.
@@ -28,6 +29,7 @@ pub(crate) struct Classes {
 pub(crate) struct Class {
     placement: Placement,
     devices: Vec<String>,
+    required_version: ClusterVersion,
     platform: Option<String>,
     /// Bitset of eligible nodes.
     eligible: Vec<u64>,
@@ -70,8 +72,9 @@ impl Classes {
             *self = Self::default();
         }
         let (placement, devices) = (&spec.placement, spec.named_devices().cloned().collect());
+        let required_version = spec.required_version();
         let content = format!(
-            "{:?} {:?} {:?} {devices:?} {platform:?}",
+            "{:?} {:?} {:?} {devices:?} {platform:?} {required_version}",
             placement.constraints, placement.tolerations, placement.affinities
         );
         if let Some(index) = self.by_content.get(&content) {
@@ -85,6 +88,7 @@ impl Classes {
                 ..Placement::default()
             },
             devices,
+            required_version,
             platform: platform.map(str::to_string),
             eligible: Vec::new(),
             affinity_scores: Vec::new(),
@@ -103,6 +107,7 @@ impl Class {
             && self.placement.tolerations == placement.tolerations
             && self.placement.affinities == placement.affinities
             && self.devices.iter().eq(spec.named_devices())
+            && self.required_version == spec.required_version()
             && self.platform.as_deref() == platform
     }
 
@@ -152,6 +157,7 @@ impl Class {
         record.is_schedulable()
             && static_failure(record, &self.placement, platform, TaintEffect::NoSchedule).is_none()
             && missing_device(record, self.devices.iter()).is_none()
+            && outdated_agent(record, self.required_version).is_none()
     }
 
     /// Whether the node is eligible.

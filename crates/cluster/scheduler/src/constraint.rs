@@ -1,4 +1,4 @@
-//! Static filters on a node's record: constraints, taints, image platform and devices.
+//! Static filters on a node's record: constraints, taints, image platform, devices and agent version.
 //!
 //! As in Swarm, values are compared case-insensitively, and a missing label equals no value.
 
@@ -12,6 +12,7 @@ use gantry_model::spec::{
     Constraint, ConstraintKey, ConstraintOp, Placement, ServiceSpec, Taint, TaintEffect, Toleration, version_parts,
 };
 use gantry_model::system_ports::host_of;
+use gantry_model::version::ClusterVersion;
 
 use crate::verbs::Verbs;
 
@@ -75,6 +76,13 @@ pub(crate) enum StaticFilterFailure {
     Platform,
     /// The node has no device with this CDI name.
     Device(String),
+    /// The node's agent does not support this cluster version, which the spec requires.
+    AgentVersion(ClusterVersion),
+}
+
+/// Returns the failure of a node whose agent would ignore a part of the spec.
+pub(crate) fn outdated_agent(node: &Node, required: ClusterVersion) -> Option<StaticFilterFailure> {
+    (node.facts.cluster_versions.max < required).then_some(StaticFilterFailure::AgentVersion(required))
 }
 
 /// Returns the first device that the node is known to lack.
@@ -129,6 +137,7 @@ pub(crate) fn describe(
         },
         StaticFilterFailure::Taint(taint) => format!("{has} the taint {taint}"),
         StaticFilterFailure::Device(name) => format!("{has} no device {name}"),
+        StaticFilterFailure::AgentVersion(required) => format!("{has} an agent older than cluster version {required}"),
         StaticFilterFailure::Platform => format!(
             "image is for {}, node is {}/{}",
             platform.unwrap_or_default(),
@@ -138,7 +147,7 @@ pub(crate) fn describe(
     }
 }
 
-/// Checks whether the node is eligible for new replicas of `spec`: constraints, taints, devices and image platform.
+/// Checks whether the node is eligible for new replicas of `spec`: constraints, taints, devices, agent version and image platform.
 /// `platform` is the image's platform, such as `linux/amd64`, if known.
 ///
 /// # Errors
@@ -146,6 +155,7 @@ pub(crate) fn describe(
 pub fn eligible(node: &Node, spec: &ServiceSpec, platform: Option<&str>) -> Result<(), String> {
     let failure = static_failure(node, &spec.placement, platform, TaintEffect::NoSchedule);
     let failure = failure.or_else(|| missing_device(node, spec.named_devices()));
+    let failure = failure.or_else(|| outdated_agent(node, spec.required_version()));
     failure.map_or(Ok(()), |failure| {
         Err(describe(Verbs::SINGULAR, &failure, node, &spec.placement, platform))
     })

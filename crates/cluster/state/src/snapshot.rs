@@ -14,7 +14,7 @@ use crate::intern::ExplanationInterner;
 use crate::{Object, State, Stored};
 
 /// The snapshot format version; other versions are rejected.
-pub const SNAPSHOT_FORMAT: u32 = 2;
+pub const SNAPSHOT_FORMAT: u32 = 3;
 
 /// A snapshot that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

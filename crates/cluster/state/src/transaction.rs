@@ -234,6 +234,9 @@ pub enum PreconditionFailure {
     /// Another service may have claimed the resource first.
     #[error("{0} was allocated concurrently")]
     Claimed(Claim),
+    /// One of the conflicts above, as the leader reported it to the server that forwarded the transaction.
+    #[error("{0}")]
+    Reported(String),
     /// Applying it panicked; a retry would fail in the same way.
     #[error("internal error: the change cannot be applied")]
     Failed,

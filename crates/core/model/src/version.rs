@@ -51,6 +51,12 @@ pub enum Feature {
     CompressedReplication,
     /// Agent sessions that a follower relays to the leader.
     RelayedSessions,
+    /// Startup, readiness and liveness probes.
+    Probes,
+    /// Post-start and pre-stop hooks, including the user and the privileges that they run with.
+    Hooks,
+    /// Volumes that the containers of a replica share.
+    SharedVolumes,
 }
 
 impl Feature {
@@ -59,6 +65,9 @@ impl Feature {
         match self {
             Self::CompressedReplication => (2, "compressed replication"),
             Self::RelayedSessions => (2, "a relayed agent session"),
+            Self::Probes => (2, "a probe"),
+            Self::Hooks => (2, "a lifecycle hook"),
+            Self::SharedVolumes => (2, "a shared volume"),
         }
     }
 
@@ -66,11 +75,6 @@ impl Feature {
     #[must_use]
     pub const fn since(self) -> ClusterVersion {
         ClusterVersion(self.entry().0)
-    }
-
-    /// Returns the newest of the features.
-    pub fn newest(features: impl IntoIterator<Item = Self>) -> Option<Self> {
-        features.into_iter().max_by_key(|feature| feature.since())
     }
 }
 

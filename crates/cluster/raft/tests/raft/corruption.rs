@@ -68,14 +68,14 @@ async fn open_error(dir: &Path) -> (OpenError, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_layout_is_rejected_with_a_hint() {
     let dir = stopped_server_dir(3, |_| ()).await;
-    fs::write(dir.path().join("FORMAT"), "5\n").unwrap();
+    fs::write(dir.path().join("FORMAT"), "6\n").unwrap();
     let (error, message) = open_error(dir.path()).await;
     assert!(
         matches!(
             error,
             OpenError::UnsupportedFormat {
-                found: 5,
-                supported: 4,
+                found: 6,
+                supported: 5,
                 ..
             }
         ),

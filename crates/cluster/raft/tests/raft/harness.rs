@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use gantry_model::object::TagRecord;
 use gantry_model::{ServerId, Timestamp};
-use gantry_raft::{Method, Options, Peer, ProposeError, Proposed, Replicated, Transport, TransportError};
+use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
+use gantry_raft::{Options, Peer, ProposeError, Proposed, Replicated, Transport, TransportError};
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -21,7 +22,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Net {
     servers: Mutex<BTreeMap<ServerId, Replicated>>,
     cut: Mutex<BTreeSet<(ServerId, ServerId)>>,
-    drop_responses_of: Mutex<Option<Method>>,
+    drops_proposal_responses: Mutex<bool>,
 }
 
 impl Net {
@@ -52,9 +53,9 @@ impl Net {
         self.cut.lock().unwrap().clear();
     }
 
-    /// Delivers requests of this method from now on, but drops their responses.
-    pub fn drop_responses(&self, method: Option<Method>) {
-        *self.drop_responses_of.lock().unwrap() = method;
+    /// Delivers forwarded proposals from now on, but drops their responses.
+    pub fn drop_proposal_responses(&self, drops: bool) {
+        *self.drops_proposal_responses.lock().unwrap() = drops;
     }
 }
 
@@ -67,18 +68,18 @@ impl Transport for MemoryTransport {
     fn call<'a>(
         &'a self,
         peer: &'a Peer,
-        method: Method,
-        payload: Vec<u8>,
+        request: Request,
         _timeout: Duration,
-    ) -> BoxFuture<'a, Result<Vec<u8>, TransportError>> {
+    ) -> BoxFuture<'a, Result<Response, TransportError>> {
         Box::pin(async move {
             let server = self.net.server(self.from, peer.id)?;
             // Use a separate task, since a real server keeps handling a request after the caller gives up.
-            let handled = tokio::spawn(async move { server.handle(method, payload).await }).await;
+            let to = peer.id;
+            let handled = tokio::spawn(async move { server.handle(to, request).await }).await;
             let response = handled
                 .expect("handling does not panic")
                 .map_err(|error| TransportError::NotSent(error.to_string()))?;
-            let lost = *self.net.drop_responses_of.lock().unwrap() == Some(method);
+            let lost = matches!(response, Response::Propose(_)) && *self.net.drops_proposal_responses.lock().unwrap();
             if lost || self.net.is_cut(peer.id, self.from) {
                 return Err(TransportError::Lost("the response was dropped".to_string()));
             }
@@ -89,14 +90,15 @@ impl Transport for MemoryTransport {
     fn send_snapshot<'a>(
         &'a self,
         peer: &'a Peer,
-        frames: mpsc::Receiver<Vec<u8>>,
-    ) -> BoxFuture<'a, Result<Vec<u8>, TransportError>> {
+        header: SnapshotHeader,
+        chunks: mpsc::Receiver<Vec<u8>>,
+    ) -> BoxFuture<'a, Result<Vote, TransportError>> {
         Box::pin(async move {
             let server = self.net.server(self.from, peer.id)?;
-            let stream = futures::stream::unfold(frames, |mut frames| async {
-                frames.recv().await.map(|frame| (frame, frames))
+            let stream = futures::stream::unfold(chunks, |mut chunks| async {
+                chunks.recv().await.map(|chunk| (chunk, chunks))
             });
-            let handled = server.handle_snapshot(Box::pin(stream)).await;
+            let handled = server.handle_snapshot(peer.id, header, Box::pin(stream)).await;
             handled.map_err(|error| TransportError::NotSent(error.to_string()))
         })
     }

@@ -1,6 +1,6 @@
 //! A transaction is applied at most once, and its proposer gets an accurate result.
 
-use gantry_raft::{Method, PROPOSAL_BYTES_MAX, ProposeError};
+use gantry_raft::{PROPOSAL_BYTES_MAX, ProposeError};
 use gantry_state::{NewEvent, Op, Outcome, Precondition, PreconditionFailure, Transaction};
 
 use crate::harness::{Cluster, committed, key, put};
@@ -16,14 +16,14 @@ fn record(kind: &str) -> Transaction {
 async fn forwarded_proposal_with_a_lost_response_is_applied_once_and_reported_unknown() {
     let cluster = Cluster::new(3, |_| ()).await;
     let follower = cluster.server(cluster.others(cluster.leader().await)[0]);
-    cluster.net.drop_responses(Some(Method::Propose));
+    cluster.net.drop_proposal_responses(true);
     for _ in 0..20 {
         assert!(matches!(
             follower.propose(record("once")).await,
             Err(ProposeError::Unknown { .. })
         ));
     }
-    cluster.net.drop_responses(None);
+    cluster.net.drop_proposal_responses(false);
     let state = cluster.converged().await;
     assert_eq!(state.events().filter(|event| event.kind == "once").count(), 20);
     cluster.stop_all().await;

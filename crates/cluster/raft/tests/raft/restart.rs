@@ -1,5 +1,6 @@
 //! Acknowledged writes survive a restart.
 
+use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
 use gantry_raft::{OpenError, Options, Replicated};
 
 use crate::harness::{Cluster, id, put_all};
@@ -63,18 +64,18 @@ impl gantry_raft::Transport for NullTransport {
     fn call<'a>(
         &'a self,
         _: &'a gantry_raft::Peer,
-        _: gantry_raft::Method,
-        _: Vec<u8>,
+        _: Request,
         _: std::time::Duration,
-    ) -> futures::future::BoxFuture<'a, Result<Vec<u8>, gantry_raft::TransportError>> {
+    ) -> futures::future::BoxFuture<'a, Result<Response, gantry_raft::TransportError>> {
         Box::pin(async { Err(gantry_raft::TransportError::NotSent("no peers".to_string())) })
     }
 
     fn send_snapshot<'a>(
         &'a self,
         _: &'a gantry_raft::Peer,
+        _: SnapshotHeader,
         _: tokio::sync::mpsc::Receiver<Vec<u8>>,
-    ) -> futures::future::BoxFuture<'a, Result<Vec<u8>, gantry_raft::TransportError>> {
+    ) -> futures::future::BoxFuture<'a, Result<Vote, gantry_raft::TransportError>> {
         Box::pin(async { Err(gantry_raft::TransportError::NotSent("no peers".to_string())) })
     }
 }

@@ -7,6 +7,7 @@ mod build;
 mod build_cache;
 mod container;
 mod cron;
+mod features;
 mod health;
 mod image_layout;
 mod ingress;

@@ -1,0 +1,27 @@
+//! The features of later cluster versions that a spec uses.
+
+use super::ServiceSpec;
+use crate::version::{ClusterVersion, Feature};
+
+impl ServiceSpec {
+    /// Iterates over the features that the spec uses. The cluster and the agent of each replica must support them.
+    pub fn features(&self) -> impl Iterator<Item = Feature> + use<> {
+        let template = &self.template;
+        let uses = [
+            (Feature::Probes, template.all().any(|one| !one.probes.is_default())),
+            (Feature::Hooks, template.all().any(|one| !one.hooks.is_default())),
+            (Feature::SharedVolumes, !template.volumes.is_empty()),
+        ];
+        uses.into_iter()
+            .filter_map(|(feature, is_used)| is_used.then_some(feature))
+    }
+
+    /// Returns the version that an agent must support to run a replica.
+    #[must_use]
+    pub fn required_version(&self) -> ClusterVersion {
+        self.features()
+            .map(Feature::since)
+            .max()
+            .unwrap_or(ClusterVersion::BASE)
+    }
+}

@@ -439,7 +439,7 @@ fn replica_runs_is_adopted_by_the_next_agent_and_is_removed_cleanly() {
         assert_eq!(exec(&mut client, 1, &["sh", "-c", "exit 7"], b"").await.1, 7);
 
         agent.stop().await;
-        let pid = observed.pid.expect("checked above").get();
+        let pid = observed.pid.expect("checked above");
         assert!(
             Path::new(&format!("/proc/{pid}")).exists(),
             "the container outlives its agent"
@@ -594,7 +594,7 @@ fn exits_and_failed_checks_cause_restarts_and_missing_programs_are_rejected() {
             .send(items.into_iter().map(Assignment::Replica).collect(), vec![], 0);
 
         let first = host.until_phase(1, Phase::Running).await;
-        let pid = i32::try_from(first.pid.expect("it runs")).expect("a pid");
+        let pid = i32::try_from(first.pid.expect("it runs").get()).expect("a pid");
         kill(Pid::from_raw(pid), Signal::SIGKILL).expect("it runs");
         until("it is restarted", || {
             let now = host.observed(1);

@@ -23,7 +23,7 @@ use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
 use gantry_model::container::AnonymousVolume;
 use gantry_model::net::Ipv4Net;
 use gantry_model::phase::Exit;
-use gantry_model::spec::{ContainerSpec, Mount, Propagation, Resources, VolumeDevice};
+use gantry_model::spec::{ContainerSpec, Mount, Propagation, Resources, SharedVolume, VolumeDevice};
 use gantry_model::{ApiError, Digest, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_netplan::Plan;
 use gantry_runtime::LaunchOptions;
@@ -344,7 +344,10 @@ pub trait Volumes: Send + Sync + 'static {
         image: &'a ImageConfig,
     ) -> BoxFuture<'a, Result<Vec<ReadyMount>, Failure>>;
 
-    /// Removes the replica's anonymous volumes.
+    /// Creates a volume that the containers of a replica share unless it exists, and returns its directory.
+    fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>>;
+
+    /// Removes the replica's anonymous and shared volumes.
     fn remove(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Converts the replica's anonymous volumes to named volumes, which outlive it.

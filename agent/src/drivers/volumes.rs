@@ -7,6 +7,7 @@
 
 mod checks;
 mod device;
+mod ephemeral;
 pub(crate) mod shipped;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,9 @@ use futures::future::BoxFuture;
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Failure;
 use gantry_model::container::AnonymousVolume;
-use gantry_model::spec::{ContainerSpec, Mount, MountKind, VolumeDevice, anonymous_volume, is_anonymous_volume};
+use gantry_model::spec::{
+    ContainerSpec, Mount, MountKind, SharedVolume, VolumeDevice, anonymous_volume, is_anonymous_volume,
+};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, Timestamp};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
@@ -41,6 +44,9 @@ const DEVICE: &str = "device.json";
 
 /// File with the mount target of an anonymous volume, stored next to its data directory.
 const TARGET: &str = "target.json";
+
+/// Directory with the volumes that a replica's containers share, next to its anonymous volumes.
+const SHARED: &str = "shared";
 
 /// Marker file, rewritten whenever a replica starts using the volume.
 const USED: &str = "used";
@@ -465,14 +471,25 @@ impl Volumes for LocalVolumes {
         blocking(move || own.ready(&owner, &mounts, &volumes)).boxed()
     }
 
+    fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>> {
+        let (dir, mounts) = (self.owned(replica).with_file_name(SHARED), Arc::clone(&self.mounts));
+        blocking(move || ephemeral::ensure(&dir, &mounts, replica, &volume)).boxed()
+    }
+
     fn remove(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        let dir = self.owned(replica);
-        blocking(move || match gantry_sys::tree::remove_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                let reason = format!("failed to remove anonymous volumes in {}: {error}", dir.display());
-                Err(ApiError::new(ErrorCode::Internal, format!("replica {replica}"), reason))
-            }
-            Ok(()) | Err(_) => Ok(()),
+        let (anonymous, mounts) = (self.owned(replica), Arc::clone(&self.mounts));
+        blocking(move || {
+            let shared = anonymous.with_file_name(SHARED);
+            ephemeral::unmount_all(&shared, &mounts, replica);
+            [anonymous, shared]
+                .iter()
+                .try_for_each(|dir| match gantry_sys::tree::remove_all(dir) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                        let reason = format!("failed to remove the volumes in {}: {error}", dir.display());
+                        Err(ApiError::new(ErrorCode::Internal, format!("replica {replica}"), reason))
+                    }
+                    Ok(()) | Err(_) => Ok(()),
+                })
         })
         .boxed()
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
-use gantry_model::spec::{Container, ContainerSpec, Resources, anonymous_prefix};
+use gantry_model::spec::{Container, ContainerSpec, Mount, MountKind, Propagation, Resources, anonymous_prefix};
 use gantry_model::{DurationMs, ReplicaId};
 use gantry_runtime::LaunchOptions;
 
@@ -106,6 +106,7 @@ pub(super) async fn prepare_container(
         external: item.spec.external_volumes.to_vec(),
     };
     let missing = project_files::missing_sources(&container);
+    mount_shared_volumes(shared, item, target.id, &mut container).await?;
     let mounts = shared
         .drivers
         .volumes
@@ -131,6 +132,41 @@ pub(super) async fn prepare_container(
             ..LaunchOptions::default()
         },
     })
+}
+
+/// Creates the replica's shared volumes that the container with this id mounts, and adds them to its spec as bind mounts.
+async fn mount_shared_volumes(
+    shared: &Shared,
+    item: &ReplicaAssignment,
+    id: ReplicaId,
+    spec: &mut ContainerSpec,
+) -> Result<(), Failure> {
+    let template = &item.spec.template;
+    let Some(container) = template
+        .all()
+        .find(|one| template.container_id(item.id, &one.name) == id)
+    else {
+        return Ok(());
+    };
+    for mount in container.shared_mounts.iter() {
+        let Some(volume) = template.volumes.iter().find(|one| one.name == mount.volume) else {
+            return Err(Failure {
+                reason: format!("shared volume '{}' is not declared", mount.volume),
+                retryable: false,
+            });
+        };
+        let path = shared.drivers.volumes.ensure_shared(item.id, volume.clone()).await?;
+        spec.mounts.push(Mount {
+            target: mount.target.clone(),
+            read_only: mount.read_only,
+            kind: MountKind::Bind {
+                source: path.to_string_lossy().into_owned(),
+                create_host_path: false,
+                propagation: Propagation::Rprivate,
+            },
+        });
+    }
+    Ok(())
 }
 
 /// Reports the bind sources that were `missing` and now exist, and the anonymous volumes that replace deleted ones.

@@ -459,6 +459,14 @@ impl Volumes for FakeHost {
         .boxed()
     }
 
+    fn ensure_shared(
+        &self,
+        replica: ReplicaId,
+        volume: gantry_model::spec::SharedVolume,
+    ) -> BoxFuture<'_, Result<PathBuf, Failure>> {
+        async move { Ok(PathBuf::from(format!("/shared/{replica}/{}", volume.name))) }.boxed()
+    }
+
     fn retain_anonymous(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             self.state().volumes_kept.insert(replica);

@@ -129,7 +129,8 @@ fn require_limit(state: &State, service: &Service, quantity: Quantity) -> Result
         let count = all
             .filter(|resources| matches!(quantity.bounds(resources), Some((0, _))))
             .count();
-        replicas(state, service).saturating_mul(count as u64)
+        let volumes = quantity.volume_sizes(&service.spec).filter(Option::is_none).count();
+        replicas(state, service).saturating_mul((count + volumes) as u64)
     };
     if unlimited(service) <= state.service(service.id).map_or(0, unlimited) {
         return Ok(());
@@ -137,7 +138,7 @@ fn require_limit(state: &State, service: &Service, quantity: Quantity) -> Result
     let name = quantity.name();
     let reason = format!("must set a {name} limit because its namespace has a {name} quota");
     Err(ApiError::new(ErrorCode::Exhausted, service.object(), reason)
-        .hint("set deploy.resources.limits for every container"))
+        .hint("set deploy.resources.limits for every container, and a size for every shared volume in memory"))
 }
 
 impl Quantity {
@@ -214,7 +215,17 @@ impl Quantity {
             self.bounds(resources)
                 .map_or(0, |(limit, reserved)| limit.max(reserved))
         };
-        spec.template.peak(amount)
+        self.volume_sizes(spec)
+            .flatten()
+            .fold(spec.template.peak(amount), u64::saturating_add)
+    }
+
+    /// Returns the sizes of the shared volumes that use this quantity. Their content outlives the limit of the container that wrote it.
+    fn volume_sizes(self, spec: &ServiceSpec) -> impl Iterator<Item = Option<u64>> {
+        let volumes = spec.template.volumes.iter();
+        volumes
+            .filter(move |one| one.memory && matches!(self, Self::Memory))
+            .map(|one| one.size.map(|size| size.0))
     }
 }
 

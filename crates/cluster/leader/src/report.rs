@@ -3,7 +3,7 @@
 //! An agent resends everything to a new leader, so only new information is written. Reports are not acknowledged: any
 //! lost with a session or a leader are resent to the next one.
 
-use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
+use gantry_model::limits::{CONTAINER_MESSAGE_BYTES_MAX, CONTAINERS_MAX, MESSAGE_BYTES_MAX, truncate};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ReplicaId};
 use gantry_state::{Key, Op, State};
@@ -26,6 +26,12 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, report: Report) -> Opt
         Report::Observed(mut observed) => {
             if observed.message.len() > MESSAGE_BYTES_MAX {
                 observed.message = truncate(&observed.message, MESSAGE_BYTES_MAX).into();
+            }
+            if !observed.containers.is_empty() {
+                observed.containers.truncate(2 * CONTAINERS_MAX);
+                for one in observed.containers.iter_mut() {
+                    one.message = truncate(&one.message, CONTAINER_MESSAGE_BYTES_MAX).into();
+                }
             }
             replica.observed.is_superseded_by(&observed).then_some(Op::Observe {
                 replica: id,

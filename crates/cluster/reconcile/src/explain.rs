@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::explain::NodeRejection;
 use gantry_model::object::{Availability, NodeStatus, Replica, Rollout, RolloutState, Service};
-use gantry_model::phase::{Desired, Health, Phase};
+use gantry_model::phase::{Desired, Health, ObservedContainer, Phase, RunState};
 use gantry_model::spec::CronSpec;
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{FILTER_VOLUME_DATA, explain_removed_directory};
@@ -281,6 +281,7 @@ fn explain_replica(state: &State, replica: &Replica) -> Diagnosis {
     reasons.extend(relocate::explain(state, replica));
     reasons.extend(last_exit(replica));
     reasons.extend(health(replica));
+    reasons.extend(unready_containers(replica));
     reasons.extend(node_problem(state, replica));
     let fence = blocked_by_node(state, replica);
     reasons.extend(fence.iter().map(|(reason, _)| reason.clone()));
@@ -333,6 +334,24 @@ fn health(replica: &Replica) -> Option<String> {
         }
         Health::Starting | Health::None | Health::Healthy => None,
     }
+}
+
+/// Describes the containers of a replica with several that are not ready, except completed ones.
+fn unready_containers(replica: &Replica) -> impl Iterator<Item = String> {
+    let has_completed =
+        |one: &ObservedContainer| one.state == RunState::Terminated && one.last_exit.is_some_and(|exit| exit.code == 0);
+    let containers = replica.observed.containers.iter();
+    let unready = containers.filter(move |one| replica.is_active() && !one.ready && !has_completed(one));
+    unready.map(|one| {
+        let mut line = format!("container {} is {} and not ready", one.name, one.state);
+        if one.restarts > 0 {
+            line += &format!(" after {}", gantry_model::plural(one.restarts, "restart"));
+        }
+        if !one.message.is_empty() {
+            line += &format!(": {}", one.message);
+        }
+        line
+    })
 }
 
 fn node_problem(state: &State, replica: &Replica) -> Option<String> {

@@ -58,6 +58,8 @@ pub const NETWORKS_MAX: usize = 4096;
 
 /// Length of an event message or a replica's status message, in bytes; the rest is cut off.
 pub const MESSAGE_BYTES_MAX: usize = 4096;
+/// Length of the status message of one container of a replica, in bytes; the rest is cut off.
+pub const CONTAINER_MESSAGE_BYTES_MAX: usize = 512;
 /// Size of an agent's description of its node as JSON, in bytes: room for about 10,000 volumes.
 pub const NODE_FACTS_BYTES_MAX: usize = 1 << 20;
 /// Images that the cluster records for one node, and so also in one report of an agent.

@@ -28,8 +28,9 @@ fn check_dependencies(services: &mut [ParsedService], inactive: &BTreeSet<Name>,
         });
     }
     let is_unchecked = |service: &&ParsedService| {
-        let check = service.spec.template.first().spec.healthcheck.as_ref();
-        check.is_some_and(|check| check.test == HealthTest::Disabled)
+        let container = service.spec.template.first();
+        let check = container.spec.healthcheck.as_ref();
+        container.probes.is_default() && check.is_some_and(|check| check.test == HealthTest::Disabled)
     };
     let unchecked: BTreeSet<&Name> = services
         .iter()

@@ -76,7 +76,7 @@ fn flag(service: &Cursor<'_>, key: &str) -> bool {
 }
 
 /// Reads a list as is, or splits a string like a shell. An empty value clears the image's.
-fn command_line(at: &Cursor<'_>) -> Option<Vec<String>> {
+pub(crate) fn command_line(at: &Cursor<'_>) -> Option<Vec<String>> {
     if at.is_list() {
         return Some(at.items().iter().filter_map(text).collect());
     }
@@ -90,7 +90,7 @@ fn command_line(at: &Cursor<'_>) -> Option<Vec<String>> {
     }
 }
 
-fn user(at: &Cursor<'_>) -> Option<User> {
+pub(crate) fn user(at: &Cursor<'_>) -> Option<User> {
     let text = non_empty_text(at)?;
     let (user, group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group.to_string())),

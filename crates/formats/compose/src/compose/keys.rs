@@ -85,11 +85,8 @@ pub(crate) const SERVICE: &[Key] = &[
     ("stop_signal", Supported),
     ("stop_grace_period", Supported),
     ("healthcheck", Supported),
-    (
-        "post_start",
-        Unsupported("start it from the entrypoint, or make it a service with depends_on"),
-    ),
-    ("pre_stop", Unsupported("handle the stop signal in the container")),
+    ("post_start", Supported),
+    ("pre_stop", Supported),
     // Network
     ("networks", Supported),
     ("network_mode", Supported),
@@ -438,6 +435,9 @@ pub(crate) const SECRET: &[Key] = &[
 pub(crate) const X_GANTRY: &[Key] = &[
     ("init", Supported),
     ("sidecars", Supported),
+    ("probes", Supported),
+    ("shared_volumes", Supported),
+    ("shared_mounts", Supported),
     ("placement", Supported),
     ("reserve", Supported),
     ("disruption", Supported),
@@ -496,8 +496,45 @@ pub(crate) const AUXILIARY: &[Key] = &[
     ("configs", Supported),
     ("secrets", Supported),
     ("deploy", Supported),
+    ("post_start", Supported),
+    ("pre_stop", Supported),
+    ("probes", Supported),
+    ("shared_mounts", Supported),
 ];
 pub(crate) const AUXILIARY_DEPLOY: &[Key] = &[("resources", Supported)];
+pub(crate) const HOOK: &[Key] = &[
+    ("command", Supported),
+    ("user", Supported),
+    ("privileged", Supported),
+    ("working_dir", Supported),
+    ("environment", Supported),
+];
+pub(crate) const X_GANTRY_HOOK: &[Key] = &[("http", Supported), ("sleep", Supported)];
+pub(crate) const PROBES: &[Key] = &[
+    ("startup", Supported),
+    ("readiness", Supported),
+    ("liveness", Supported),
+];
+pub(crate) const PROBE: &[Key] = &[
+    ("exec", Supported),
+    ("http", Supported),
+    ("tcp", Supported),
+    ("grpc", Supported),
+    ("initial_delay", Supported),
+    ("period", Supported),
+    ("timeout", Supported),
+    ("success_threshold", Supported),
+    ("failure_threshold", Supported),
+];
+pub(crate) const PROBE_HTTP: &[Key] = &[
+    ("port", Supported),
+    ("path", Supported),
+    ("tls", Supported),
+    ("headers", Supported),
+];
+pub(crate) const PROBE_TCP: &[Key] = &[("port", Supported)];
+pub(crate) const PROBE_GRPC: &[Key] = &[("port", Supported), ("service", Supported)];
+pub(crate) const SHARED_VOLUME: &[Key] = &[("memory", Supported), ("size", Supported)];
 pub(crate) const BALANCE: &[Key] = &[("sticky", Supported), ("prefer", Supported)];
 pub(crate) const INGRESS: &[Key] = &[
     ("host", Supported),

@@ -26,6 +26,7 @@ mod namespaces;
 mod network;
 mod policy;
 mod ports;
+mod probes;
 mod project;
 mod rebase;
 #[cfg(test)]

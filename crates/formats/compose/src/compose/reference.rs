@@ -55,6 +55,8 @@ const COMPOSE: &[Mapping] = mappings! {
     "SERVICE.logging.options" => LOGGING_OPTIONS,
     "SERVICE.networks.NAME" => ATTACHMENT,
     "SERVICE.ports[]" => PORT,
+    "SERVICE.post_start[]" => HOOK,
+    "SERVICE.pre_stop[]" => HOOK,
     "SERVICE.secrets[]" => DATA_MOUNT,
     "SERVICE.ulimits.NAME" => ULIMIT,
     "SERVICE.volumes[]" => MOUNT,
@@ -70,6 +72,7 @@ const EXTENSION: &[Mapping] = mappings! {
     "Port, long syntax" => X_GANTRY_PORT,
     "Top-level volume" => X_GANTRY_VOLUME,
     "Top-level network" => X_GANTRY_NETWORK,
+    "Hook" => X_GANTRY_HOOK,
     "Service" => X_GANTRY,
     "Service.autoscale" => AUTOSCALE,
     "Service.autoscale.schedule" => AUTOSCALE_SCHEDULE,
@@ -90,9 +93,15 @@ const EXTENSION: &[Mapping] = mappings! {
     "Service.placement.spread" => SPREAD,
     "Service.placement.tolerations" => TOLERATION,
     "Service.policy" => POLICY_RULE,
+    "Service.probes" => PROBES,
+    "Service.probes" => PROBE,
+    "Service.probes.grpc" => PROBE_GRPC,
+    "Service.probes.http" => PROBE_HTTP,
+    "Service.probes.tcp" => PROBE_TCP,
     "Service.rollout" => ROLLOUT,
     "Service.rollout.blue_green" => BLUE_GREEN,
     "Service.rollout.canary" => CANARY_STEP,
+    "Service.shared_volumes" => SHARED_VOLUME,
     "Service.stateful" => STATEFUL,
 };
 
@@ -168,7 +177,7 @@ fn documented_extension_keys(page: &str) -> BTreeSet<String> {
             continue;
         };
         let (scope, cell) = match (heading, code_spans(heading).next()) {
-            ("## Top level, ports, volumes and networks", _) => (first.to_string(), second),
+            ("## Top level, ports, volumes, networks and hooks", _) => (first.to_string(), second),
             ("## Service", _) => ("Service".to_string(), first),
             // `reserve` accepts any key, and the table under "Constraints" lists operators.
             (_, Some("reserve") | None) => continue,

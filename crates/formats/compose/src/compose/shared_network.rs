@@ -94,4 +94,7 @@ fn add_to_host(host: &mut ParsedService, colocated: ParsedService) {
         host.spec.depends_on.or_insert(name, dependency);
     }
     host.spec.template.containers.push(container);
+    for volume in colocated.spec.template.volumes.iter() {
+        host.spec.template.volumes.push(volume.clone());
+    }
 }

@@ -2,10 +2,10 @@
 //! syntax.
 
 use gantry_model::Name;
-use gantry_model::spec::{Container, ContainerSpec, ReplicaTemplate};
+use gantry_model::spec::{Container, ContainerSpec, ReplicaTemplate, SharedMount, SharedVolume};
 
-use super::scalar::key_name;
-use super::{Context, container, keys, resources};
+use super::scalar::{boolean, key_name, non_empty_text, parsed};
+use super::{Context, container, keys, probes, resources};
 use crate::yaml::cursor::Cursor;
 
 /// Reads the containers of a service. Its own container has its name, and that container's labels are the replica's.
@@ -15,6 +15,10 @@ pub(crate) fn template(service: &Cursor<'_>, name: &Name, context: &Context<'_>)
     let Some(extension) = service.get("x-gantry") else {
         return template;
     };
+    extend(&extension, template.first_mut());
+    if let Some(volumes) = extension.get("shared_volumes") {
+        *template.volumes = volumes.all_entries().iter().filter_map(shared_volume).collect();
+    }
     for (key, is_sidecar) in [("init", false), ("sidecars", true)] {
         let Some(list) = extension.get(key) else { continue };
         for entry in list.all_entries() {
@@ -35,8 +39,47 @@ fn one_container(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> Containe
     let spec = container::container(at, &name, context);
     Container {
         resources: resources::resources(at),
+        hooks: probes::hooks(at, context).into(),
         ..Container::new(name, spec)
     }
+}
+
+/// Reads the keys that a service has under `x-gantry`, and an init container or sidecar has directly.
+fn extend(at: &Cursor<'_>, container: &mut Container) {
+    if let Some(at) = at.get("probes") {
+        container.probes = probes::probes(&at).into();
+    }
+    if let Some(list) = at.get("shared_mounts") {
+        *container.shared_mounts = list.items().iter().filter_map(shared_mount).collect();
+    }
+}
+
+fn shared_volume(at: &Cursor<'_>) -> Option<SharedVolume> {
+    at.check_keys(keys::SHARED_VOLUME);
+    Some(SharedVolume {
+        name: key_name(at)?,
+        memory: at.read("memory", boolean).unwrap_or(false),
+        size: at.read("size", parsed),
+    })
+}
+
+fn shared_mount(at: &Cursor<'_>) -> Option<SharedMount> {
+    let text = non_empty_text(at)?;
+    let parts: Vec<&str> = text.split(':').collect();
+    if let [volume, target] | [volume, target, "ro" | "rw"] = parts[..]
+        && let Ok(volume) = Name::new(volume)
+    {
+        return Some(SharedMount {
+            volume,
+            target: target.to_string(),
+            read_only: parts.get(2) == Some(&"ro"),
+        });
+    }
+    at.error_with(
+        format!("invalid shared mount '{text}'"),
+        "use VOLUME:PATH or VOLUME:PATH:ro",
+    );
+    None
 }
 
 /// Copies the settings shared by all containers of a replica: host name and name resolution.
@@ -66,8 +109,8 @@ fn init_container(at: &Cursor<'_>, is_sidecar: bool, context: &Context<'_>) -> O
             None,
         );
     }
-    Some(Container {
-        sidecar: is_sidecar,
-        ..one_container(at, name, context)
-    })
+    let mut container = one_container(at, name, context);
+    container.sidecar = is_sidecar;
+    extend(at, &mut container);
+    Some(container)
 }

@@ -28,6 +28,10 @@ const SOURCES: &[(&str, &[&str])] = &[
     ("spec.log", &["logging.options"]),
     ("spec", &[""]),
     ("template.labels", &["labels"]),
+    ("template.volumes", &["x-gantry.shared_volumes"]),
+    ("shared_mounts", &["x-gantry.shared_mounts", "shared_mounts"]),
+    ("probes", &["x-gantry.probes", "probes"]),
+    ("hooks", &[""]),
     (
         "resources.cpu_limit",
         &["deploy.resources.limits.cpus", "cpus", "cpu_quota"],

@@ -1,6 +1,7 @@
 //! Init containers and sidecars.
 
 use gantry_model::{ByteSize, DurationMs, MilliCpu};
+use serde_json::json;
 
 use super::common::{line, load_texts};
 
@@ -75,6 +76,31 @@ fn invalid_auxiliary_containers_are_rejected() {
             "x-gantry.sidecars.p.deploy.replicas: unknown key 'replicas' (valid keys: resources)",
         ),
         (
+            "probes: {readiness: {tcp: {port: 80}, exec: ['true']}}",
+            "x-gantry.probes.readiness: expected exactly one of exec, http, tcp, grpc",
+        ),
+        (
+            "probes: {readiness: {http: {port: 80, address: db}}}",
+            "x-gantry.probes.readiness.http.address: unknown key 'address' (valid keys: port, path, tls, headers)",
+        ),
+        (
+            "probes: {liveness: {tcp: {port: 80}, success_threshold: 2}}",
+            "x-gantry.probes.liveness.success_threshold: must be 1 for a startup or liveness probe",
+        ),
+        (
+            "init: {p: {image: p, probes: {startup: {tcp: {port: 80}}}}}",
+            "x-gantry.init.p.probes: an init container cannot have probes: its exit code determines success",
+        ),
+        (
+            "sidecars: {p: {image: p, healthcheck: {test: 'true'}, probes: {startup: {tcp: {port: 80}}}}}",
+            "x-gantry.sidecars.p.probes: a container cannot have both probes and a health check (replace the health \
+             check with a readiness and a liveness probe)",
+        ),
+        (
+            "shared_mounts: ['cache:/cache']",
+            "x-gantry.shared_mounts[0]: shared volume 'cache' is not declared",
+        ),
+        (
             "sidecars: {p: text}",
             "x-gantry.sidecars.p: expected a mapping, found a scalar",
         ),
@@ -83,6 +109,54 @@ fn invalid_auxiliary_containers_are_rejected() {
         let lines: Vec<String> = loaded.diagnostics.iter().map(line).collect();
         assert!(lines.len() == 1 && lines[0].ends_with(message), "{text}: {lines:?}");
     }
+}
+
+#[test]
+fn probes_hooks_and_shared_volumes_are_read() {
+    let loaded = load_texts(&[r#"
+services:
+  web:
+    image: web:v1
+    post_start: [{command: "warm --all", user: root, environment: [A=1]}]
+    pre_stop: [{x-gantry: {sleep: 2s}}, {x-gantry: {http: {port: 80, path: /quit}}}]
+    x-gantry:
+      probes:
+        readiness: {http: {port: 80}, period: 2s}
+      shared_volumes: {cache: {memory: true, size: 8m}, logs: }
+      shared_mounts: ["logs:/var/log"]
+      sidecars:
+        ship: {image: ship:v1, shared_mounts: ["logs:/in:ro"], probes: {liveness: {grpc: {port: 9000}}}}
+"#]);
+    assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
+    let application = loaded.application.expect("valid");
+    let template = serde_json::to_value(&application.services["web"].template).expect("JSON");
+    let (web, ship) = (&template["containers"][0], &template["init_containers"][0]);
+    assert_eq!(
+        web["hooks"],
+        json!({
+            "post_start": [{ "exec": { "command": ["warm", "--all"], "user": { "user": "root" }, "environment": { "A": "1" } } }],
+            "pre_stop": [{ "sleep": 2000 }, { "http": { "port": 80, "path": "/quit" } }],
+        })
+    );
+    assert_eq!(
+        web["probes"]["readiness"],
+        json!({
+            "action": { "http": { "port": 80, "path": "/" } },
+            "initial_delay": 0, "period": 2000, "timeout": 1000, "success_threshold": 1, "failure_threshold": 3,
+        })
+    );
+    assert_eq!(
+        ship["probes"]["liveness"]["action"],
+        json!({ "grpc": { "port": 9000 } })
+    );
+    assert_eq!(
+        ship["shared_mounts"],
+        json!([{ "volume": "logs", "target": "/in", "read_only": true }])
+    );
+    assert_eq!(
+        template["volumes"],
+        json!([{ "name": "cache", "memory": true, "size": 8 << 20 }, { "name": "logs" }])
+    );
 }
 
 const VPN: &str = r#"

@@ -583,8 +583,6 @@ fn unsupported_keys_are_rejected() {
         "external_links: [b]",
         "runtime: runsc",
         "mac_address: x",
-        "post_start: [{command: x}]",
-        "pre_stop: [{command: x}]",
         "models: [x]",
         "provider: {type: x}",
         "storage_opt: {size: 1G}",

@@ -40,6 +40,9 @@ pub(crate) enum Incoming {
     SessionStarted {
         /// The session number.
         epoch: u64,
+    },
+    /// A session is about to be opened, so only a full set is accepted next.
+    SessionOpening {
         /// Receives the digest of the node's current set, if known.
         held: oneshot::Sender<Option<AssignmentDigest>>,
     },
@@ -204,9 +207,9 @@ impl Core {
 
     fn apply(&mut self, wake: Wake) {
         match wake {
-            Wake::Incoming(Incoming::SessionStarted { epoch, held }) => {
-                self.epoch = epoch;
-                // The session may already have closed.
+            Wake::Incoming(Incoming::SessionStarted { epoch }) => self.epoch = epoch,
+            Wake::Incoming(Incoming::SessionOpening { held }) => {
+                // The attempt may have been cancelled.
                 drop(held.send(self.set.begin_session()));
             }
             Wake::Incoming(Incoming::Assignments { epoch, update }) => {

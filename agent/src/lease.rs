@@ -50,14 +50,9 @@ impl Lease {
         self.is_first
     }
 
-    /// Starts a lease for a session whose hello was sent at `sent_ms`. A server that does not renew leases does not
-    /// rely on them either.
-    pub fn begin(&self, sent_ms: u64, length: DurationMs, renews: bool) {
-        let until = if renews {
-            sent_ms.saturating_add(length.0)
-        } else {
-            u64::MAX
-        };
+    /// Starts a lease for a session whose hello was sent at `sent_ms`.
+    pub fn begin(&self, sent_ms: u64, length: DurationMs) {
+        let until = sent_ms.saturating_add(length.0);
         self.until.store(until, Ordering::Relaxed);
         self.write(until);
     }
@@ -120,7 +115,7 @@ mod tests {
         let lease = Lease::open(dir.path());
         assert!(lease.is_first() && !lease.is_held(), "there is no lease after a boot");
         let now = since_boot_ms();
-        lease.begin(now.saturating_sub(1_000), DurationMs(500), true);
+        lease.begin(now.saturating_sub(1_000), DurationMs(500));
         assert!(!lease.is_held(), "the response took too long");
         lease.renew(now, DurationMs::secs(60));
         lease.renew(now.saturating_sub(1), DurationMs::secs(60));
@@ -131,7 +126,7 @@ mod tests {
             now + 60_000,
             "the latest expiry wins"
         );
-        next.begin(now, DurationMs(30), true);
+        next.begin(now, DurationMs(30));
         next.expired().await;
         assert!(since_boot_ms() >= now + 30);
     }

@@ -5,28 +5,14 @@ use gantry_model::{ByteSize, DurationMs};
 /// Capacity of the queue of messages from the leader. When it is full the session stops reading, which applies
 /// backpressure.
 pub const INCOMING_QUEUE_CAPACITY: usize = 16;
-/// Capacity of the queue of messages to the leader. A full queue means that the leader is not reading, and the session
-/// is closed.
-pub const OUTGOING_QUEUE_CAPACITY: usize = 64;
 /// Maximum status reports per message. At about 300 bytes each, this is well under gRPC's 4 MiB limit.
 pub const STATUSES_PER_MESSAGE: usize = 1000;
 /// How long a report waits for further ones. Imperceptible, but enough for a burst to share one message and one entry
 /// in the leader's log.
 pub const COALESCE_DELAY: DurationMs = DurationMs(5);
-/// Maximum delay before the first reconnect attempt. The delay is random so that agents do not all hit a restarted
-/// leader at once.
-pub const RECONNECT_FIRST_MAX: DurationMs = DurationMs(200);
-/// Maximum delay between reconnect attempts.
-pub const RECONNECT_MAX: DurationMs = DurationMs(2_000);
 /// After a boot, saved replicas wait this long for a server to confirm that the host is not a clone. They start anyway
 /// if none responds.
 pub const VERIFY_TIMEOUT: DurationMs = DurationMs(10_000);
-/// Timeout for opening a session, including the welcome message.
-pub const OPEN_TIMEOUT: DurationMs = DurationMs(5_000);
-/// After a connection to a server breaks, the server is considered down unless it accepts a new one within this time.
-pub const ACCEPT_TIMEOUT: DurationMs = DurationMs(300);
-/// Maximum number of leader redirects followed without a backoff.
-pub const LEADER_HINTS_MAX: u32 = 3;
 /// Interval between scans of the host's CDI specs.
 pub const DEVICES_POLL_INTERVAL: DurationMs = DurationMs(5_000);
 /// Interval between checks of the host's listening sockets. A check costs up to four `sock_diag` requests.
@@ -126,5 +112,4 @@ pub const GC_INTERVAL: DurationMs = DurationMs(300_000);
 /// Interval between usage samples of autoscaled replicas. The leader evaluates them at the same interval.
 pub const USAGE_INTERVAL: DurationMs = DurationMs(5_000);
 
-const _: () = assert!(RECONNECT_FIRST_MAX.0 < RECONNECT_MAX.0);
 const _: () = assert!(COALESCE_DELAY.0 <= 10, "reports must not be delayed noticeably");

@@ -1,30 +1,30 @@
 //! The session with the leader: finds the leader, registers the node, forwards assignments to the core, and reports the
 //! node's status.
 //!
-//! **Invariant:** losing a session stops nothing on the node. The next session starts by resending the full status.
+//! **Invariant:** losing a session stops nothing on the node. The next session resends the full status.
+//! Out of scope: the choice of the server, and heartbeats (`gantry_rpc::session`).
 
 mod announcements;
 mod stream;
 mod verification;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use gantry_env::Backoff;
+use gantry_model::ErrorCode;
 use gantry_model::object::NodeFacts;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api;
-use gantry_proto::internal;
-use gantry_proto::internal::agent_message;
+use gantry_proto::internal::Hello;
+use gantry_rpc::session::SessionDialer;
 use gantry_rpc::status::Rejection;
 use gantry_rpc::{Remote, ServerPool, status};
-use tokio::net::TcpStream;
-use tokio::sync::{mpsc, watch};
+use gantry_runtime::since_boot_ms;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
+use tonic::Status;
 
 use crate::core::{Ack, Incoming};
 use crate::dynamic_info::NodeDynamicInfo;
-use crate::limits::{ACCEPT_TIMEOUT, LEADER_HINTS_MAX, RECONNECT_FIRST_MAX, RECONNECT_MAX};
 use crate::membership::Rejected;
 use crate::shared::Shared;
 use announcements::LeaderAnnouncements;
@@ -44,16 +44,15 @@ pub(crate) struct NodeInfo {
 
 impl NodeInfo {
     /// Builds the hello message, which opens a session and is resent whenever the dynamic information changes.
-    fn hello(&self, dynamic_info: &NodeDynamicInfo, revocations_seen: u64) -> agent_message::Message {
+    fn hello(&self, dynamic_info: &NodeDynamicInfo, revocations_seen: u64) -> Hello {
         let facts = dynamic_info.merge_into(&self.facts);
-        agent_message::Message::Hello(internal::Hello {
+        Hello {
             name: self.name.clone(),
             address: self.address.clone(),
             facts: Some(gantry_proto::encode(gantry_proto::kind::NODE_FACTS, &facts)),
-            sends_resync_digest: true,
-            protocol_version: gantry_proto::rows::VERSION,
+            digest: Vec::new(),
             revocations_seen,
-        })
+        }
     }
 }
 
@@ -74,42 +73,10 @@ pub(crate) struct Session {
     shutdown: CancellationToken,
     epoch: u64,
     opened: watch::Sender<u64>,
-    /// The server whose session was just lost, unless it was closed deliberately.
-    last_lost: Option<(String, LossReason)>,
     announcements: Arc<LeaderAnnouncements>,
     /// While set, a session is closed as soon as it opens.
     verification: Option<Verification>,
     rejected: Option<Rejected>,
-}
-
-/// The reason an open session ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LossReason {
-    /// The connection broke, usually because the server is down.
-    Broken,
-    /// Another leader was announced, and the server did not respond.
-    Unresponsive,
-    /// One side closed the session.
-    Closed,
-}
-
-/// Returns whether the server still accepts connections, meaning that it only closed ours, e.g. because of its age.
-async fn is_accepting(address: &str) -> bool {
-    let connected = tokio::time::timeout(ACCEPT_TIMEOUT.to_std(), TcpStream::connect(address));
-    matches!(connected.await, Ok(Ok(_)))
-}
-
-/// The outcome of one connection attempt.
-enum AttemptOutcome {
-    /// The server redirected to the leader at this address.
-    Redirect(String),
-    /// The server is unreachable.
-    Unreachable(ApiError),
-    /// The server refused the session.
-    Refused(ApiError),
-    /// The session was opened and later ended.
-    Lost(ApiError, LossReason),
-    Shutdown,
 }
 
 impl Session {
@@ -129,7 +96,6 @@ impl Session {
             shutdown,
             epoch: 0,
             opened: watch::Sender::default(),
-            last_lost: None,
             announcements,
             verification: None,
             rejected: None,
@@ -157,117 +123,109 @@ impl Session {
     }
 
     async fn connect_loop(&mut self) {
-        let mut backoff = Backoff::new(RECONNECT_FIRST_MAX.to_std(), RECONNECT_MAX.to_std()).with_full_jitter();
-        loop {
-            if self.try_servers(&mut backoff).await
-                || self
-                    .verification
-                    .is_some_and(|one| one.has_timed_out(self.shared.clock.now()))
-            {
-                return;
-            }
-            let sleep = tokio::time::sleep(backoff.next_delay(self.shared.clock.env()));
-            if self.shutdown.run_until_cancelled(sleep).await.is_none() {
-                return;
-            }
-        }
+        let shutdown = self.shutdown.clone();
+        let mut dialer = SessionDialer::new(self.servers.clone());
+        let connecting = async { while self.step(&mut dialer).await.is_continue() {} };
+        shutdown.run_until_cancelled(connecting).await;
     }
 
-    /// Tries each server once, following leader redirects. Returns whether to stop trying.
-    async fn try_servers(&mut self, backoff: &mut Backoff) -> bool {
-        let mut hints = 0;
-        let mut candidates: Vec<String> = self.servers.addresses().iter().rev().cloned().collect();
-        let mut lost: Vec<String> = Vec::new();
-        if let Some((server, reason)) = self.last_lost.take()
-            && (reason == LossReason::Unresponsive || !is_accepting(&server).await)
-        {
-            lost.push(server);
+    /// Tries the next server, or waits if all have been tried.
+    async fn step(&mut self, dialer: &mut SessionDialer) -> ControlFlow<()> {
+        if let Some(address) = dialer.next_server() {
+            return self.attempt(dialer, &address).await;
         }
-        // Try the lost server last: a host that is down does not even refuse the connection.
-        candidates.sort_by_key(|address| !lost.contains(address));
-        while let Some(address) = candidates.pop() {
-            match self.attempt(&address, &lost).await {
-                AttemptOutcome::Shutdown => return true,
-                AttemptOutcome::Redirect(leader) if hints < LEADER_HINTS_MAX => {
-                    hints += 1;
-                    candidates.retain(|other| *other != leader);
-                    candidates.push(leader);
-                }
-                AttemptOutcome::Redirect(_) => {}
-                AttemptOutcome::Refused(problem) if problem.code == ErrorCode::Unavailable => {
-                    tracing::debug!(%problem, address, "failed to open session");
-                }
-                AttemptOutcome::Unreachable(problem) => {
-                    tracing::debug!(%problem, address, "failed to open session");
-                    lost.push(address);
-                }
-                AttemptOutcome::Refused(problem) => tracing::warn!(%problem, address, "server refused the session"),
-                AttemptOutcome::Lost(problem, reason) => {
-                    tracing::info!(%problem, address, "session lost; replicas keep running");
-                    backoff.reset();
-                    self.last_lost = (reason != LossReason::Closed).then_some((address, reason));
-                    return false;
-                }
-            }
-        }
-        if backoff.failures() == 0 {
+        if dialer.failed_rounds() == 0 {
             tracing::warn!(servers = ?self.servers.addresses(), "no server accepted the session; retrying");
         }
-        false
+        let now = self.shared.clock.now();
+        if self.verification.is_some_and(|one| one.has_timed_out(now)) {
+            return ControlFlow::Break(());
+        }
+        dialer.back_off().await;
+        ControlFlow::Continue(())
     }
 
-    async fn attempt(&mut self, address: &str, lost: &[String]) -> AttemptOutcome {
-        let opened = SessionStream::open(self, address, lost);
-        let Some(opened) = self.shutdown.run_until_cancelled(opened).await else {
-            return AttemptOutcome::Shutdown;
+    /// Opens a session and runs it until it ends.
+    async fn attempt(&mut self, dialer: &mut SessionDialer, address: &str) -> ControlFlow<()> {
+        let digest = self.digest().await?;
+        let mut dynamic_info = self.shared.dynamic_info.subscribe();
+        let revocations_seen = self.servers.revocations().revision();
+        let hello = self
+            .node_info
+            .hello(&dynamic_info.borrow_and_update(), revocations_seen);
+        let (hello_ms, known_servers) = (since_boot_ms(), self.servers.addresses());
+        let mut link = match dialer.open(address, Hello { digest, ..hello }).await {
+            Ok(link) => link,
+            Err(status) => return self.refused(address, &status),
         };
-        let (mut stream, welcome) = match opened {
-            Ok(opened) => opened,
-            Err(status) => {
-                let problem = || status::to_error(&status, &Remote::AnyServer.object(address));
-                if let Some(rejection) = Rejection::of(&status) {
-                    return self.reject(rejection, problem());
-                }
-                return match status::leader(&status) {
-                    Some(leader) if leader != address => AttemptOutcome::Redirect(leader),
-                    Some(_) | None if status.code() == Code::Unavailable => AttemptOutcome::Unreachable(problem()),
-                    Some(_) | None => AttemptOutcome::Refused(problem()),
-                };
-            }
-        };
+        if self.servers.addresses() != known_servers {
+            self.save_servers();
+        }
         if self.verification.is_some() {
-            return AttemptOutcome::Shutdown;
+            return ControlFlow::Break(());
         }
         self.epoch += 1;
         self.opened.send_replace(self.epoch);
-        tracing::info!(address, session = welcome.session, "session opened");
-        self.update_servers(&welcome.servers);
-        stream.run(self.epoch, &welcome).await
+        let welcome = link.welcome();
+        tracing::info!(
+            address,
+            session = welcome.session,
+            relayed = welcome.is_relayed,
+            "session opened"
+        );
+        let mut stream = SessionStream::new(self, &mut link, dynamic_info);
+        let Some(loss) = stream.run(hello_ms).await else {
+            return ControlFlow::Break(());
+        };
+        drop(stream);
+        tracing::info!(problem = %loss.problem, address, "session lost; replicas keep running");
+        dialer.close(link, loss.reason).await;
+        ControlFlow::Continue(())
     }
 
-    fn reject(&mut self, rejection: Rejection, problem: ApiError) -> AttemptOutcome {
-        let duplicate_named = match rejection {
-            Rejection::Revoked => None,
-            Rejection::Duplicate => Some(self.node_info.name.clone()),
-            Rejection::Contested => {
-                tracing::info!(%problem, "another machine may be using this node's identity");
-                let now = self.shared.clock.now();
-                self.verification = self.verification.map(|one| one.contested(&problem, now));
-                return AttemptOutcome::Refused(problem);
+    /// Returns the digest of the node's assignments, which is empty if it is unknown. Breaks if the core has stopped.
+    async fn digest(&self) -> ControlFlow<(), Vec<u64>> {
+        // The core starts only after the verification.
+        if self.verification.is_some() {
+            return ControlFlow::Continue(Vec::new());
+        }
+        let (held, receiver) = oneshot::channel();
+        // If the core has stopped, the receiver fails.
+        drop(self.channels.incoming.send(Incoming::SessionOpening { held }).await);
+        match receiver.await {
+            Ok(digest) => ControlFlow::Continue(digest.map(|digest| digest.to_words()).unwrap_or_default()),
+            Err(_) => ControlFlow::Break(()),
+        }
+    }
+
+    /// Handles a failed attempt. Breaks if the node's identity is rejected for good.
+    fn refused(&mut self, address: &str, status: &Status) -> ControlFlow<()> {
+        let problem = status::to_error(status, &Remote::AnyServer.object(address));
+        let duplicate_named = match Rejection::of(status) {
+            Some(Rejection::Revoked) => None,
+            Some(Rejection::Duplicate) => Some(self.node_info.name.clone()),
+            rejection @ (Some(Rejection::Contested) | None) => {
+                if rejection.is_some() {
+                    tracing::info!(%problem, "another machine may be using this node's identity");
+                    let now = self.shared.clock.now();
+                    self.verification = self.verification.map(|one| one.contested(&problem, now));
+                }
+                if problem.code == ErrorCode::Unavailable {
+                    tracing::debug!(%problem, address, "failed to open session");
+                } else {
+                    tracing::warn!(%problem, address, "server refused the session");
+                }
+                return ControlFlow::Continue(());
             }
         };
         self.rejected = Some(Rejected {
             duplicate_named,
             problem,
         });
-        AttemptOutcome::Shutdown
+        ControlFlow::Break(())
     }
 
-    fn update_servers(&self, servers: &[String]) {
-        if servers.is_empty() || servers == self.servers.addresses().as_slice() {
-            return;
-        }
-        self.servers.set_addresses(servers.to_vec());
+    fn save_servers(&self) {
         let (shared, servers) = (Arc::clone(&self.shared), self.servers.clone());
         tokio::task::spawn_blocking(move || {
             if let Err(problem) = shared.disk.save_servers(|| servers.addresses().to_vec()) {

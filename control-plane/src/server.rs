@@ -28,7 +28,7 @@ use crate::grpc::{AccessService, ClusterService, EngineRelay, NodeAgentRelay, Re
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::registry::Registry;
-use crate::session::{self, SessionService, UdpHeartbeats};
+use crate::session::{self, RelayService, SessionService, UdpHeartbeats};
 use crate::{access, join, leadership, memory, renewal, revocation};
 
 /// Runs a server until `shutdown` is cancelled, then transfers leadership if it is the leader.
@@ -80,6 +80,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         channels,
         term: ArcSwapOption::empty(),
         term_started: Default::default(),
+        warmup: Default::default(),
         pending_audit: Default::default(),
         peer_builds,
     });
@@ -145,13 +146,15 @@ fn store_failed(data_dir: &Path, reason: &str) -> ApiError {
 
 fn routes(context: &Arc<Context>, udp_heartbeats: Arc<UdpHeartbeats>) -> Routes {
     let enrollment = EnrollmentServer::new(EnrollmentService::new(context.clone()));
+    let sessions = SessionService::new(context.clone(), udp_heartbeats);
     let services = Routes::new(enrollment.max_decoding_message_size(ENROLL_BYTES_MAX))
         .add_service(ClusterServer::new(ClusterService::new(context.clone())).with_limits())
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())))
         .add_service(AccessServer::new(AccessService::new(context.clone())))
         .add_service(EngineRelay::new(context.clone()))
         .add_service(NodeAgentRelay::new(context.clone()))
-        .add_service(SessionService::new(context.clone(), udp_heartbeats))
+        .add_service(RelayService::new(sessions.clone()))
+        .add_service(sessions)
         .add_service(
             RaftServer::new(RaftService::new(context.clone()))
                 .max_decoding_message_size(FRAME_BYTES_MAX)

@@ -6,244 +6,138 @@ use gantry_model::assignment_digest::BucketMask;
 use gantry_model::spec::Usage;
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, ServiceId, Timestamp};
 use gantry_proto::internal;
-use gantry_proto::internal::session_client::SessionClient;
-use gantry_proto::internal::{
-    AgentMessage, Assignments, ServerMessage, Status as StatusItem, Statuses, Welcome, agent_message, server_message,
-};
-use gantry_proto::{Reassembler, decode, encode, kind};
-use gantry_rpc::udp_heartbeat::UdpHeartbeat;
-use gantry_rpc::{Remote, Revocations, WithLimits, status};
+use gantry_proto::internal::{Assignments, Status as StatusItem, Statuses, agent_message, server_message};
+use gantry_proto::{decode, encode, kind};
+use gantry_rpc::Revocations;
+use gantry_rpc::session::{SessionLink, SessionLoss};
 use gantry_runtime::since_boot_ms;
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
-use tonic::{Request, Status, Streaming};
+use tokio::sync::{mpsc, watch};
 
 use super::announcements::LeaderAnnouncements;
-use super::{AttemptOutcome, LossReason, NodeInfo, Session, SessionChannels};
+use super::{NodeInfo, Session, SessionChannels};
 use crate::core::{Ack, Incoming};
 use crate::dynamic_info::NodeDynamicInfo;
-use crate::limits::{COALESCE_DELAY, OPEN_TIMEOUT, OUTGOING_QUEUE_CAPACITY, STATUSES_PER_MESSAGE};
+use crate::limits::{COALESCE_DELAY, STATUSES_PER_MESSAGE};
 use crate::outbox::StatusUpdate;
 use crate::shared::Shared;
 use gantry_lifecycle::Update;
 
-/// Minimum heartbeat interval, whatever the leader requests.
-const HEARTBEAT_MIN: DurationMs = DurationMs(50);
-
-/// A server that is still the leader responds to a heartbeat within this time, even when busy.
-const PROBE_TIMEOUT: DurationMs = DurationMs(2_000);
-
 /// An open session with the leader.
-pub(super) struct SessionStream {
+pub(super) struct SessionStream<'a> {
+    link: &'a mut SessionLink,
     shared: Arc<Shared>,
     node_info: NodeInfo,
     dynamic_info: watch::Receiver<NodeDynamicInfo>,
     channels: SessionChannels,
-    shutdown: CancellationToken,
-    peer: String,
-    outgoing: mpsc::Sender<AgentMessage>,
-    incoming: Streaming<ServerMessage>,
-    parts: Reassembler,
     epoch: u64,
     last_ack: Ack,
     flush_at: Option<Timestamp>,
+    /// When the statuses that earlier sessions took are sent again, since the leader may have missed any of them.
+    resend_at: Option<Timestamp>,
     heartbeat_at: Timestamp,
-    heartbeat: DurationMs,
-    /// Set if heartbeats may be sent over UDP.
-    udp_heartbeat: Option<UdpHeartbeat>,
-    /// Send time of the hello, on the lease clock.
-    hello_ms: u64,
     lease: DurationMs,
     announcements: Arc<LeaderAnnouncements>,
-    probe: LeaderProbe,
     revocations: Revocations,
 }
 
-/// The state of the check that this server is still the leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LeaderProbe {
-    None,
-    /// Another leader was announced. The next heartbeat requests a response.
-    Pending,
-    /// A response was requested. Without one, the session ends at this time.
-    Sent(Timestamp),
-}
-
 enum Wake {
-    Received(Result<Option<ServerMessage>, Status>, mpsc::OwnedPermit<Incoming>),
+    Received(
+        Result<Box<server_message::Message>, SessionLoss>,
+        mpsc::OwnedPermit<Incoming>,
+    ),
     Heartbeat,
     Outbox,
+    Resend,
     Flush,
     Acks,
     Inventory,
     DynamicInfo,
     Announced,
-    ProbeTimeout,
-    CoreClosed,
-    Shutdown,
 }
 
-impl SessionStream {
-    /// Sends the hello and waits for the welcome. `lost` lists the servers that this node could not reach.
-    pub(super) async fn open(session: &Session, address: &str, lost: &[String]) -> Result<(Self, Welcome), Status> {
-        let (outgoing, messages) = mpsc::channel(OUTGOING_QUEUE_CAPACITY);
-        let full = |_| Status::internal("a new channel has capacity");
-        let hello_ms = since_boot_ms();
-        let mut dynamic_info = session.shared.dynamic_info.subscribe();
-        let revocations = session.servers.revocations().clone();
-        let hello = AgentMessage {
-            message: Some(
-                session
-                    .node_info
-                    .hello(&dynamic_info.borrow_and_update(), revocations.revision()),
-            ),
-        };
-        outgoing.try_send(hello).map_err(full)?;
-        let mut client = SessionClient::new(session.servers.channel(address)).with_limits();
-        let opening = async {
-            let mut request = Request::new(ReceiverStream::new(messages));
-            status::set_unreachable_servers(&mut request, lost);
-            let mut incoming = client.open(request).await?.into_inner();
-            let first = incoming.message().await?.and_then(|first| first.message);
-            match first {
-                Some(server_message::Message::Welcome(welcome)) => Ok((incoming, welcome)),
-                Some(
-                    server_message::Message::Assignments(_)
-                    | server_message::Message::Renewed(_)
-                    | server_message::Message::Part(_)
-                    | server_message::Message::UdpHeartbeatStatus(_)
-                    | server_message::Message::Revocations(_),
-                )
-                | None => Err(Status::unavailable("the session closed before the welcome message")),
-            }
-        };
-        let opened = tokio::time::timeout(OPEN_TIMEOUT.to_std(), opening).await;
-        let (incoming, welcome) =
-            opened.unwrap_or_else(|_| Err(Status::unavailable("timed out waiting for the welcome message")))?;
-        let udp_heartbeat = UdpHeartbeat::open(address, welcome.udp_heartbeat.as_ref()).await;
-        let stream = Self {
+impl<'a> SessionStream<'a> {
+    /// `dynamic_info` has last seen the value that the hello contained.
+    pub(super) fn new(
+        session: &Session,
+        link: &'a mut SessionLink,
+        dynamic_info: watch::Receiver<NodeDynamicInfo>,
+    ) -> Self {
+        let now = session.shared.clock.now();
+        Self {
             shared: Arc::clone(&session.shared),
             node_info: session.node_info.clone(),
             dynamic_info,
             channels: session.channels.clone(),
-            shutdown: session.shutdown.clone(),
-            peer: Remote::AnyServer.object(address),
-            outgoing,
-            incoming,
-            parts: Reassembler::default(),
-            epoch: 0,
+            epoch: session.epoch,
             last_ack: *session.channels.acks.borrow(),
-            flush_at: None,
-            heartbeat_at: session.shared.clock.now(),
-            heartbeat: DurationMs(welcome.heartbeat_ms).max(HEARTBEAT_MIN),
-            udp_heartbeat,
-            hello_ms,
-            lease: DurationMs(welcome.lease_ms),
+            flush_at: Some(now.after(COALESCE_DELAY)),
+            resend_at: Some(now.after(link.resend_delay())),
+            heartbeat_at: now,
+            lease: DurationMs(link.welcome().lease_ms),
             announcements: Arc::clone(&session.announcements),
-            probe: LeaderProbe::None,
-            revocations,
-        };
-        Ok((stream, welcome))
+            revocations: session.servers.revocations().clone(),
+            link,
+        }
     }
 
-    /// Runs the session until it ends.
-    pub(super) async fn run(&mut self, epoch: u64, welcome: &Welcome) -> AttemptOutcome {
-        self.epoch = epoch;
+    /// Runs the session until it is lost, or returns `None` if the core has stopped. `hello_ms` is the send time of the hello, on the
+    /// lease clock.
+    pub(super) async fn run(&mut self, hello_ms: u64) -> Option<SessionLoss> {
         // Earlier announcements concerned the previous leader.
         self.announcements.drain();
         // Start the lease before the core receives replicas that depend on it.
-        self.shared.lease.begin(self.hello_ms, self.lease, welcome.renews);
-        let (held, digest_rx) = oneshot::channel();
-        let started = Incoming::SessionStarted { epoch, held };
-        if self.channels.incoming.send(started).await.is_err() {
-            return AttemptOutcome::Shutdown;
-        }
-        let Ok(digest) = digest_rx.await else {
-            return AttemptOutcome::Shutdown;
-        };
-        let digest = digest.map(|digest| digest.to_bytes()).unwrap_or_default().into();
-        if let Err(problem) = self.send(agent_message::Message::ResyncDigest(internal::ResyncDigest { digest })) {
-            return AttemptOutcome::Lost(problem, LossReason::Closed);
-        }
-        self.shared.outbox.resend_all();
+        self.shared.lease.begin(hello_ms, self.lease);
+        let started = Incoming::SessionStarted { epoch: self.epoch };
+        self.channels.incoming.send(started).await.ok()?;
         self.channels.inventory.mark_changed();
         loop {
-            let wake = self.select().await;
-            let reason = match &wake {
-                Wake::Received(Err(_), _) => LossReason::Broken,
-                Wake::ProbeTimeout => LossReason::Unresponsive,
-                _ => LossReason::Closed,
-            };
-            match self.apply(wake) {
-                Ok(true) => {}
-                Ok(false) => return AttemptOutcome::Shutdown,
-                Err(problem) => return AttemptOutcome::Lost(problem, reason),
+            let wake = self.select().await?;
+            if let Err(loss) = self.apply(wake) {
+                return Some(loss);
             }
         }
     }
 
-    async fn select(&mut self) -> Wake {
+    /// Returns the next event, or `None` if the core has stopped.
+    async fn select(&mut self) -> Option<Wake> {
         let clock = &self.shared.clock;
-        let (flush_at, heartbeat_at) = (self.flush_at, self.heartbeat_at);
-        let probe_deadline = match self.probe {
-            LeaderProbe::Sent(until) => Some(until),
-            LeaderProbe::None | LeaderProbe::Pending => None,
-        };
+        let (flush_at, resend_at, heartbeat_at) = (self.flush_at, self.resend_at, self.heartbeat_at);
         // Read the next message only when the core has capacity for it.
-        let receive = async {
-            match self.channels.incoming.clone().reserve_owned().await {
-                Ok(permit) => Wake::Received(self.incoming.message().await, permit),
-                Err(_) => Wake::CoreClosed,
-            }
+        let (core, link) = (self.channels.incoming.clone(), &mut *self.link);
+        let receive = async move {
+            let permit = core.reserve_owned().await.ok()?;
+            Some(Wake::Received(link.receive().await.map(Box::new), permit))
         };
-        tokio::select! {
+        Some(tokio::select! {
             biased;
-            () = self.shutdown.cancelled() => Wake::Shutdown,
             () = clock.sleep_until(Some(heartbeat_at)) => Wake::Heartbeat,
+            () = clock.sleep_until(resend_at), if resend_at.is_some() => Wake::Resend,
             () = clock.sleep_until(flush_at), if flush_at.is_some() => Wake::Flush,
-            () = clock.sleep_until(probe_deadline), if probe_deadline.is_some() => Wake::ProbeTimeout,
-            () = self.announcements.next(), if self.probe == LeaderProbe::None => Wake::Announced,
             () = self.shared.outbox.changed(), if flush_at.is_none() => Wake::Outbox,
             Ok(()) = self.channels.acks.changed() => Wake::Acks,
             Ok(()) = self.channels.inventory.changed() => Wake::Inventory,
             Ok(()) = self.dynamic_info.changed() => Wake::DynamicInfo,
-            wake = receive => wake,
-        }
+            wake = receive => wake?,
+            // Last, because anyone can send announcements.
+            () = self.announcements.next() => Wake::Announced,
+        })
     }
 
-    /// Handles one event and returns whether the session continues.
-    fn apply(&mut self, wake: Wake) -> Result<bool, ApiError> {
+    fn apply(&mut self, wake: Wake) -> Result<(), SessionLoss> {
         let now = self.shared.clock.now();
         match wake {
-            Wake::Shutdown | Wake::CoreClosed => return Ok(false),
-            Wake::Received(Ok(Some(message)), permit) => self.receive(message, permit)?,
-            Wake::Received(Ok(None), _) => return Err(self.lost("the server closed the session")),
-            Wake::Received(Err(status), _) => return Err(status::to_error(&status, &self.peer)),
+            Wake::Received(message, permit) => self.receive(*message?, permit)?,
             Wake::Heartbeat => {
-                self.heartbeat_at = now.after(self.heartbeat);
-                let is_probe = self.probe == LeaderProbe::Pending;
-                if is_probe {
-                    self.probe = LeaderProbe::Sent(now.after(PROBE_TIMEOUT));
-                }
-                let (sent_ms, renew) = (since_boot_ms(), is_probe || self.shared.cluster_view.load().is_leased);
-                let sent_udp = self
-                    .udp_heartbeat
-                    .as_ref()
-                    .is_some_and(|udp_heartbeat| udp_heartbeat.send(sent_ms));
-                // UDP heartbeats get no response, so renewals go over the stream.
-                if renew || !sent_udp {
-                    self.send(agent_message::Message::Heartbeat(internal::Heartbeat {
-                        sent_ms,
-                        renew,
-                    }))?;
-                }
+                self.heartbeat_at = now.after(self.link.heartbeat_interval());
+                let (sent_ms, renew) = (since_boot_ms(), self.shared.cluster_view.load().is_leased);
+                self.link.heartbeat(internal::Heartbeat { sent_ms, renew })?;
             }
-            Wake::Announced => self.probe = LeaderProbe::Pending,
-            Wake::ProbeTimeout => {
-                return Err(self.lost("another leader was announced, and this server is not responding"));
-            }
+            Wake::Announced => self.link.request_probe(),
             Wake::Outbox => self.flush_at = Some(now.after(COALESCE_DELAY)),
+            Wake::Resend => {
+                self.resend_at = None;
+                self.shared.outbox.resend_all();
+            }
             Wake::Flush => {
                 self.flush_at = None;
                 self.report()?;
@@ -253,22 +147,24 @@ impl SessionStream {
                 let hello = self
                     .node_info
                     .hello(&self.dynamic_info.borrow_and_update(), self.revocations.revision());
-                self.send(hello)?;
+                self.link.send(agent_message::Message::Hello(hello))?;
             }
             Wake::Inventory => {
                 let images = self.channels.inventory.borrow_and_update().as_ref().clone();
-                self.send(agent_message::Message::Inventory(internal::Inventory { images }))?;
+                self.link
+                    .send(agent_message::Message::Inventory(internal::Inventory { images }))?;
             }
         }
-        Ok(true)
+        Ok(())
     }
 
-    fn receive(&mut self, message: ServerMessage, permit: mpsc::OwnedPermit<Incoming>) -> Result<(), ApiError> {
-        let Some(message) = self.parts.join(message)? else {
-            return Ok(());
-        };
-        match message.message {
-            Some(server_message::Message::Assignments(assignments)) => {
+    fn receive(
+        &mut self,
+        message: server_message::Message,
+        permit: mpsc::OwnedPermit<Incoming>,
+    ) -> Result<(), ApiError> {
+        match message {
+            server_message::Message::Assignments(assignments) => {
                 self.shared.lease.renew(assignments.acked_ms, self.lease);
                 let update = update(&assignments)?;
                 permit.send(Incoming::Assignments {
@@ -276,40 +172,31 @@ impl SessionStream {
                     update,
                 });
             }
-            Some(server_message::Message::Renewed(renewed)) => {
-                // A server that has lost its quorum reports 0.
-                if renewed.acked_ms > 0 && matches!(self.probe, LeaderProbe::Sent(_)) {
-                    self.probe = LeaderProbe::None;
-                }
-                self.shared.lease.renew(renewed.acked_ms, self.lease);
+            server_message::Message::Renewed(renewed) => self.shared.lease.renew(renewed.acked_ms, self.lease),
+            // Half of the lease may already have elapsed.
+            server_message::Message::UdpHeartbeatStatus(status) if !status.receiving => {
+                self.heartbeat_at = self.shared.clock.now();
             }
-            Some(server_message::Message::UdpHeartbeatStatus(internal::UdpHeartbeatStatus { receiving })) => {
-                if let Some(udp_heartbeat) = &mut self.udp_heartbeat {
-                    udp_heartbeat.set_received(receiving);
-                }
-                // Half of the lease may already have elapsed.
-                if !receiving {
-                    self.heartbeat_at = self.shared.clock.now();
-                }
-            }
-            Some(server_message::Message::Revocations(update)) => {
+            server_message::Message::Revocations(update) => {
                 self.revocations.merge(decode(&update, kind::REVOCATIONS)?);
             }
-            // Ignore messages that a newer server may send.
-            Some(server_message::Message::Welcome(_) | server_message::Message::Part(_)) | None => {}
+            server_message::Message::UdpHeartbeatStatus(_)
+            | server_message::Message::Welcome(_)
+            | server_message::Message::Part(_) => {}
         }
         Ok(())
     }
 
-    fn report(&mut self) -> Result<(), ApiError> {
+    fn report(&mut self) -> Result<(), SessionLoss> {
         let (usage, requests) = self.shared.outbox.take_metrics();
         if !usage.is_empty() || !requests.is_empty() {
             let items = usage.iter().map(usage_item).collect();
             let requests = requests.iter().map(requests_item).collect();
-            self.send(agent_message::Message::MetricsReport(internal::MetricsReport {
-                items,
-                requests,
-            }))?;
+            self.link
+                .send(agent_message::Message::MetricsReport(internal::MetricsReport {
+                    items,
+                    requests,
+                }))?;
         }
         let reports = self.shared.outbox.take(STATUSES_PER_MESSAGE);
         // Taken after the statuses, so that no status overtakes an earlier warning.
@@ -318,37 +205,27 @@ impl SessionStream {
             return Ok(());
         }
         let items = reports.into_iter().map(status_item).collect();
-        self.send(agent_message::Message::Statuses(Statuses { items, warnings }))
+        self.link
+            .send(agent_message::Message::Statuses(Statuses { items, warnings }))
     }
 
-    fn send_acks(&mut self) -> Result<(), ApiError> {
+    fn send_acks(&mut self) -> Result<(), SessionLoss> {
         let ack = *self.channels.acks.borrow_and_update();
         let before = std::mem::replace(&mut self.last_ack, ack);
         if ack.resyncs != before.resyncs {
             let set = ack.applied.number;
-            self.send(agent_message::Message::Applied(internal::Applied { set, resync: true }))?;
+            self.link
+                .send(agent_message::Message::Applied(internal::Applied { set, resync: true }))?;
         }
         let is_current = ack.applied.epoch == self.epoch && ack.applied.number > 0;
         if is_current && ack.applied != before.applied {
             let set = ack.applied.number;
-            self.send(agent_message::Message::Applied(internal::Applied {
+            self.link.send(agent_message::Message::Applied(internal::Applied {
                 set,
                 resync: false,
             }))?;
         }
         Ok(())
-    }
-
-    fn send(&self, message: agent_message::Message) -> Result<(), ApiError> {
-        let message = AgentMessage { message: Some(message) };
-        self.outgoing.try_send(message).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => self.lost("the server is not reading"),
-            mpsc::error::TrySendError::Closed(_) => self.lost("the connection closed"),
-        })
-    }
-
-    fn lost(&self, reason: &str) -> ApiError {
-        ApiError::new(ErrorCode::Unavailable, self.peer.clone(), reason)
     }
 }
 
@@ -361,7 +238,7 @@ fn update(assignments: &Assignments) -> Result<Update, ApiError> {
         .remove
         .iter()
         .map(|document| decode(document, kind::ITEM_KEY));
-    let kept = BucketMask::from_bytes(&assignments.matching_buckets).ok_or_else(|| {
+    let kept = BucketMask::from_words(&assignments.matching_buckets).ok_or_else(|| {
         ApiError::new(
             ErrorCode::Invalid,
             "assignment set",

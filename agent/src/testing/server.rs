@@ -16,9 +16,9 @@ use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
 use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AgentMessage, Assignments, Heartbeat, Holder, LocateImageReply, LocateImageRequest, RecordImagesRequest, Renewed,
-    ServerMessage, Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message,
-    server_message,
+    AgentMessage, Assignments, Heartbeat, Holder, LocateImageReply, LocateImageRequest, PingReply, PingRequest,
+    RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest,
+    Welcome, agent_message, server_message,
 };
 use gantry_rpc::{Credentials, WithLimits, status};
 use tokio::net::TcpListener;
@@ -238,9 +238,7 @@ impl Session for Server {
             session: "0000000000000".into(),
             heartbeat_ms: 50,
             lease_ms: LEASE_MS,
-            servers: Vec::new(),
-            renews: true,
-            udp_heartbeat: None,
+            ..Welcome::default()
         };
         let welcome = ServerMessage {
             message: Some(server_message::Message::Welcome(welcome)),
@@ -267,6 +265,10 @@ impl Session for Server {
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
+        Ok(Response::new(PingReply {}))
     }
 
     /// Behaves as if a user set a cluster tag for every name of the node.

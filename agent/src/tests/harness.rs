@@ -154,11 +154,12 @@ impl Agent {
     pub(super) async fn begin_session(&mut self) {
         self.epoch += 1;
         self.number = 0;
-        self.shared.lease.begin(since_boot_ms(), DurationMs::secs(60), true);
+        self.shared.lease.begin(since_boot_ms(), DurationMs::secs(60));
         let (held, _) = oneshot::channel();
         let epoch = self.epoch;
-        let started = Incoming::SessionStarted { epoch, held };
-        self.incoming.send(started).await.expect("the core runs");
+        for event in [Incoming::SessionOpening { held }, Incoming::SessionStarted { epoch }] {
+            self.incoming.send(event).await.expect("the core runs");
+        }
     }
 
     pub(super) async fn send_full(&mut self, items: Vec<Assignment>) {

@@ -17,7 +17,7 @@ async fn lease_expiry_stops_only_exclusive_replicas() {
     agent.send_full(vec![Assignment::Replica(exclusive(1)), item(2)]).await;
     agent.until_phase(1, Phase::Running).await;
     agent.until_phase(2, Phase::Running).await;
-    agent.shared.lease.begin(since_boot_ms(), DurationMs(50), true);
+    agent.shared.lease.begin(since_boot_ms(), DurationMs(50));
     agent.until_phase(1, Phase::Stopped).await;
     let observed = agent.observed(1);
     assert!(observed.message.contains("the node lost its lease"), "{observed:?}");

@@ -72,6 +72,7 @@ pub fn method(path: &str) -> Option<Method> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     Some(match (service, name) {
         ("gantry.internal.v1.Raft", _) => unary(Rule::Member(Role::Server), Audit::Read),
+        ("gantry.internal.v1.Relay", "Open") => unary(Rule::Member(Role::Server), Audit::Read),
         ("gantry.internal.v1.Session", _) => unary(Rule::Member(Role::Agent), Audit::Read),
         ("gantry.api.v1.Enrollment", "Enroll") | ("grpc.health.v1.Health", "Check" | "Watch") => {
             unary(Rule::Public, Audit::Read)

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 use self::audit::PendingAudit;
 pub use self::peer_builds::{Build, PeerBuilds};
-use crate::term_state::TermHandle;
+use crate::term_state::{TermHandle, Warmup};
 
 /// Shared by all services of one server.
 pub struct Context {
@@ -37,6 +37,8 @@ pub struct Context {
     pub term: ArcSwapOption<TermHandle>,
     /// Notified when this server starts a term as leader.
     pub term_started: watch::Sender<u64>,
+    /// The preparation for a term that this server expects to lead.
+    pub warmup: Warmup,
     /// The audit records that wait for the next batch.
     pub pending_audit: PendingAudit,
     /// What the other servers run, as far as this one has learned it as leader.

@@ -116,6 +116,7 @@ impl Server {
             channels,
             term: ArcSwapOption::empty(),
             term_started: Default::default(),
+            warmup: Default::default(),
             pending_audit: Default::default(),
             peer_builds: Default::default(),
         });

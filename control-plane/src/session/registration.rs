@@ -19,10 +19,16 @@ pub(super) async fn register(
     source: IpAddr,
 ) -> Result<u64, ApiError> {
     let node_info = &origin::verify(context, declared, source).await?;
-    if context.raft.state().node(node_info.id).is_none() {
+    let (state, now) = (context.raft.shared_state(), context.env.now());
+    if state.node(node_info.id).is_none() {
         return register_new(context, &term.registrations, node_info).await;
     }
-    let now = context.env.now();
+    // After a failover all nodes register unchanged. Like a renewal, that needs only the leader's lease and no round trip.
+    let is_leader = context.raft.leadership().borrow().is_leader;
+    if is_leader && gantry_leader::register(&state, now, node_info).is_ok_and(|write| write.ops.is_empty()) {
+        return Ok(state.revision());
+    }
+    drop(state);
     let registered = context.commit(|state| {
         let transaction = gantry_leader::register(state, now, node_info)?;
         Ok(Decision {

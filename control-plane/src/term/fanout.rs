@@ -22,12 +22,10 @@ fn announce_delay(sessions: usize) -> DurationMs {
 
 /// Fans out changes until the term ends or the server shuts down.
 pub async fn fan_out_changes(context: Arc<Context>, term: Arc<TermHandle>) {
-    let (state, mut feed) = context.raft.watch_from();
-    // Runs on a blocking thread because it scans every replica.
-    let handle = term.clone();
-    if tokio::task::spawn_blocking(move || handle.resync(state)).await.is_err() {
+    let Some((subscriptions, mut feed)) = context.warmup.finish(&context.raft).await else {
         return term.ended.cancel();
-    }
+    };
+    term.start(subscriptions);
     let mut eviction = tokio::time::interval(CACHE_TTL);
     // On the monotonic clock. The first new node is announced immediately; those that follow shortly are batched.
     let mut announce_at = DurationMs::ZERO;

@@ -32,7 +32,7 @@ impl EncodingCache {
         let mut message = Assignments {
             applies_to: delta.applies_to,
             results_in: delta.results_in,
-            matching_buckets: delta.kept.to_bytes().into(),
+            matching_buckets: delta.kept.to_words(),
             put: Vec::with_capacity(delta.put.len()),
             remove: delta.remove.iter().map(|key| encode(kind::ITEM_KEY, key)).collect(),
             ..Assignments::default()

@@ -5,6 +5,7 @@ mod fast_path;
 mod lag;
 mod registration;
 mod send_limiter;
+mod warmup;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
 use gantry_leader::{Leases, MetricSample, Session};
 use gantry_model::id_map::IdMap;
 use gantry_model::{ApiError, NodeId};
-use gantry_state::{Change, Op, State};
+use gantry_state::{Change, Object, Op, State};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -26,6 +27,7 @@ use lag::SessionRuntimeLag;
 pub use registration::RegistrationBatcher;
 use send_limiter::SendLimiter;
 pub use send_limiter::{Permit, Priority, Waiter};
+pub use warmup::Warmup;
 
 /// Maximum number of reports queued for the controller. A full queue blocks the session and applies backpressure to its
 /// agent.
@@ -71,6 +73,8 @@ pub struct Subscribers {
     /// Maps changes to the affected nodes.
     pub subscriptions: Subscriptions,
     notifiers: IdMap<NodeId, Arc<SessionNotifier>>,
+    /// Nodes without a session whose replicas have changed. Their first set is urgent.
+    awaited: BTreeSet<NodeId>,
 }
 
 /// Wakes a session that has pending changes.
@@ -89,6 +93,9 @@ impl Subscribers {
         if let Some(older) = self.notifiers.insert(node, notifier.clone()) {
             older.urgent.notify_one();
         }
+        if self.awaited.remove(&node) {
+            notifier.urgent.notify_one();
+        }
         notifier
     }
 
@@ -104,6 +111,26 @@ impl Subscribers {
         }
     }
 
+    /// Lets the nodes whose replicas changed overtake the others that wait for their first set, as all do after a failover.
+    fn prioritize_unserved(&mut self, changes: &[Change]) {
+        let assignment = |object: Option<&Object>| match object {
+            Some(Object::Replica(replica)) => replica.node.map(|node| (node, replica.desired)),
+            _ => None,
+        };
+        for change in changes {
+            let after = assignment(change.after.as_deref());
+            let Some((node, _)) = after else { continue };
+            if after == assignment(change.before.as_deref()) || self.subscriptions.is_open(node) {
+                continue;
+            }
+            if let Some(notifier) = self.notifiers.get(&node) {
+                notifier.urgent.notify_one();
+            } else {
+                self.awaited.insert(node);
+            }
+        }
+    }
+
     fn notify_nodes(&self, nodes: &BTreeSet<NodeId>) {
         for node in nodes {
             match self.notifiers.get(node) {
@@ -116,7 +143,7 @@ impl Subscribers {
 }
 
 impl TermHandle {
-    /// Creates a term and the receiver of its reports. Sessions block until [`TermHandle::resync`] provides a
+    /// Creates a term and the receiver of its reports. Sessions block until [`TermHandle::start`] provides a
     /// state.
     #[must_use]
     pub fn new(term: u64) -> (Self, mpsc::Receiver<Vec<Op>>) {
@@ -139,6 +166,14 @@ impl TermHandle {
             revision: watch::Sender::new(0),
         };
         (handle, receiver)
+    }
+
+    /// Provides the first state, and admits sessions.
+    pub fn start(&self, subscriptions: Subscriptions) {
+        let revision = subscriptions.state().revision();
+        self.subscribers().subscriptions = subscriptions;
+        self.acks().routed(revision, &BTreeSet::new());
+        self.publish_revision(revision);
     }
 
     /// Subscribes a node's session to changes.
@@ -177,6 +212,7 @@ impl TermHandle {
         let mut subscribers = self.subscribers();
         let affected = subscribers.subscriptions.changed(state, changes);
         self.acks().routed(revision, &affected);
+        subscribers.prioritize_unserved(changes);
         subscribers.notify_nodes(&affected);
         drop(subscribers);
         self.publish_revision(revision);
@@ -249,7 +285,7 @@ mod tests {
     use super::*;
     use gantry_model::object::Node;
     use gantry_model::{DurationMs, ReplicaId, ServiceId, SessionId, Timestamp};
-    use gantry_state::{Object, Transaction};
+    use gantry_state::Transaction;
 
     const HERE: NodeId = NodeId(1);
 
@@ -324,6 +360,26 @@ mod tests {
         assert!(was_notified(&second.batched));
     }
 
+    fn placement() -> Op {
+        let replica = serde_json::json!({
+            "id": ReplicaId(7), "service": ServiceId(5), "namespace": "shop", "service_name": "web", "slot": { "index": 1 },
+            "revision": 1, "node": HERE, "address": "10.128.1.5", "created_at": 1,
+        });
+        Op::put(Object::Replica(serde_json::from_value(replica).expect("a replica")))
+    }
+
+    #[test]
+    fn first_set_is_urgent_only_after_a_placement() {
+        for (is_placed, is_connected) in [(false, false), (true, false), (true, true)] {
+            let (mut state, term) = term();
+            let connect = || term.subscribe(HERE, &open(&term, 1)).expect("only session");
+            let early = is_connected.then(connect);
+            let changes = write(&mut state, is_placed.then(placement).into_iter().collect());
+            term.changed(state, &changes);
+            assert_eq!(was_notified(&early.unwrap_or_else(connect).urgent), is_placed);
+        }
+    }
+
     #[test]
     fn own_replica_changes_are_urgent() {
         let (mut state, term) = term();
@@ -334,12 +390,7 @@ mod tests {
                 .begin(term.leases(), &mut term.subscribers().subscriptions, || term.acks())
                 .is_ok()
         );
-        let replica = serde_json::json!({
-            "id": ReplicaId(7), "service": ServiceId(5), "namespace": "shop", "service_name": "web", "slot": { "index": 1 },
-            "revision": 1, "node": HERE, "address": "10.128.1.5", "created_at": 1,
-        });
-        let replica = Object::Replica(serde_json::from_value(replica).expect("a replica"));
-        let changes = write(&mut state, vec![Op::put(replica)]);
+        let changes = write(&mut state, vec![placement()]);
         term.changed(state, &changes);
         assert!(was_notified(&notifier.urgent) && !was_notified(&notifier.batched));
     }

@@ -118,8 +118,7 @@ impl Session {
             address: "127.0.0.1:1".into(),
             facts: Some(gantry_proto::encode("node_facts", &facts)),
             // The fake agent keeps no state between sessions.
-            sends_resync_digest: false,
-            protocol_version: gantry_proto::rows::VERSION,
+            digest: Vec::new(),
             revocations_seen: 0,
         };
         let image = ImageInfo {

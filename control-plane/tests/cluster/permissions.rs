@@ -123,8 +123,10 @@ fn members(table: &mut Table) {
         "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers",
         NONE,
     );
+    table.service = "gantry.internal.v1.Relay";
+    table.add_empty("Open", NONE);
     table.service = "gantry.internal.v1.Session";
-    table.add_empty("Open LocateImage RecordImages SyncImageNames", NODE);
+    table.add_empty("Open Ping LocateImage RecordImages SyncImageNames", NODE);
 }
 
 fn discovery(table: &mut Table) {

@@ -56,6 +56,12 @@ metrics! {
     enrolled,
     /// Currently open sessions.
     sessions,
+    /// Open sessions that have delivered a complete assignment set.
+    served,
+    /// Open sessions that a follower relays.
+    relayed,
+    /// Direct sessions whose agent has a standby connection.
+    standbys,
     /// Total sessions opened.
     opened,
     /// Sessions that ended for any reason other than `vanish`.

@@ -1,7 +1,7 @@
 //! The state of one simulated node: its replicas and the latest unsent status of each.
 //!
-//! **Invariant:** like a real machine, a node keeps its replicas across sessions and reports all of them when a session
-//! starts. A delta that does not follow the current set has no effect.
+//! **Invariant:** like a real machine, a node keeps its replicas across sessions and reports all of them in each
+//! session. A delta that does not follow the current set has no effect.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -151,16 +151,18 @@ impl Node {
         }
     }
 
-    /// Starts a session, queuing the status of every replica. Returns the digest of assignments that the leader need
-    /// not resend.
-    pub fn begin_session(&mut self) -> AssignmentDigest {
+    /// Prepares for a new session. Returns the digest of the assignments that the leader need not resend.
+    pub fn begin_session(&mut self) -> &AssignmentDigest {
         self.set = 0;
-        self.outbox = self
-            .replicas
-            .iter()
-            .map(|(id, replica)| (*id, Some(replica.phase)))
-            .collect();
-        self.digest.clone()
+        &self.digest
+    }
+
+    /// Queues the status of every replica.
+    pub fn resend_all(&mut self) {
+        for (id, replica) in &self.replicas {
+            let is_removed = replica.desired == Desired::Remove;
+            self.outbox.insert(*id, (!is_removed).then_some(replica.phase));
+        }
     }
 
     /// Sets or removes the hash of an assignment.
@@ -239,7 +241,7 @@ impl Node {
         let mut named = HashSet::new();
         if is_complete {
             let kept =
-                BucketMask::from_bytes(&set.matching_buckets).ok_or_else(|| invalid_set("invalid bucket mask"))?;
+                BucketMask::from_words(&set.matching_buckets).ok_or_else(|| invalid_set("invalid bucket mask"))?;
             named = self.clear(&kept);
         }
         let mut hashes = set.hashes.iter().copied();
@@ -574,6 +576,7 @@ mod tests {
         node.started(due + 1_000_000);
         assert_eq!(phases(&mut node).len(), 2);
         node.begin_session();
+        node.resend_all();
         assert_eq!(
             node.apply_set(&set(0, vec![replica(2, "a", "run")], &[])),
             Ok(ApplyOutcome::Applied(1))

@@ -25,19 +25,30 @@ pub fn encode_frames(message: ServerMessage) -> Bytes {
     bytes.into()
 }
 
-/// An incremental decoder for an agent's messages.
+/// Decodes a frame that [`FrameDecoder::read`] returned.
+///
+/// # Errors
+/// [`ErrorCode::Invalid`] if the message is malformed.
+pub fn decode_frame(frame: &Bytes) -> Result<AgentMessage, ApiError> {
+    AgentMessage::decode(frame.slice(HEADER_BYTES..)).map_err(|error| invalid(error.to_string()))
+}
+
+fn invalid(reason: String) -> ApiError {
+    ApiError::new(ErrorCode::Invalid, "agent message", reason)
+}
+
+/// Splits an agent's stream into frames.
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     buffer: Vec<u8>,
 }
 
 impl FrameDecoder {
-    /// Consumes `input` up to the end of the next message and returns that message, or `None` if more input is needed.
+    /// Consumes `input` up to the end of the next frame and returns that frame, or `None` if more input is needed.
     ///
     /// # Errors
-    /// [`ErrorCode::Invalid`] if the message is compressed, longer than `bytes_max`, or malformed.
-    pub fn read(&mut self, input: &mut Bytes, bytes_max: usize) -> Result<Option<AgentMessage>, ApiError> {
-        let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, "agent message", reason);
+    /// [`ErrorCode::Invalid`] if the message is compressed or longer than `bytes_max`.
+    pub fn read(&mut self, input: &mut Bytes, bytes_max: usize) -> Result<Option<Bytes>, ApiError> {
         self.fill(input, HEADER_BYTES);
         let Some(&[is_compressed, length @ ..]) = self.buffer.first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
@@ -55,10 +66,7 @@ impl FrameDecoder {
         if self.buffer.len() < HEADER_BYTES + length {
             return Ok(None);
         }
-        let message = Bytes::from(std::mem::take(&mut self.buffer)).slice(HEADER_BYTES..);
-        AgentMessage::decode(message)
-            .map(Some)
-            .map_err(|error| invalid(error.to_string()))
+        Ok(Some(std::mem::take(&mut self.buffer).into()))
     }
 
     fn fill(&mut self, input: &mut Bytes, bytes: usize) {
@@ -70,16 +78,17 @@ impl FrameDecoder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::internal::{ResyncDigest, agent_message};
+    use crate::internal::{Hello, agent_message};
 
     #[test]
     fn messages_decode_at_any_chunk_boundary() {
-        let resync_digest = |bytes| {
-            Some(agent_message::Message::ResyncDigest(ResyncDigest {
-                digest: vec![7; bytes].into(),
+        let hello = |bytes| {
+            Some(agent_message::Message::Hello(Hello {
+                name: "n".repeat(bytes),
+                ..Hello::default()
             }))
         };
-        let sent = [resync_digest(300), None, resync_digest(1), None].map(|message| AgentMessage { message });
+        let sent = [hello(300), None, hello(1), None].map(|message| AgentMessage { message });
         let frame =
             |one: &AgentMessage| [&(one.encoded_len() as u64).to_be_bytes()[3..], &one.encode_to_vec()].concat();
         let body: Vec<u8> = sent.iter().flat_map(frame).collect();
@@ -87,7 +96,8 @@ mod tests {
             let (mut frames, mut read) = (FrameDecoder::default(), Vec::new());
             for mut input in body.chunks(size).map(Bytes::copy_from_slice) {
                 read.extend(std::iter::from_fn(|| {
-                    frames.read(&mut input, 400).expect("valid frames")
+                    let frame = frames.read(&mut input, 400).expect("valid frames")?;
+                    Some(decode_frame(&frame).expect("a valid message"))
                 }));
             }
             assert_eq!(
@@ -108,6 +118,7 @@ mod tests {
         for (bytes, word) in cases {
             let problem = FrameDecoder::default()
                 .read(&mut Bytes::from_static(bytes), 400)
+                .and_then(|frame| frame.as_ref().map(decode_frame).transpose())
                 .expect_err(word);
             assert!(problem.to_string().contains(word), "{problem}");
         }

@@ -14,7 +14,7 @@ mod strict;
 
 pub use convert::{Convert, DecodeError};
 pub use document::{decode, decode_strict, encode, parse_id};
-pub use frames::{FrameDecoder, encode_frames};
+pub use frames::{FrameDecoder, decode_frame, encode_frames};
 pub use parts::Reassembler;
 
 pub use generated::api::v1 as api;

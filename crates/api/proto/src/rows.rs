@@ -20,9 +20,6 @@ use crate::internal::replica_row::{self, DesiredState};
 use crate::internal::{ReplicaRow, ReplicaRows};
 use crate::{decode, encode, kind};
 
-/// Version of the session protocol, including these documents. The leader rejects an agent with another version.
-pub const VERSION: u32 = 5;
-
 /// Maximum size of the decompressed JSON of packed assignments.
 const UNPACKED_BYTES_MAX: u64 = 64 << 20;
 

@@ -18,8 +18,8 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::limits::{
-    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
-    TCP_KEEPALIVE_IDLE, TCP_USER_TIMEOUT,
+    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, RELAY_CONNECTION_WINDOW_BYTES,
+    RELAY_STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES, TCP_KEEPALIVE_IDLE, TCP_USER_TIMEOUT,
 };
 use crate::{Credentials, CredentialsError, Revocations, tls};
 
@@ -204,12 +204,40 @@ impl Channels {
         }
         let create = || {
             let (config, revocations) = (self.config.clone(), self.revocations.clone());
-            lazy(address, &remote.certificate_name(), revocations, move || config())
+            lazy(
+                endpoint(),
+                address,
+                &remote.certificate_name(),
+                revocations,
+                move || config(),
+            )
         };
         cached
             .entry((address.to_string(), remote))
             .or_insert_with(create)
             .clone()
+    }
+
+    /// Returns a new channel for relayed agent sessions. It has its own connection, which the peer serves like that of an agent, so
+    /// that Raft never queues behind it.
+    #[must_use]
+    pub fn relay_channel(&self, address: &str, remote: Remote) -> Channel {
+        let base = self.config.clone();
+        let config = move || {
+            let mut config = ClientConfig::clone(&base());
+            config.alpn_protocols.push(tls::ALPN_AGENT.to_vec());
+            Arc::new(config)
+        };
+        let endpoint = endpoint()
+            .initial_stream_window_size(RELAY_STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(RELAY_CONNECTION_WINDOW_BYTES);
+        lazy(
+            endpoint,
+            address,
+            &remote.certificate_name(),
+            self.revocations.clone(),
+            config,
+        )
     }
 
     /// Returns the revocation list of this process.
@@ -238,12 +266,16 @@ impl Channels {
 /// Returns a channel without a client certificate, to a server whose CA is pinned.
 pub(crate) fn pinned(address: &str, ca_digest: gantry_pki::CaDigest) -> Result<Channel, rustls::Error> {
     let config = Arc::new(tls::pinned_config(ca_digest)?);
-    Ok(lazy(address, SERVER_NAME, Revocations::default(), move || {
-        config.clone()
-    }))
+    Ok(lazy(
+        endpoint(),
+        address,
+        SERVER_NAME,
+        Revocations::default(),
+        move || config.clone(),
+    ))
 }
 
-fn lazy<F>(address: &str, name: &str, revocations: Revocations, config: F) -> Channel
+fn lazy<F>(endpoint: Endpoint, address: &str, name: &str, revocations: Revocations, config: F) -> Channel
 where
     F: Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
 {
@@ -252,6 +284,10 @@ where
         let (target, config) = (target.clone(), config());
         async move { open(&target.0, &target.1, config, &target.2).await.map(TokioIo::new) }
     });
+    endpoint.connect_with_connector_lazy(connector)
+}
+
+fn endpoint() -> Endpoint {
     // The connector holds the real target; this URI only becomes the `:authority` of requests.
     Endpoint::from_static("http://gantry")
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -259,7 +295,6 @@ where
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .connect_with_connector_lazy(connector)
 }
 
 async fn open(

@@ -19,6 +19,7 @@ pub mod renewal;
 mod retry;
 mod revocations;
 mod server;
+pub mod session;
 pub mod status;
 mod tls;
 pub mod udp_heartbeat;

@@ -96,6 +96,12 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// HTTP/2 flow control window of a connection.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
+/// HTTP/2 flow control window of a relayed session, which bounds what a server buffers for a slow agent.
+pub(crate) const RELAY_STREAM_WINDOW_BYTES: u32 = 64 << 10;
+
+/// HTTP/2 flow control window of a connection with relayed sessions. Stalled streams cannot exhaust it.
+pub(crate) const RELAY_CONNECTION_WINDOW_BYTES: u32 = STREAMS_MAX * RELAY_STREAM_WINDOW_BYTES;
+
 const _: () = assert!(REQUEST_BYTES_MAX <= REPLY_BYTES_MAX);
 const _: () = assert!(STREAM_WINDOW_BYTES <= CONNECTION_WINDOW_BYTES);
 const _: () = assert!(CONNECT_TIMEOUT.as_millis() < CALL_TIMEOUT.as_millis());

@@ -87,6 +87,15 @@ impl ServerPool {
         self.inner.channels.channel(address, Remote::AnyServer)
     }
 
+    /// Closes the connections to all other servers once their calls have finished. They are reopened on demand.
+    pub(crate) fn disconnect_except(&self, kept: &[&str]) {
+        for address in self.addresses().iter() {
+            if !kept.contains(&address.as_str()) {
+                self.inner.channels.forget(address);
+            }
+        }
+    }
+
     /// Tries each server in turn until one responds, for at most [`CALL_TIMEOUT`] each. An error about the request
     /// itself counts as a response; an unreachable or leaderless server does not.
     ///

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_env::{Env, System};
+use gantry_model::object::Role;
 use gantry_pki::Peer;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -33,8 +34,8 @@ use tower::ServiceExt;
 use crate::limits::{
     ANONYMOUS_MAX, ANONYMOUS_STREAMS_MAX, CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX,
     HANDSHAKE_PERMIT_MAX, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, PENDING_HANDSHAKES_MAX,
-    REPLACED_GRACE, REVOKED_AGE_MAX, REVOKED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, STREAM_WINDOW_BYTES,
-    STREAMS_MAX,
+    RELAY_CONNECTION_WINDOW_BYTES, RELAY_STREAM_WINDOW_BYTES, REPLACED_GRACE, REVOKED_AGE_MAX, REVOKED_GRACE,
+    SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, STREAM_WINDOW_BYTES, STREAMS_MAX,
 };
 use crate::tls::{ALPN_AGENT, ALPN_HTTP2};
 use crate::unauthenticated::{ConnectionTable, Slot};
@@ -202,6 +203,7 @@ async fn connection(
     (slot, permits): HandshakeGuards,
     shared: Shared,
 ) -> Option<()> {
+    let is_on_agent_runtime = permits.is_some();
     let finished = async move {
         let early = tokio::time::timeout(HANDSHAKE_PERMIT_MAX, &mut rest).await;
         drop(permits);
@@ -225,9 +227,14 @@ async fn connection(
             }
         }
     };
+    let configure: fn() -> http2::Builder<TokioExecutor> = match caller.peer.as_ref().map(|peer| peer.role) {
+        Some(Role::Server) if is_on_agent_runtime => relay_builder,
+        Some(_) => || builder(STREAMS_MAX),
+        None => || builder(ANONYMOUS_STREAMS_MAX),
+    };
     let id = caller.peer.as_ref().map(|peer| peer.id.clone());
     tokio::select! {
-        () = serve_connection(stream, caller, &shared, retired) => {}
+        () = serve_connection(stream, caller, configure, &shared, retired) => {}
         reason = until_aborted(id, remote, &shared) => tracing::debug!(%remote, reason, "connection aborted"),
     }
     Some(())
@@ -294,12 +301,12 @@ fn age_max(caller: &Caller) -> Duration {
 async fn serve_connection(
     stream: Box<TlsStream<TcpStream>>,
     caller: Caller,
+    builder: fn() -> http2::Builder<TokioExecutor>,
     shared: &Shared,
     retired: impl Future<Output = &'static str>,
 ) {
     let remote = caller.remote;
     let speaks_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
-    let streams = caller.peer.as_ref().map_or(ANONYMOUS_STREAMS_MAX, |_| STREAMS_MAX);
     let (router, revocations) = (shared.router.clone(), shared.credentials.revocations().clone());
     let has_access_layer = shared.has_access_layer;
     let service = service_fn(move |mut request: Request<Incoming>| {
@@ -311,7 +318,7 @@ async fn serve_connection(
     });
     let stream = TokioIo::new(stream);
     if speaks_http2 {
-        let connection = pin!(builder(streams).serve_connection(stream, service));
+        let connection = pin!(builder().serve_connection(stream, service));
         until_retired(remote, connection, http2::Connection::graceful_shutdown, retired).await;
     } else {
         let connection = pin!(builder_http1().serve_connection(stream, service));
@@ -356,6 +363,18 @@ fn builder(streams: u32) -> http2::Builder<TokioExecutor> {
         .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+    builder
+}
+
+/// Returns the builder for a follower's connection with relayed sessions. Resets are not limited, because they come from many agents
+/// and closing the connection would end the sessions of all others.
+fn relay_builder() -> http2::Builder<TokioExecutor> {
+    let mut builder = builder(STREAMS_MAX);
+    builder
+        .initial_stream_window_size(RELAY_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(RELAY_CONNECTION_WINDOW_BYTES)
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_local_error_reset_streams(None);
     builder
 }
 

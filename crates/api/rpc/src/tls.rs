@@ -23,7 +23,8 @@ use crate::CredentialsError;
 const VERSIONS: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 const ALPN_HTTP1: &[u8] = b"http/1.1";
-/// Offered by agents and never negotiated. It lets a server recognise an agent before the handshake.
+/// Offered by agents and by followers that relay their sessions, and never negotiated. It lets a server recognise them before the
+/// handshake.
 pub(crate) const ALPN_AGENT: &[u8] = b"gantry-agent";
 
 fn provider() -> Arc<CryptoProvider> {

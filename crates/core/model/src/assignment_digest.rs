@@ -49,16 +49,16 @@ impl AssignmentDigest {
         matching_buckets
     }
 
-    /// Encodes the digest for the wire.
+    /// Returns the checksum of each bucket.
     #[must_use]
-    pub fn to_bytes(&self) -> Vec<u8> {
-        self.0.iter().flat_map(|sum| sum.to_le_bytes()).collect()
+    pub fn to_words(&self) -> Vec<u64> {
+        self.0.to_vec()
     }
 
-    /// Decodes a digest. Returns `None` if the number of buckets is wrong.
+    /// Returns the digest with these checksums, or `None` if the number of buckets is wrong.
     #[must_use]
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        decode_words(bytes).map(|sums| Self(Box::new(sums)))
+    pub fn from_words(words: &[u64]) -> Option<Self> {
+        words.try_into().ok().map(|sums| Self(Box::new(sums)))
     }
 }
 
@@ -82,29 +82,20 @@ impl BucketMask {
         self.0.iter().all(|word| *word == 0)
     }
 
-    /// Encodes the set for the wire; an empty set encodes to no bytes.
+    /// Returns a bit for each bucket, or no words for an empty set.
     #[must_use]
-    pub fn to_bytes(&self) -> Vec<u8> {
-        if self.is_empty() {
-            return Vec::new();
-        }
-        self.0.iter().flat_map(|word| word.to_le_bytes()).collect()
+    pub fn to_words(&self) -> Vec<u64> {
+        if self.is_empty() { Vec::new() } else { self.0.to_vec() }
     }
 
-    /// Decodes a set. Returns `None` if the number of buckets is wrong.
+    /// Returns the set with these bits, or `None` if the number of buckets is wrong.
     #[must_use]
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        if bytes.is_empty() {
+    pub fn from_words(words: &[u64]) -> Option<Self> {
+        if words.is_empty() {
             return Some(Self::default());
         }
-        decode_words(bytes).map(Self)
+        words.try_into().ok().map(Self)
     }
-}
-
-fn decode_words<const COUNT: usize>(bytes: &[u8]) -> Option<[u64; COUNT]> {
-    let (words, rest) = bytes.as_chunks::<8>();
-    let words: &[_; COUNT] = words.try_into().ok().filter(|_| rest.is_empty())?;
-    Some(words.map(u64::from_le_bytes))
 }
 
 /// Returns an assignment's bucket and its term in the checksum. If a server and an agent of different versions disagree
@@ -149,21 +140,21 @@ mod tests {
     fn encodings_round_trip_and_truncated_input_is_rejected() {
         let mut digest = AssignmentDigest::default();
         digest.add(&AssignmentKey::Replica(ReplicaId(u64::MAX)), 1);
-        let bytes = digest.to_bytes();
-        assert_eq!(AssignmentDigest::from_bytes(&bytes).as_ref(), Some(&digest));
+        let words = digest.to_words();
+        assert_eq!(AssignmentDigest::from_words(&words).as_ref(), Some(&digest));
         assert!(
-            [&bytes[1..], &[]]
-                .map(AssignmentDigest::from_bytes)
+            [&words[1..], &[]]
+                .map(AssignmentDigest::from_words)
                 .iter()
                 .all(Option::is_none)
         );
         let matching_buckets = digest.matching_buckets(&AssignmentDigest::default());
         assert_eq!(
-            BucketMask::from_bytes(&matching_buckets.to_bytes()),
+            BucketMask::from_words(&matching_buckets.to_words()),
             Some(matching_buckets)
         );
-        assert_eq!(BucketMask::from_bytes(&[]), Some(BucketMask::default()));
-        assert_eq!(BucketMask::from_bytes(&[1; 31]), None);
+        assert_eq!(BucketMask::from_words(&[]), Some(BucketMask::default()));
+        assert_eq!(BucketMask::from_words(&[1; 31]), None);
     }
 
     proptest! {

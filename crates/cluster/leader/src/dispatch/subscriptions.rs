@@ -71,6 +71,19 @@ impl Subscriptions {
         subscriptions
     }
 
+    /// Builds the assignments of services in advance, for as long as `has_time` returns true.
+    pub fn fill_cache(&mut self, has_time: impl Fn() -> bool) {
+        for service in self.state.services().take_while(|_| has_time()) {
+            self.shared.assignment(&self.state, &AssignmentKey::Service(service.id));
+        }
+    }
+
+    /// Returns whether the node is subscribed.
+    #[must_use]
+    pub fn is_open(&self, node: NodeId) -> bool {
+        self.sessions.contains_key(&node)
+    }
+
     /// Returns the state from which the next deltas are computed.
     #[must_use]
     pub const fn state(&self) -> &State {

@@ -1,0 +1,69 @@
+//! Validates an agent's hello, which opens a session and is repeated whenever the node's facts change.
+
+use std::net::SocketAddr;
+
+use gantry_leader::NodeInfo;
+use gantry_model::limits::IDENTIFIER_BYTES_MAX;
+use gantry_model::object::NodeFacts;
+use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_proto::internal::Hello;
+
+/// Decodes the node information in a hello.
+pub(super) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiError> {
+    let facts = hello
+        .facts
+        .ok_or_else(|| ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), "has no facts"))?;
+    if hello.name.len().max(hello.address.len()) > IDENTIFIER_BYTES_MAX {
+        let reason = format!("name and address must not exceed {IDENTIFIER_BYTES_MAX} bytes");
+        return Err(ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), reason));
+    }
+    if hello.address.parse::<SocketAddr>().is_err() {
+        let reason = format!("invalid address '{}': expected IP:PORT", hello.address.escape_debug());
+        let problem = ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), reason);
+        return Err(problem.hint("correct the agent's --advertise"));
+    }
+    let facts: NodeFacts = gantry_proto::decode(&facts, "node_facts")?;
+    facts
+        .validate()
+        .map_err(|violations| violations.into_error("node facts"))?;
+    Ok(NodeInfo {
+        id,
+        name: hello.name,
+        address: hello.address,
+        facts,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hello_with_a_malformed_address_is_rejected() {
+        let is_rejected = |address: &str| {
+            let hello = Hello {
+                name: "alpha".to_string(),
+                address: address.to_string(),
+                facts: Some(gantry_proto::encode(
+                    gantry_proto::kind::NODE_FACTS,
+                    &NodeFacts::default(),
+                )),
+                ..Hello::default()
+            };
+            parse_node_info(NodeId(1), hello).is_err_and(|problem| problem.to_string().contains("expected IP:PORT"))
+        };
+        for address in [
+            "",
+            "192.0.2.1",
+            "192.0.2.1:",
+            "192.0.2.1:x",
+            "[192.0.2.1]:7601",
+            "alpha:7601",
+        ] {
+            assert!(is_rejected(address), "{address}");
+        }
+        for address in ["192.0.2.1:7601", "[2001:db8::1]:7601"] {
+            assert!(!is_rejected(address), "{address}");
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Opens a session: the leader admits the node, and a follower relays or redirects its agent.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gantry_leader::NodeInfo;
+use gantry_model::assignment_digest::AssignmentDigest;
+use gantry_model::object::Role;
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
+use gantry_proto::decode_frame;
+use gantry_proto::internal::{Hello, agent_message};
+use gantry_raft::Leader;
+use gantry_rpc::status::{Rejection, from_error, not_leader, revoked};
+use hyper::Response;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::hello::parse_node_info;
+use super::relay::{Accepted, Origin, RETRY_DELAY, Relay, may_relay};
+use super::stream::{Incoming, response};
+use super::task::{self, Admitted};
+use super::udp_heartbeat::UdpHeartbeats;
+use super::{origin, registration, report};
+use crate::context::Context;
+use crate::term_state::TermHandle;
+
+/// Maximum time that an agent's request waits for an election. Elections usually take one or two seconds, and agents time out after
+/// five.
+const ELECTION_MAX: DurationMs = DurationMs(3_000);
+
+/// What a server needs to open sessions.
+pub(super) struct SessionOpener {
+    pub context: Arc<Context>,
+    pub udp_heartbeats: Arc<UdpHeartbeats>,
+    pub relay: Relay,
+}
+
+/// How a follower treats a request.
+enum FollowerPolicy<'a> {
+    /// Relays the hello, which is given as a gRPC frame.
+    Relay(Origin, &'a Bytes),
+    /// Names the leader, unless it is one of these servers, which the agent could not reach.
+    Redirect(&'a [String]),
+}
+
+/// Where a session is served.
+enum Destination {
+    Local(Arc<TermHandle>),
+    /// By the leader of this Raft term.
+    Relayed(u64, Box<Accepted>),
+}
+
+impl SessionOpener {
+    /// Opens a session. `unreachable` lists the servers that the agent could not reach.
+    pub async fn open(&self, origin: Origin, unreachable: &[String], body: Body) -> Result<Response<Body>, Status> {
+        let mut incoming = Incoming::new(body);
+        let first = read_hello(origin.node, &mut incoming).await;
+        let (frame, hello) = first.map_err(|problem| from_error(&problem))?;
+        // A digest of another size, for example from another version, is treated as absent.
+        let (digest, revocations_seen) = (AssignmentDigest::from_words(&hello.digest), hello.revocations_seen);
+        let node_info = parse_node_info(origin.node, hello);
+        let is_relayable = |node_info: &NodeInfo| may_relay(&self.context.raft.state(), &node_info.facts);
+        let policy = match !origin.is_relayed && node_info.as_ref().is_ok_and(is_relayable) {
+            true => FollowerPolicy::Relay(origin, &frame),
+            false => FollowerPolicy::Redirect(unreachable),
+        };
+        let term = match self.find_leader(&policy).await? {
+            Destination::Local(term) => term,
+            Destination::Relayed(term, accepted) => return Ok(accepted.forward(&self.context, term, incoming)),
+        };
+        let admitted = Admitted {
+            node_info: self.admit(&term, origin, node_info).await?,
+            term,
+            origin,
+            digest,
+            revocations_seen,
+        };
+        let messages = task::spawn(self.context.clone(), self.udp_heartbeats.clone(), admitted, incoming);
+        Ok(response(ReceiverStream::new(messages)))
+    }
+
+    /// Waits for a usable leader, which finds it sooner than retries by the agent would. This server may be the one that is cut off,
+    /// so it leaves the agent half of its lease to try another.
+    async fn find_leader(&self, policy: &FollowerPolicy<'_>) -> Result<Destination, Status> {
+        let context = &self.context;
+        let (mut started, mut leadership) = (context.term_started.subscribe(), context.raft.leadership());
+        let deadline = context.env.monotonic() + DurationMs(context.timing().lease.0 / 2).min(ELECTION_MAX);
+        loop {
+            if let Some(term) = context.term.load_full() {
+                return Ok(Destination::Local(term));
+            }
+            let now = leadership.borrow_and_update().clone();
+            let leader = now.leader.filter(|leader| leader.id != context.server);
+            let outcome = tokio::select! {
+                biased;
+                Ok(()) = started.changed() => None,
+                changed = leadership.changed() => changed.is_err().then(|| Err(not_leader(None))),
+                outcome = self.follow(policy, now.term, leader.as_ref(), deadline) => Some(outcome),
+            };
+            if let Some(outcome) = outcome {
+                return outcome;
+            }
+        }
+    }
+
+    /// Handles a request for as long as the leadership stays the same.
+    async fn follow(
+        &self,
+        policy: &FollowerPolicy<'_>,
+        term: u64,
+        leader: Option<&Leader>,
+        deadline: DurationMs,
+    ) -> Result<Destination, Status> {
+        loop {
+            match (policy, leader) {
+                (FollowerPolicy::Relay(origin, hello), Some(leader)) => {
+                    if let Some(accepted) = self
+                        .relay
+                        .open(&self.context, leader, *origin, Bytes::clone(hello))
+                        .await
+                    {
+                        return Ok(Destination::Relayed(term, Box::new(accepted)));
+                    }
+                }
+                (FollowerPolicy::Redirect(unreachable), Some(leader)) if !unreachable.contains(&leader.address) => {
+                    break;
+                }
+                (FollowerPolicy::Relay(..) | FollowerPolicy::Redirect(_), _) => {}
+            }
+            if self.context.env.monotonic() >= deadline {
+                break;
+            }
+            tokio::time::sleep(RETRY_DELAY.to_std()).await;
+        }
+        // An agent that may be relayed tries the other followers first, since it may have no route to the leader.
+        let named = leader.filter(|_| matches!(policy, FollowerPolicy::Redirect(_)));
+        Err(not_leader(named.map(|leader| leader.address.as_str())))
+    }
+
+    /// Checks that the machine may use the node's identity, and registers the node.
+    async fn admit(
+        &self,
+        term: &TermHandle,
+        Origin { node, source, .. }: Origin,
+        node_info: Result<NodeInfo, ApiError>,
+    ) -> Result<NodeInfo, Status> {
+        let context = &self.context;
+        // The revocation list of a relaying follower may lag.
+        if context.channels.revocations().contains(&node.to_string()) {
+            return Err(Rejection::Revoked.status(&revoked(Role::Agent, &node.to_string())));
+        }
+        term.session_lag.watch(&context.env);
+        let node_info = node_info.map_err(|problem| {
+            let events = report::quarantine(&context.raft.state(), node, std::slice::from_ref(&problem));
+            // If the queue is full, the agent's next attempt records it.
+            drop(term.reports.try_send(events));
+            from_error(&problem)
+        })?;
+        let peer = format!("node {}", node_info.name);
+        let compatible = context
+            .raft
+            .versions()
+            .check_peer(peer, node_info.facts.cluster_versions);
+        compatible.map_err(|problem| from_error(&problem))?;
+        origin::check_unique(context, term, &node_info, source).await?;
+        let registered = registration::register(context, term, &node_info, source).await;
+        let revision = registered.map_err(|problem| from_error(&problem))?;
+        match term.wait_for_revision(revision).await {
+            true => Ok(node_info),
+            false => Err(not_leader(None)),
+        }
+    }
+}
+
+/// Returns the first message of a session, both as it was received and decoded.
+async fn read_hello(node: NodeId, incoming: &mut Incoming) -> Result<(Bytes, Hello), ApiError> {
+    if let Some(frame) = incoming.next_frame().await?
+        && let Some(agent_message::Message::Hello(hello)) = decode_frame(&frame)?.message
+    {
+        return Ok((frame, hello));
+    }
+    let object = format!("session of node {node}");
+    Err(ApiError::new(
+        ErrorCode::Invalid,
+        object,
+        "must start with a hello message",
+    ))
+}

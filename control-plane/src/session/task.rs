@@ -1,0 +1,452 @@
+//! The leader's task for one session, whether it is direct or relayed.
+//!
+//! The task owns its node's assignment set. It sends the complete set first, and then a delta whenever the term has pending changes for
+//! the node. It passes reports to the controller and acknowledgements to the term. A session ends when its stream closes, the term
+//! ends, or the node opens a newer session.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gantry_env::FreshIds;
+use gantry_leader::dispatch::AssignmentDelta;
+use gantry_leader::{NodeInfo, SessionUpdate};
+use gantry_model::assignment_digest::AssignmentDigest;
+use gantry_model::object::{RevocationList, Role};
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, SessionId};
+use gantry_proto::internal;
+use gantry_proto::internal::{
+    AgentMessage, Assignments, Renewed, ServerMessage, Welcome, agent_message, server_message,
+};
+use gantry_rpc::status::revoked;
+use tokio::sync::{mpsc, watch};
+
+use super::hello::parse_node_info;
+use super::relay::{Origin, may_relay};
+use super::stream::Incoming;
+use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
+use super::{registration, report};
+use crate::context::{Context, Timing};
+use crate::node_images;
+use crate::term_state::{Permit, Priority, SessionNotifier, TermHandle, Waiter};
+
+/// Maximum number of queued messages per agent. When the queue is full, the session task blocks and changes coalesce.
+const OUTGOING_MAX: usize = 16;
+
+/// Debounce delay per open session, in microseconds. After an update, changes on other nodes are batched for this long.
+/// A replica that becomes ready affects all nodes that route to it and each update costs 0.1 ms, so this limits updates
+/// to a quarter of a core.
+const DEBOUNCE_US_PER_SESSION: u64 = 400;
+
+/// Upper bound of the debounce delay, regardless of the number of sessions.
+const DEBOUNCE_MAX: DurationMs = DurationMs(1_000);
+
+/// Time per node over which agents spread their deferred work after a failover: a handshake and the statuses of all replicas.
+const SPREAD_MS_PER_NODE: u64 = 3;
+
+/// Up to this many nodes, nothing needs to be deferred.
+const SPREAD_NODES_MIN: usize = 100;
+
+fn debounce(sessions: usize) -> DurationMs {
+    DurationMs(sessions as u64 * DEBOUNCE_US_PER_SESSION / 1000).min(DEBOUNCE_MAX)
+}
+
+/// Returns the end of the debounce period after an update sent at `now`. Until then the node receives only changes to
+/// its own replicas. There is no debounce after an idle period of the same length, because a replica's placement and
+/// readiness are only milliseconds apart.
+fn debounce_until(before: DurationMs, now: DurationMs, debounce: DurationMs) -> DurationMs {
+    if before + debounce <= now { now } else { now + debounce }
+}
+
+/// A registered node that is about to get a session.
+pub(super) struct Admitted {
+    pub term: Arc<TermHandle>,
+    pub origin: Origin,
+    pub node_info: NodeInfo,
+    /// The digest of the assignments that the node already has.
+    pub digest: Option<AssignmentDigest>,
+    pub revocations_seen: u64,
+}
+
+/// Starts a session and returns its messages for the agent.
+pub(super) fn spawn(
+    context: Arc<Context>,
+    udp_heartbeats: Arc<UdpHeartbeats>,
+    admitted: Admitted,
+    incoming: Incoming,
+) -> mpsc::Receiver<Bytes> {
+    let (term, origin) = (admitted.term, admitted.origin);
+    let (node, id) = (origin.node, context.env.session_id());
+    let (outgoing, receiver) = mpsc::channel(OUTGOING_MAX);
+    let deadline = context.env.monotonic() + context.timing().lease;
+    term.sources().insert(node, origin.source);
+    let mut session = gantry_leader::Session::open(node, id, deadline, &mut term.leases(), &mut term.acks()).awaiting();
+    session.set_digest(admitted.digest);
+    let task = SessionTask {
+        may_relay: may_relay(&context.raft.state(), &admitted.node_info.facts),
+        context,
+        udp_heartbeats,
+        term,
+        node,
+        id,
+        session,
+        outgoing,
+        last_heartbeat_ms: 0,
+        udp_heartbeat: None,
+        debounce_until: DurationMs::ZERO,
+        due: PendingUpdate::Complete,
+        inventory: None,
+        origin,
+        revocations_seen: admitted.revocations_seen,
+    };
+    tokio::spawn(task.run(incoming, admitted.node_info.name));
+    receiver
+}
+
+/// The task of an open session.
+struct SessionTask {
+    context: Arc<Context>,
+    udp_heartbeats: Arc<UdpHeartbeats>,
+    term: Arc<TermHandle>,
+    node: NodeId,
+    id: SessionId,
+    session: gantry_leader::Session,
+    outgoing: mpsc::Sender<Bytes>,
+    /// Send time of the latest heartbeat, on the node's clock.
+    last_heartbeat_ms: u64,
+    /// Set if the node may send UDP heartbeats.
+    udp_heartbeat: Option<Arc<HeartbeatSource>>,
+    /// End of the debounce period, on the monotonic clock. Until then only changes to the node's own replicas are sent.
+    debounce_until: DurationMs,
+    /// The update that is due.
+    due: PendingUpdate,
+    /// The last inventory of this session.
+    inventory: Option<report::ReportedImages>,
+    origin: Origin,
+    /// Whether the agent may resume through a follower.
+    may_relay: bool,
+    /// The revision of the agent's revocation list.
+    revocations_seen: u64,
+}
+
+/// The kind of update to send once the session has a send permit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum PendingUpdate {
+    #[default]
+    Nothing,
+    Delta,
+    Complete,
+}
+
+/// An event that wakes the session loop.
+enum Wake {
+    Agent(Result<Option<AgentMessage>, ApiError>),
+    Pending(Priority),
+    Permit(Permit),
+    /// UDP heartbeats started or stopped arriving.
+    UdpHeartbeat,
+    Revocations,
+    TermEnded,
+}
+
+impl SessionTask {
+    async fn run(mut self, mut incoming: Incoming, name: String) {
+        tracing::info!(node = %name, session = %self.id, relayed = self.origin.is_relayed, "session opened");
+        let reason = match self.serve(&mut incoming).await {
+            Ok(()) => "closed by the agent".to_string(),
+            Err(problem) => problem.to_string(),
+        };
+        self.session.close(&mut self.term.leases(), &mut self.term.acks());
+        tracing::info!(node = %name, session = %self.id, reason, "session ended");
+    }
+
+    async fn serve(&mut self, incoming: &mut Incoming) -> Result<(), ApiError> {
+        let notifier = self.term.subscribe(self.node, &self.session)?;
+        let ended = self.event_loop(incoming, &notifier).await;
+        if let Some(udp_heartbeat) = self.udp_heartbeat.take() {
+            self.udp_heartbeats.unregister(&udp_heartbeat);
+        }
+        self.term.subscribers().unsubscribe(self.node, &notifier);
+        ended
+    }
+
+    async fn event_loop(&mut self, incoming: &mut Incoming, notifier: &SessionNotifier) -> Result<(), ApiError> {
+        self.send_welcome().await?;
+        let mut revocations = self.context.channels.revocations().subscribe();
+        self.send_revocations(&mut revocations).await?;
+        let (mut waiter, mut priority) = (Waiter::default(), Priority::Low);
+        loop {
+            if self.due > PendingUpdate::Nothing {
+                waiter.enqueue(&self.term.send_limiter, priority);
+            }
+            match self.select(incoming, notifier, &mut waiter, &mut revocations).await {
+                Wake::Agent(Ok(None)) => return Ok(()),
+                Wake::Agent(Err(problem)) => return Err(problem),
+                Wake::Agent(Ok(Some(message))) => waiter.run_without_permit(self.handle_message(message)).await?,
+                Wake::Pending(new_priority) => {
+                    (self.due, priority) = (self.due.max(PendingUpdate::Delta), priority.max(new_priority))
+                }
+                Wake::Permit(permit) => {
+                    priority = Priority::Low;
+                    self.send_update(permit).await?;
+                }
+                Wake::UdpHeartbeat => {
+                    let receiving = self
+                        .udp_heartbeat
+                        .as_ref()
+                        .is_some_and(|udp_heartbeat| udp_heartbeat.is_active());
+                    tracing::info!(node = %self.node, session = %self.id, receiving, "UDP heartbeat status changed");
+                    waiter
+                        .run_without_permit(self.send(server_message::Message::UdpHeartbeatStatus(
+                            internal::UdpHeartbeatStatus { receiving },
+                        )))
+                        .await?;
+                }
+                Wake::Revocations => {
+                    waiter
+                        .run_without_permit(self.send_revocations(&mut revocations))
+                        .await?
+                }
+                Wake::TermEnded => {
+                    return Err(ApiError::new(
+                        ErrorCode::Unavailable,
+                        "session",
+                        "this server is no longer the leader",
+                    ));
+                }
+            }
+            self.session.check_current(&self.term.leases())?;
+        }
+    }
+
+    async fn select(
+        &self,
+        incoming: &mut Incoming,
+        notifier: &SessionNotifier,
+        waiter: &mut Waiter,
+        revocations: &mut watch::Receiver<RevocationList>,
+    ) -> Wake {
+        let debounce = self.debounce_until.saturating_sub(self.context.env.monotonic());
+        let pending = async {
+            if debounce > DurationMs::ZERO {
+                tokio::time::sleep(debounce.to_std()).await;
+            }
+            // `Notify` stores a notification that arrived during the sleep.
+            notifier.batched.notified().await;
+        };
+        let udp_heartbeat = async {
+            match &self.udp_heartbeat {
+                Some(udp_heartbeat) => udp_heartbeat.changed.notified().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = self.term.ended.cancelled() => Wake::TermEnded,
+            message = incoming.next() => Wake::Agent(message),
+            permit = waiter.acquire() => Wake::Permit(permit),
+            () = notifier.urgent.notified() => Wake::Pending(Priority::High),
+            () = pending => Wake::Pending(Priority::Low),
+            () = udp_heartbeat => Wake::UdpHeartbeat,
+            Ok(()) = revocations.changed() => Wake::Revocations,
+        }
+    }
+
+    async fn send(&self, message: server_message::Message) -> Result<(), ApiError> {
+        let sent = self
+            .outgoing
+            .send(gantry_proto::encode_frames(ServerMessage { message: Some(message) }))
+            .await;
+        sent.map_err(|_| ApiError::new(ErrorCode::Unavailable, "session", "connection closed"))
+    }
+
+    async fn send_welcome(&mut self) -> Result<(), ApiError> {
+        let admitted = self.udp_heartbeats.register(&self.context, self.node, self.id);
+        let (udp_heartbeat, offer) = admitted.unzip();
+        self.udp_heartbeat = udp_heartbeat;
+        let members = self.context.raft.members();
+        let timing = self.context.timing();
+        let servers = members.servers.iter().map(|server| server.address.clone()).collect();
+        let leader = members.get(self.context.server).map(|own| own.address.clone());
+        let followers = members.voters().chain(members.learners());
+        let relays = followers.filter(|server| self.may_relay && server.id != self.context.server);
+        let relays = relays.map(|server| server.address.clone()).collect();
+        let nodes = self.term.leases().node_count().saturating_sub(SPREAD_NODES_MIN);
+        self.send(server_message::Message::Welcome(Welcome {
+            session: self.id.to_string(),
+            heartbeat_ms: timing.heartbeat.0,
+            lease_ms: timing.lease.0,
+            servers,
+            udp_heartbeat: offer,
+            leader: leader.unwrap_or_default(),
+            is_relayed: self.origin.is_relayed,
+            relays,
+            spread_ms: nodes as u64 * SPREAD_MS_PER_NODE,
+        }))
+        .await
+    }
+
+    /// Sends the revocations that the agent lacks. Fails, and so ends the session, if the node itself is revoked.
+    async fn send_revocations(&mut self, list: &mut watch::Receiver<RevocationList>) -> Result<(), ApiError> {
+        let Some(update) = list.borrow_and_update().since(self.revocations_seen) else {
+            return Ok(());
+        };
+        let id = self.node.to_string();
+        if update.contains(&id) {
+            return Err(revoked(Role::Agent, &id));
+        }
+        self.revocations_seen = update.revision;
+        let document = gantry_proto::encode(gantry_proto::kind::REVOCATIONS, &update);
+        self.send(server_message::Message::Revocations(document)).await
+    }
+
+    async fn send_delta(&self, delta: &AssignmentDelta) -> Result<(), ApiError> {
+        let assignments = Assignments {
+            acked_ms: self.lease_start_ms(),
+            ..self.term.encoding_cache.assignments(delta)
+        };
+        self.send(server_message::Message::Assignments(assignments)).await
+    }
+
+    async fn send_update(&mut self, permit: Permit) -> Result<(), ApiError> {
+        let due = std::mem::take(&mut self.due);
+        let (update, quiet, failures) = {
+            let mut routed = self.term.subscribers();
+            let (leases, acks) = (self.term.leases(), || self.term.acks());
+            let update = match due {
+                PendingUpdate::Complete => self.session.begin(leases, &mut routed.subscriptions, acks)?,
+                PendingUpdate::Delta | PendingUpdate::Nothing => {
+                    self.session.refresh(leases, &mut routed.subscriptions, acks)?
+                }
+            };
+            (
+                update,
+                debounce(routed.subscriptions.sessions()),
+                routed.subscriptions.take_failures(),
+            )
+        };
+        permit.release();
+        self.report(failures).await?;
+        match update {
+            SessionUpdate::Delta(delta) => {
+                self.debounce_until = debounce_until(self.debounce_until, self.context.env.monotonic(), quiet);
+                self.send_delta(&delta).await
+            }
+            SessionUpdate::UpToDate => {
+                self.term.acknowledged.notify_one();
+                Ok(())
+            }
+            SessionUpdate::Quarantined => Ok(()),
+        }
+    }
+
+    async fn handle_message(&mut self, message: AgentMessage) -> Result<(), ApiError> {
+        let state = self.context.raft.shared_state();
+        let deadline = self.context.env.monotonic() + Timing::of(&state).lease;
+        self.session.renew_lease(&state, deadline, &mut self.term.leases())?;
+        match message.message {
+            Some(agent_message::Message::Heartbeat(heartbeat)) => {
+                self.last_heartbeat_ms = heartbeat.sent_ms;
+                if !heartbeat.renew {
+                    return Ok(());
+                }
+                let acked_ms = self.lease_start_ms();
+                self.send(server_message::Message::Renewed(Renewed { acked_ms })).await
+            }
+            None => Ok(()),
+            Some(agent_message::Message::Hello(hello)) => {
+                self.session.check_current(&self.term.leases())?;
+                let node_info = match parse_node_info(self.node, hello) {
+                    Ok(node_info) => node_info,
+                    // The node keeps its replicas and its earlier facts.
+                    Err(problem) => return self.report(report::quarantine(&state, self.node, &[problem])).await,
+                };
+                // Boxed because this future is large and rarely needed, and there is one session per node.
+                Box::pin(registration::register(
+                    &self.context,
+                    &self.term,
+                    &node_info,
+                    self.origin.source,
+                ))
+                .await
+                .map(drop)
+            }
+            Some(agent_message::Message::Statuses(statuses)) => {
+                let ops = report::statuses(&state, self.node, &statuses);
+                self.report(ops).await
+            }
+            Some(agent_message::Message::MetricsReport(measured)) => {
+                self.term.report_metrics(report::measured(&state, self.node, &measured));
+                Ok(())
+            }
+            Some(agent_message::Message::Inventory(inventory)) => {
+                if let Err(problem) = node_images::check_count(&inventory.images) {
+                    return self.report(report::quarantine(&state, self.node, &[problem])).await;
+                }
+                let ops = report::inventory(&state, self.node, self.inventory.as_ref(), &inventory);
+                self.inventory = Some(report::next_baseline(
+                    &state,
+                    self.node,
+                    self.inventory.as_ref(),
+                    &inventory,
+                ));
+                self.report(ops).await
+            }
+            Some(agent_message::Message::Applied(applied)) => {
+                if applied.resync {
+                    self.due = PendingUpdate::Complete;
+                    return Ok(());
+                }
+                if self.session.applied(applied.set, &mut self.term.acks()) {
+                    self.term.acknowledged.notify_one();
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the heartbeat from which the node may count its lease, or 0 while this server has no quorum, because
+    /// another server may already be the leader with different leases.
+    fn lease_start_ms(&self) -> u64 {
+        let is_leader = self.context.raft.leadership().borrow().is_leader;
+        let udp_ms = self
+            .udp_heartbeat
+            .as_ref()
+            .map_or(0, |udp_heartbeat| udp_heartbeat.renewed_ms());
+        if is_leader {
+            self.last_heartbeat_ms.max(udp_ms)
+        } else {
+            0
+        }
+    }
+
+    async fn report(&self, ops: Vec<gantry_state::Op>) -> Result<(), ApiError> {
+        if ops.is_empty() {
+            return Ok(());
+        }
+        let sent = self.term.reports.send(ops).await;
+        sent.map_err(|_| ApiError::new(ErrorCode::Unavailable, "session", "this server is no longer the leader"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn debounce_scales_with_sessions_and_is_capped() {
+        assert_eq!([1, 2].map(debounce), [DurationMs::ZERO; 2]);
+        assert_eq!(debounce(500), DurationMs(200));
+        assert_eq!(debounce(100_000), DEBOUNCE_MAX);
+    }
+
+    #[test]
+    fn first_two_changes_after_idle_period_are_not_debounced() {
+        let (mut until, debounce) = (DurationMs::ZERO, DurationMs(40));
+        let mut send_update = |now| {
+            until = debounce_until(until, DurationMs(now), debounce);
+            until.0
+        };
+        assert_eq!((send_update(100), send_update(103)), (100, 143));
+        assert_eq!((send_update(143), send_update(183)), (183, 223), "a burst is batched");
+        assert_eq!(send_update(263), 263);
+    }
+}

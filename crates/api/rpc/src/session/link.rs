@@ -1,0 +1,265 @@
+//! The streams of one open session, its heartbeats, and the detection of a server that no longer responds.
+
+use std::time::Duration;
+
+use gantry_env::{Env, System};
+use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_proto::Reassembler;
+use gantry_proto::internal::session_client::SessionClient;
+use gantry_proto::internal::{AgentMessage, Heartbeat, Hello, ServerMessage, Welcome, agent_message, server_message};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Status, Streaming};
+
+use super::standby::Standby;
+use crate::udp_heartbeat::UdpHeartbeat;
+use crate::{Remote, ServerPool, WithLimits, status};
+
+/// Capacity of the queue of messages to the leader. A full queue means that the leader is not reading, and ends the session.
+const OUTGOING_MAX: usize = 64;
+
+/// Timeout for opening a session, including the welcome message.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Minimum heartbeat interval, whatever the leader requests.
+const HEARTBEAT_MIN: DurationMs = DurationMs(50);
+
+/// A server that is still the leader responds to a heartbeat within this time, even when busy.
+const PROBE_TIMEOUT: DurationMs = DurationMs(2_000);
+
+/// Why an open session ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LossReason {
+    /// The connection broke, usually because the server is down.
+    Broken,
+    /// No leader responded to a heartbeat in time.
+    Unresponsive,
+    /// One side closed the session.
+    Closed,
+    /// The session is relayed, and the leader is now reachable directly.
+    Rerouted,
+}
+
+/// The end of an open session.
+#[derive(Debug)]
+pub struct SessionLoss {
+    /// Determines which server is tried next.
+    pub reason: LossReason,
+    /// The description for the log.
+    pub problem: ApiError,
+}
+
+/// An invalid message closes the session.
+impl From<ApiError> for SessionLoss {
+    fn from(problem: ApiError) -> Self {
+        Self {
+            reason: LossReason::Closed,
+            problem,
+        }
+    }
+}
+
+/// The state of the check that the session still reaches a leader with a quorum. Times are monotonic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Probe {
+    /// The leader last responded at this time.
+    Answered(DurationMs),
+    /// The next heartbeat requests a response.
+    Requested,
+    /// Without a response, the session ends at this time.
+    Sent(DurationMs),
+}
+
+/// An open session.
+#[derive(Debug)]
+pub struct SessionLink {
+    pub(super) address: String,
+    pub(super) welcome: Welcome,
+    pub(super) opened_at: DurationMs,
+    outgoing: mpsc::Sender<AgentMessage>,
+    incoming: Streaming<ServerMessage>,
+    parts: Reassembler,
+    /// Set if heartbeats may be sent over UDP. They always go to the leader itself.
+    udp_heartbeat: Option<UdpHeartbeat>,
+    probe: Probe,
+    standby: Standby,
+}
+
+impl SessionLink {
+    /// Sends the hello and waits for the welcome.
+    pub(super) async fn open(
+        servers: &ServerPool,
+        address: &str,
+        unreachable: &[String],
+        hello: Hello,
+    ) -> Result<Self, Status> {
+        let (outgoing, messages) = mpsc::channel(OUTGOING_MAX);
+        let message = Some(agent_message::Message::Hello(hello));
+        let queued = outgoing.try_send(AgentMessage { message });
+        queued.map_err(|_| Status::internal("a new channel has capacity"))?;
+        let mut client = SessionClient::new(servers.channel(address)).with_limits();
+        let opening = async {
+            let mut request = Request::new(ReceiverStream::new(messages));
+            status::set_unreachable_servers(&mut request, unreachable);
+            let mut incoming = client.open(request).await?.into_inner();
+            match incoming.message().await?.and_then(|first| first.message) {
+                Some(server_message::Message::Welcome(welcome)) => Ok((incoming, welcome)),
+                Some(_) | None => Err(Status::unavailable("the session closed before the welcome message")),
+            }
+        };
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
+        let (incoming, welcome) =
+            opened.unwrap_or_else(|_| Err(Status::unavailable("timed out waiting for the welcome message")))?;
+        let leader = if welcome.is_relayed {
+            welcome.leader.as_str()
+        } else {
+            address
+        };
+        let udp_heartbeat = UdpHeartbeat::open(leader, welcome.udp_heartbeat.as_ref()).await;
+        let opened_at = System.monotonic();
+        Ok(Self {
+            address: address.to_string(),
+            standby: Standby::start(servers, address, &welcome),
+            welcome,
+            opened_at,
+            outgoing,
+            incoming,
+            parts: Reassembler::default(),
+            udp_heartbeat,
+            probe: Probe::Answered(opened_at),
+        })
+    }
+
+    /// Returns the leader's first message.
+    #[must_use]
+    pub const fn welcome(&self) -> &Welcome {
+        &self.welcome
+    }
+
+    /// Returns how often [`Self::heartbeat`] must be called.
+    #[must_use]
+    pub fn heartbeat_interval(&self) -> DurationMs {
+        DurationMs(self.welcome.heartbeat_ms).max(HEARTBEAT_MIN)
+    }
+
+    /// Returns a random delay for resending the statuses that were sent in earlier sessions. It is zero in a small cluster.
+    #[must_use]
+    pub fn resend_delay(&self) -> DurationMs {
+        DurationMs(System.random_below(self.welcome.spread_ms.saturating_add(1)))
+    }
+
+    /// Returns the server to which a connection is ready for the next session.
+    #[must_use]
+    pub fn standby(&self) -> Option<String> {
+        self.standby.server()
+    }
+
+    /// Queues a message.
+    ///
+    /// # Errors
+    /// Fails if the stream is closed or the server is not reading.
+    pub fn send(&self, message: agent_message::Message) -> Result<(), SessionLoss> {
+        let message = AgentMessage { message: Some(message) };
+        self.outgoing.try_send(message).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => self.loss(LossReason::Closed, "the server is not reading"),
+            mpsc::error::TrySendError::Closed(_) => self.loss(LossReason::Broken, "the connection closed"),
+        })
+    }
+
+    /// Makes the next heartbeat check that the session still reaches the leader.
+    pub fn request_probe(&mut self) {
+        if matches!(self.probe, Probe::Answered(_)) {
+            self.probe = Probe::Requested;
+        }
+    }
+
+    /// Sends a heartbeat, over UDP if that suffices.
+    ///
+    /// # Errors
+    /// As [`Self::send`].
+    pub fn heartbeat(&mut self, Heartbeat { sent_ms, renew }: Heartbeat) -> Result<(), SessionLoss> {
+        let sent_udp = self.udp_heartbeat.as_ref().is_some_and(|udp| udp.send(sent_ms));
+        // UDP heartbeats get no response, so renewals go over the stream.
+        let needs_stream = renew || !sent_udp;
+        let (now, lease) = (System.monotonic(), DurationMs(self.welcome.lease_ms));
+        // The kernel detects neither a follower that hangs nor one that has lost the leader. That is urgent only if the lease
+        // depends on the stream.
+        let interval = match needs_stream {
+            true => DurationMs(self.heartbeat_interval().0 / 2),
+            false => lease,
+        };
+        let timeout = match self.probe {
+            Probe::Requested => Some(PROBE_TIMEOUT),
+            Probe::Answered(at) if self.welcome.is_relayed && now >= at + interval => {
+                Some(DurationMs(lease.0 / 3).min(PROBE_TIMEOUT))
+            }
+            Probe::Answered(_) | Probe::Sent(_) => None,
+        };
+        if let Some(timeout) = timeout {
+            self.probe = Probe::Sent(now + timeout);
+        } else if !needs_stream {
+            return Ok(());
+        }
+        let renew = renew || matches!(self.probe, Probe::Sent(_));
+        self.send(agent_message::Message::Heartbeat(Heartbeat { sent_ms, renew }))
+    }
+
+    /// Returns the next message. Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails when the session has ended or should be replaced.
+    pub async fn receive(&mut self) -> Result<server_message::Message, SessionLoss> {
+        loop {
+            let received = self.next_part().await?;
+            // The content of a message from a newer server may be unknown.
+            let Some(message) = self.parts.join(received)?.and_then(|whole| whole.message) else {
+                continue;
+            };
+            match (&message, &mut self.udp_heartbeat) {
+                // A server that has lost its quorum reports 0.
+                (server_message::Message::Renewed(renewed), _)
+                    if renewed.acked_ms > 0 && matches!(self.probe, Probe::Sent(_)) =>
+                {
+                    self.probe = Probe::Answered(System.monotonic());
+                }
+                (server_message::Message::UdpHeartbeatStatus(status), Some(udp)) => udp.set_received(status.receiving),
+                _ => {}
+            }
+            return Ok(message);
+        }
+    }
+
+    async fn next_part(&mut self) -> Result<ServerMessage, SessionLoss> {
+        let probe = self.probe;
+        let probe_timeout = async move {
+            match probe {
+                Probe::Sent(until) => tokio::time::sleep(until.saturating_sub(System.monotonic()).to_std()).await,
+                Probe::Answered(_) | Probe::Requested => std::future::pending().await,
+            }
+        };
+        let (reason, description) = tokio::select! {
+            biased;
+            received = self.incoming.message() => match received {
+                Ok(Some(message)) => return Ok(message),
+                Ok(None) => (LossReason::Closed, "the server closed the session"),
+                Err(status) => {
+                    let problem = status::to_error(&status, &Remote::AnyServer.object(&self.address));
+                    return Err(SessionLoss { reason: LossReason::Broken, problem });
+                }
+            },
+            () = probe_timeout => (LossReason::Unresponsive, "no leader responded to a heartbeat"),
+            () = self.standby.connected(), if self.welcome.is_relayed => {
+                (LossReason::Rerouted, "the leader is reachable without a relay")
+            }
+        };
+        Err(self.loss(reason, description))
+    }
+
+    fn loss(&self, reason: LossReason, description: &str) -> SessionLoss {
+        let object = Remote::AnyServer.object(&self.address);
+        SessionLoss {
+            reason,
+            problem: ApiError::new(ErrorCode::Unavailable, object, description),
+        }
+    }
+}

@@ -3,7 +3,7 @@
 //! **Invariant:** each function reads the message as its handler does. In particular, `NAMESPACE/NAME` overrides the namespace field
 //! exactly where the handler looks the object up through `grpc::find`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gantry_auth::resource::{
@@ -18,8 +18,6 @@ use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, WILDCARD, image_names
 use gantry_model::{ApiError, ErrorCode, ImageReference, ServiceId};
 use gantry_proto::{api, kind};
 use prost::Message;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::identity::Identity;
 
@@ -146,32 +144,24 @@ pub fn watch_events(message: Bytes, _: &Identity) -> Derived {
     Ok(Requirement::new(WATCH, EVENTS, Scope::of(&request.namespace)))
 }
 
-/// The fields of an application that determine its permissions. Skipping the rest keeps a large apply from being decoded twice.
-#[derive(Deserialize)]
-struct ApplicationOutline {
-    namespace: String,
-    #[serde(default)]
-    configs: BTreeMap<String, IgnoredAny>,
-    #[serde(default)]
-    secrets: BTreeMap<String, IgnoredAny>,
+pub fn find_replicas(message: Bytes, _: &Identity) -> Derived {
+    let request: api::FindReplicasRequest = decode(message)?;
+    let (namespace, name) = qualify(&request.namespace, &request.name);
+    Ok(Requirement::new(GET, REPLICAS, Scope::of(namespace)).targeting(name))
 }
 
-fn application(document: &api::Document, prune: bool) -> Derived {
-    // Serde also reads a struct from an array, by position, and the outline's positions are not the application's.
-    if !document.json.trim_ascii_start().starts_with(b"{") {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "application",
-            "expected a JSON object",
-        ));
-    }
-    let outline: ApplicationOutline = gantry_proto::decode(document, kind::APPLICATION)?;
-    let scope = Scope::of(&outline.namespace);
+pub fn list_project_directories(message: Bytes, _: &Identity) -> Derived {
+    let request: api::ListProjectDirectoriesRequest = decode(message)?;
+    Ok(Requirement::new(LIST, SERVICES, Scope::of(&request.namespace)))
+}
+
+fn application(application: &api::Application, prune: bool) -> Requirement {
+    let scope = Scope::of(&application.namespace);
     let mut requirement = Requirement::default();
     for (resource, is_written) in [
         (SERVICES, true),
-        (CONFIGS, !outline.configs.is_empty()),
-        (SECRETS, !outline.secrets.is_empty()),
+        (CONFIGS, !application.configs.is_empty()),
+        (SECRETS, !application.secrets.is_empty()),
     ] {
         if is_written {
             requirement.add(UPDATE, resource, scope.clone());
@@ -181,19 +171,22 @@ fn application(document: &api::Document, prune: bool) -> Derived {
             requirement.add(DELETE, resource, scope.clone());
         }
     }
-    Ok(requirement)
+    requirement
 }
 
 pub fn apply(message: Bytes, _: &Identity) -> Derived {
     let request: api::ApplyRequest = decode(message)?;
     let missing = || ApiError::new(ErrorCode::Invalid, "application", "is missing from the request");
-    application(request.application.as_ref().ok_or_else(missing)?, request.prune)
+    Ok(Requirement {
+        is_dry_run: request.dry_run,
+        ..application(request.application.as_ref().ok_or_else(missing)?, request.prune)
+    })
 }
 
 pub fn plan(message: Bytes, _: &Identity) -> Derived {
     let request: api::PlanRequest = decode(message)?;
     let mut requirement = match &request.application {
-        Some(document) => application(document, request.prune)?,
+        Some(message) => application(message, request.prune),
         None => Requirement::default(),
     };
     if request.application.is_none() || !request.without_nodes.is_empty() {
@@ -415,6 +408,12 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
         Some(api::resource::Spec::AccessToken(_)) => Kind::AccessToken,
         Some(api::resource::Spec::Role(_)) => Kind::Role,
         Some(api::resource::Spec::RoleBinding(_)) => Kind::RoleBinding,
+        Some(
+            api::resource::Spec::Service(_)
+            | api::resource::Spec::Replica(_)
+            | api::resource::Spec::Revision(_)
+            | api::resource::Spec::Node(_),
+        ) => return Err(ApiError::new(ErrorCode::Invalid, "resource", "is read-only")),
         None => return Err(ApiError::new(ErrorCode::Invalid, "resource", "has no spec")),
     };
     let metadata = resource.metadata.unwrap_or_default();
@@ -436,7 +435,6 @@ pub fn delete_resource(message: Bytes, _: &Identity) -> Derived {
 mod tests {
     use gantry_auth::Principal;
     use gantry_model::Timestamp;
-    use serde_json::json;
 
     use super::*;
 
@@ -468,15 +466,6 @@ mod tests {
             };
             assert_eq!(needs(read, &request).expect("valid"), expected);
         }
-    }
-
-    #[test]
-    fn an_application_in_array_form_is_rejected() {
-        let request = api::ApplyRequest {
-            application: Some(gantry_proto::encode(kind::APPLICATION, &json!(["a", {}, {}]))),
-            prune: false,
-        };
-        assert!(needs(apply, &request).is_err());
     }
 
     #[test]

@@ -50,6 +50,26 @@ impl Context {
         Ok(committed)
     }
 
+    /// Like [`Self::commit`], but with `is_dry_run` it only runs the checks.
+    ///
+    /// # Errors
+    /// See [`Self::commit`].
+    pub async fn commit_unless<F>(&self, is_dry_run: bool, mut decide: F) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError>,
+    {
+        if !is_dry_run {
+            return self.commit(decide).await;
+        }
+        let state = self.raft.linearizable().await?;
+        let mut decision = decide(&state)?;
+        let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
+        policy::check_write(&state, &mut decision.transaction, has_host_access)?;
+        decision.transaction.ops.clear();
+        let revision = state.revision();
+        Ok(Committed { decision, revision })
+    }
+
     /// Like [`Self::commit`], without Pod Security, quotas and audit. Only for the leader's own writes to services, which must
     /// also succeed for protected ones.
     pub(crate) async fn commit_unchecked<F>(&self, mut decide: F) -> Result<Committed, ApiError>

@@ -7,6 +7,7 @@ use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slo
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, Timestamp, plural};
+use gantry_proto::Convert;
 use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
 use gantry_reconcile::{Target, converged, demand_of_new_slot, remaining, replica_name, request_for};
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
@@ -86,9 +87,7 @@ pub async fn explain(context: &Context, request: &ExplainRequest) -> Result<Expl
         summary: explanation.summary,
         reasons,
         hint: explanation.hint,
-        replicas: replicas
-            .map(|replica| gantry_proto::encode("replica", replica))
-            .collect(),
+        replicas: replicas.map(Convert::to_proto).collect(),
     };
     let service = match target {
         Target::Service(id) => state.service(id),
@@ -232,9 +231,7 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
     ExplainReply {
         object: format!("node {}", node.name),
         summary: format!("{}, {}: {summary}", node.status, node.availability),
-        replicas: replicas
-            .map(|replica| gantry_proto::encode("replica", replica))
-            .collect(),
+        replicas: replicas.map(Convert::to_proto).collect(),
         hint: with_hint.map(|one| one.hint.clone()).unwrap_or_default(),
         reasons: left.into_iter().map(|one| one.reason).collect(),
         nodes: Vec::new(),

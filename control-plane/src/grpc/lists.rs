@@ -7,7 +7,9 @@ use gantry_model::Name;
 use gantry_model::object::ImageRecord;
 use gantry_model::resource::Kind;
 use gantry_proto::Convert;
-use gantry_proto::api::{ImageCatalog, ListNamespacesReply, NamespaceSummary};
+use gantry_proto::api::{
+    ImageCatalog, ListNamespacesReply, ListProjectDirectoriesReply, NamespaceSummary, ProjectDirectory,
+};
 use gantry_state::State;
 
 use super::find;
@@ -34,6 +36,18 @@ pub fn namespaces(state: &State, only: &str) -> ListNamespacesReply {
     });
     ListNamespacesReply {
         namespaces: named.collect(),
+    }
+}
+
+/// Returns where the writable project directories of a namespace are stored.
+pub fn project_directories(state: &State, namespace: &Name) -> ListProjectDirectoriesReply {
+    let directories = state.project_directories(namespace).map(|record| ProjectDirectory {
+        node: record.node.to_string(),
+        path: record.name.clone(),
+        mount: record.directory.to_proto(),
+    });
+    ListProjectDirectoriesReply {
+        directories: directories.collect(),
     }
 }
 

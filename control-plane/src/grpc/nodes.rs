@@ -2,6 +2,7 @@
 
 use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Precondition, State, Transaction};
 
@@ -48,16 +49,9 @@ pub async fn update(context: &Context, request: &UpdateNodeRequest) -> Result<No
 
 fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
     let object = format!("node {}", node.name);
-    node.availability = match request.availability.as_str() {
-        "" => node.availability,
-        "active" => Availability::Active,
-        "pause" => Availability::Pause,
-        "drain" => Availability::Drain,
-        other => {
-            let reason = format!("invalid availability '{other}'");
-            return Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("use active, pause or drain"));
-        }
-    };
+    if let Some(availability) = request.availability {
+        node.availability = Availability::from_proto(availability).map_err(|error| error.within("availability"))?;
+    }
     for label in &request.labels {
         match label.split_once('=') {
             Some((key, value)) if !key.is_empty() => {

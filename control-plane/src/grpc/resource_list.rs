@@ -174,6 +174,7 @@ mod tests {
             version: 1,
             state,
             history: Arc::new(ResourceHistory::starting_at(1)),
+            is_shared_only: false,
         };
         let mut pages = Vec::new();
         loop {

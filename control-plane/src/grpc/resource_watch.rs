@@ -3,7 +3,7 @@
 //! **Invariant:** a watch is a position in the server's shared history. It sends every selected change after that position
 //! once and in order, or fails; a client that reads too slowly falls out of the history instead of filling a queue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ struct Watch {
     selection: Selection,
     /// Every selected change up to this version has been sent.
     version: u64,
+    is_shared_only: bool,
     bookmark_interval: Duration,
     events: mpsc::Sender<Result<WatchEvent, Status>>,
 }
@@ -62,6 +63,7 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
         context: context.clone(),
         selection,
         version: view.version,
+        is_shared_only: view.is_shared_only,
         bookmark_interval: Duration::from_millis(u64::from(interval_ms)),
         events: events.clone(),
     };
@@ -83,7 +85,7 @@ impl Watch {
             self.send_initial_state(&view).await?;
         }
         let (history, topics) = (self.context.raft.resource_history(), self.selection.topics());
-        let mut changed = history.subscribe(&topics);
+        let (mut changed, mut applied) = (history.subscribe(&topics), self.context.raft.revision());
         let mut bookmarks = tokio::time::interval(self.bookmark_interval);
         bookmarks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         bookmarks.reset();
@@ -97,6 +99,8 @@ impl Watch {
             changed.mark_unchanged();
             let retained = history.after(&topics, self.version, BATCH_MAX);
             let (changes, reached) = retained.ok_or_else(|| version_too_old(self.version))?;
+            // The history is written just before the state is published.
+            drop(applied.wait_for(|revision| *revision >= reached).await);
             for event in self.events_of(&changes) {
                 self.send(event).await?;
             }
@@ -138,14 +142,20 @@ impl Watch {
 
     /// Returns the events of whole transactions. Only the last event of each has a version to resume from.
     fn events_of(&self, changes: &[Change]) -> Vec<WatchEvent> {
-        let view = View {
+        let mut view = View {
             version: self.version,
+            is_shared_only: self.is_shared_only,
             state: self.context.raft.state(),
             history: self.context.raft.resource_history(),
         };
         let mut events = Vec::new();
         for transaction in changes.chunk_by(|left, right| left.revision == right.revision) {
-            let mut own: Vec<WatchEvent> = transaction.iter().flat_map(|one| self.diff(&view, one)).collect();
+            let keys: BTreeSet<&Key> = transaction.iter().map(|change| &change.key).collect();
+            // The change of a service includes that of its status.
+            let is_included =
+                |change: &Change| matches!(change.key, Key::Status(id) if keys.contains(&Key::Service(id)));
+            let distinct = transaction.iter().filter(|change| !is_included(change));
+            let mut own: Vec<WatchEvent> = distinct.flat_map(|change| self.diff(&mut view, change)).collect();
             if let Some(last) = own.last_mut() {
                 last.resource_version = transaction[0].revision;
             }
@@ -155,14 +165,19 @@ impl Watch {
     }
 
     /// Compares the selected resources of one object before and after a change. A view that is unchanged has no event.
-    fn diff(&self, view: &View, change: &Change) -> Vec<WatchEvent> {
-        let selected = |object: Option<&Object>| -> BTreeMap<Position, api::Resource> {
-            let resources = object.map(|object| self.selection.select(view, object));
+    fn diff(&self, view: &mut View, change: &Change) -> Vec<WatchEvent> {
+        let mut selected = |version: u64, object: &Option<Arc<Object>>| -> BTreeMap<Position, api::Resource> {
+            view.version = version;
+            let object = match change.key {
+                Key::Status(id) => view.get(&Key::Service(id)).map(|stored| stored.object),
+                _ => object.clone(),
+            };
+            let resources = object.map(|object| self.selection.select(view, &object));
             resources.into_iter().flatten().collect()
         };
-        let mut removed = selected(change.before.as_deref());
+        let mut removed = selected(change.revision - 1, &change.before);
         let mut changed = Vec::new();
-        for (position, resource) in selected(change.after.as_deref()) {
+        for (position, resource) in selected(change.revision, &change.after) {
             match removed.remove(&position) {
                 None => changed.push((EventType::Added, resource)),
                 Some(before) if before == resource && !matches!(change.key, Key::Resource(_)) => {}

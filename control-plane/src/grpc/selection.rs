@@ -128,7 +128,7 @@ impl Selection {
     pub fn page(&self, view: &View, earlier: &BTreeMap<Key, Option<Stored>>, after: &Position, limit: usize) -> Page {
         let selected = |stored: &Stored| {
             let resources = self.select(view, &stored.object).into_iter();
-            let version = stored.modified;
+            let version = view.version_of(self.kind, stored);
             resources
                 .filter(move |(position, _)| position > after)
                 .map(move |(position, resource)| (position, views::versioned(resource, version)))

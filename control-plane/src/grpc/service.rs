@@ -55,8 +55,9 @@ impl ClusterService {
     }
 
     /// Decodes the application, resolving references to the cluster's own registry to cluster images.
-    fn application(&self, request: &ApplyRequest) -> Result<Application, ApiError> {
-        let mut application = application(request)?;
+    fn application(&self, message: Option<api::Application>) -> Result<Application, ApiError> {
+        let missing = || ApiError::new(ErrorCode::Invalid, "application", "is missing from the request");
+        let mut application = Application::from_proto(message.ok_or_else(missing)?)?;
         for container in application.services.values_mut().flat_map(ServiceSpec::containers_mut) {
             if let Some(resolved) = resolve_cluster_reference(&self.context, &container.image) {
                 container.image = resolved;
@@ -87,11 +88,7 @@ impl ClusterService {
         let without: Vec<NodeId> = without.map(|node| Ok(node?.id)).collect::<Result<_, ApiError>>()?;
         let mut dry_run = plan::DryRun::new(state, env.now());
         if request.application.is_some() {
-            let request_to_apply = ApplyRequest {
-                application: request.application,
-                prune: request.prune,
-            };
-            let application = self.application(&request_to_apply)?;
+            let application = self.application(request.application)?;
             let mut decision = self.admit(state, &application, request.prune)?;
             let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
             admission::policy::check_write(state, &mut decision.transaction, has_host_access)?;
@@ -136,9 +133,8 @@ impl ClusterService {
     async fn current(&self, namespace: &str, name: &str) -> RpcResult<ServiceReply> {
         let state = self.state().await?;
         let service = find::service(&state, namespace, name).map_err(to_status)?;
-        let document = gantry_proto::encode("service", service);
         Ok(Response::new(ServiceReply {
-            service: Some(document),
+            service: Some(service.to_proto()),
             warnings: Vec::new(),
         }))
     }
@@ -170,14 +166,6 @@ fn actor<T>(request: &Request<T>) -> Result<String, Status> {
     }
 }
 
-fn application(request: &ApplyRequest) -> Result<Application, ApiError> {
-    let document = request
-        .application
-        .as_ref()
-        .ok_or_else(|| ApiError::new(ErrorCode::Invalid, "application", "is missing from the request"))?;
-    gantry_proto::decode_strict(document, "application")
-}
-
 fn names(texts: &[String]) -> Result<Vec<Name>, ApiError> {
     texts.iter().map(|text| find::name(text, "service")).collect()
 }
@@ -190,11 +178,8 @@ fn edit(request: &UpdateServiceRequest) -> Result<ServiceEdit, ApiError> {
         };
         texts.iter().map(parse).collect::<Result<Vec<_>, ApiError>>()
     };
-    let update: Option<UpdateConfig> = request
-        .update_config
-        .as_ref()
-        .map(|document| gantry_proto::decode_strict(document, "update_config"))
-        .transpose()?;
+    let update = request.update_config.clone().map(UpdateConfig::from_proto).transpose();
+    let update = update.map_err(|error| error.within("update_config"))?;
     Ok(ServiceEdit {
         image: request.image.clone(),
         environment: request.environment.clone(),
@@ -251,6 +236,22 @@ impl Cluster for ClusterService {
         Ok(Response::new(lists::namespaces(&state, &request.get_ref().namespace)))
     }
 
+    async fn find_replicas(&self, request: Request<api::FindReplicasRequest>) -> RpcResult<api::FindReplicasReply> {
+        let (request, state) = (request.into_inner(), self.state().await?);
+        let found = find::replicas(&state, &request.namespace, &request.name).map_err(to_status)?;
+        let replicas = found.into_iter().map(Convert::to_proto).collect();
+        Ok(Response::new(api::FindReplicasReply { replicas }))
+    }
+
+    async fn list_project_directories(
+        &self,
+        request: Request<api::ListProjectDirectoriesRequest>,
+    ) -> RpcResult<api::ListProjectDirectoriesReply> {
+        let namespace = find::name(&request.get_ref().namespace, "namespace").map_err(to_status)?;
+        let state = self.state().await?;
+        Ok(Response::new(lists::project_directories(&state, &namespace)))
+    }
+
     async fn list_events(&self, request: Request<api::EventsRequest>) -> RpcResult<api::EventBatch> {
         Ok(Response::new(events::list(
             &self.context.raft.state(),
@@ -287,7 +288,7 @@ impl Cluster for ClusterService {
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyReply> {
         let request = request.into_inner();
-        let application = self.application(&request).map_err(to_status)?;
+        let application = self.application(request.application).map_err(to_status)?;
         let mut retries = 0;
         let committed = loop {
             let mut missing_volume = None;
@@ -297,7 +298,7 @@ impl Cluster for ClusterService {
                     missing_volume = admission::lacks_volume(state, &application, problem).then(|| problem.clone());
                 })
             };
-            let outcome = self.context.commit(decide).await;
+            let outcome = self.context.commit_unless(request.dry_run, decide).await;
             match outcome {
                 Err(problem) if missing_volume.as_ref() == Some(&problem) && retries < VOLUME_RETRIES_MAX => {
                     retries += 1
@@ -446,11 +447,11 @@ impl Cluster for ClusterService {
         Ok(Response::new(Empty {}))
     }
 
-    async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<Document> {
+    async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<api::Node> {
         let node = nodes::update(&self.context, &request.into_inner())
             .await
             .map_err(to_status)?;
-        Ok(Response::new(gantry_proto::encode("node", &node)))
+        Ok(Response::new(node.to_proto()))
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> RpcResult<Empty> {
@@ -473,11 +474,16 @@ impl Cluster for ClusterService {
             .map_err(to_status)
     }
 
-    async fn update_cluster(&self, request: Request<UpdateClusterRequest>) -> RpcResult<Document> {
+    async fn get_cluster_config(&self, _: Request<Empty>) -> RpcResult<api::ClusterConfig> {
+        let state = self.state().await?;
+        wire::respond(self.context.cluster(&state).map(|cluster| cluster.config.to_proto()))
+    }
+
+    async fn update_cluster(&self, request: Request<UpdateClusterRequest>) -> RpcResult<api::ClusterConfig> {
         let config = settings::update(&self.context, request.get_ref())
             .await
             .map_err(to_status)?;
-        Ok(Response::new(gantry_proto::encode("cluster", &config)))
+        Ok(Response::new(config.to_proto()))
     }
 
     async fn change_server(&self, request: Request<ChangeServerRequest>) -> RpcResult<ClusterStatusReply> {

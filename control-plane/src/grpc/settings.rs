@@ -1,11 +1,11 @@
 //! Updates of the cluster record and its settings.
 
 use std::fmt::Display;
-use std::str::FromStr;
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
@@ -50,9 +50,9 @@ pub(super) async fn change(
 }
 
 fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<(), ApiError> {
-    set(&mut config.placement, &request.placement)?;
-    set(&mut config.rebalance, &request.rebalance)?;
-    set(&mut config.ingress_nodes, &request.ingress_nodes)?;
+    set(&mut config.placement, "placement", request.placement)?;
+    set(&mut config.rebalance, "rebalance", request.rebalance)?;
+    set(&mut config.ingress_nodes, "ingress_nodes", request.ingress_nodes)?;
     if request.image_copies == Some(0) {
         return Err(invalid("the number of image copies must not be 0")
             .hint("specify at least 1 copy, or images would be lost"));
@@ -61,9 +61,9 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
     Ok(())
 }
 
-fn set<T: FromStr<Err: Display>>(setting: &mut T, text: &str) -> Result<(), ApiError> {
-    if !text.is_empty() {
-        *setting = text.parse().map_err(invalid)?;
+fn set<T: Convert<i32>>(setting: &mut T, field: &str, requested: Option<i32>) -> Result<(), ApiError> {
+    if let Some(number) = requested {
+        *setting = T::from_proto(number).map_err(|error| error.within(field))?;
     }
     Ok(())
 }

@@ -8,11 +8,15 @@ use gantry_model::Name;
 use gantry_model::object::{Node, Replica, RevisionRecord, Service};
 use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api;
+use gantry_proto::api::resource::Spec;
 use gantry_raft::{Replicated, ResourceHistory, Topic};
 use gantry_rpc::status::from_error;
-use gantry_state::{Key, Object, State, Table};
+use gantry_state::{Key, Object, State, Stored, Table};
 use tonic::Status;
+
+use crate::call::Call;
 
 /// The store as one caller sees it.
 pub struct View {
@@ -20,6 +24,8 @@ pub struct View {
     pub version: u64,
     pub state: State,
     pub history: Arc<ResourceHistory>,
+    /// Omits what nodes reveal about other namespaces.
+    pub is_shared_only: bool,
 }
 
 /// The position of an object in a list.
@@ -46,14 +52,15 @@ pub fn sources(kind: api::Kind) -> Vec<Topic> {
     stored.into_iter().chain(table.map(Topic::Table)).collect()
 }
 
-/// Returns the sources of a kind, and the tables in which its views look up their parents.
+/// Returns the sources of a kind, and the tables in which its views look up other objects.
 pub fn topics(kind: api::Kind) -> Vec<Topic> {
-    let parent = match kind {
+    let other = match kind {
+        api::Kind::Service => Some(Table::Status),
         api::Kind::Replica => Some(Table::Revision),
         api::Kind::Revision => Some(Table::Service),
         _ => None,
     };
-    sources(kind).into_iter().chain(parent.map(Topic::Table)).collect()
+    sources(kind).into_iter().chain(other.map(Topic::Table)).collect()
 }
 
 impl View {
@@ -72,6 +79,7 @@ impl View {
             version: if version == 0 { state.revision() } else { version },
             state,
             history: raft.resource_history(),
+            is_shared_only: Call::current().is_none_or(|call| call.is_shared_only),
         })
     }
 
@@ -102,12 +110,32 @@ impl View {
     pub fn resources(&self, kind: api::Kind, object: &Object) -> Vec<api::Resource> {
         match (kind, object) {
             (_, Object::Resource(resource)) => vec![api::Resource::new(resource, 0)],
-            (api::Kind::Service, Object::Service(service)) => vec![service_resource(service)],
+            (api::Kind::Service, Object::Service(service)) => vec![self.service(service)],
             (api::Kind::Replica, Object::Replica(replica)) => vec![self.replica(replica)],
             (api::Kind::Revision, Object::Revision(revision)) => self.revision(revision).into_iter().collect(),
             (api::Kind::Node, Object::Node(node)) => vec![self.node(node)],
             _ => Vec::new(),
         }
+    }
+
+    /// Returns the version of an object's resources of one kind.
+    pub fn version_of(&self, kind: api::Kind, stored: &Stored) -> u64 {
+        let status = match stored.object.as_ref() {
+            Object::Service(service) if kind == api::Kind::Service => self.get(&Key::Status(service.id)),
+            _ => None,
+        };
+        status.map_or(stored.modified, |status| status.modified.max(stored.modified))
+    }
+
+    /// Returns an object as it was at the view's version, provided that the history of its topic reaches that version.
+    pub fn get(&self, key: &Key) -> Option<Stored> {
+        let current = self.state.get(key);
+        if self.version == self.state.revision() || current.is_some_and(|stored| stored.modified <= self.version) {
+            return current.cloned();
+        }
+        let change = self.history.next_change(key, self.version)?;
+        let modified = change.modified_before;
+        change.before.map(|object| Stored { modified, object })
     }
 
     /// Returns an object that another one refers to, even if it was deleted after the view's version.
@@ -122,7 +150,7 @@ impl View {
     fn replica(&self, replica: &Replica) -> api::Resource {
         let revision = self.parent(&Key::Revision(replica.service, replica.revision));
         let labels = match revision.as_deref() {
-            Some(Object::Revision(revision)) => revision.spec.labels.clone(),
+            Some(Object::Revision(revision)) => revision.spec.template.labels.clone(),
             _ => Default::default(),
         };
         let metadata = api::ObjectMeta {
@@ -135,7 +163,7 @@ impl View {
             created_at_ms: replica.created_at.0,
             ..api::ObjectMeta::default()
         };
-        view(metadata)
+        view(metadata, Spec::Replica(replica.to_proto()))
     }
 
     fn revision(&self, revision: &RevisionRecord) -> Option<api::Resource> {
@@ -153,31 +181,46 @@ impl View {
             created_at_ms: revision.created_at.0,
             ..api::ObjectMeta::default()
         };
-        Some(view(metadata))
+        Some(view(metadata, Spec::Revision(revision.to_proto())))
     }
 
     fn node(&self, node: &Node) -> api::Resource {
-        view(api::ObjectMeta {
+        let metadata = api::ObjectMeta {
             uid: node.id.to_string(),
             name: node.name.clone(),
             labels: node.labels.clone(),
             created_at_ms: node.joined_at.0,
             ..api::ObjectMeta::default()
-        })
+        };
+        let mut message: api::Node = node.to_proto();
+        if let Some(facts) = message.facts.as_mut().filter(|_| self.is_shared_only) {
+            facts.volumes_ms.clear();
+            facts.attached.clear();
+            facts.refused_networks.clear();
+            facts.instance.clear();
+        }
+        view(metadata, Spec::Node(message))
     }
-}
 
-/// Returns a service as a resource, without its version.
-pub fn service_resource(service: &Service) -> api::Resource {
-    view(api::ObjectMeta {
-        uid: service.id.to_string(),
-        namespace: service.namespace.to_string(),
-        name: service.name.to_string(),
-        labels: service.spec.labels.clone(),
-        generation: u64::from(service.revision),
-        created_at_ms: service.created_at.0,
-        ..api::ObjectMeta::default()
-    })
+    /// Returns a service with its status, without a version.
+    pub fn service(&self, service: &Service) -> api::Resource {
+        let metadata = api::ObjectMeta {
+            uid: service.id.to_string(),
+            namespace: service.namespace.to_string(),
+            name: service.name.to_string(),
+            labels: service.spec.labels.clone(),
+            generation: u64::from(service.revision),
+            created_at_ms: service.created_at.0,
+            ..api::ObjectMeta::default()
+        };
+        let mut resource = view(metadata, Spec::Service(service.to_proto()));
+        if let Some(stored) = self.get(&Key::Status(service.id))
+            && let Object::Status(status) = stored.object.as_ref()
+        {
+            resource.service_status = Some(status.to_proto());
+        }
+        resource
+    }
 }
 
 /// Returns the resource with this version.
@@ -186,9 +229,10 @@ pub fn versioned(mut resource: api::Resource, version: u64) -> api::Resource {
     resource
 }
 
-fn view(metadata: api::ObjectMeta) -> api::Resource {
+fn view(metadata: api::ObjectMeta, spec: Spec) -> api::Resource {
     api::Resource {
         metadata: Some(metadata),
+        spec: Some(spec),
         ..api::Resource::default()
     }
 }

@@ -218,6 +218,7 @@ pub fn resource(namespace: &str, name: &str, spec: Spec) -> Resource {
     Resource {
         metadata: Some(metadata),
         spec: Some(spec),
+        ..Resource::default()
     }
 }
 

@@ -266,10 +266,10 @@ fn reads(table: &mut Table) {
         namespace: SHOP
     });
     table.add("Watch", CLUSTER_ADMINS, mixed);
-    table.add_empty("ClusterStatus ListImages", ANY_VIEWER);
+    table.add_empty("ClusterStatus GetClusterConfig ListImages", ANY_VIEWER);
     table.add_empty("ListTokens ListRegistryTokens ListIdentities", CLUSTER_ADMINS);
     // The first field of each of these requests is the namespace.
-    let methods = "ListNamespaces ListEvents WatchEvents";
+    let methods = "ListNamespaces ListProjectDirectories FindReplicas ListEvents WatchEvents";
     table.add(methods, VIEWERS, message!(api::EventsRequest { namespace: SHOP }));
     table.add_empty(methods, CLUSTER_VIEWERS);
 }

@@ -34,6 +34,7 @@ async fn pages(client: &Client, selector: &str, page_size: u32) -> Vec<Vec<Strin
         label_selector: selector.into(),
         page_size,
         page_token: String::new(),
+        field_selector: None,
     };
     let mut pages = Vec::new();
     loop {

@@ -11,7 +11,9 @@ use gantry_model::object::ClusterConfig;
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, DurationMs};
 use gantry_proto::api::cluster_client::ClusterClient;
-use gantry_proto::api::{ClusterStatusReply, Documents, Empty, ReadRequest};
+use gantry_proto::api::resource::Spec;
+use gantry_proto::api::resources_client::ResourcesClient;
+use gantry_proto::api::{ClusterStatusReply, Empty, Kind, ListRequest};
 use gantry_rpc::{Credentials, Idempotency, ServerPool, WithLimits};
 use tempfile::TempDir;
 use tokio::runtime::Handle;
@@ -194,18 +196,20 @@ impl Cluster {
         }
     }
 
-    /// Reads all documents of a kind.
-    pub async fn read(&self, kind: &str) -> Result<Documents, ApiError> {
-        let request = ReadRequest {
-            kind: kind.into(),
-            ..ReadRequest::default()
+    /// Returns the specs of all resources of a kind; none if no server responds.
+    pub async fn list(&self, kind: Kind) -> Vec<Spec> {
+        let call = |channel| async move {
+            let request = ListRequest {
+                kind: kind.into(),
+                ..ListRequest::default()
+            };
+            ResourcesClient::new(channel).list(request).await
         };
-        self.pool
-            .call(Idempotency::Idempotent, |channel| {
-                let request = request.clone();
-                async move { ClusterClient::new(channel).with_limits().read(request).await }
-            })
-            .await
+        let page = self.pool.call(Idempotency::Idempotent, call).await.unwrap_or_default();
+        page.resources
+            .into_iter()
+            .filter_map(|resource| resource.spec)
+            .collect()
     }
 
     /// Returns the index of the leader.

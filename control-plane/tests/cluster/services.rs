@@ -6,7 +6,10 @@ use std::time::Duration;
 use gantry_model::object::{Replica, RolloutState, Service};
 use gantry_model::spec::{Application, ContainerSpec, Mode, NetworkAttachment, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_proto::Convert;
+use gantry_proto::api::Kind;
 use gantry_proto::api::cluster_client::ClusterClient;
+use gantry_proto::api::resource::Spec;
 use gantry_proto::api::{
     ApplyReply, ApplyRequest, DeleteServicesRequest, NamedImage, PlanReply, PlanRequest, ScaleServiceRequest,
     SetTagsRequest, UpdateServiceRequest, change,
@@ -40,8 +43,8 @@ pub fn application(replicas: u32, image: &str) -> Application {
 
 pub fn request(application: &Application) -> ApplyRequest {
     ApplyRequest {
-        application: Some(gantry_proto::encode("application", application)),
-        prune: false,
+        application: Some(application.to_proto()),
+        ..ApplyRequest::default()
     }
 }
 
@@ -57,26 +60,18 @@ impl Cluster {
     }
 
     async fn replicas(&self) -> Vec<Replica> {
-        let documents = self
-            .read("replica")
-            .await
-            .map(|documents| documents.items)
-            .unwrap_or_default();
-        documents
-            .iter()
-            .map(|document| gantry_proto::decode(document, "replica").expect("a replica"))
-            .collect()
+        let decode = |spec| match spec {
+            Spec::Replica(message) => Replica::from_proto(message).expect("a valid replica"),
+            other => panic!("{other:?} is not a replica"),
+        };
+        self.list(Kind::Replica).await.into_iter().map(decode).collect()
     }
 
     async fn service(&self) -> Option<Service> {
-        let documents = self
-            .read("service")
-            .await
-            .map(|documents| documents.items)
-            .unwrap_or_default();
-        documents
-            .first()
-            .map(|document| gantry_proto::decode(document, "service").expect("a service"))
+        match self.list(Kind::Service).await.into_iter().next()? {
+            Spec::Service(message) => Some(Service::from_proto(message).expect("a valid service")),
+            other => panic!("{other:?} is not a service"),
+        }
     }
 
     pub async fn ready(&self, wanted: usize) -> Vec<Replica> {
@@ -178,14 +173,14 @@ async fn rollout_replaces_all_replicas_without_stopping_routed_ones() {
         namespace: "shop".into(),
         service: "web".into(),
         environment: vec!["VERSION=2".into()],
-        update_config: Some(gantry_proto::encode(
-            "update_config",
-            &gantry_model::spec::UpdateConfig {
+        update_config: Some(
+            gantry_model::spec::UpdateConfig {
                 parallelism: 2,
                 monitor: gantry_model::DurationMs(50),
                 ..gantry_model::spec::UpdateConfig::default()
-            },
-        )),
+            }
+            .to_proto(),
+        ),
         ..UpdateServiceRequest::default()
     };
     let call = |channel| {

@@ -1,9 +1,10 @@
 //! Generated applications: services of several sizes on a shared network, mostly without published ports.
 
 use anyhow::Result;
+use gantry_model::spec::Application;
 use gantry_model::{ByteSize, MilliCpu};
+use gantry_proto::Convert;
 use gantry_proto::api::ApplyRequest;
-use gantry_proto::{encode, kind};
 use serde_json::{Map, Value, json};
 
 /// The image that every agent reports as present.
@@ -24,9 +25,10 @@ pub fn application(namespace: &str, sizes: &[u32]) -> ApplyRequest {
         .map(|(index, size)| (format!("s{index}"), service(namespace, *size)))
         .collect();
     let application = json!({ "namespace": namespace, "services": services, "networks": { "default": {} } });
+    let application: Application = serde_json::from_value(application).expect("the generated application is valid");
     ApplyRequest {
-        application: Some(encode(kind::APPLICATION, &application)),
-        prune: false,
+        application: Some(application.to_proto()),
+        ..ApplyRequest::default()
     }
 }
 
@@ -61,13 +63,13 @@ pub fn sizes(text: &str) -> Result<Vec<u32>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::spec::{Application, Mode};
+    use gantry_model::spec::Mode;
 
     #[test]
     fn generated_application_decodes() {
         let request = application("a", &sizes("3,1").expect("two numbers"));
-        let document = request.application.expect("request has an application");
-        let application: Application = gantry_proto::decode(&document, kind::APPLICATION).expect("an application");
+        let message = request.application.expect("request has an application");
+        let application = Application::from_proto(message).expect("an application");
         let modes: Vec<Mode> = application.services.values().map(|spec| spec.mode).collect();
         assert_eq!(
             modes,

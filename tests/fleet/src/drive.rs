@@ -9,11 +9,9 @@ use anyhow::{Result, bail};
 use clap::Args;
 use futures::StreamExt;
 use gantry_model::ApiError;
-use gantry_model::object::Replica;
 use gantry_pki::Identity;
 use gantry_proto::api::cluster_client::ClusterClient;
-use gantry_proto::api::{ApplyReply, Empty, NamedImage, ReadRequest, SetTagsRequest};
-use gantry_proto::{decode, kind};
+use gantry_proto::api::{ApplyReply, Empty, FindReplicasRequest, NamedImage, SetTagsRequest};
 use gantry_rpc::{Credentials, Idempotency, ServerPool, WithLimits};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -178,20 +176,15 @@ async fn probe(pool: ServerPool, pause: Duration, stopped: watch::Receiver<bool>
 /// Returns when a replica was assigned to a node, by the leader's clock, or null if it is unassigned.
 async fn placed(pool: &ServerPool, namespace: &str, replica: &str) -> Value {
     let call = |channel| async move {
-        let request = ReadRequest {
-            kind: kind::REPLICA.into(),
+        let request = FindReplicasRequest {
             namespace: namespace.into(),
             name: replica.into(),
-            stale: true,
         };
-        ClusterClient::new(channel).with_limits().read(request).await
+        ClusterClient::new(channel).with_limits().find_replicas(request).await
     };
     let found = pool.call(Idempotency::Idempotent, call).await.unwrap_or_default();
-    let mut replicas = found
-        .items
-        .iter()
-        .flat_map(|document| decode::<Replica>(document, kind::REPLICA));
-    json!({ "at": micros(), "placed": replicas.find_map(|replica| replica.assigned_at.get()) })
+    let placed = found.replicas.iter().find_map(|replica| replica.assigned_at_ms);
+    json!({ "at": micros(), "placed": placed })
 }
 
 async fn status(pool: &ServerPool) -> Value {

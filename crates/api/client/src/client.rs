@@ -3,10 +3,12 @@
 mod access;
 mod cluster;
 mod events;
+mod objects;
+mod watch;
 
 use gantry_env::{Env, System};
-use gantry_model::object::{Node, Replica, Role, Service};
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, Timestamp};
+use gantry_model::object::Role;
+use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_pki::{AccessSecret, CaDigest, KeyRequest, Peer, certificate_der};
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::enrollment_client::EnrollmentClient;
@@ -16,11 +18,13 @@ use gantry_rpc::{
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::{Response, Status, Streaming};
 
+pub use self::cluster::ProjectDirectory;
 pub use self::events::EventWatch;
+pub use self::objects::{Listed, Query};
+pub use self::watch::{Update, Watch};
 use crate::context::{self, Config, Context};
 
 /// Maximum time that certificate renewal may delay [`Client::open`].
@@ -167,54 +171,6 @@ impl Client {
         let (documents, _) = self.documents(kind, namespace, name).await?;
         documents.iter().map(|document| parse(document, kind)).collect()
     }
-
-    async fn objects<T: DeserializeOwned>(&self, kind: &str, namespace: &str, name: &str) -> Result<Vec<T>, ApiError> {
-        let (documents, _) = self.documents(kind, namespace, name).await?;
-        documents.iter().map(|one| gantry_proto::decode(one, kind)).collect()
-    }
-
-    /// Returns the services of a namespace, or of all namespaces if it is empty.
-    pub async fn services(&self, namespace: &str) -> Result<Vec<Service>, ApiError> {
-        self.objects("service", namespace, "").await
-    }
-
-    /// Returns the service with the given name.
-    pub async fn service(&self, namespace: &str, name: &str) -> Result<Service, ApiError> {
-        let found = self.objects("service", namespace, name).await?.pop();
-        found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("service {name}"), "does not exist"))
-    }
-
-    /// Returns the revisions of a service, oldest first.
-    pub async fn revisions(&self, service: &Service) -> Result<Vec<gantry_model::object::RevisionRecord>, ApiError> {
-        self.objects("revision", service.namespace.as_str(), service.name.as_str())
-            .await
-    }
-
-    /// Returns the replicas of a namespace, optionally filtered by name.
-    pub async fn replicas(&self, namespace: &str, name: &str) -> Result<Vec<Replica>, ApiError> {
-        self.objects("replica", namespace, name).await
-    }
-
-    /// Returns all nodes.
-    pub async fn nodes(&self) -> Result<Vec<Node>, ApiError> {
-        self.objects("node", "", "").await
-    }
-
-    /// Returns a node by name, id or id prefix.
-    pub async fn node(&self, name: &str) -> Result<Node, ApiError> {
-        let found = self.objects("node", "", name).await?.pop();
-        found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("node {name}"), "does not exist"))
-    }
-
-    /// Returns the names of all nodes by id.
-    pub async fn node_names(&self) -> Result<BTreeMap<NodeId, String>, ApiError> {
-        Ok(self
-            .nodes()
-            .await?
-            .into_iter()
-            .map(|node| (node.id, node.name))
-            .collect())
-    }
 }
 
 /// Returns whether the certificate is past half its lifetime but still valid for renewal.
@@ -280,8 +236,7 @@ fn is_transient(problem: &ApiError) -> bool {
 async fn receive<T>(stream: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
     match stream.message().await {
         Ok(message) => Ok(message),
-        // Only a status that the server sent has details; HTTP/2 failures map to several codes.
-        Err(status) if status.details().is_empty() || is_transient(&stream_problem(&status)) => Ok(None),
+        Err(status) if is_transient(&stream_problem(&status)) => Ok(None),
         Err(status) => Err(stream_problem(&status)),
     }
 }

@@ -26,7 +26,9 @@ mod context;
 mod engine;
 mod error;
 
-pub use client::{Client, EventWatch, Fetched, diagnose, json, parse, stream_problem};
+pub use client::{
+    Client, EventWatch, Fetched, Listed, ProjectDirectory, Query, Update, Watch, diagnose, json, parse, stream_problem,
+};
 pub use context::{Config, Context, named};
 pub use engine::{AGENT_RUN_DIR, Engine};
 pub use error::file_error;

@@ -29,6 +29,9 @@ const REASONS: [(ErrorCode, &str); 8] = [
     (ErrorCode::Internal, "INTERNAL"),
 ];
 
+/// The reason of [`version_too_old`].
+const TOO_OLD: &str = "is too old";
+
 /// The trailer in which a server names the leader.
 pub const LEADER_TRAILER: &str = "gantry-leader";
 
@@ -129,9 +132,15 @@ pub fn unauthenticated(problem: &ApiError) -> Status {
 /// Returns the status for a resource version that the server's history no longer reaches.
 #[must_use]
 pub fn version_too_old(version: u64) -> Status {
-    let problem = ApiError::new(ErrorCode::Invalid, format!("resource version {version}"), "is too old");
+    let problem = ApiError::new(ErrorCode::Invalid, format!("resource version {version}"), TOO_OLD);
     let problem = problem.hint("list again from the first page, and watch from the version of that list");
     with_reason(Code::OutOfRange, "VERSION_TOO_OLD", &problem)
+}
+
+/// Returns whether an error was made by [`version_too_old`].
+#[must_use]
+pub fn is_version_too_old(problem: &ApiError) -> bool {
+    problem.code == ErrorCode::Invalid && problem.reason == TOO_OLD
 }
 
 /// Returns the status for a caller without credentials.

@@ -14,8 +14,7 @@ use gantry_model::object::Service;
 use gantry_model::spec::{Application, LocalKind, MountKind, ServiceSpec, VOLUME_SLOT, anonymous_service_prefix};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::change::Action;
-use gantry_proto::api::{ApplyRequest, Change, DeleteServicesRequest};
-use gantry_proto::{encode, kind};
+use gantry_proto::api::{Change, DeleteServicesRequest};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
@@ -89,16 +88,7 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
     let (client, mut application, steps, binds) = prepare(global, &args.manifest, args.images).await?;
     ensure_images::run(global, &client, &mut application, steps).await?;
     binds.upload(&client).await?;
-    let request = ApplyRequest {
-        application: Some(encode(kind::APPLICATION, &application)),
-        prune: args.prune,
-    };
-    let reply = client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.apply(request).await }
-        })
-        .await?;
+    let reply = client.apply(&application, args.prune).await?;
     let namespace = application.namespace.to_string();
     let json = json!({ "namespace": namespace, "revision": reply.revision, "changes": changes_json(&reply.changes) });
     output::object(global.output, &namespace, &json, || {

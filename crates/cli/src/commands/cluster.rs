@@ -11,6 +11,7 @@ use gantry_model::object::{ClusterConfig, IngressNodes, Role};
 use gantry_model::spec::{Rebalance, Strategy};
 use gantry_model::{ApiError, DurationMs, Encryption, ErrorCode};
 use gantry_pki::Token;
+use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
 use gantry_proto::api::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus, UpdateClusterRequest};
 use gantry_rpc::{Idempotency, RetryPolicy, enroll};
@@ -345,19 +346,18 @@ async fn status(global: &Global) -> Outcome {
 
 async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let request = UpdateClusterRequest {
-        placement: args.placement.map(|item| item.to_string()).unwrap_or_default(),
-        rebalance: args.rebalance.map(|item| item.to_string()).unwrap_or_default(),
+        placement: args.placement.as_ref().map(Convert::to_proto),
+        rebalance: args.rebalance.as_ref().map(Convert::to_proto),
         image_copies: args.image_copies,
-        ingress_nodes: args.ingress_nodes.map(|item| item.to_string()).unwrap_or_default(),
+        ingress_nodes: args.ingress_nodes.as_ref().map(Convert::to_proto),
     };
     let client = Client::open(global).await?;
     let reply = client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.update_cluster(request).await }
+        .call(Idempotency::Idempotent, |mut cluster| async move {
+            cluster.update_cluster(request).await
         })
         .await?;
-    let config: ClusterConfig = gantry_proto::decode(&reply, "cluster")?;
+    let config = ClusterConfig::from_proto(reply).map_err(ApiError::from)?;
     let lines = config.changeable().map(|(name, value)| format!("{name:<14}{value}\n"));
     output::object(global.output, "cluster", &json!(config), || lines.concat())?;
     Ok(())

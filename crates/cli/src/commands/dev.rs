@@ -160,9 +160,8 @@ async fn join(global: &Global, agent_dir: &Path, address: &str) -> Result<Option
     };
     let reply = client
         // Retrying is safe, because a second token is harmless. A new leader may still be storing the cluster object.
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.create_token(request).await }
+        .call(Idempotency::Idempotent, |mut cluster| async move {
+            cluster.create_token(request).await
         })
         .await?;
     Ok(Some(Join {

@@ -4,9 +4,12 @@
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
+use gantry_model::ApiError;
+use gantry_model::object::Replica;
+use gantry_proto::Convert;
 use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
 use gantry_rpc::Idempotency;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::Global;
 use crate::complete;
@@ -40,7 +43,7 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
             async move { cluster.explain(request).await }
         })
         .await?;
-    let replicas: Vec<Value> = reply.replicas.iter().map(gantry_client::json).collect();
+    let replicas = Vec::<Replica>::from_proto(reply.replicas.clone()).map_err(ApiError::from)?;
     let mut json = json!({
         "object": reply.object, "summary": reply.summary, "reasons": reply.reasons,
         "hint": reply.hint, "replicas": replicas,

@@ -1,13 +1,14 @@
 //! `gantry node`: manages nodes.
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, parse};
+use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::object::{Availability, Node};
 use gantry_model::{ApiError, Timestamp};
+use gantry_proto::Convert;
 use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, UpdateNodeRequest, change_server_request::Action};
-use gantry_proto::kind;
 use gantry_rpc::Idempotency;
 
 use super::{drain, plan};
@@ -66,8 +67,8 @@ pub struct UpdateArgs {
     #[arg(long, value_name = "KEY", value_parser = key)]
     label_rm: Vec<String>,
     /// Availability of the node
-    #[arg(long, value_name = "active|pause|drain", value_parser = ["active", "pause", "drain"])]
-    availability: Option<String>,
+    #[arg(long, value_name = "active|pause|drain", value_parser = availability())]
+    availability: Option<Availability>,
 }
 
 #[derive(Debug, Args)]
@@ -80,6 +81,14 @@ pub struct RemoveArgs {
     /// Remove the node even if it holds service data (replicas start on other nodes without it)
     #[arg(long)]
     abandon_volumes: bool,
+}
+
+fn availability() -> impl TypedValueParser<Value = Availability> {
+    PossibleValuesParser::new(["active", "pause", "drain"]).map(|text| match text.as_str() {
+        "pause" => Availability::Pause,
+        "drain" => Availability::Drain,
+        _ => Availability::Active,
+    })
 }
 
 /// Normalizes `KEY` to `KEY=`, because the API treats a bare key as a removal.
@@ -106,7 +115,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Inspect(args) => inspect(global, &client, &args).await,
         Command::Update(args) => {
             let labels = [args.label_add, args.label_rm].concat();
-            update(&client, &args.node, args.availability.unwrap_or_default(), labels).await
+            update(&client, &args.node, args.availability, labels).await
         }
         Command::Drain(args) => {
             for note in plan::volume_loss_warnings(&client, &args.nodes.nodes).await? {
@@ -196,10 +205,10 @@ async fn inspect(global: &Global, client: &Client, args: &NodeArgs) -> Outcome {
     Ok(())
 }
 
-async fn update(client: &Client, node: &str, availability: String, labels: Vec<String>) -> Outcome {
+async fn update(client: &Client, node: &str, availability: Option<Availability>, labels: Vec<String>) -> Outcome {
     let request = UpdateNodeRequest {
         node: node.to_string(),
-        availability,
+        availability: availability.as_ref().map(Convert::to_proto),
         labels,
     };
     // Retrying a label change could overwrite a concurrent update.
@@ -208,15 +217,15 @@ async fn update(client: &Client, node: &str, availability: String, labels: Vec<S
     } else {
         Idempotency::NonIdempotent
     };
-    let document = client
+    let reply = client
         .call(repeat, |mut cluster| {
             let request = request.clone();
             async move { cluster.update_node(request).await }
         })
         .await?;
-    let node: Node = parse(&document, kind::NODE)?.object;
+    let node = Node::from_proto(reply).map_err(ApiError::from)?;
     let result = match node.availability {
-        _ if request.availability.is_empty() => "updated",
+        _ if availability.is_none() => "updated",
         Availability::Active => "is active",
         Availability::Pause => "is paused",
         Availability::Drain => "is draining",
@@ -227,7 +236,7 @@ async fn update(client: &Client, node: &str, availability: String, labels: Vec<S
 
 async fn set_availability(client: &Client, args: &NodeArgs, availability: Availability) -> Outcome {
     for node in &args.nodes {
-        update(client, node, availability.to_string(), Vec::new()).await?;
+        update(client, node, Some(availability), Vec::new()).await?;
     }
     Ok(())
 }

@@ -4,8 +4,8 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_model::{Name, plural};
+use gantry_proto::Convert;
 use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlanRequest, PlannedPlacement};
-use gantry_proto::{encode, kind};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
@@ -49,8 +49,7 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     if steps.iter().any(Step::adds_new_image) {
         return print_steps_only(global, &application.namespace, &steps, &binds);
     }
-    let document = encode(kind::APPLICATION, &application);
-    let reply = request_plan(&client, request(args, Some(document))).await?;
+    let reply = request_plan(&client, request(args, Some(application.to_proto()))).await?;
     let namespace = application.namespace.to_string();
     let placements: Vec<Value> = reply.placements.iter().map(placement_json).collect();
     let json = json!({
@@ -70,7 +69,7 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     Ok(())
 }
 
-fn request(args: &PlanArgs, application: Option<gantry_proto::api::Document>) -> PlanRequest {
+fn request(args: &PlanArgs, application: Option<gantry_proto::api::Application>) -> PlanRequest {
     PlanRequest {
         application,
         prune: args.prune,

@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, parse};
+use gantry_client::Client;
 use gantry_env::{Env, System};
+use gantry_model::ApiError;
 use gantry_model::object::{NodeStatus, Replica, Service, Slot};
 use gantry_model::phase::Phase;
 use gantry_model::spec::Mode;
 use gantry_model::{NodeId, Timestamp};
+use gantry_proto::Convert;
 use gantry_proto::api::{
     RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest, UpdateServiceRequest,
 };
-use gantry_proto::kind;
 use gantry_rpc::Idempotency;
 
 use super::follow::{self, Goal, WaitArgs};
@@ -350,8 +351,7 @@ async fn restart(global: &Global, client: &Client, args: &RestartArgs) -> Outcom
 
 /// Prints the result of a change and returns the updated service.
 pub fn report_change(reply: &ServiceReply, done: &str) -> Result<Service, crate::failure::Failure> {
-    let document = reply.service.clone().unwrap_or_default();
-    let service: Service = parse(&document, kind::SERVICE)?.object;
+    let service = Service::from_proto(reply.service.clone()).map_err(ApiError::from)?;
     for warning in &reply.warnings {
         output::note(&format!("{} {warning}", style::warning("warning:", style::on_stderr())));
     }

@@ -71,9 +71,8 @@ async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, 
         ttl_ms: args.ttl.unwrap_or_default().0,
     };
     client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.create_token(request).await }
+        .call(Idempotency::NonIdempotent, |mut cluster| async move {
+            cluster.create_token(request).await
         })
         .await
 }

@@ -35,7 +35,10 @@ impl Topic {
             return Some(Self::Resources(key.kind));
         }
         let table = key.table();
-        let is_retained = matches!(table, Table::Service | Table::Revision | Table::Replica | Table::Node);
+        let is_retained = matches!(
+            table,
+            Table::Service | Table::Status | Table::Revision | Table::Replica | Table::Node
+        );
         is_retained.then_some(Self::Table(table))
     }
 }
@@ -178,6 +181,7 @@ impl Log {
 fn replaced_bytes(change: &Change) -> usize {
     match (change.before.as_deref(), change.after.as_deref()) {
         (None | Some(Object::Replica(_)), _) => 0,
+        (Some(Object::Status(_)), _) => CHANGE_BYTES,
         (Some(Object::Service(before)), Some(Object::Service(after))) if Arc::ptr_eq(&before.spec, &after.spec) => {
             CHANGE_BYTES
         }

@@ -28,7 +28,12 @@ impl Client {
         sent.await
     }
 
-    async fn resources<R: Clone, T, F, Fut>(&self, repeat: Idempotency, request: &R, call: F) -> Result<T, ApiError>
+    pub(super) async fn resources<R: Clone, T, F, Fut>(
+        &self,
+        repeat: Idempotency,
+        request: &R,
+        call: F,
+    ) -> Result<T, ApiError>
     where
         F: Fn(ResourcesClient<BearerChannel>, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,

@@ -1,7 +1,8 @@
-//! The lists of the `Cluster` service, decoded into model types.
+//! Calls of the `Cluster` service, decoded into model types.
 
-use gantry_model::ApiError;
 use gantry_model::object::{IdentityRecord, ImageRecord, RegistryToken, TagRecord, TokenRecord};
+use gantry_model::spec::{Application, ProjectMount};
+use gantry_model::{ApiError, NodeId};
 use gantry_proto::Convert;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::{self, Empty};
@@ -10,8 +11,19 @@ use tonic::{Response, Status};
 
 use super::Client;
 
+/// A host path that a replica has used for a directory of its project.
+#[derive(Debug, Clone)]
+pub struct ProjectDirectory {
+    /// The node that has it.
+    pub node: NodeId,
+    /// The path on that node.
+    pub path: String,
+    /// The directory of the project.
+    pub mount: ProjectMount,
+}
+
 impl Client {
-    /// Sends a request that changes nothing. Each attempt gets a copy of it.
+    /// Sends a request that may be repeated. Each attempt gets a copy of it.
     pub(super) async fn query<R: Clone, T, F, Fut>(&self, request: &R, call: F) -> Result<T, ApiError>
     where
         F: Fn(ClusterClient<BearerChannel>, R) -> Fut,
@@ -30,6 +42,38 @@ impl Client {
             cluster.list_namespaces(request).await
         });
         Ok(reply.await?.namespaces)
+    }
+
+    /// Applies an application to its namespace. With `prune`, the namespace's other services are deleted.
+    pub async fn apply(&self, application: &Application, prune: bool) -> Result<api::ApplyReply, ApiError> {
+        let request = api::ApplyRequest {
+            application: Some(application.to_proto()),
+            prune,
+            dry_run: false,
+        };
+        let reply = self.query(
+            &request,
+            |mut cluster, request| async move { cluster.apply(request).await },
+        );
+        reply.await
+    }
+
+    /// Returns where the writable project directories of a namespace are stored.
+    pub async fn project_directories(&self, namespace: &str) -> Result<Vec<ProjectDirectory>, ApiError> {
+        let request = api::ListProjectDirectoriesRequest {
+            namespace: namespace.to_string(),
+        };
+        let reply = self.query(&request, |mut cluster, request| async move {
+            cluster.list_project_directories(request).await
+        });
+        let decode = |message: api::ProjectDirectory| -> Result<ProjectDirectory, ApiError> {
+            Ok(ProjectDirectory {
+                node: Convert::from_proto(message.node)?,
+                path: message.path,
+                mount: Convert::from_proto(message.mount)?,
+            })
+        };
+        reply.await?.directories.into_iter().map(decode).collect()
     }
 
     /// Returns the cluster's images and tags.

@@ -1,11 +1,12 @@
-//! Conversions of events, images, tokens and identities.
+//! Conversions of events, images, tokens, identities and the cluster settings.
 //!
 //! **Invariant:** the digest of a token's secret is never encoded.
 
+use gantry_model::Encryption;
 use gantry_model::explain::Event;
 use gantry_model::object::{
-    BlobRef, IdentityRecord, ImageRecord, ManifestKind, ManifestMetadata, RegistryAction, RegistryToken,
-    RepositoryPattern, Role, TagRecord, TokenRecord,
+    BlobRef, ClusterConfig, IdentityRecord, ImageRecord, IngressNodes, ManifestKind, ManifestMetadata, RegistryAction,
+    RegistryToken, RepositoryPattern, Role, TagRecord, TokenRecord,
 };
 use gantry_model::resource::UserRef;
 
@@ -38,6 +39,14 @@ enumeration! { RegistryAction => api::RegistryAction { Pull, Push, Delete } }
 message! { RegistryToken => api::RegistryToken {
     id, name, actions, repositories, created_at as created_at_ms, expires_at as expires_at_ms,
 } except { secret_sha256: String::new() } }
+
+message! { ClusterConfig => api::ClusterConfig {
+    version, replica_pool, node_prefix, service_pool, heartbeat as heartbeat_ms, lease as lease_ms,
+    certificate_lifetime as certificate_lifetime_ms, placement, rebalance, image_copies, ingress_nodes, encryption,
+    tunnel_key_lifetime as tunnel_key_lifetime_ms,
+} }
+enumeration! { IngressNodes => api::IngressNodes { All, Labeled } }
+enumeration! { Encryption => api::Encryption { CrossSubnet, Always, Never } }
 
 impl Convert<String> for RepositoryPattern {
     fn to_proto(&self) -> String {

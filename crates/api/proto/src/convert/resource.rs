@@ -23,6 +23,7 @@ impl api::Resource {
         Self {
             metadata: Some(encode_metadata(&resource.metadata, resource_version)),
             spec: Some(encode_spec(&resource.spec)),
+            service_status: None,
         }
     }
 
@@ -213,6 +214,10 @@ fn decode_spec(message: api::resource::Spec) -> Result<Spec, ApiError> {
             Spec::Role(RoleSpec { rules: rules.collect() })
         }
         api::resource::Spec::RoleBinding(binding) => Spec::RoleBinding(decode_binding(binding)?),
+        api::resource::Spec::Service(_)
+        | api::resource::Spec::Replica(_)
+        | api::resource::Spec::Revision(_)
+        | api::resource::Spec::Node(_) => return Err(invalid("spec", "resources of this kind are read-only")),
     })
 }
 

@@ -14,14 +14,13 @@ use std::path::{Path, PathBuf};
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_compose::{Diagnostic, Location, Severity, Source, render};
-use gantry_model::object::{ImageRecord, NodeStatus, VolumeRecord};
+use gantry_model::object::{ImageRecord, NodeStatus};
 use gantry_model::spec::{
     Application, Constraint, ContainerSpec, Delivery, Mount, MountKind, ProjectMount, ServiceSpec, VolumeSpec,
 };
 use gantry_model::{Name, NodeId};
 use gantry_proto::api::ImportImageStart;
 use gantry_proto::api::import_image_start::Format;
-use gantry_proto::kind;
 
 use self::pack::Content;
 use self::roots::{Deployed, Storage, relative};
@@ -110,11 +109,8 @@ pub async fn resolve(
 
 async fn deployed(client: &Client, namespace: &Name) -> Result<Deployed, Failure> {
     let services = client.services(namespace.as_str()).await?;
-    let records = client
-        .read::<VolumeRecord>(kind::PROJECT_DIRECTORY, namespace.as_str(), "")
-        .await?;
-    let records: Vec<VolumeRecord> = records.into_iter().map(|record| record.object).collect();
-    let recorded = records.iter().filter_map(|record| record.directory.clone());
+    let records = client.project_directories(namespace.as_str()).await?;
+    let recorded = records.iter().map(|record| record.mount.clone());
     let containers = services.iter().flat_map(|service| service.spec.containers());
     let current = containers.flat_map(|container| container.project_mounts.iter().cloned());
     let mounts = recorded.chain(current).collect();

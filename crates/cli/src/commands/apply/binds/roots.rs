@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use gantry_model::object::{Node, VolumeRecord};
+use gantry_client::ProjectDirectory;
+use gantry_model::object::Node;
 use gantry_model::spec::{Delivery, ProjectMount};
 use gantry_model::{Digest, Name, NodeId};
 use sha2::{Digest as _, Sha256};
@@ -23,7 +24,7 @@ pub struct Deployed {
     /// The project mounts of `records`, followed by those of the namespace's services, which take precedence.
     pub mounts: Vec<ProjectMount>,
     /// The host paths that replicas of the namespace have used for project directories.
-    pub records: Vec<VolumeRecord>,
+    pub records: Vec<ProjectDirectory>,
     /// All nodes.
     pub nodes: Vec<Node>,
     /// The node that runs on this machine, if the caller may mount its directories.
@@ -40,7 +41,7 @@ impl Deployed {
             Delivery::Bind { node, path } => Some((*node, Path::new(path))),
             Delivery::Copy { .. } | Delivery::Seed { .. } => None,
         });
-        let mounted = self.records.iter().map(|record| (record.node, Path::new(&record.name)));
+        let mounted = self.records.iter().map(|record| (record.node, Path::new(&record.path)));
         let (_, missing) = roots.chain(mounted).find(|(owner, path)| {
             *owner == node && directory.starts_with(path) && matches!(path.try_exists(), Ok(false))
         })?;

@@ -1,0 +1,190 @@
+//! Reads services, replicas, revisions and nodes through the `Resources` service.
+
+use std::collections::BTreeMap;
+
+use gantry_model::object::{Node, Replica, RevisionRecord, Service, ServiceStatus};
+use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_proto::Convert;
+use gantry_proto::api::{self, resource::Spec};
+use gantry_rpc::{Idempotency, status};
+
+use super::Client;
+use super::watch::Update;
+
+/// The largest page that a server returns.
+const PAGE_SIZE: u32 = 5_000;
+
+/// A model type that can be listed and watched.
+pub trait Listed: Sized {
+    /// Its kind.
+    const KIND: api::Kind;
+
+    /// Decodes a resource of that kind.
+    ///
+    /// # Errors
+    /// Fails if the resource has another kind or an invalid field.
+    fn decode(resource: api::Resource) -> Result<Self, ApiError>;
+}
+
+macro_rules! listed {
+    ($($model:ty => $kind:ident),*) => {$(
+        impl Listed for $model {
+            const KIND: api::Kind = api::Kind::$kind;
+
+            fn decode(resource: api::Resource) -> Result<Self, ApiError> {
+                let Some(Spec::$kind(message)) = resource.spec else {
+                    return Err(ApiError::new(ErrorCode::Internal, "response", "has a resource of another kind"));
+                };
+                Ok(Self::from_proto(message)?)
+            }
+        }
+    )*};
+}
+
+listed!(Service => Service, Replica => Replica, RevisionRecord => Revision, Node => Node);
+
+/// A service and its status, which is absent until the leader has first processed the service.
+impl Listed for (Service, Option<ServiceStatus>) {
+    const KIND: api::Kind = api::Kind::Service;
+
+    fn decode(mut resource: api::Resource) -> Result<Self, ApiError> {
+        let status = resource.service_status.take().map(ServiceStatus::from_proto);
+        Ok((Service::decode(resource)?, status.transpose()?))
+    }
+}
+
+/// The objects to list or watch. Empty fields select everything.
+#[derive(Debug, Clone, Default)]
+pub struct Query {
+    /// The namespace.
+    pub namespace: String,
+    /// A label selector, such as `tier=web,!canary`.
+    pub labels: String,
+    /// The name, service and node.
+    pub fields: api::FieldSelector,
+}
+
+impl Query {
+    /// Selects the objects of a namespace, or all objects if it is empty.
+    #[must_use]
+    pub fn namespace(namespace: &str) -> Self {
+        Self {
+            namespace: namespace.to_string(),
+            ..Self::default()
+        }
+    }
+
+    /// Narrows the query to one service and what belongs to it.
+    #[must_use]
+    pub fn of_service(mut self, service: &str) -> Self {
+        self.fields.service = service.to_string();
+        self
+    }
+}
+
+impl Client {
+    /// Returns one object. Services and nodes may also be named by id.
+    pub async fn get<T: Listed>(&self, namespace: &str, name: &str) -> Result<T, ApiError> {
+        let request = api::GetRequest {
+            kind: T::KIND.into(),
+            namespace: namespace.to_string(),
+            name: name.to_string(),
+        };
+        let reply = self.resources(Idempotency::Idempotent, &request, |mut client, request| async move {
+            client.get(request).await
+        });
+        T::decode(reply.await?)
+    }
+
+    /// Returns the selected objects, all at the same version.
+    pub async fn list<T: Listed>(&self, query: &Query) -> Result<Vec<T>, ApiError> {
+        let mut request = api::ListRequest {
+            kind: T::KIND.into(),
+            namespace: query.namespace.clone(),
+            label_selector: query.labels.clone(),
+            field_selector: Some(query.fields.clone()),
+            page_size: PAGE_SIZE,
+            ..api::ListRequest::default()
+        };
+        let mut objects = Vec::new();
+        loop {
+            let reply = self.resources(Idempotency::Idempotent, &request, |mut client, request| async move {
+                client.list(request).await
+            });
+            let page = match reply.await {
+                Err(problem) if status::is_version_too_old(&problem) => return self.initial_state(query).await,
+                page => page?,
+            };
+            for resource in page.resources {
+                objects.push(T::decode(resource)?);
+            }
+            if page.next_page_token.is_empty() {
+                return Ok(objects);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+
+    /// Lists objects that change faster than their pages can be read: the initial state of a watch does not expire.
+    async fn initial_state<T: Listed>(&self, query: &Query) -> Result<Vec<T>, ApiError> {
+        let (mut watch, mut objects) = (self.watch(query), Vec::new());
+        loop {
+            match watch.next().await? {
+                Update::Reset => objects.clear(),
+                Update::Applied(object) => objects.push(object),
+                Update::Deleted(_) | Update::Synced => return Ok(objects),
+            }
+        }
+    }
+
+    /// Returns the services of a namespace, or of all namespaces if it is empty.
+    pub async fn services(&self, namespace: &str) -> Result<Vec<Service>, ApiError> {
+        self.list(&Query::namespace(namespace)).await
+    }
+
+    /// Returns a service by name, `NAMESPACE/NAME` or id.
+    pub async fn service(&self, namespace: &str, name: &str) -> Result<Service, ApiError> {
+        self.get(namespace, name).await
+    }
+
+    /// Returns the replicas that a service name, `SERVICE.SLOT` or an id prefix denotes, or all of the namespace if `name` is empty.
+    pub async fn replicas(&self, namespace: &str, name: &str) -> Result<Vec<Replica>, ApiError> {
+        if name.is_empty() {
+            return self.list(&Query::namespace(namespace)).await;
+        }
+        let request = api::FindReplicasRequest {
+            namespace: namespace.to_string(),
+            name: name.to_string(),
+        };
+        let reply = self.query(&request, |mut cluster, request| async move {
+            cluster.find_replicas(request).await
+        });
+        Ok(Convert::from_proto(reply.await?.replicas)?)
+    }
+
+    /// Returns the revisions of a service, oldest first.
+    pub async fn revisions(&self, service: &Service) -> Result<Vec<RevisionRecord>, ApiError> {
+        let query = Query::namespace(service.namespace.as_str()).of_service(service.name.as_str());
+        self.list(&query).await
+    }
+
+    /// Returns all nodes.
+    pub async fn nodes(&self) -> Result<Vec<Node>, ApiError> {
+        self.list(&Query::default()).await
+    }
+
+    /// Returns a node by name, id or id prefix.
+    pub async fn node(&self, name: &str) -> Result<Node, ApiError> {
+        self.get("", name).await
+    }
+
+    /// Returns the names of all nodes by id.
+    pub async fn node_names(&self) -> Result<BTreeMap<NodeId, String>, ApiError> {
+        Ok(self
+            .nodes()
+            .await?
+            .into_iter()
+            .map(|node| (node.id, node.name))
+            .collect())
+    }
+}

@@ -359,7 +359,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ApiErr
 mod tests {
     use super::*;
     use gantry_model::object::DataRecord;
-    use gantry_model::{Bytes64, DataId, Timestamp};
+    use gantry_model::{DataId, Timestamp};
     use std::os::unix::fs::PermissionsExt;
     use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -370,7 +370,7 @@ mod tests {
             namespace: "shop".parse().expect("a name"),
             name: "conf".parse().expect("a name"),
             version: 1,
-            content: Bytes64(b"hush".to_vec()),
+            data: gantry_model::resource::single_entry(b"hush".to_vec()),
             labels: Default::default(),
             created_at: Timestamp(1),
         })

@@ -34,6 +34,16 @@ pub enum DataError {
         /// Its name.
         source_name: String,
     },
+    /// It lacks the key that the mount selects.
+    #[error("{kind} '{source_name}' {reason}")]
+    MissingKey {
+        /// Config or secret.
+        kind: &'static str,
+        /// Its name.
+        source_name: String,
+        /// What is missing.
+        reason: String,
+    },
 }
 
 /// A replica's hostname and addresses.
@@ -183,18 +193,29 @@ pub fn data(
         let Some(record) = available.get(&id) else {
             return Err(DataError::NotReceived { kind, source_name });
         };
-        Ok(InjectedFile {
-            target: mount.target.clone(),
+        let selected = mount.files(&record.data);
+        let selected = selected.map_err(|reason| DataError::MissingKey {
+            kind,
+            source_name,
+            reason,
+        })?;
+        let files = selected.into_iter().map(|(target, content)| InjectedFile {
+            target,
             uid: mount.uid,
             gid: mount.gid,
             mode: mount.mode,
             kind: FileKind::Data,
-            content: record.content.0.clone(),
-        })
+            content: content.0.clone(),
+        });
+        Ok(files.collect::<Vec<InjectedFile>>())
     };
     let configs = container.configs.iter().map(|mount| info("config", mount));
     let secrets = container.secrets.iter().map(|mount| info("secret", mount));
-    configs.chain(secrets).collect()
+    let mut files = Vec::new();
+    for mounted in configs.chain(secrets) {
+        files.extend(mounted?);
+    }
+    Ok(files)
 }
 
 #[cfg(test)]
@@ -282,6 +303,7 @@ mod tests {
             uid: 0,
             gid: 0,
             mode: 0o444,
+            items: Default::default(),
         };
         let with = |id| ContainerSpec {
             secrets: vec![mount(id)],

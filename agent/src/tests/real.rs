@@ -16,7 +16,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::{DataRecord, Role, ServiceNetwork};
 use gantry_model::phase::{Desired, Health, Observed, Phase};
 use gantry_model::spec::{ContainerSpec, DataKind, DataMount, HealthCheck, HealthTest, Mount, MountKind};
-use gantry_model::{Bytes64, DataId, DurationMs, NodeId, ReplicaId, ServerId, ServiceId, Timestamp};
+use gantry_model::{DataId, DurationMs, NodeId, ReplicaId, ServerId, ServiceId, Timestamp};
 use gantry_proto::api::import_image_start::Format;
 use gantry_proto::api::{
     ExecInput, ExecStart, ImportImageChunk, ImportImageStart, LogsRequest, RemoveImageRequest, TerminalSize,
@@ -401,7 +401,7 @@ fn data(id: u64, kind: DataKind, name: &str, content: &str) -> Assignment {
         namespace: "shop".parse().expect("a name"),
         name: name.parse().expect("a name"),
         version: 1,
-        content: Bytes64(content.into()),
+        data: gantry_model::resource::single_entry(content.into()),
         labels: BTreeMap::new(),
         created_at: Timestamp(1),
     })
@@ -415,6 +415,7 @@ fn data_mount(id: u64, name: &str, target: &str, mode: u32) -> DataMount {
         uid: 0,
         gid: 0,
         mode,
+        items: Default::default(),
     }
 }
 

@@ -300,7 +300,7 @@ impl Auditor {
     fn describe(&mut self, requirement: &Requirement) {
         if let Some(permission) = requirement.permissions.first() {
             self.record.verb.clone_from(&permission.verb);
-            self.record.resource.clone_from(&permission.resource);
+            self.record.resource = permission.qualified_resource();
             self.record.namespace = permission.scope.namespace().to_string();
         }
         self.record.name.clone_from(&requirement.target);

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC,
-    REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
+    AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NETWORKS, NODES, NODES_PROXY, REPLICAS,
+    REPLICAS_EXEC, REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Scope};
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
-use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, WILDCARD, image_namespace};
+use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, WILDCARD, image_namespace};
 use gantry_model::{ApiError, ErrorCode, ImageReference, ServiceId};
 use gantry_proto::{api, kind};
 use prost::Message;
@@ -351,12 +351,25 @@ pub fn list_audit_records(message: Bytes, _: &Identity) -> Derived {
 }
 
 fn on_resource(verb: &str, kind: Kind, namespace: &str, name: &str) -> Requirement {
-    let scope = match kind {
-        Kind::Role | Kind::RoleBinding => Scope::of(namespace),
-        Kind::Namespace if verb == GET => Scope::of(name),
-        Kind::Namespace | Kind::User | Kind::AccessToken => Scope::Cluster,
-    };
-    Requirement::of(Attributes::new(verb, kind.plural(), scope).named(name))
+    let mut permission = Attributes::of_key(verb, &ResourceKey::new(kind, namespace, name));
+    if kind == Kind::Namespace && verb == GET {
+        permission.scope = Scope::of(name);
+    }
+    Requirement::of(permission)
+}
+
+/// A permission on generic objects, in their own API group.
+fn on_generic(verb: &str, generic_type: Option<&api::GenericType>, namespace: &str, name: &str) -> Derived {
+    let generic_type = api::Kind::Generic.generic_type(generic_type)?;
+    let key = ResourceKey::new(Kind::Generic, namespace, name).with_type(generic_type);
+    Ok(Requirement::of(Attributes::of_key(verb, &key)))
+}
+
+/// Adds the permission that a list or watch needs to return the values of secrets.
+fn with_secret_values(mut requirement: Requirement, is_included: bool, namespace: &str, name: &str) -> Requirement {
+    let get = is_included.then(|| Attributes::new(GET, SECRETS, Scope::of(namespace)).named(name));
+    requirement.permissions.extend(get);
+    requirement
 }
 
 /// A permission on any kind, including the views of other tables. `service` is the one that a selector names.
@@ -374,6 +387,7 @@ pub fn get_resource(message: Bytes, _: &Identity) -> Derived {
     let request: api::GetRequest = decode(message)?;
     let (namespace, name) = match request.kind() {
         api::Kind::Service => qualify(&request.namespace, &request.name),
+        api::Kind::Generic => return on_generic(GET, request.generic_type.as_ref(), &request.namespace, &request.name),
         _ => (request.namespace.as_str(), request.name.as_str()),
     };
     on_kind(GET, request.kind(), namespace, (name, ""))
@@ -382,13 +396,31 @@ pub fn get_resource(message: Bytes, _: &Identity) -> Derived {
 pub fn list_resources(message: Bytes, _: &Identity) -> Derived {
     let request: api::ListRequest = decode(message)?;
     let (kind, fields) = (request.kind(), request.field_selector.unwrap_or_default());
-    on_kind(LIST, kind, &request.namespace, (&fields.name, &fields.service))
+    if kind == api::Kind::Generic {
+        return on_generic(LIST, request.generic_type.as_ref(), &request.namespace, &fields.name);
+    }
+    let requirement = on_kind(LIST, kind, &request.namespace, (&fields.name, &fields.service))?;
+    Ok(with_secret_values(
+        requirement,
+        request.include_secret_values,
+        &request.namespace,
+        &fields.name,
+    ))
 }
 
 pub fn watch_resources(message: Bytes, _: &Identity) -> Derived {
     let request: api::WatchRequest = decode(message)?;
     let (kind, fields) = (request.kind(), request.field_selector.unwrap_or_default());
-    on_kind(WATCH, kind, &request.namespace, (&fields.name, &fields.service))
+    if kind == api::Kind::Generic {
+        return on_generic(WATCH, request.generic_type.as_ref(), &request.namespace, &fields.name);
+    }
+    let requirement = on_kind(WATCH, kind, &request.namespace, (&fields.name, &fields.service))?;
+    Ok(with_secret_values(
+        requirement,
+        request.include_secret_values,
+        &request.namespace,
+        &fields.name,
+    ))
 }
 
 pub fn create_resource(message: Bytes, _: &Identity) -> Derived {
@@ -402,6 +434,7 @@ pub fn update_resource(message: Bytes, _: &Identity) -> Derived {
 fn write_resource(verb: &str, message: Bytes) -> Derived {
     let request: api::WriteRequest = decode(message)?;
     let resource = request.resource.unwrap_or_default();
+    let metadata = resource.metadata.unwrap_or_default();
     let kind = match resource.spec {
         Some(api::resource::Spec::Namespace(_)) => Kind::Namespace,
         Some(api::resource::Spec::User(_)) => Kind::User,
@@ -414,9 +447,18 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
             | api::resource::Spec::Revision(_)
             | api::resource::Spec::Node(_),
         ) => return Err(ApiError::new(ErrorCode::Invalid, "resource", "is read-only")),
+        Some(api::resource::Spec::Config(_)) => Kind::Config,
+        Some(api::resource::Spec::Secret(_)) => Kind::Secret,
+        Some(api::resource::Spec::Network(_)) => Kind::Network,
+        Some(api::resource::Spec::Volume(_)) => Kind::Volume,
+        Some(api::resource::Spec::Generic(generic)) => {
+            return Ok(Requirement {
+                is_dry_run: request.dry_run,
+                ..on_generic(verb, generic.generic_type.as_ref(), &metadata.namespace, &metadata.name)?
+            });
+        }
         None => return Err(ApiError::new(ErrorCode::Invalid, "resource", "has no spec")),
     };
-    let metadata = resource.metadata.unwrap_or_default();
     Ok(Requirement {
         is_dry_run: request.dry_run,
         ..on_resource(verb, kind, &metadata.namespace, &metadata.name)
@@ -425,10 +467,16 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
 
 pub fn delete_resource(message: Bytes, _: &Identity) -> Derived {
     let request: api::DeleteRequest = decode(message)?;
-    Ok(Requirement {
-        is_dry_run: request.dry_run,
-        ..on_resource(DELETE, request.kind().try_into()?, &request.namespace, &request.name)
-    })
+    let mut requirement = match request.kind() {
+        api::Kind::Generic => on_generic(DELETE, request.generic_type.as_ref(), &request.namespace, &request.name)?,
+        kind => on_resource(DELETE, kind.try_into()?, &request.namespace, &request.name),
+    };
+    // The name of a volume on its node is not confined to a namespace.
+    if request.kind() == api::Kind::Volume {
+        requirement.add(CREATE, NODES_PROXY, Scope::Cluster);
+    }
+    requirement.is_dry_run = request.dry_run;
+    Ok(requirement)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use gantry_model::object::{DataRecord, Node};
 use gantry_model::spec::DataKind;
-use gantry_model::{ApiError, Bytes64, ErrorCode};
+use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::Document;
 use gantry_proto::encode;
 use gantry_state::{Object, State, Table};
@@ -143,7 +143,7 @@ fn data(state: &State, kind: DataKind, filter: &Filter<'_>) -> Result<Vec<Docume
     let shown = state.all_data().filter(wanted).map(|record| match kind {
         DataKind::Config => record.clone(),
         DataKind::Secret => DataRecord {
-            content: Bytes64::default(),
+            data: Default::default(),
             ..record.clone()
         },
     });

@@ -28,12 +28,14 @@ const PAGE_BYTES: usize = 2 << 20;
 /// Returns one resource.
 pub async fn get(context: &Context, request: &api::GetRequest) -> Result<api::Resource, Status> {
     let view = View::at(&context.raft, 0).await?;
-    let found = current(&view, request.kind(), &request.namespace, &request.name);
+    let found = current(&view, request);
     found.map_err(|problem| from_error(&problem))
 }
 
 /// Returns a resource of the view's state. Services and nodes are resolved like the arguments of a command.
-pub fn current(view: &View, kind: api::Kind, namespace: &str, name: &str) -> Result<api::Resource, ApiError> {
+fn current(view: &View, request: &api::GetRequest) -> Result<api::Resource, ApiError> {
+    let (kind, namespace, name) = (request.kind(), request.namespace.as_str(), request.name.as_str());
+    let generic_type = request.generic_type.as_ref();
     let (namespace, name) = match kind {
         api::Kind::Service => {
             let service = find::service(&view.state, namespace, name)?;
@@ -49,7 +51,8 @@ pub fn current(view: &View, kind: api::Kind, namespace: &str, name: &str) -> Res
         name: name.to_string(),
         ..api::FieldSelector::default()
     };
-    let selection = Selection::new(&view.state, (kind, namespace), "", Some(&fields))?;
+    let selection =
+        Selection::new(&view.state, (kind, namespace), "", Some(&fields))?.with_options(generic_type, true)?;
     // Cluster-scoped resources come first.
     let page = selection.page(view, &BTreeMap::new(), &Position::default(), 1);
     let mut found = page.resources.into_iter();
@@ -57,7 +60,10 @@ pub fn current(view: &View, kind: api::Kind, namespace: &str, name: &str) -> Res
         return Ok(resource);
     }
     if let Ok(stored) = Kind::try_from(kind) {
-        resources::find(&view.state, &ResourceKey::new(stored, namespace, name))?;
+        resources::find(
+            &view.state,
+            &ResourceKey::new(stored, namespace, name).with_type(kind.generic_type(generic_type)?),
+        )?;
     }
     let object = format!("{kind:?} ").to_lowercase() + &format!("{namespace}/{name}");
     Err(ApiError::new(ErrorCode::NotFound, object, "not found"))
@@ -77,6 +83,8 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
         &request.label_selector,
         request.field_selector.as_ref(),
     );
+    let selection = selection
+        .and_then(|selection| selection.with_options(request.generic_type.as_ref(), request.include_secret_values));
     let selection = selection.map_err(|problem| from_error(&problem))?;
     let limit = match request.page_size {
         0 => PAGE_SIZE_DEFAULT,

@@ -51,6 +51,8 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
         &request.label_selector,
         request.field_selector.as_ref(),
     );
+    let selection = selection
+        .and_then(|selection| selection.with_options(request.generic_type.as_ref(), request.include_secret_values));
     let selection = selection.map_err(|problem| from_error(&problem))?;
     let retained = view.history.after(&selection.topics(), view.version, 1);
     retained.ok_or_else(|| version_too_old(view.version))?;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use gantry_auth::Authorizer;
 use gantry_env::Env;
-use gantry_leader::admission::Decision;
 use gantry_leader::admission::resources::{self, Admitted};
+use gantry_leader::admission::{Decision, owners};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{self, resources_server::Resources};
@@ -43,7 +43,11 @@ impl ResourcesService {
         let requested = Resource::try_from(message)?;
         let decide = |state: &State| -> Result<Admitted, ApiError> {
             let admitted = admit(state, self.context.env.as_ref(), &requested, version)?;
-            Authorizer::new(state.rbac()).check_escalation(&call.principal, &admitted.resource)?;
+            let authorizer = Authorizer::new(state.rbac());
+            authorizer.check_escalation(&call.principal, &admitted.resource)?;
+            if let Some(stored) = state.resource(&requested.key()) {
+                authorizer.check_owners(&call.principal, stored, &admitted.resource)?;
+            }
             Ok(admitted)
         };
         let (mut response, written_at) = self.commit(request.dry_run, decide).await?;
@@ -56,8 +60,14 @@ impl ResourcesService {
     async fn delete_resource(&self, request: api::DeleteRequest) -> Result<api::Resource, ApiError> {
         caller()?;
         let key = ResourceKey::new(Kind::try_from(request.kind())?, &request.namespace, &request.name);
-        let decide =
-            |state: &State| resources::delete(state, self.context.env.as_ref(), &key, request.resource_version);
+        let key = key.with_type(request.kind().generic_type(request.generic_type.as_ref())?);
+        let decide = |state: &State| -> Result<Admitted, ApiError> {
+            let mut admitted = resources::delete(state, self.context.env.as_ref(), &key, request.resource_version)?;
+            if request.orphan {
+                owners::orphan_dependents(state, admitted.resource.metadata.uid, &mut admitted.transaction);
+            }
+            Ok(admitted)
+        };
         Ok(self.commit(request.dry_run, decide).await?.0)
     }
 
@@ -122,6 +132,7 @@ fn create(state: &State, env: &dyn Env, requested: &Resource, _version: u64) -> 
     resources::create(state, env, requested)
 }
 
+/// The permission to write a secret does not include reading it.
 fn encode(state: &State, resource: &Resource) -> api::Resource {
-    api::Resource::new(resource, state.modified(&Key::Resource(resource.key())))
+    api::Resource::new(resource, state.modified(&Key::Resource(resource.key()))).redacted()
 }

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_auth::built_in_role;
+use gantry_leader::admission::networks;
 use gantry_model::object::Service;
-use gantry_model::resource::{BUILT_IN_ROLES, LabelSelector, Resource, ResourceKey, Spec};
+use gantry_model::resource::{BUILT_IN_ROLES, GenericType, LabelSelector, Resource, ResourceKey, Spec};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId};
 use gantry_proto::api;
 use gantry_raft::Topic;
@@ -28,6 +29,8 @@ pub struct Selection {
     name: String,
     service: String,
     node: Option<NodeId>,
+    generic_type: Option<GenericType>,
+    has_secret_values: bool,
 }
 
 /// The position of a resource in a list: that of its object, and its name.
@@ -55,6 +58,9 @@ impl Selection {
         if sources.is_empty() {
             return Err(invalid("kind", "is missing or unknown"));
         }
+        if let Some(error) = Name::new(namespace).err().filter(|_| !namespace.is_empty()) {
+            return Err(invalid("namespace", &error.to_string()));
+        }
         if !fields.service.is_empty() && !sources.iter().any(is_by_service) {
             return Err(invalid("field_selector.service", "this kind has no service"));
         }
@@ -75,7 +81,20 @@ impl Selection {
             },
             name: fields.name,
             node,
+            generic_type: None,
+            has_secret_values: false,
         })
+    }
+
+    /// Selects the type of generic objects, and whether secrets keep their values. The caller must be authorized for both.
+    pub fn with_options(
+        mut self,
+        generic_type: Option<&api::GenericType>,
+        has_secret_values: bool,
+    ) -> Result<Self, ApiError> {
+        self.generic_type = self.kind.generic_type(generic_type)?;
+        self.has_secret_values = has_secret_values;
+        Ok(self)
     }
 
     /// Returns the topics whose changes affect the selection.
@@ -91,7 +110,12 @@ impl Selection {
         };
         let allows = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
         let is_on_node = |node| matches!(object, Object::Replica(replica) if replica.node == Some(node));
-        let is_candidate = allows(&self.namespace, &place.namespace)
+        let has_type = match object {
+            Object::Resource(resource) => resource.key().generic_type == self.generic_type,
+            _ => true,
+        };
+        let is_candidate = has_type
+            && allows(&self.namespace, &place.namespace)
             && allows(self.group(source), &place.group)
             && (self.service.is_empty() || is_by_service(&source))
             && self.node.is_none_or(is_on_node);
@@ -102,7 +126,14 @@ impl Selection {
             let metadata = resource.metadata.as_ref()?;
             let is_selected = allows(&self.name, &metadata.name) && self.labels.matches(&metadata.labels);
             let position = is_selected.then(|| (place.clone(), metadata.name.clone()))?;
-            Some((position, resource))
+            Some((
+                position,
+                if self.has_secret_values {
+                    resource
+                } else {
+                    resource.redacted()
+                },
+            ))
         };
         let resources = view.resources(self.kind, object);
         resources.into_iter().filter_map(positioned).collect()
@@ -146,7 +177,7 @@ impl Selection {
             }
         }
         let last = sort_and_find_end(&mut resources, limit);
-        for stored in earlier.values().flatten().chain(&built_in(self.kind)) {
+        for stored in earlier.values().flatten().chain(&unstored(&view.state, self.kind)) {
             let is_needed = |place: Place| place >= after.0 && last.as_ref().is_none_or(|last| place <= *last);
             if view.place(&stored.object).is_some_and(is_needed) {
                 resources.extend(selected(stored));
@@ -185,7 +216,8 @@ impl Selection {
         };
         match (source, self.node) {
             (Topic::Resources(kind), _) => {
-                let stored = state.resources_from(ResourceKey::new(kind, start.0, start.1));
+                let stored =
+                    state.resources_from(ResourceKey::new(kind, start.0, start.1).with_type(self.generic_type.clone()));
                 let within = stored.take_while(move |(key, _)| is_within(key.namespace.as_str(), key.name.as_str()));
                 Box::new(within.map(|(_, stored)| stored))
             }
@@ -247,13 +279,17 @@ fn service_in_name(kind: api::Kind, name: &str) -> &str {
     name.rsplitn(parts, '.').last().unwrap_or(name)
 }
 
-/// Returns the resources of a kind that are compiled in. Their version is 0.
-fn built_in(kind: api::Kind) -> Vec<Stored> {
+/// Returns the built-in roles, or the networks that only services declare. Their version is 0.
+fn unstored(state: &State, kind: api::Kind) -> Vec<Stored> {
     let role = |name: &str| {
         let spec = Spec::Role(built_in_role(name)?.clone());
-        let object = Arc::new(Object::from(Resource::new(None, Name::new(name).ok()?, spec)));
-        Some(Stored { modified: 0, object })
+        Some(Resource::new(None, Name::new(name).ok()?, spec))
     };
-    let names = BUILT_IN_ROLES.into_iter().filter(|_| kind == api::Kind::Role);
-    names.filter_map(role).collect()
+    let resources: Vec<Resource> = match kind {
+        api::Kind::Role => BUILT_IN_ROLES.into_iter().filter_map(role).collect(),
+        api::Kind::Network => networks::declared(state),
+        _ => Vec::new(),
+    };
+    let objects = resources.into_iter().map(|resource| Arc::new(Object::from(resource)));
+    objects.map(|object| Stored { modified: 0, object }).collect()
 }

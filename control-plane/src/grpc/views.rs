@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use gantry_model::Name;
+use gantry_leader::admission::networks;
 use gantry_model::object::{Node, Replica, RevisionRecord, Service};
 use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode};
@@ -46,6 +46,7 @@ pub fn sources(kind: api::Kind) -> Vec<Topic> {
         api::Kind::Replica => Some(Table::Replica),
         api::Kind::Revision => Some(Table::Revision),
         api::Kind::Node => Some(Table::Node),
+        api::Kind::Volume => Some(Table::Volume),
         _ => None,
     };
     let stored = Kind::try_from(kind).ok().map(Topic::Resources);
@@ -95,6 +96,10 @@ impl View {
                 let key = resource.key();
                 place(&key.namespace, &key.name, 0)
             }
+            Object::Volume(record) => {
+                let key = record.to_resource()?.key();
+                place(&key.namespace, &key.name, 0)
+            }
             Object::Node(node) => place("", &node.name, 0),
             Object::Service(service) => place(service.namespace.as_str(), service.name.as_str(), 0),
             Object::Replica(replica) => place(replica.namespace.as_str(), replica.service_name.as_str(), replica.id.0),
@@ -109,6 +114,13 @@ impl View {
     /// Returns the resources of one kind that an object is served as, without their version.
     pub fn resources(&self, kind: api::Kind, object: &Object) -> Vec<api::Resource> {
         match (kind, object) {
+            (api::Kind::Network, Object::Resource(network)) => {
+                vec![api::Resource::new(&networks::with_status(&self.state, network), 0)]
+            }
+            (api::Kind::Volume, Object::Volume(record)) => {
+                let volume = record.to_resource();
+                volume.iter().map(|volume| api::Resource::new(volume, 0)).collect()
+            }
             (_, Object::Resource(resource)) => vec![api::Resource::new(resource, 0)],
             (api::Kind::Service, Object::Service(service)) => vec![self.service(service)],
             (api::Kind::Replica, Object::Replica(replica)) => vec![self.replica(replica)],
@@ -153,16 +165,7 @@ impl View {
             Some(Object::Revision(revision)) => revision.spec.template.labels.clone(),
             _ => Default::default(),
         };
-        let metadata = api::ObjectMeta {
-            uid: replica.id.to_string(),
-            namespace: replica.namespace.to_string(),
-            name: format!("{}.{}", replica.name(), replica.id),
-            labels,
-            generation: 1,
-            owners: vec![owned_by(&replica.service_name, replica.service.to_string())],
-            created_at_ms: replica.created_at.0,
-            ..api::ObjectMeta::default()
-        };
+        let metadata = api::ObjectMeta::new(&replica.object_meta(labels), 0);
         view(metadata, Spec::Replica(replica.to_proto()))
     }
 
@@ -171,26 +174,14 @@ impl View {
         let Object::Service(service) = parent.as_ref() else {
             return None;
         };
-        let metadata = api::ObjectMeta {
-            uid: format!("{}.{}", service.id, revision.number),
-            namespace: service.namespace.to_string(),
-            name: format!("{}.{}", service.name, revision.number),
-            labels: revision.spec.labels.clone(),
-            generation: 1,
-            owners: vec![owned_by(&service.name, service.id.to_string())],
-            created_at_ms: revision.created_at.0,
-            ..api::ObjectMeta::default()
-        };
+        let metadata = api::ObjectMeta::new(&revision.object_meta(service), 0);
         Some(view(metadata, Spec::Revision(revision.to_proto())))
     }
 
     fn node(&self, node: &Node) -> api::Resource {
         let metadata = api::ObjectMeta {
-            uid: node.id.to_string(),
             name: node.name.clone(),
-            labels: node.labels.clone(),
-            created_at_ms: node.joined_at.0,
-            ..api::ObjectMeta::default()
+            ..api::ObjectMeta::new(&node.object_meta(), 0)
         };
         let mut message: api::Node = node.to_proto();
         if let Some(facts) = message.facts.as_mut().filter(|_| self.is_shared_only) {
@@ -204,15 +195,7 @@ impl View {
 
     /// Returns a service with its status, without a version.
     pub fn service(&self, service: &Service) -> api::Resource {
-        let metadata = api::ObjectMeta {
-            uid: service.id.to_string(),
-            namespace: service.namespace.to_string(),
-            name: service.name.to_string(),
-            labels: service.spec.labels.clone(),
-            generation: u64::from(service.revision),
-            created_at_ms: service.created_at.0,
-            ..api::ObjectMeta::default()
-        };
+        let metadata = api::ObjectMeta::new(&service.object_meta(), 0);
         let mut resource = view(metadata, Spec::Service(service.to_proto()));
         if let Some(stored) = self.get(&Key::Status(service.id))
             && let Object::Status(status) = stored.object.as_ref()
@@ -234,13 +217,5 @@ fn view(metadata: api::ObjectMeta, spec: Spec) -> api::Resource {
         metadata: Some(metadata),
         spec: Some(spec),
         ..api::Resource::default()
-    }
-}
-
-fn owned_by(service: &Name, uid: String) -> api::OwnerReference {
-    api::OwnerReference {
-        kind: api::Kind::Service.into(),
-        name: service.to_string(),
-        uid,
     }
 }

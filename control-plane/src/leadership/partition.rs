@@ -160,6 +160,7 @@ fn node() -> Node {
         status: NodeStatus::Ready,
         status_since: Timestamp(1),
         facts: NodeFacts::default(),
+        metadata: Default::default(),
         joined_at: Timestamp(1),
     }
 }

@@ -343,6 +343,7 @@ mod tests {
             status,
             status_since: since,
             facts: NodeFacts::default(),
+            metadata: Default::default(),
             joined_at: Timestamp(1),
         })
     }

@@ -281,6 +281,7 @@ fn upload_error(problem: ApiError, upload: &str) -> RegistryError {
         ErrorCode::Denied
         | ErrorCode::Exhausted
         | ErrorCode::Unavailable
+        | ErrorCode::AlreadyExists
         | ErrorCode::Timeout
         | ErrorCode::Internal => problem.into(),
     }

@@ -211,6 +211,7 @@ mod tests {
             status,
             status_since: Timestamp(1),
             facts: NodeFacts::default(),
+            metadata: Default::default(),
             joined_at: Timestamp(1),
         }
     }

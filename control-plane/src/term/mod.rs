@@ -3,12 +3,14 @@
 
 mod announcement;
 mod certificates;
+mod collector;
 mod controller;
 mod fanout;
 mod standby;
 mod tunnels;
 
 pub use certificates::renew_certificates;
+pub use collector::collect_garbage;
 pub use controller::lead;
 pub use fanout::fan_out_changes;
 pub use standby::Standby;

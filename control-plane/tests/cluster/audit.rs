@@ -98,7 +98,7 @@ async fn writes_failures_and_denials_are_recorded_but_reads_and_dry_runs_are_not
 
     alice.get(Kind::Role, "shop", "a").await.expect("readable");
     alice.resources().create(dry_run(reader("b"))).await.expect("valid");
-    assert_eq!(code(alice.create(reader("a")).await), Code::Aborted);
+    assert_eq!(code(alice.create(reader("a")).await), Code::AlreadyExists);
     assert_eq!(code(alice.create(user("bob")).await), Code::PermissionDenied);
     let expected = [
         "Allowed create roles shop/a",

@@ -82,6 +82,7 @@ impl Client {
             kind: kind.into(),
             namespace: namespace.into(),
             name: name.into(),
+            generic_type: None,
         });
         Ok(self.resources().get(request).await?.into_inner())
     }

@@ -33,8 +33,7 @@ async fn pages(client: &Client, selector: &str, page_size: u32) -> Vec<Vec<Strin
         namespace: "shop".into(),
         label_selector: selector.into(),
         page_size,
-        page_token: String::new(),
-        field_selector: None,
+        ..Default::default()
     };
     let mut pages = Vec::new();
     loop {
@@ -60,7 +59,7 @@ async fn writes_require_the_expected_version() {
     assert_eq!(code(admin.update(reader("shop", "a")).await), Code::NotFound);
     let first = admin.create(reader("shop", "a")).await.expect("created");
     assert_eq!(admin.get(Kind::Role, "shop", "a").await.expect("stored"), first);
-    assert_eq!(code(admin.create(reader("shop", "a")).await), Code::Aborted);
+    assert_eq!(code(admin.create(reader("shop", "a")).await), Code::AlreadyExists);
 
     let second = admin
         .update(labelled(first.clone(), "tier", "web"))
@@ -101,7 +100,10 @@ async fn dry_run_checks_a_write_but_stores_nothing() {
     );
 
     let stored = admin.create(user("alice")).await.expect("created");
-    assert_eq!(code(resources.create(dry_run(user("alice"))).await), Code::Aborted);
+    assert_eq!(
+        code(resources.create(dry_run(user("alice"))).await),
+        Code::AlreadyExists
+    );
     let updated = resources
         .update(dry_run(labelled(stored.clone(), "team", "shop")))
         .await;
@@ -115,22 +117,6 @@ async fn dry_run_checks_a_write_but_stores_nothing() {
     };
     resources.delete(delete).await.expect("a valid deletion");
     assert_eq!(admin.get(Kind::User, "", "alice").await.expect("still stored"), stored);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn finalizers_block_deletion() {
-    let cluster = Cluster::start(1).await;
-    let admin = cluster.admin();
-    let held = edited(reader("shop", "a"), |metadata| {
-        metadata.finalizers = strings(&["backup"])
-    });
-    admin.create(held).await.expect("created");
-    assert_eq!(code(admin.delete(Kind::Role, "shop", "a").await), Code::Aborted);
-    admin
-        .update(reader("shop", "a"))
-        .await
-        .expect("the finalizer is removed");
-    admin.delete(Kind::Role, "shop", "a").await.expect("deleted");
 }
 
 #[tokio::test(flavor = "multi_thread")]

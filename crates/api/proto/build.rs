@@ -34,7 +34,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("descriptors.bin"), embedded.encode_to_vec())?;
     std::fs::write(out.join("method_paths.rs"), format!("&{paths:?}"))?;
 
-    let builder = tonic_prost_build::configure().bytes(".").btree_map(".");
+    let builder = tonic_prost_build::configure()
+        .bytes(".")
+        .btree_map(".")
+        .skip_debug([".gantry.api.v1.Secret"]);
     builder.compile_fds(descriptors)?;
     Ok(())
 }

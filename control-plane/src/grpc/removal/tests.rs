@@ -36,6 +36,7 @@ fn node(id: u64, status: NodeStatus, since: Timestamp) -> Object {
         status,
         status_since: since,
         facts: NodeFacts::default(),
+        metadata: Default::default(),
         joined_at: Timestamp(1),
     })
 }

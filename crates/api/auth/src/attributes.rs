@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use gantry_model::resource::{API_GROUP, Rule, WILDCARD};
+use gantry_model::resource::{API_GROUP, ResourceKey, Rule, WILDCARD};
 
 /// The verbs.
 pub mod verb {
@@ -165,6 +165,33 @@ impl Attributes {
         }
     }
 
+    /// Returns a permission on the resources with this key, in which an empty namespace or name means all. A generic resource
+    /// has its own API group and resource.
+    #[must_use]
+    pub fn of_key(verb: &str, key: &ResourceKey) -> Self {
+        let scope = Scope::of(if key.kind.is_namespaced() {
+            key.namespace.as_str()
+        } else {
+            ""
+        });
+        let mut attributes = Self::new(verb, key.kind.plural(), scope).named(&key.name);
+        if let Some(generic_type) = &key.generic_type {
+            attributes.api_group = generic_type.group.to_string();
+            attributes.resource = generic_type.kind.to_string();
+        }
+        attributes
+    }
+
+    /// Returns the resource, followed by a dot and the API group if that is not Gantry's own.
+    #[must_use]
+    pub fn qualified_resource(&self) -> String {
+        match self.api_group.as_str() {
+            API_GROUP | WILDCARD => self.resource.clone(),
+            "" => format!("{}.core", self.resource),
+            group => format!("{}.{group}", self.resource),
+        }
+    }
+
     /// Sets the name.
     #[must_use]
     pub fn named(mut self, name: &str) -> Self {
@@ -188,7 +215,7 @@ impl Attributes {
 
 impl fmt::Display for Attributes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} {}", self.verb, self.resource)?;
+        write!(formatter, "{} {}", self.verb, self.qualified_resource())?;
         if !self.name.is_empty() {
             write!(formatter, " '{}'", self.name.escape_debug())?;
         }

@@ -33,7 +33,7 @@ impl<'a> Authorizer<'a> {
             match spec {
                 Spec::Role(role) => authorizer.roles.push((namespace, &metadata.name, role)),
                 Spec::RoleBinding(binding) => authorizer.bindings.push((namespace, binding)),
-                Spec::Namespace(_) | Spec::User(_) | Spec::AccessToken(_) => {}
+                _ => {}
             }
         }
         authorizer

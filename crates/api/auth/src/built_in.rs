@@ -18,6 +18,7 @@ static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {
         CONFIGS,
         EVENTS,
         Kind::Namespace.plural(),
+        Kind::Volume.plural(),
     ];
     let rules = vec![
         Rule::new(&[GET, LIST, WATCH], &namespaced),

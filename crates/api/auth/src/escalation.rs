@@ -34,8 +34,26 @@ impl Authorizer<'_> {
                 let bind = Attributes::new(verb::BIND, resource::GROUPS, Scope::Cluster);
                 self.authorize(principal, &bind.named(group.as_str()))
             }),
-            Spec::Namespace(_) | Spec::AccessToken(_) => Ok(()),
+            Spec::Namespace(_)
+            | Spec::AccessToken(_)
+            | Spec::Config(_)
+            | Spec::Secret(_)
+            | Spec::Network(_)
+            | Spec::Volume(_)
+            | Spec::Generic(_) => Ok(()),
         }
+    }
+
+    /// Checks that a principal who changes the owners of a resource may delete it, because the garbage collector then can.
+    ///
+    /// # Errors
+    /// [`gantry_model::ErrorCode::Denied`], naming the permission.
+    pub fn check_owners(&self, principal: &Principal, stored: &Resource, written: &Resource) -> Result<(), ApiError> {
+        if stored.metadata.owners == written.metadata.owners {
+            return Ok(());
+        }
+        let allowed = self.authorize(principal, &Attributes::of_key(verb::DELETE, &stored.key()));
+        allowed.map_err(|denial| denial.hint("changing the owners of an object needs the permission to delete it"))
     }
 
     /// Checks that the principal has `exemption`, or every permission of `role` in the same scope. A missing role could later be

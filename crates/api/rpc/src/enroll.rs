@@ -81,6 +81,7 @@ impl From<ApiError> for EnrollFailure {
             ErrorCode::Invalid
             | ErrorCode::NotFound
             | ErrorCode::Conflict
+            | ErrorCode::AlreadyExists
             | ErrorCode::Denied
             | ErrorCode::Exhausted
             | ErrorCode::Timeout

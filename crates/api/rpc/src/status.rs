@@ -18,10 +18,11 @@ use crate::ConnectFailure;
 const ERROR_DOMAIN: &str = "gantry";
 
 /// The `ErrorInfo` reason of each error code.
-const REASONS: [(ErrorCode, &str); 8] = [
+const REASONS: [(ErrorCode, &str); 9] = [
     (ErrorCode::Invalid, "INVALID"),
     (ErrorCode::NotFound, "NOT_FOUND"),
     (ErrorCode::Conflict, "CONFLICT"),
+    (ErrorCode::AlreadyExists, "ALREADY_EXISTS"),
     (ErrorCode::Denied, "DENIED"),
     (ErrorCode::Exhausted, "EXHAUSTED"),
     (ErrorCode::Unavailable, "UNAVAILABLE"),
@@ -94,6 +95,7 @@ pub const fn grpc_code(error_code: ErrorCode) -> Code {
         ErrorCode::Invalid => Code::InvalidArgument,
         ErrorCode::NotFound => Code::NotFound,
         ErrorCode::Conflict => Code::Aborted,
+        ErrorCode::AlreadyExists => Code::AlreadyExists,
         ErrorCode::Denied => Code::PermissionDenied,
         ErrorCode::Exhausted => Code::ResourceExhausted,
         ErrorCode::Unavailable => Code::Unavailable,
@@ -108,7 +110,8 @@ pub const fn error_code(grpc_code: Code) -> ErrorCode {
     match grpc_code {
         Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => ErrorCode::Invalid,
         Code::NotFound => ErrorCode::NotFound,
-        Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition => ErrorCode::Conflict,
+        Code::AlreadyExists => ErrorCode::AlreadyExists,
+        Code::Aborted | Code::FailedPrecondition => ErrorCode::Conflict,
         Code::PermissionDenied | Code::Unauthenticated => ErrorCode::Denied,
         Code::ResourceExhausted => ErrorCode::Exhausted,
         Code::Unavailable | Code::Cancelled => ErrorCode::Unavailable,
@@ -230,7 +233,13 @@ fn with_reason(grpc_code: Code, reason: &str, problem: &ApiError) -> Status {
     let mut metadata = HashMap::from([("object".to_string(), object.clone()), ("hint".to_string(), hint)]);
     metadata.retain(|_, text| !text.is_empty());
     let mut details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata);
-    if grpc_code == Code::InvalidArgument && is_field_path(&object) {
+    for (path, reason) in &problem.fields {
+        details.add_bad_request_violation(
+            truncate_text(path, OBJECT_BYTES_MAX),
+            truncate_text(reason, OBJECT_BYTES_MAX),
+        );
+    }
+    if grpc_code == Code::InvalidArgument && problem.fields.is_empty() && is_field_path(&object) {
         details.add_bad_request_violation(object.as_str(), description.as_str());
     }
     let message = if object.is_empty() {
@@ -243,8 +252,10 @@ fn with_reason(grpc_code: Code, reason: &str, problem: &ApiError) -> Status {
 
 /// Returns whether an error's object is a field such as `metadata.name`, as opposed to an object such as `user alice`.
 fn is_field_path(object: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"_.[]".contains(&byte);
-    object.starts_with(|first: char| first.is_ascii_lowercase()) && object.bytes().all(is_allowed)
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"_.".contains(&byte);
+    // A map key in brackets can contain any character.
+    let start = object.split('[').next().unwrap_or(object);
+    start.starts_with(|first: char| first.is_ascii_lowercase()) && start.bytes().all(is_allowed)
 }
 
 fn truncate_text(text: &str, bytes_max: usize) -> String {

@@ -331,6 +331,7 @@ mod tests {
                 memory: ByteSize::mib(1536),
                 ..NodeFacts::default()
             },
+            metadata: Default::default(),
             joined_at: Timestamp(0),
         };
         let text = table(vec![node], Timestamp(300_000)).render(false);

@@ -485,6 +485,7 @@ mod tests {
             job: Default::default(),
             certificates: Default::default(),
             quarantine: Default::default(),
+            metadata: Default::default(),
             created_at: Timestamp(0),
             updated_at: Timestamp(0),
         }

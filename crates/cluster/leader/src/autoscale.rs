@@ -185,11 +185,9 @@ fn ops(state: &State, service: &Service, scaling: &Scaling, moment: Clocks) -> (
         };
         ops.push(Op::Put(Box::new(Object::Revision(record))));
     }
-    let scaled = Service {
-        spec,
-        updated_at: moment.now,
-        ..service.clone()
-    };
+    let mut scaled = service.clone();
+    scaled.set_spec(spec);
+    scaled.updated_at = moment.now;
     let message = format!(
         "{before} to {}: {}",
         plural(scaling.replicas, "replica"),

@@ -105,6 +105,7 @@ mod tests {
             status,
             status_since: Timestamp(1),
             facts: facts("a"),
+            metadata: Default::default(),
             joined_at: Timestamp(1),
         };
         let request = NodeInfo {

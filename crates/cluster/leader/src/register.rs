@@ -199,6 +199,7 @@ impl<'a> Registration<'a> {
             status: NodeStatus::Ready,
             status_since: at,
             facts: node_info.facts.clone(),
+            metadata: Default::default(),
             joined_at: at,
         };
         declared::validate(self.state, &mut node, at);

@@ -37,7 +37,7 @@ impl Topic {
         let table = key.table();
         let is_retained = matches!(
             table,
-            Table::Service | Table::Status | Table::Revision | Table::Replica | Table::Node
+            Table::Service | Table::Status | Table::Revision | Table::Replica | Table::Node | Table::Volume
         );
         is_retained.then_some(Self::Table(table))
     }

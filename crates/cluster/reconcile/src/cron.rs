@@ -166,6 +166,7 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
         job: Default::default(),
         certificates: Default::default(),
         quarantine: Default::default(),
+        metadata: Default::default(),
         created_at: now,
         updated_at: now,
     };

@@ -25,7 +25,9 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
         return;
     }
     if builder.replicas().next().is_none() {
-        delete_records(builder);
+        if service.metadata.finalizers.is_empty() {
+            delete_records(builder);
+        }
         return;
     }
     for replica in builder.replicas() {
@@ -40,9 +42,17 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
     reap::reap_orphans(builder);
 }
 
-/// Describes the unreachable node that the deletion of a service waits for, and a hint.
+/// Describes the finalizers or the unreachable node that the deletion of a service waits for, and a hint.
 #[must_use]
 pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, String)> {
+    let finalizers = &service.metadata.finalizers;
+    if service.deleting && !finalizers.is_empty() {
+        let hint = "wait for the controller that set them, or remove them from the service's metadata";
+        return Some((
+            format!("waiting for finalizers: {}", finalizers.join(", ")),
+            hint.to_string(),
+        ));
+    }
     let unfenced = state
         .replicas_of(service.id)
         .filter(|one| service.deleting && is_unfenced(state, one));

@@ -44,13 +44,13 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
     let mut back = Service {
         ports: addresses.ports(&object, service.id, &spec.ports)?,
         networks: addresses.attach(&object, &service.name, &spec, Some(service))?,
-        spec: Arc::new(spec),
         revision: to.number,
         rollout: Some(Box::new(rollout)),
         quarantine: Default::default(),
         updated_at: now,
         ..service.clone()
     };
+    back.set_spec(Arc::new(spec));
     check_ingress(state, [&back])?;
     // A conflict that exists already must not keep the service on a failed revision.
     if check_volumes(state, service).is_ok() {

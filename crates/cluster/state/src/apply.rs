@@ -111,6 +111,9 @@ impl State {
                 .indexes
                 .service_named(name)
                 .map(|_| PreconditionFailure::NameTaken(name.clone())),
+            Precondition::Unused(key) => self
+                .is_used(key)
+                .then(|| PreconditionFailure::Changed(Key::Resource(key.clone()))),
             Precondition::Unclaimed { claim, since } => {
                 let mut claimants = self.claimants(claim).into_iter();
                 let is_taken = claimants.any(|one| self.modified(&Key::Service(one.id)) > *since);
@@ -335,6 +338,9 @@ impl State {
             self.release_deleted_volumes(node, at, changes);
             self.track_modified_files(node, at, changes);
         }
+        if let Object::Resource(resource) = &object {
+            self.store_version(resource, at, changes);
+        }
         self.store(key, Arc::new(object), changes);
     }
 
@@ -342,6 +348,7 @@ impl State {
         let Some(stored) = self.objects.remove(key) else { return };
         self.indexes.remove(&stored.object);
         self.release_volumes_of(&stored.object, changes);
+        self.delete_versions_of(&stored.object, changes);
         changes.push(Change {
             revision: self.revision,
             key: key.clone(),
@@ -524,6 +531,7 @@ mod tests {
             status: NodeStatus::Ready,
             status_since: Timestamp(status_since),
             facts: gantry_model::object::NodeFacts::default(),
+            metadata: Default::default(),
             joined_at: Timestamp(1),
         }
     }

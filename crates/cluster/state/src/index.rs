@@ -10,6 +10,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::allocation_index::AllocationIndex;
 use crate::image_quota::ImageUsage;
+use crate::owner_index::OwnerIndex;
 use crate::trie::reserve_size_class;
 use crate::{ClusterCounts, Object, Trie};
 
@@ -34,6 +35,11 @@ pub(crate) struct Indexes {
     dependents: OrdSet<(QualifiedName, ServiceId)>,
     /// Services by the node-local volumes that they mount.
     pub(crate) volume_users: OrdSet<(String, ServiceId)>,
+    /// Services by the networks that they are attached to.
+    pub(crate) network_users: OrdSet<(String, ServiceId)>,
+    /// The keys of the volume records whose data is still to be removed.
+    pub(crate) deleted_volumes: OrdSet<String>,
+    pub(crate) owners: OwnerIndex,
     pub(crate) nodes_ready: Trie<()>,
     pub(crate) allocations: AllocationIndex,
     pub(crate) counts: ClusterCounts,
@@ -61,6 +67,11 @@ pub(crate) enum ReferenceKind {
 impl Indexes {
     /// Adds an object to the indexes.
     pub(crate) fn insert(&mut self, object: &Object) {
+        self.replace_relations(None, Some(object));
+        self.insert_entries(object);
+    }
+
+    fn insert_entries(&mut self, object: &Object) {
         self.counts.insert(object);
         match object {
             Object::Service(service) => {
@@ -105,6 +116,11 @@ impl Indexes {
 
     /// Removes an object, which must be exactly as it was inserted.
     pub(crate) fn remove(&mut self, object: &Object) {
+        self.replace_relations(Some(object), None);
+        self.remove_entries(object);
+    }
+
+    fn remove_entries(&mut self, object: &Object) {
         self.counts.remove(object);
         match object {
             Object::Service(service) => {
@@ -156,8 +172,30 @@ impl Indexes {
         {
             self.image_usage.replace(old, new);
         } else {
-            self.remove(before);
-            self.insert(after);
+            self.replace_relations(Some(before), Some(after));
+            self.remove_entries(before);
+            self.insert_entries(after);
+        }
+    }
+
+    /// Updates the indexes that most changes of an object do not affect.
+    fn replace_relations(&mut self, before: Option<&Object>, after: Option<&Object>) {
+        self.owners.replace(before, after);
+        if !networks(before).eq(networks(after)) {
+            for (network, id) in networks(before) {
+                self.network_users.remove(&(network.clone(), id));
+            }
+            for (network, id) in networks(after) {
+                self.network_users.insert((network.clone(), id));
+            }
+        }
+        if let Some(Object::Volume(record)) = before {
+            self.deleted_volumes.remove(&record.key);
+        }
+        if let Some(Object::Volume(record)) = after
+            && record.deleted_at.is_some()
+        {
+            self.deleted_volumes.insert(record.key.clone());
         }
     }
 
@@ -247,6 +285,14 @@ impl Indexes {
             .flat_map(|replicas| replicas.iter().copied())
     }
 
+    pub(crate) fn data_in<'a>(&'a self, kind: DataKind, namespace: &'a Name) -> impl Iterator<Item = DataId> + 'a {
+        let least = Name::new("0").expect("\"0\" is a valid name and sorts before all others");
+        self.data_by_name
+            .range(((kind, namespace.clone(), least), 0_u32, DataId(0))..)
+            .take_while(move |(name, _, _)| name.0 == kind && name.1 == *namespace)
+            .map(|(_, _, id)| *id)
+    }
+
     pub(crate) fn versions(
         &self,
         kind: DataKind,
@@ -273,6 +319,17 @@ fn update_entry<T: Ord + Clone>(
         index.remove(&before);
     }
     index.extend(after);
+}
+
+/// Returns the networks of an object that is a service.
+fn networks(object: Option<&Object>) -> impl Iterator<Item = (&String, ServiceId)> {
+    let service = match object {
+        Some(Object::Service(service)) => Some(service),
+        _ => None,
+    };
+    service
+        .into_iter()
+        .flat_map(|service| service.networks.keys().map(move |network| (network, service.id)))
 }
 
 fn count_images(counts: &mut Counts, spec: &ServiceSpec, by: i64) {

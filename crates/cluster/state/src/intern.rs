@@ -55,6 +55,13 @@ impl State {
                     intern(&mut revision.spec, &service.spec);
                 }
             }
+            Object::Resource(resource) => {
+                if let Some(object) = resource.data_mut()
+                    && let Some(version) = object.version.and_then(|id| self.data(id))
+                {
+                    intern(&mut object.data, &version.data);
+                }
+            }
             Object::Cluster(_)
             | Object::Node(_)
             | Object::Data(_)
@@ -63,7 +70,6 @@ impl State {
             | Object::Tag(_)
             | Object::Status(_)
             | Object::Identity(_)
-            | Object::Resource(_)
             | Object::Token(_)
             | Object::Registry(_) => {}
         }

@@ -84,6 +84,7 @@ impl State {
                 pinned: false,
                 used: true,
                 lost: None,
+                deleted_at: None,
                 directory: None,
             })
         });

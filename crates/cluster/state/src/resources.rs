@@ -1,7 +1,10 @@
-//! Read accessors for resources: namespaces, users, access tokens, roles and bindings.
+//! Read accessors for resources.
 
-use gantry_model::resource::{AccessTokenSpec, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec};
-use gantry_model::{Name, TokenId};
+use gantry_model::object::Service;
+use gantry_model::resource::{
+    AccessTokenSpec, ClusterNetwork, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec,
+};
+use gantry_model::{DataId, Name, ServiceId, TokenId};
 
 use crate::{Key, Object, State, Stored};
 
@@ -26,6 +29,57 @@ impl State {
             Key::Resource(key) if key.kind == kind => Some((key, stored)),
             _ => None,
         })
+    }
+
+    /// The resources of one kind in one namespace, which is empty for cluster-scoped ones.
+    pub fn resources_in<'a>(&'a self, kind: Kind, namespace: &str) -> impl Iterator<Item = &'a Resource> + use<'a> {
+        let first = ResourceKey::new(kind, namespace, "");
+        let from = self.objects.range(Key::Resource(first.clone())..);
+        from.map_while(move |(key, stored)| match key {
+            Key::Resource(key) if key.kind == kind && key.namespace == first.namespace => resource(stored),
+            _ => None,
+        })
+    }
+
+    /// A user-defined network.
+    #[must_use]
+    pub fn network(&self, name: &str) -> Option<&ClusterNetwork> {
+        let found = self.resource(&ResourceKey::new(Kind::Network, "", name))?;
+        let Spec::Network(network) = &found.spec else {
+            return None;
+        };
+        Some(network)
+    }
+
+    /// The services that are attached to a network, including those that are being deleted.
+    pub fn network_users<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Service> + use<'a> {
+        let range = (name.to_string(), ServiceId(0))..=(name.to_string(), ServiceId(u64::MAX));
+        self.indexes
+            .network_users
+            .range(range)
+            .filter_map(|(_, id)| self.service(*id))
+    }
+
+    /// The networks that services are attached to, in order and once per service.
+    pub fn declared_networks(&self) -> impl Iterator<Item = &str> {
+        self.indexes.network_users.iter().map(|(name, _)| name.as_str())
+    }
+
+    /// See [`crate::Precondition::Unused`].
+    pub(crate) fn is_used(&self, key: &ResourceKey) -> bool {
+        if key.kind == Kind::Network {
+            return self.network_users(&key.name).next().is_some();
+        }
+        let Ok(namespace) = Name::new(key.namespace.as_str()) else {
+            return false;
+        };
+        let is_version = |id: DataId| {
+            let record = self.data(id);
+            record
+                .is_some_and(|record| Kind::from(record.kind) == key.kind && record.name.as_str() == key.name.as_str())
+        };
+        let mut services = self.services_in(&namespace).filter(|service| !service.deleting);
+        services.any(|service| service.spec.mounted_data().any(is_version))
     }
 
     /// All roles and role bindings, which is the input of an authorizer.
@@ -86,7 +140,10 @@ mod tests {
         let ops = specs.map(|spec| Op::put(Resource::new(None, name.clone(), spec)));
         let mut state = State::default();
         state.apply(1, 1, &Transaction::new(Timestamp(1), ops.into()));
-        assert_eq!(Kind::ALL.map(|kind| state.resources(kind).count()), [1, 1, 0, 0, 0]);
+        assert_eq!(
+            [Kind::Namespace, Kind::User, Kind::Role].map(|kind| state.resources(kind).count()),
+            [1, 1, 0]
+        );
         assert_eq!(state.table(Table::Resource).count(), 2);
         assert!(state.namespace(&name).is_some());
         let user = |uid| UserRef {

@@ -46,6 +46,8 @@ pub enum Precondition {
         /// [`crate::State::revision`] of the view that the proposer decided on.
         since: u64,
     },
+    /// No service mounts the config or secret, or is attached to the network.
+    Unused(gantry_model::resource::ResourceKey),
 }
 
 /// One operation.

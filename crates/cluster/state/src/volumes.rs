@@ -64,6 +64,11 @@ impl State {
             })
     }
 
+    /// The records of deleted volumes whose data is still to be removed.
+    pub fn deleted_volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
+        self.indexes.deleted_volumes.iter().filter_map(|key| self.volume(key))
+    }
+
     /// The node that has the data; `None` if it was never placed or is lost.
     #[must_use]
     pub fn volume_node(&self, key: &str) -> Option<NodeId> {
@@ -204,6 +209,7 @@ impl State {
                 pinned: claim.pinned,
                 used: replica.observed.started_at.is_some(),
                 lost: None,
+                deleted_at: None,
             };
             // `delete --volumes` has released the project directory; a late report must not pin it again.
             if service.deleting && record.directory.is_some() && self.volume(&record.key).is_none() {

@@ -12,8 +12,10 @@ pub enum ErrorCode {
     Invalid,
     /// The object does not exist.
     NotFound,
-    /// The object was modified concurrently or already exists; reread it before retrying.
+    /// The object was modified concurrently, or is in a state that forbids the operation; reread it before retrying.
     Conflict,
+    /// A resource with this key exists.
+    AlreadyExists,
     /// The caller is unauthenticated or unauthorized.
     Denied,
     /// A limit, quota or pool is exhausted.
@@ -38,6 +40,9 @@ pub struct ApiError {
     /// Suggested next step; may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hint: String,
+    /// The path and the reason of each invalid field, which `reason` also lists. Only set where the validation ran.
+    #[serde(skip)]
+    pub fields: Box<[(String, String)]>,
 }
 
 impl ApiError {
@@ -48,6 +53,7 @@ impl ApiError {
             object: object.into(),
             reason: reason.into(),
             hint: String::new(),
+            fields: Box::default(),
         }
     }
 

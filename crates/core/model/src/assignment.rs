@@ -412,8 +412,8 @@ pub struct PeerAssignment {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Timestamp;
     use crate::spec::DataKind;
-    use crate::{Bytes64, Timestamp};
 
     fn service(endpoints: &[u64], members: &[u8]) -> ServiceAssignment {
         let addresses: Vec<String> = members.iter().map(|last| format!("10.1.0.{last}")).collect();
@@ -464,7 +464,7 @@ mod tests {
             namespace: Name::new("shop").expect("a name"),
             name: Name::new("key").expect("a name"),
             version: 1,
-            content: Bytes64(b"hush".to_vec()),
+            data: crate::resource::single_entry(b"hush".to_vec()),
             labels: BTreeMap::new(),
             created_at: Timestamp(1),
         });

@@ -45,7 +45,7 @@ pub use engine_event::{EngineEvent, Subject};
 pub use ids::{DataId, NodeId, ReplicaId, ServerId, ServiceId, SessionId, TokenId, Uid};
 pub use image_ref::{Digest, ImageRefError, ImageReference};
 pub use maybe_time::MaybeTime;
-pub use names::{NAME_LENGTH_MAX, Name, NameError, QualifiedName};
+pub use names::{LONG_NAME_LENGTH_MAX, NAME_LENGTH_MAX, Name, NameError, QualifiedName};
 pub use plural::plural;
 pub use small_map::SmallMap;
 pub use tunnel::{Encryption, KeyEpoch, TunnelKey};

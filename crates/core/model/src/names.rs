@@ -11,13 +11,17 @@ use crate::{ReplicaId, Text};
 /// Longest name: a DNS label holds 63 octets (RFC 1035, 2.3.4), and service names are DNS labels.
 pub const NAME_LENGTH_MAX: usize = 63;
 
+/// Longest name of a resource that is never a DNS label: that of a DNS subdomain, as in Kubernetes.
+pub const LONG_NAME_LENGTH_MAX: usize = 253;
+
 /// The error for an invalid name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "invalid name '{text}': expected 1 to {NAME_LENGTH_MAX} characters of a-z, A-Z, 0-9, '_', '.', '-', starting with a letter or digit"
+    "invalid name '{text}': expected 1 to {length_max} characters of a-z, A-Z, 0-9, '_', '.', '-', starting with a letter or digit"
 )]
 pub struct NameError {
     text: String,
+    length_max: usize,
 }
 
 /// A name that is valid in Compose (`[a-zA-Z0-9][a-zA-Z0-9._-]*`). Clones share the string, because every replica holds
@@ -31,13 +35,27 @@ impl Name {
     /// # Errors
     /// Fails if the text is empty, longer than 63 characters or contains an invalid character.
     pub fn new(text: impl AsRef<str>) -> Result<Self, NameError> {
-        let text = text.as_ref();
+        Self::checked(text.as_ref(), NAME_LENGTH_MAX)
+    }
+
+    /// Like [`Name::new`], for up to 253 characters.
+    ///
+    /// # Errors
+    /// Fails if the text is empty, too long or contains an invalid character.
+    pub fn long(text: impl AsRef<str>) -> Result<Self, NameError> {
+        Self::checked(text.as_ref(), LONG_NAME_LENGTH_MAX)
+    }
+
+    fn checked(text: &str, length_max: usize) -> Result<Self, NameError> {
         let valid_start = text.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-        if valid_start && text.len() <= NAME_LENGTH_MAX && text.bytes().all(allowed) {
+        if valid_start && text.len() <= length_max && text.bytes().all(allowed) {
             Ok(Self(text.into()))
         } else {
-            Err(NameError { text: text.to_string() })
+            Err(NameError {
+                text: text.to_string(),
+                length_max,
+            })
         }
     }
 
@@ -109,7 +127,8 @@ impl Visitor<'_> for NameVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Name, E> {
-        Name::new(text).map_err(E::custom)
+        // Stored names were checked against their own limit when they were written.
+        Name::long(text).map_err(E::custom)
     }
 }
 
@@ -141,5 +160,6 @@ mod tests {
         for text in ["", "-a", ".a", "a/b", "a b", "ä", long.as_str()] {
             assert!(Name::new(text).is_err(), "{text}");
         }
+        assert!(Name::long("a".repeat(253)).is_ok() && Name::long("a".repeat(254)).is_err());
     }
 }

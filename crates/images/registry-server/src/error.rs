@@ -120,7 +120,7 @@ impl From<ApiError> for RegistryError {
             ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Conflict => Code::Unavailable,
             ErrorCode::Exhausted => Code::TooManyRequests,
             ErrorCode::Denied => Code::Denied,
-            ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::Internal => Code::Internal,
+            ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::AlreadyExists | ErrorCode::Internal => Code::Internal,
         };
         Self::new(code, problem.to_string())
     }

@@ -119,10 +119,10 @@ impl IngressSnapshot {
                     continue;
                 }
                 let chain = self.secret(&tls.secret);
-                let key = tls.key.as_ref().map_or(chain, |key| self.secret(key));
+                let key = tls.key.as_ref().map_or_else(|| chain.clone(), |key| self.secret(key));
                 let added = match (chain, key) {
                     (Some(chain), Some(key)) => certificates
-                        .add(&rule.host, chain, key)
+                        .add(&rule.host, &chain, &key)
                         .map_err(|error| crate::with_source(&error)),
                     (_, _) => Err("not available on this node".to_string()),
                 };
@@ -139,9 +139,8 @@ impl IngressSnapshot {
         (certificates, problems)
     }
 
-    fn secret(&self, secret: &SecretRef) -> Option<&[u8]> {
-        let record = self.secrets.get(&secret.id?)?;
-        Some(record.content.0.as_slice())
+    fn secret(&self, secret: &SecretRef) -> Option<Vec<u8>> {
+        self.secrets.get(&secret.id?).map(DataRecord::bundle)
     }
 }
 

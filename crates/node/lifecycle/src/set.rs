@@ -281,7 +281,7 @@ mod tests {
             namespace: "shop".parse().expect("a name"),
             name: "conf".parse().expect("a name"),
             version,
-            content: Default::default(),
+            data: Default::default(),
             labels: BTreeMap::new(),
             created_at: Timestamp(1),
         })

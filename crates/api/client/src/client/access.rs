@@ -56,6 +56,7 @@ impl Client {
             kind: api::Kind::from(kind).into(),
             namespace: namespace.to_string(),
             name: name.to_string(),
+            generic_type: None,
         };
         let reply = self.resources(Idempotency::Idempotent, &request, |mut client, request| async move {
             client.get(request).await
@@ -130,7 +131,12 @@ impl Client {
                 _ => self.update_resource(&resource, version).await,
             };
             match written {
-                Err(error) if error.code == ErrorCode::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
+                Err(error)
+                    if matches!(error.code, ErrorCode::Conflict | ErrorCode::AlreadyExists)
+                        && attempts < ATTEMPTS_MAX =>
+                {
+                    attempts += 1
+                }
                 written => return written.map(|()| resource),
             }
         }

@@ -19,7 +19,9 @@ message! { spec::Mount => api::Mount { target, read_only, kind } }
 
 message! { spec::ProjectMount => api::ProjectMount { source, delivery } }
 
-message! { spec::DataMount => api::DataMount { source, id, target, uid, gid, mode = 0o444 } }
+message! { spec::DataMount => api::DataMount { source, id, target, uid, gid, mode = 0o444, items } }
+
+oneof! { spec::DataItems => api::DataItems, kind: api::data_items::Kind { Single, Key(key), Directory } default spec::DataItems::Single }
 
 message! { spec::HealthCheck => api::HealthCheck {
     test,

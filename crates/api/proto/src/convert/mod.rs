@@ -12,6 +12,7 @@ mod macros;
 mod build;
 mod container;
 mod node;
+mod objects;
 mod records;
 mod resource;
 mod service;

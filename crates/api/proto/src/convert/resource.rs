@@ -9,11 +9,12 @@ use std::str::FromStr;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::resource::{
-    AccessTokenSpec, Kind, NamespaceSpec, ObjectMeta, OwnerReference, PodSecurityLevel, Quota, Resource,
+    AccessTokenSpec, Kind, NamespaceSpec, ObjectMeta, OwnerKind, OwnerReference, PodSecurityLevel, Quota, Resource,
     RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, UserSpec,
 };
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name, Timestamp, Uid};
 
+use super::{Convert, field};
 use crate::api;
 
 impl api::Resource {
@@ -21,7 +22,7 @@ impl api::Resource {
     #[must_use]
     pub fn new(resource: &Resource, resource_version: u64) -> Self {
         Self {
-            metadata: Some(encode_metadata(&resource.metadata, resource_version)),
+            metadata: Some(api::ObjectMeta::new(&resource.metadata, resource_version)),
             spec: Some(encode_spec(&resource.spec)),
             service_status: None,
         }
@@ -39,7 +40,7 @@ impl TryFrom<api::Resource> for Resource {
 
     fn try_from(message: api::Resource) -> Result<Self, ApiError> {
         Ok(Self {
-            metadata: decode_metadata(message.metadata.ok_or_else(|| invalid("metadata", "is required"))?)?,
+            metadata: ObjectMeta::try_from(message.metadata.ok_or_else(|| invalid("metadata", "is required"))?)?,
             spec: decode_spec(message.spec.ok_or_else(|| invalid("spec", "is required"))?)?,
         })
     }
@@ -53,6 +54,11 @@ impl From<Kind> for api::Kind {
             Kind::AccessToken => Self::AccessToken,
             Kind::Role => Self::Role,
             Kind::RoleBinding => Self::RoleBinding,
+            Kind::Config => Self::Config,
+            Kind::Secret => Self::Secret,
+            Kind::Network => Self::Network,
+            Kind::Volume => Self::Volume,
+            Kind::Generic => Self::Generic,
         }
     }
 }
@@ -122,46 +128,77 @@ impl TryFrom<api::AuditRecord> for AuditRecord {
     }
 }
 
-fn encode_metadata(metadata: &ObjectMeta, resource_version: u64) -> api::ObjectMeta {
-    let owners = metadata.owners.iter().map(|owner| api::OwnerReference {
-        kind: api::Kind::from(owner.kind).into(),
-        name: owner.name.to_string(),
-        uid: owner.uid.to_string(),
-    });
-    api::ObjectMeta {
-        uid: metadata.uid.to_string(),
-        namespace: metadata.namespace.as_ref().map(Name::to_string).unwrap_or_default(),
-        name: metadata.name.to_string(),
-        labels: metadata.labels.clone(),
-        annotations: metadata.annotations.clone(),
-        generation: metadata.generation,
-        resource_version,
-        owners: owners.collect(),
-        finalizers: metadata.finalizers.clone(),
-        created_at_ms: metadata.created_at.0,
+impl api::ObjectMeta {
+    /// Encodes metadata with the object's version.
+    #[must_use]
+    pub fn new(metadata: &ObjectMeta, resource_version: u64) -> Self {
+        Self {
+            uid: metadata.uid.to_string(),
+            namespace: metadata.namespace.as_ref().map(Name::to_string).unwrap_or_default(),
+            name: metadata.name.to_string(),
+            labels: metadata.labels.clone(),
+            annotations: metadata.annotations.clone(),
+            generation: metadata.generation,
+            resource_version,
+            owners: metadata.owners.iter().map(encode_owner).collect(),
+            finalizers: metadata.finalizers.clone(),
+            created_at_ms: metadata.created_at.0,
+            deleted_at_ms: metadata.deleted_at.map(|at| at.0),
+        }
     }
 }
 
-fn decode_metadata(message: api::ObjectMeta) -> Result<ObjectMeta, ApiError> {
-    let mut owners = Vec::new();
-    for owner in &message.owners {
-        owners.push(OwnerReference {
-            kind: Kind::try_from(owner.kind())?,
-            name: parse("metadata.owners.name", &owner.name)?,
-            uid: parse("metadata.owners.uid", &owner.uid)?,
-        });
+impl TryFrom<api::ObjectMeta> for ObjectMeta {
+    type Error = ApiError;
+
+    fn try_from(message: api::ObjectMeta) -> Result<Self, ApiError> {
+        Ok(Self {
+            uid: parse_optional("metadata.uid", &message.uid)?.unwrap_or(Uid(0)),
+            namespace: parse_optional("metadata.namespace", &message.namespace)?,
+            name: long_name("metadata.name", &message.name)?,
+            labels: message.labels,
+            annotations: message.annotations,
+            generation: message.generation,
+            owners: message.owners.iter().map(decode_owner).collect::<Result<_, _>>()?,
+            finalizers: message.finalizers,
+            created_at: Timestamp(message.created_at_ms),
+            deleted_at: message.deleted_at_ms.map(Timestamp),
+        })
     }
-    Ok(ObjectMeta {
-        uid: parse_optional("metadata.uid", &message.uid)?.unwrap_or(Uid(0)),
-        namespace: parse_optional("metadata.namespace", &message.namespace)?,
-        name: parse("metadata.name", &message.name)?,
-        labels: message.labels,
-        annotations: message.annotations,
-        generation: message.generation,
-        owners,
-        finalizers: message.finalizers,
-        created_at: Timestamp(message.created_at_ms),
+}
+
+fn encode_owner(owner: &OwnerReference) -> api::OwnerReference {
+    let (kind, generic_type): (api::Kind, Option<api::GenericType>) = match &owner.kind {
+        OwnerKind::Service => (api::Kind::Service, None),
+        OwnerKind::Node => (api::Kind::Node, None),
+        OwnerKind::Resource(kind) => (api::Kind::from(*kind), None),
+        OwnerKind::Generic(generic_type) => (api::Kind::Generic, Convert::to_proto(generic_type)),
+    };
+    api::OwnerReference {
+        kind: kind.into(),
+        name: owner.name.to_string(),
+        uid: owner.uid.to_string(),
+        generic_type,
+    }
+}
+
+fn decode_owner(owner: &api::OwnerReference) -> Result<OwnerReference, ApiError> {
+    let unsupported = |_| invalid("metadata.owners.kind", "is missing, or cannot own other objects");
+    let kind = match (owner.kind(), owner.kind().generic_type(owner.generic_type.as_ref())?) {
+        (_, Some(generic_type)) => OwnerKind::Generic(generic_type),
+        (api::Kind::Service, None) => OwnerKind::Service,
+        (api::Kind::Node, None) => OwnerKind::Node,
+        (kind, None) => OwnerKind::Resource(Kind::try_from(kind).map_err(unsupported)?),
+    };
+    Ok(OwnerReference {
+        kind,
+        name: long_name("metadata.owners.name", &owner.name)?,
+        uid: parse("metadata.owners.uid", &owner.uid)?,
     })
+}
+
+fn long_name(field: &str, text: &str) -> Result<Name, ApiError> {
+    Name::long(text).map_err(|error| invalid(field, error))
 }
 
 fn encode_spec(spec: &Spec) -> api::resource::Spec {
@@ -185,6 +222,11 @@ fn encode_spec(spec: &Spec) -> api::resource::Spec {
             api::resource::Spec::Role(api::Role { rules: rules.collect() })
         }
         Spec::RoleBinding(binding) => api::resource::Spec::RoleBinding(encode_binding(binding)),
+        Spec::Config(config) => api::resource::Spec::Config(Convert::to_proto(config)),
+        Spec::Secret(secret) => api::resource::Spec::Secret(Convert::to_proto(secret)),
+        Spec::Network(network) => api::resource::Spec::Network(Convert::to_proto(network)),
+        Spec::Volume(volume) => api::resource::Spec::Volume(Convert::to_proto(volume)),
+        Spec::Generic(generic) => api::resource::Spec::Generic(Convert::to_proto(generic)),
     }
 }
 
@@ -218,6 +260,11 @@ fn decode_spec(message: api::resource::Spec) -> Result<Spec, ApiError> {
         | api::resource::Spec::Replica(_)
         | api::resource::Spec::Revision(_)
         | api::resource::Spec::Node(_) => return Err(invalid("spec", "resources of this kind are read-only")),
+        api::resource::Spec::Config(config) => Spec::Config(field("config", config)?),
+        api::resource::Spec::Secret(secret) => Spec::Secret(field("secret", secret)?),
+        api::resource::Spec::Network(network) => Spec::Network(field("network", network)?),
+        api::resource::Spec::Volume(volume) => Spec::Volume(field("volume", volume)?),
+        api::resource::Spec::Generic(generic) => Spec::Generic(field("generic", generic)?),
     })
 }
 
@@ -280,9 +327,9 @@ fn encode_binding(binding: &RoleBindingSpec) -> api::RoleBinding {
 
 fn decode_binding(message: api::RoleBinding) -> Result<RoleBindingSpec, ApiError> {
     let role = match &message.role_ref {
-        Some(api::role_binding::RoleRef::Role(name)) => RoleRef::Role(parse("role_binding.role", name)?),
+        Some(api::role_binding::RoleRef::Role(name)) => RoleRef::Role(long_name("role_binding.role", name)?),
         Some(api::role_binding::RoleRef::ClusterRole(name)) => {
-            RoleRef::ClusterRole(parse("role_binding.cluster_role", name)?)
+            RoleRef::ClusterRole(long_name("role_binding.cluster_role", name)?)
         }
         None => return Err(invalid("role_binding", "requires role or cluster_role")),
     };

@@ -7,7 +7,7 @@ use crate::api;
 
 message! { object::Service => api::Service {
     id, namespace, name, spec, revision, networks, ports, rollout, deleting, owner, job, certificates, quarantine,
-    created_at as created_at_ms, updated_at as updated_at_ms,
+    created_at as created_at_ms, updated_at as updated_at_ms, metadata as generation,
 } }
 
 message! { object::ServiceNetwork => api::ServiceNetwork { vip, vip_ipv6, names, internal, ipv6, attachable, policy } }

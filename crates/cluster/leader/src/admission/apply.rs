@@ -64,7 +64,8 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         }
         put_service(&mut builder, &application.namespace, name, spec)?;
     }
-    rotate(&mut builder, application)?;
+    data::rotate(&mut builder, namespace, |name| !application.services.contains_key(name))?;
+    data::check_mounts(&builder)?;
     // Runs of a cron job are managed by the cron job.
     let is_unlisted = |service: &&Service| {
         let named = application.services.contains_key(&service.name);
@@ -88,33 +89,6 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     Ok(builder.finish())
 }
 
-/// Rolls out new config and secret versions to services outside the application that use them. Jobs are skipped, since
-/// a new revision would rerun them; cron jobs are updated for their next run.
-fn rotate(builder: &mut TransactionBuilder<'_>, application: &Application) -> Result<(), ApiError> {
-    let newest = data::stored_now(builder);
-    if newest.is_empty() {
-        return Ok(());
-    }
-    let is_unlisted = |service: &&Service| {
-        let named = application.services.contains_key(&service.name);
-        let runs_once = service.spec.mode.is_job() && service.spec.cron.is_none();
-        !named && !service.deleting && !runs_once && service.quarantine.is_empty()
-    };
-    let services: Vec<Service> = builder
-        .state
-        .services_in(&application.namespace)
-        .filter(is_unlisted)
-        .cloned()
-        .collect();
-    for service in services {
-        let mut spec = ServiceSpec::clone(&service.spec);
-        if data::renew(builder.state, &mut spec, &newest) {
-            update_service(builder, &service, spec, UpdateCause::Rotation)?;
-        }
-    }
-    Ok(())
-}
-
 /// The services of a namespace to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeleteScope {
@@ -122,7 +96,7 @@ pub enum DeleteScope {
     All,
     /// These services, which must exist.
     Named(Vec<Name>),
-    /// A manifest's services, if they exist. Configs and secrets are deleted with the last service.
+    /// A manifest's services, if they exist. The configs and secrets of manifests are deleted with the last service.
     OfManifest(Vec<Name>),
 }
 
@@ -191,12 +165,14 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
         delete_service(builder, service, None);
     }
     if is_emptied && !matches!(scope, DeleteScope::Named(_)) {
-        data::delete_all(builder, namespace);
+        data::delete_all(builder, namespace, |resource| {
+            *scope == DeleteScope::All || data::is_applied(resource)
+        });
     }
     Ok(())
 }
 
-fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: Service, why: Option<&str>) {
+pub(super) fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: Service, why: Option<&str>) {
     let key = Key::Service(service.id);
     builder.require.push(Precondition::Unchanged {
         modified: builder.state.modified(&key),
@@ -211,6 +187,7 @@ fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: Service, wh
         rollout: false,
     });
     service.deleting = true;
+    service.metadata.deleted_at = Some(builder.env.now());
     service.quarantine = Default::default();
     builder.ops.push(Op::put(service));
 }
@@ -296,6 +273,7 @@ fn create_service(
         job: Default::default(),
         certificates: Default::default(),
         quarantine: Default::default(),
+        metadata: Default::default(),
         created_at: now,
         updated_at: now,
     };
@@ -347,7 +325,7 @@ pub(super) fn update_service(
         .network
         .attach(&existing.object(), &existing.name, &spec, Some(existing))?;
     builder.ingress.claim(&existing.object(), existing.id, &spec.ingress)?;
-    service.spec = Arc::new(spec);
+    service.set_spec(Arc::new(spec));
     service.quarantine = Default::default();
     service.updated_at = builder.env.now();
     if rollout {

@@ -7,15 +7,16 @@
 
 use std::collections::BTreeMap;
 
-use gantry_env::{Env, FreshIds};
-use gantry_model::object::{CertificateStatus, DataRecord, Service};
+use gantry_env::Env;
+use gantry_model::object::{CertificateStatus, Service};
+use gantry_model::resource::{DEFAULT_DATA_KEY, single_entry};
 use gantry_model::spec::{Acme, DataKind, HostPattern, IngressTls, ServiceSpec};
-use gantry_model::{ApiError, Bytes64, DataId, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
+use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
 use gantry_state::{Key, Op, Precondition, State};
 
 use super::apply::update_service;
 use super::update_cause::UpdateCause;
-use super::{Decision, TransactionBuilder};
+use super::{Decision, TransactionBuilder, data};
 
 /// Label on a certificate's secret: its renewal time in Unix milliseconds.
 const RENEW_AT: &str = "gantry.renew-at";
@@ -88,7 +89,7 @@ pub fn account<'a>(state: &'a State, due: &DueCertificate) -> Option<&'a [u8]> {
     let name = Name::new(ACCOUNT).ok()?;
     let record = state.data_named(DataKind::Secret, &due.namespace, &name)?;
     let is_same_ca = record.labels.get(DIRECTORY) == Some(&due.acme.directory);
-    is_same_ca.then_some(record.content.0.as_slice())
+    is_same_ca.then_some(record.data.get(DEFAULT_DATA_KEY)?.0.as_slice())
 }
 
 /// Stores a new account.
@@ -147,7 +148,7 @@ pub fn store_issued(
         let rules = spec.ingress.iter_mut().filter_map(|rule| rule.tls.as_mut());
         let mut is_user = false;
         for tls in rules.filter(|tls| tls.acme.is_some() && tls.secret.source == due.secret) {
-            tls.secret.id = Some(id);
+            tls.secret.id = id;
             is_user = true;
         }
         if !is_user {
@@ -211,19 +212,14 @@ fn store(
     name: Name,
     content: Vec<u8>,
     label: (String, String),
-) -> DataId {
-    let newest = builder.state.data_named(DataKind::Secret, namespace, &name);
-    let record = DataRecord {
-        id: builder.env.data_id(),
-        kind: DataKind::Secret,
-        namespace: namespace.clone(),
-        version: newest.map_or(0, |newest| newest.version) + 1,
-        name,
-        content: Bytes64(content),
-        labels: [label].into(),
-        created_at: builder.env.now(),
-    };
-    let id = record.id;
-    super::data::store(builder, record);
+) -> Option<DataId> {
+    let secret = data::applied(
+        builder,
+        (DataKind::Secret, namespace, &name),
+        single_entry(content),
+        [label].into(),
+    );
+    let id = data::version(&secret);
+    data::store(builder, secret);
     id
 }

@@ -1,14 +1,21 @@
-//! Configs and secrets: content is stored as versions, to which services refer.
+//! Configs and secrets. Each is a resource; the state keeps a version of every content, and services refer to these versions.
+//!
+//! **Invariant:** `apply`, the API and certificate renewal all write through [`store`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_env::FreshIds;
-use gantry_model::object::DataRecord;
+use gantry_model::object::{DataRecord, Service};
+use gantry_model::resource::{DataEntries, DataObject, Resource, ResourceKey, Spec, single_entry};
 use gantry_model::spec::{Application, DataKind, DataSpec, ServiceSpec};
-use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name};
-use gantry_state::{Key, Object, Op, Precondition, State};
+use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, Timestamp};
+use gantry_state::{Key, Object, Op, State};
 
-use super::{Action, Change, TransactionBuilder};
+use super::apply::update_service;
+use super::update_cause::UpdateCause;
+use super::{Action, Change, TransactionBuilder, policy, resources, unchanged};
+
+/// The annotation of a config or secret that was written for a manifest, and is therefore deleted with it.
+const ANNOTATION_APPLIED: &str = "gantry.applied";
 
 /// How long a superseded version is retained, since a write admitted earlier may still refer to it.
 const SUPERSEDED_RETENTION: DurationMs = DurationMs::secs(3_600);
@@ -47,7 +54,7 @@ pub fn resolve(builder: &mut TransactionBuilder<'_>, application: &Application) 
     for (kind, specs) in all {
         for (name, spec) in specs {
             let id = resolve_one(builder, kind, &application.namespace, name, spec)?;
-            versions.0.insert((kind, name.clone()), id);
+            versions.0.extend(id.map(|id| ((kind, name.clone()), id)));
         }
     }
     let rules = application.services.values().flat_map(|spec| &spec.ingress);
@@ -77,73 +84,115 @@ fn resolve_one(
     namespace: &Name,
     key: &Name,
     spec: &DataSpec,
-) -> Result<DataId, ApiError> {
-    let name = spec.shared_name.as_ref().unwrap_or(key);
-    let object = format!("{} {namespace}/{name}", kind_name(kind));
-    let newest = builder.state.data_named(kind, namespace, name);
+) -> Result<Option<DataId>, ApiError> {
+    let (state, name) = (builder.state, spec.shared_name.as_ref().unwrap_or(key));
+    let key = ResourceKey::new(kind.into(), namespace.as_str(), name.as_str());
+    let stored = state.resource(&key);
+    if stored.is_some_and(|stored| stored.metadata.deleted_at.is_some()) {
+        let problem = ApiError::new(ErrorCode::Conflict, key.to_string(), "is being deleted");
+        return Err(problem.hint("wait until its finalizers are removed"));
+    }
+    builder.require.push(unchanged(state, Key::Resource(key.clone())));
     let Some(content) = &spec.content else {
-        return newest.map(|record| record.id).ok_or_else(|| {
-            ApiError::new(
+        return stored.map(version).ok_or_else(|| {
+            let problem = ApiError::new(
                 ErrorCode::NotFound,
-                object,
+                key.to_string(),
                 "is external and does not exist in the cluster",
-            )
-            .hint("apply a manifest that defines its content first")
+            );
+            problem.hint(format!(
+                "create it with 'gantry {} create {name} FILE -n {namespace}'",
+                kind_name(kind)
+            ))
         });
     };
-    let change = |action| Change {
+    let resource = applied(
+        builder,
+        (kind, namespace, name),
+        single_entry(content.0.clone()),
+        spec.labels.clone(),
+    );
+    let action = match stored {
+        None => Action::Create,
+        Some(stored) if *stored == resource => Action::Unchanged,
+        Some(_) => Action::Update,
+    };
+    builder.changes.push(change(action, kind, name));
+    let id = version(&resource);
+    if action != Action::Unchanged {
+        store(builder, resource);
+    }
+    Ok(id)
+}
+
+fn change(action: Action, kind: DataKind, name: &Name) -> Change {
+    Change {
         action,
         kind: kind_name(kind),
         name: name.to_string(),
         details: Vec::new(),
         rollout: false,
-    };
-    if let Some(newest) = newest.filter(|newest| newest.content == *content) {
-        builder.changes.push(change(Action::Unchanged));
-        return Ok(newest.id);
     }
-    let action = if newest.is_some() {
-        Action::Update
-    } else {
-        Action::Create
-    };
-    let record = DataRecord {
-        id: builder.env.data_id(),
-        kind,
-        namespace: namespace.clone(),
-        name: name.clone(),
-        version: newest.map_or(0, |newest| newest.version) + 1,
-        content: content.clone(),
-        labels: spec.labels.clone(),
-        created_at: builder.env.now(),
-    };
-    let id = record.id;
-    builder.changes.push(change(action));
-    builder.record(object, "stored", format!("version {}", record.version));
-    store(builder, record);
-    Ok(id)
 }
 
-/// Stores a new version, and deletes earlier versions that no service or retained revision refers to.
-pub fn store(builder: &mut TransactionBuilder<'_>, record: DataRecord) {
-    let unused = unused_before(builder.state, &record);
-    builder
-        .ops
-        .extend(unused.into_iter().map(|id| Op::Delete(Key::Data(id))));
-    builder.require.push(Precondition::Absent(Key::Data(record.id)));
-    builder.ops.push(Op::put(Object::Data(record)));
+/// Returns the current version of a config or secret.
+pub(super) fn version(resource: &Resource) -> Option<DataId> {
+    resource.data()?.1.version
 }
 
-/// Returns the unreferenced earlier versions whose retention period has passed.
-fn unused_before(state: &State, new: &DataRecord) -> BTreeSet<DataId> {
-    let versions: Vec<&DataRecord> = state.versions_of(new.kind, &new.namespace, &new.name).collect();
-    let is_old = |next: &DataRecord| new.created_at.since(next.created_at) >= SUPERSEDED_RETENTION;
+/// Returns the resource for content that belongs to a manifest. It keeps the type and the other metadata of a stored one.
+pub(super) fn applied(
+    builder: &TransactionBuilder<'_>,
+    (kind, namespace, name): (DataKind, &Name, &Name),
+    data: DataEntries,
+    labels: BTreeMap<String, String>,
+) -> Resource {
+    let new = Resource::new(
+        Some(namespace.clone()),
+        name.clone(),
+        Spec::of_data(kind, DataObject::default()),
+    );
+    let stored = builder.state.resource(&new.key());
+    let mut resource = stored.cloned().unwrap_or(new);
+    resource.metadata.labels = labels;
+    resource
+        .metadata
+        .annotations
+        .insert(ANNOTATION_APPLIED.to_string(), "true".to_string());
+    if let Some(object) = resource.data_mut() {
+        object.data = data;
+    }
+    resources::succeeding(stored, resource, builder.env)
+}
+
+/// Stores a config or secret. With new content, it also deletes the earlier versions that no service or retained revision refers to.
+pub fn store(builder: &mut TransactionBuilder<'_>, resource: Resource) {
+    let (state, key) = (builder.state, resource.key());
+    if let (Some((kind, _)), Some(namespace)) = (resource.data(), &resource.metadata.namespace)
+        && let Some(id) = version(&resource).filter(|id| state.data(*id).is_none())
+    {
+        let versions: Vec<&DataRecord> = state.versions_of(kind, namespace, &resource.metadata.name).collect();
+        let number = versions.last().map_or(0, |newest| newest.version) + 1;
+        builder.record(key.to_string(), "stored", format!("version {number}"));
+        let unused = unused_versions(state, namespace, &versions, builder.env.now());
+        builder
+            .ops
+            .extend(unused.into_iter().map(|id| Op::Delete(Key::Data(id))));
+        builder.require.push(unchanged(state, Key::Data(id)));
+    }
+    builder.require.push(unchanged(state, Key::Resource(key)));
+    builder.ops.push(Op::put(resource));
+}
+
+/// Returns the unreferenced versions whose retention period has passed.
+fn unused_versions(state: &State, namespace: &Name, versions: &[&DataRecord], now: Timestamp) -> BTreeSet<DataId> {
+    let is_old = |next: &DataRecord| now.since(next.created_at) >= SUPERSEDED_RETENTION;
     let superseded = versions.windows(2).filter(|pair| is_old(pair[1]));
     let mut unused: BTreeSet<DataId> = superseded.map(|pair| pair[0].id).collect();
     if unused.is_empty() {
         return unused;
     }
-    for service in state.services_in(&new.namespace) {
+    for service in state.services_in(namespace) {
         let kept = state.revisions_of(service.id).map(|revision| &revision.spec);
         for id in kept.chain([&service.spec]).flat_map(|spec| referred_to(spec)) {
             unused.remove(&id);
@@ -157,20 +206,98 @@ fn referred_to(spec: &ServiceSpec) -> impl Iterator<Item = DataId> {
     spec.mounted_data().chain(certificates.filter_map(|secret| secret.id))
 }
 
-/// Returns the versions that this transaction stores, by kind and name.
-pub fn stored_now(builder: &TransactionBuilder<'_>) -> BTreeMap<(DataKind, Name), DataId> {
-    let stored = builder.ops.iter().filter_map(|op| match op {
-        Op::Put(object) => match object.as_ref() {
-            Object::Data(record) => Some(((record.kind, record.name.clone()), record.id)),
-            _ => None,
-        },
-        _ => None,
-    });
-    stored.collect()
+/// Returns the services that run, or may return to, a version of a config or secret.
+pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
+    let (Some((kind, _)), Some(namespace)) = (resource.data(), &resource.metadata.namespace) else {
+        return Vec::new();
+    };
+    let versions = state.versions_of(kind, namespace, &resource.metadata.name);
+    let ids: BTreeSet<DataId> = versions.map(|record| record.id).collect();
+    let is_user = |service: &&Service| {
+        let specs = policy::live_specs(state, service, None);
+        !service.deleting
+            && specs
+                .into_iter()
+                .any(|spec| referred_to(spec).any(|id| ids.contains(&id)))
+    };
+    state
+        .services_in(namespace)
+        .filter(is_user)
+        .map(Service::object)
+        .collect()
+}
+
+/// Returns the configs and secrets that the transaction gives new content, with their new versions.
+fn stored_now<'a>(builder: &'a TransactionBuilder<'_>) -> BTreeMap<DataId, &'a Resource> {
+    let mut stored = BTreeMap::new();
+    for op in &builder.ops {
+        if let Op::Put(object) = op
+            && let Object::Resource(resource) = object.as_ref()
+            && let Some(id) = version(resource).filter(|id| builder.state.data(*id).is_none())
+        {
+            stored.insert(id, resource.as_ref());
+        }
+    }
+    stored
+}
+
+/// Checks that the mounts of the services in the transaction refer to existing versions and keys.
+pub(super) fn check_mounts(builder: &TransactionBuilder<'_>) -> Result<(), ApiError> {
+    let stored = stored_now(builder);
+    let entries = |id: DataId| match stored.get(&id) {
+        Some(resource) => resource.data().map(|(_, object)| object.data.clone()),
+        None => builder.state.data(id).map(|record| record.data.clone()),
+    };
+    for service in builder.services().filter(|service| !service.deleting) {
+        for container in service.spec.containers() {
+            let configs = container.configs.iter().map(|mount| ("config", mount));
+            for (kind, mount) in configs.chain(container.secrets.iter().map(|mount| ("secret", mount))) {
+                let Some(id) = mount.id else { continue };
+                let (reason, hint) = match entries(id).map(|entries| mount.files(&entries).err()) {
+                    Some(None) => continue,
+                    Some(Some(reason)) => (
+                        reason,
+                        "select an existing key with x-gantry.key, or set x-gantry.directory",
+                    ),
+                    None => ("was deleted".to_string(), "apply a manifest with the wanted content"),
+                };
+                let reason = format!("{kind} '{}' {reason}", mount.source);
+                return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason).hint(hint));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Rolls out the transaction's new versions to the selected services that use them. Jobs are skipped, since a new revision would
+/// rerun them; cron jobs are updated for their next run.
+pub(super) fn rotate(
+    builder: &mut TransactionBuilder<'_>,
+    namespace: &Name,
+    is_selected: impl Fn(&Name) -> bool,
+) -> Result<(), ApiError> {
+    let named = |(id, resource): (DataId, &Resource)| Some(((resource.data()?.0, resource.metadata.name.clone()), id));
+    let newest: BTreeMap<(DataKind, Name), DataId> = stored_now(builder).into_iter().filter_map(named).collect();
+    if newest.is_empty() {
+        return Ok(());
+    }
+    let state = builder.state;
+    for service in state.services_in(namespace) {
+        let runs_once = service.spec.mode.is_job() && service.spec.cron.is_none();
+        let is_skipped = service.deleting || runs_once || !service.quarantine.is_empty();
+        if is_skipped || !is_selected(&service.name) || referred_to(&service.spec).next().is_none() {
+            continue;
+        }
+        let mut spec = ServiceSpec::clone(&service.spec);
+        if renew(state, &mut spec, &newest) {
+            update_service(builder, service, spec, UpdateCause::Rotation)?;
+        }
+    }
+    Ok(())
 }
 
 /// Points a spec at newer versions of its configs and secrets. Returns whether any changed.
-pub fn renew(state: &State, spec: &mut ServiceSpec, newest: &BTreeMap<(DataKind, Name), DataId>) -> bool {
+fn renew(state: &State, spec: &mut ServiceSpec, newest: &BTreeMap<(DataKind, Name), DataId>) -> bool {
     let mut any = false;
     let mut renew = |id: &mut Option<DataId>| {
         let used = id.and_then(|id| state.data(id));
@@ -189,22 +316,25 @@ pub fn renew(state: &State, spec: &mut ServiceSpec, newest: &BTreeMap<(DataKind,
     any
 }
 
-/// Deletes all configs and secrets of a namespace that is deleted as a whole.
-pub fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
-    let records: Vec<DataRecord> = builder
-        .state
-        .all_data()
-        .filter(|record| record.namespace == *namespace)
-        .cloned()
-        .collect();
-    for record in records {
-        builder.changes.push(Change {
-            action: Action::Delete,
-            kind: kind_name(record.kind),
-            name: record.name.to_string(),
-            details: Vec::new(),
-            rollout: false,
-        });
-        builder.ops.push(Op::Delete(Key::Data(record.id)));
+/// Returns whether a config or secret was written for a manifest.
+pub(super) fn is_applied(resource: &Resource) -> bool {
+    resource.metadata.annotations.contains_key(ANNOTATION_APPLIED)
+}
+
+/// Deletes the selected configs and secrets of a namespace whose services are all deleted.
+pub fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name, is_selected: impl Fn(&Resource) -> bool) {
+    let state = builder.state;
+    for kind in [DataKind::Config, DataKind::Secret] {
+        for resource in state.resources_in(kind.into(), namespace.as_str()) {
+            if is_selected(resource)
+                && let Some(op) = resources::deletion(&mut resource.clone(), builder.env.now())
+            {
+                builder
+                    .changes
+                    .push(change(Action::Delete, kind, &resource.metadata.name));
+                builder.require.push(unchanged(state, Key::Resource(resource.key())));
+                builder.ops.push(op);
+            }
+        }
     }
 }

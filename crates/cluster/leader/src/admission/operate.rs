@@ -165,6 +165,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
     let message = format!("revision {} back to {}", service.revision, record.number);
     builder.record(service.object(), "rollback_started", message);
     builder.ops.push(Op::put(rolled));
+    super::data::check_mounts(&builder)?;
     volumes::check_conflicts(&builder)?;
     let mut decision = builder.finish();
     if let Some(warning) = gantry_reconcile::rollback_warning(state, service, record.number) {

@@ -5,11 +5,13 @@
 
 use gantry_env::{Env, FreshIds};
 use gantry_model::object::TokenRecord;
-use gantry_model::resource::{AccessTokenSpec, BUILT_IN_ROLES, Kind, Resource, ResourceKey, Spec, Subject, UserRef};
+use gantry_model::resource::{
+    AccessTokenSpec, BUILT_IN_ROLES, Kind, Resource, ResourceKey, Spec, Subject, UserRef, entries_size,
+};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, Timestamp, TokenId, Uid};
 use gantry_state::{Key, Object, Op, Precondition, State, Transaction};
 
-use super::unchanged;
+use super::{TransactionBuilder, data, networks, owners, unchanged};
 
 /// Maximum number of cluster-scoped resources of one kind.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;
@@ -19,6 +21,12 @@ const NAMESPACE_RESOURCES_MAX: usize = 1000;
 
 /// Maximum total size, as JSON, of the resources of one kind in a namespace, so that its admin cannot fill the store.
 const NAMESPACE_BYTES_MAX: usize = 2 << 20;
+
+/// The same for generic resources, whose types share the limits; also of those without a namespace.
+const GENERIC_BYTES_MAX: usize = 32 << 20;
+
+/// What an owner reference counts for in the size of a resource.
+const OWNER_BYTES: usize = 256;
 
 /// Maximum number of unexpired bearer and join tokens of one user.
 const USER_TOKENS_MAX: usize = 100;
@@ -39,19 +47,19 @@ pub struct Admitted {
 pub fn create(state: &State, env: &dyn Env, requested: &Resource) -> Result<Admitted, ApiError> {
     let key = requested.key();
     validate(requested)?;
-    if state.resource(&key).is_some() {
-        return Err(ApiError::new(ErrorCode::Conflict, key.to_string(), "already exists"));
+    let is_declared = key.kind == Kind::Network && !networks::members(state, &key.name).is_empty();
+    if state.resource(&key).is_some() || is_declared {
+        return Err(ApiError::new(
+            ErrorCode::AlreadyExists,
+            key.to_string(),
+            "already exists",
+        ));
     }
-    let resource = initialized(requested.clone(), env);
-    check_capacity(state, &resource)?;
-    let transaction = Transaction::new(env.now(), vec![Op::put(resource.clone())]);
-    Ok(Admitted {
-        resource,
-        transaction: transaction.requiring(Precondition::Absent(Key::Resource(key))),
-    })
+    owners::check(state, &key.to_string(), None, &requested.metadata)?;
+    write(state, env, succeeding(None, requested.clone(), env))
 }
 
-/// Replaces a resource. A `version` or uid of 0 matches any.
+/// Replaces a resource, or removes a deleted one that has no finalizers left. A `version` or uid of 0 matches any.
 ///
 /// # Errors
 /// Fails if the resource is invalid, does not exist, has another version or uid, or exceeds a limit.
@@ -64,42 +72,85 @@ pub fn update(state: &State, env: &dyn Env, requested: &Resource, version: u64) 
     }
     let valid = requested.validate_update(stored);
     valid.map_err(|violations| violations.into_error(key.to_string()))?;
-    let mut resource = requested.clone();
-    resource.metadata.uid = stored.metadata.uid;
-    resource.metadata.created_at = stored.metadata.created_at;
-    resource.metadata.generation = stored.metadata.generation + u64::from(resource.spec != stored.spec);
-    let mut transaction = Transaction::new(env.now(), Vec::new());
-    if resource != *stored {
-        check_capacity(state, &resource)?;
-        transaction.require.push(unchanged(state, Key::Resource(key)));
-        transaction.ops.push(Op::put(resource.clone()));
+    owners::check(state, &key.to_string(), Some(&stored.metadata), &requested.metadata)?;
+    let resource = succeeding(Some(stored), requested.clone(), env);
+    if resource == *stored {
+        let transaction = Transaction::new(env.now(), Vec::new());
+        return Ok(Admitted { resource, transaction });
     }
-    Ok(Admitted { resource, transaction })
+    if resource.metadata.deleted_at.is_some() && resource.metadata.finalizers.is_empty() {
+        return remove_unused(state, env, resource);
+    }
+    write(state, env, resource)
 }
 
-/// Deletes a resource. A `version` of 0 matches any.
+/// Deletes a resource, or only sets its deletion time if it has finalizers. A `version` of 0 matches any.
 ///
 /// # Errors
-/// Fails if the resource is built in, does not exist, has another version or has finalizers.
+/// Fails if the resource is built in, does not exist, has another version or is in use.
 pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> Result<Admitted, ApiError> {
     let is_built_in = |name: &&str| *key == ResourceKey::new(Kind::Role, "", name);
     if BUILT_IN_ROLES.iter().any(is_built_in) {
         let reason = "is built in and cannot be deleted";
         return Err(ApiError::new(ErrorCode::Invalid, key.to_string(), reason));
     }
-    let resource = find_version(state, key, version)?.clone();
-    if !resource.metadata.finalizers.is_empty() {
-        let reason = format!("has finalizers: {}", resource.metadata.finalizers.join(", "));
-        return Err(ApiError::new(ErrorCode::Conflict, key.to_string(), reason).hint("remove them first"));
+    if key.kind == Kind::Network && state.resource(key).is_none() {
+        return Err(networks::not_deletable(state, &key.name));
     }
-    let stored = Key::Resource(key.clone());
-    let mut transaction =
-        Transaction::new(env.now(), vec![Op::Delete(stored.clone())]).requiring(unchanged(state, stored));
+    let mut admitted = remove_unused(state, env, find_version(state, key, version)?.clone())?;
     if key.kind == Kind::User {
-        revoke_credentials(state, &user_ref(&resource), &mut transaction);
-        remove_from_bindings(state, &resource.metadata.name, &mut transaction);
+        revoke_credentials(state, &user_ref(&admitted.resource), &mut admitted.transaction);
+        remove_from_bindings(state, &admitted.resource.metadata.name, &mut admitted.transaction);
     }
+    Ok(admitted)
+}
+
+fn write(state: &State, env: &dyn Env, resource: Resource) -> Result<Admitted, ApiError> {
+    check_capacity(state, &resource)?;
+    let mut builder = TransactionBuilder::new(state, env);
+    if let (Some(_), Some(namespace)) = (resource.data(), &resource.metadata.namespace) {
+        data::store(&mut builder, resource.clone());
+        data::rotate(&mut builder, namespace, |_| true)?;
+        data::check_mounts(&builder)?;
+    } else {
+        builder.require.push(unchanged(state, Key::Resource(resource.key())));
+        builder.ops.push(Op::put(resource.clone()));
+    }
+    let transaction = builder.finish().transaction;
     Ok(Admitted { resource, transaction })
+}
+
+fn remove_unused(state: &State, env: &dyn Env, mut resource: Resource) -> Result<Admitted, ApiError> {
+    let key = resource.key();
+    let mut transaction = Transaction::new(env.now(), Vec::new());
+    let users = match key.kind {
+        Kind::Config | Kind::Secret => Some(data::users(state, &resource)),
+        Kind::Network => Some(networks::members(state, &key.name)),
+        _ => None,
+    };
+    if let Some(users) = users {
+        if !users.is_empty() {
+            let reason = format!("is in use by {}", users.join(", "));
+            return Err(ApiError::new(ErrorCode::Conflict, key.to_string(), reason).hint("remove them first"));
+        }
+        transaction.require.push(Precondition::Unused(key.clone()));
+    }
+    transaction.require.push(unchanged(state, Key::Resource(key)));
+    transaction.ops.extend(deletion(&mut resource, env.now()));
+    Ok(Admitted { resource, transaction })
+}
+
+/// Returns the operation that deletes a resource or, if it has finalizers, sets its deletion time; `None` if that is already set.
+pub(super) fn deletion(resource: &mut Resource, now: Timestamp) -> Option<Op> {
+    if resource.metadata.finalizers.is_empty() {
+        return Some(Op::Delete(Key::Resource(resource.key())));
+    }
+    if resource.metadata.deleted_at.is_some() {
+        return None;
+    }
+    resource.metadata.deleted_at = Some(now);
+    resource.metadata.generation += 1;
+    Some(Op::put(resource.clone()))
 }
 
 /// Returns a stored resource.
@@ -131,7 +182,7 @@ pub fn create_access_token(
 ) -> Result<Transaction, ApiError> {
     let mut transaction = reserve_token(state, &token.user, env.now())?;
     let name = Name::new(id.to_string()).expect("every id is a valid name");
-    let resource = initialized(Resource::new(None, name, Spec::AccessToken(token)), env);
+    let resource = succeeding(None, Resource::new(None, name, Spec::AccessToken(token)), env);
     let key = Key::Resource(resource.key());
     transaction.ops.push(Op::put(resource));
     Ok(transaction.requiring(Precondition::Absent(key)))
@@ -167,17 +218,26 @@ fn validate(resource: &Resource) -> Result<(), ApiError> {
         let problem = ApiError::new(ErrorCode::Invalid, object, "cannot be written directly");
         return Err(problem.hint("create a token with `gantry user token`"));
     }
-    // A namespace's admin could otherwise keep a cluster admin from revoking a grant.
-    if resource.kind() == Kind::RoleBinding && !resource.metadata.finalizers.is_empty() {
-        return Err(ApiError::new(ErrorCode::Invalid, object, "cannot have finalizers"));
-    }
     resource.validate().map_err(|violations| violations.into_error(object))
 }
 
-fn initialized(mut resource: Resource, env: &dyn Env) -> Resource {
-    resource.metadata.uid = env.uid();
-    resource.metadata.generation = 1;
-    resource.metadata.created_at = env.now();
+/// Sets the fields that belong to the server in a resource that is new or replaces `stored`.
+pub(super) fn succeeding(stored: Option<&Resource>, mut resource: Resource, env: &dyn Env) -> Resource {
+    if let Spec::Network(network) = &mut resource.spec {
+        network.status = None;
+    }
+    if let Some(object) = resource.data_mut() {
+        let same = stored
+            .and_then(Resource::data)
+            .filter(|(_, old)| old.data == object.data);
+        object.version = same.and_then(|(_, old)| old.version).or_else(|| Some(env.data_id()));
+    }
+    let is_changed = stored.is_none_or(|stored| stored.spec != resource.spec);
+    let (old, new) = (stored.map(|stored| &stored.metadata), &mut resource.metadata);
+    new.uid = old.map_or_else(|| env.uid(), |old| old.uid);
+    new.generation = old.map_or(0, |old| old.generation) + u64::from(is_changed);
+    new.created_at = old.map_or_else(|| env.now(), |old| old.created_at);
+    new.deleted_at = old.and_then(|old| old.deleted_at);
     resource
 }
 
@@ -196,23 +256,46 @@ fn modified(key: &ResourceKey) -> ApiError {
 
 /// Checks the limits on the resources of one kind and namespace. Concurrent writes can exceed them slightly.
 fn check_capacity(state: &State, written: &Resource) -> Result<(), ApiError> {
-    let (namespace, name) = (&written.metadata.namespace, &written.metadata.name);
-    let others: Vec<&Resource> = state
-        .resources(written.kind())
-        .filter(|other| other.metadata.namespace == *namespace && other.metadata.name != *name)
-        .collect();
-    let size = |resource: &Resource| serde_json::to_vec(resource).map_or(0, |json| json.len());
-    let total_bytes = || size(written) + others.iter().copied().map(size).sum::<usize>();
-    let (scope, limit) = match namespace {
-        None if others.len() >= CLUSTER_RESOURCES_MAX => ("cluster", CLUSTER_RESOURCES_MAX.to_string()),
-        Some(_) if others.len() >= NAMESPACE_RESOURCES_MAX => ("namespace", NAMESPACE_RESOURCES_MAX.to_string()),
-        Some(_) if total_bytes() > NAMESPACE_BYTES_MAX => {
-            ("namespace", ByteSize(NAMESPACE_BYTES_MAX as u64).to_string())
-        }
-        None | Some(_) => return Ok(()),
+    let key = written.key();
+    let (scope, count_max, bytes_max) = match (key.kind, key.namespace.is_empty()) {
+        // The policy limits their size together with their versions.
+        (Kind::Config | Kind::Secret, _) => return Ok(()),
+        (Kind::Generic, true) => ("cluster", CLUSTER_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),
+        (Kind::Generic, false) => ("namespace", NAMESPACE_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),
+        (_, true) => ("cluster", CLUSTER_RESOURCES_MAX, None),
+        (_, false) => ("namespace", NAMESPACE_RESOURCES_MAX, Some(NAMESPACE_BYTES_MAX)),
+    };
+    let others = || {
+        state
+            .resources_in(key.kind, &key.namespace)
+            .filter(|other| other.metadata.uid != written.metadata.uid)
+    };
+    let is_exceeded = |max: &usize| size(written) + others().map(size).sum::<usize>() > *max;
+    let limit = match bytes_max.filter(is_exceeded) {
+        _ if others().count() >= count_max => count_max.to_string(),
+        Some(max) => ByteSize(max as u64).to_string(),
+        None => return Ok(()),
     };
     let reason = format!("exceeds the {scope}'s limit of {limit} for {}", written.kind().plural());
     Err(ApiError::new(ErrorCode::Exhausted, written.key().to_string(), reason).hint("delete unused ones"))
+}
+
+/// Returns the approximate size of a resource in bytes.
+pub(super) fn size(resource: &Resource) -> usize {
+    let content = match &resource.spec {
+        Spec::Config(object) | Spec::Secret(object) => entries_size(&object.data),
+        Spec::Generic(generic) => generic.body.0.len(),
+        _ => return serde_json::to_vec(resource).map_or(0, |json| json.len()),
+    };
+    content + metadata_size(resource)
+}
+
+pub(super) fn metadata_size(resource: &Resource) -> usize {
+    let metadata = &resource.metadata;
+    let pairs = metadata.labels.iter().chain(&metadata.annotations);
+    pairs.map(|(key, value)| key.len() + value.len()).sum::<usize>()
+        + metadata.finalizers.iter().map(String::len).sum::<usize>()
+        + metadata.owners.len() * OWNER_BYTES
 }
 
 fn user_ref(user: &Resource) -> UserRef {
@@ -348,7 +431,7 @@ mod tests {
     fn an_update_checks_the_version_and_counts_only_changes_of_the_spec() {
         let (state, env) = stored(&[binding("a", &["alice"])]);
         let mut same = binding("a", &["alice"]);
-        assert_eq!(code(create(&state, &env, &same)), Some(ErrorCode::Conflict));
+        assert_eq!(code(create(&state, &env, &same)), Some(ErrorCode::AlreadyExists));
         assert_eq!(code(update(&state, &env, &same, 2)), Some(ErrorCode::Conflict));
         let admit = |resource: &Resource| update(&state, &env, resource, 1).expect("valid update");
         assert!(admit(&same).transaction.ops.is_empty());
@@ -358,13 +441,13 @@ mod tests {
     }
 
     #[test]
-    fn built_in_roles_and_resources_with_finalizers_cannot_be_deleted() {
+    fn built_in_roles_cannot_be_deleted_and_users_have_no_finalizers() {
+        let (state, env) = stored(&[]);
+        let view = ResourceKey::new(Kind::Role, "", "view");
+        assert_eq!(code(delete(&state, &env, &view, 0)), Some(ErrorCode::Invalid));
         let mut user = alice();
         user.metadata.finalizers.push("backup".to_string());
-        let (key, view) = (user.key(), ResourceKey::new(Kind::Role, "", "view"));
-        let (state, env) = stored(&[user]);
-        assert_eq!(code(delete(&state, &env, &key, 0)), Some(ErrorCode::Conflict));
-        assert_eq!(code(delete(&state, &env, &view, 0)), Some(ErrorCode::Invalid));
+        assert_eq!(code(create(&state, &env, &user)), Some(ErrorCode::Invalid));
     }
 
     #[test]
@@ -389,7 +472,8 @@ mod tests {
         let admitted = delete(&state, &env, &alice().key(), 0).expect("user exists");
         commit(&mut state, &admitted.transaction);
         assert!(state.is_revoked("id"));
-        assert_eq!(Kind::ALL.map(|kind| state.resources(kind).count()), [0, 0, 0, 0, 1]);
+        let counts = [Kind::User, Kind::AccessToken, Kind::RoleBinding].map(|kind| state.resources(kind).count());
+        assert_eq!(counts, [0, 0, 1]);
         let remaining = binding("b", &["bob"]);
         assert_eq!(find(&state, &remaining.key()).expect("kept").spec, remaining.spec);
     }

@@ -31,7 +31,8 @@ impl Controller {
     pub fn can_schedule_inline(write: &Transaction) -> bool {
         let is_plain = |op: &Op| {
             matches!(op, Op::Record(_) | Op::Audit(_))
-                || matches!(op, Op::Put(object) if matches!(**object, Object::Service(_) | Object::Revision(_) | Object::Data(_)))
+                || matches!(op, Op::Put(object) if matches!(**object, Object::Service(_) | Object::Revision(_)))
+                || matches!(op, Op::Put(object) if matches!(&**object, Object::Resource(resource) if resource.data().is_some()))
         };
         write.ops.iter().all(is_plain) && write.ops.iter().any(|op| service_record(op).is_some())
     }

@@ -84,6 +84,7 @@ impl Cluster {
             status: NodeStatus::Ready,
             status_since: Timestamp(1),
             facts,
+            metadata: Default::default(),
             joined_at: Timestamp(1),
         };
         self.commit(&Transaction::new(Timestamp(1), vec![Op::put(node)]));
@@ -563,6 +564,7 @@ fn token_user() -> ServiceSpec {
         uid: 0,
         gid: 0,
         mode: 0o444,
+        items: Default::default(),
     });
     user
 }
@@ -653,7 +655,7 @@ fn certificate_is_renewed_in_place_when_due() {
         let tls = cluster.service("web").spec.ingress[0].tls.clone();
         let secret = tls.and_then(|tls| tls.secret.id).expect("it has one");
         let record = cluster.state.data(secret).expect("it is stored");
-        (record.version, record.content.0.clone())
+        (record.version, record.bundle())
     };
     for (round, renew_at) in [(1, 1_000), (2, 2_000)] {
         let pem = format!("certificate {round}").into_bytes();

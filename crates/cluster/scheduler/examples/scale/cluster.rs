@@ -83,6 +83,7 @@ pub fn node(number: u64, cpu: MilliCpu, memory: ByteSize) -> Node {
             memory,
             ..NodeFacts::default()
         },
+        metadata: Default::default(),
         joined_at: Timestamp(0),
     }
 }

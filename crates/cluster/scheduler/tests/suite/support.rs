@@ -71,6 +71,7 @@ pub fn node(number: u64) -> Node {
             memory: ByteSize::mib(4096),
             ..NodeFacts::default()
         },
+        metadata: Default::default(),
         joined_at: Timestamp(0),
     }
 }
@@ -149,6 +150,7 @@ pub fn service(id: u64, title: &str, spec: &ServiceSpec) -> Object {
         job: Default::default(),
         certificates: Default::default(),
         quarantine: Default::default(),
+        metadata: Default::default(),
         created_at: Timestamp(0),
         updated_at: Timestamp(0),
     })

@@ -16,9 +16,7 @@ use gantry_model::spec::{
     ContainerSpec, DataKind, Dependency, DependencyCondition, HostPattern, IngressRule, Mode, PathPattern, Placement,
     PortMode, PortSpec, Protocol, RestartPolicy, ServiceSpec, UpdateConfig,
 };
-use gantry_model::{
-    ByteSize, Bytes64, DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp, TokenId,
-};
+use gantry_model::{ByteSize, DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp, TokenId};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition, RegistryObject, Transaction};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -141,6 +139,7 @@ fn node() -> impl Strategy<Value = Object> {
             status,
             status_since: Timestamp(since),
             facts: NodeFacts::default(),
+            metadata: Default::default(),
             joined_at: Timestamp(since),
         })
     })
@@ -233,7 +232,7 @@ fn data() -> impl Strategy<Value = Object> {
                 namespace,
                 name,
                 version,
-                content: Bytes64(content),
+                data: gantry_model::resource::single_entry(content),
                 labels: BTreeMap::new(),
                 created_at: Timestamp(1),
             })
@@ -398,6 +397,7 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
             job: Default::default(),
             certificates: Default::default(),
             quarantine: Default::default(),
+            metadata: Default::default(),
             created_at: Timestamp(1),
             updated_at: Timestamp(1),
         };

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::resource::DataEntries;
 use crate::spec::DataKind;
-use crate::{Bytes64, DataId, Name, Timestamp};
+use crate::{DataId, Name, Timestamp};
 
-/// One immutable version of a config or secret. New content creates a new record; the newest record of a name is the
-/// current version.
+/// One immutable version of a config or secret. The state adds a record whenever the resource gets new content, so the newest
+/// record of a name is the current version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataRecord {
     /// Id of this version.
@@ -21,11 +22,20 @@ pub struct DataRecord {
     pub name: Name,
     /// Version number under this name, starting at 1.
     pub version: u32,
-    /// The content.
-    pub content: Bytes64,
-    /// User labels.
+    /// The values by key.
+    pub data: DataEntries,
+    /// The labels that the resource had when it got this content.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Creation time.
     pub created_at: Timestamp,
+}
+
+impl DataRecord {
+    /// Returns all values in order of key, separated by line feeds. For a TLS secret, that is the chain and the key in PEM.
+    #[must_use]
+    pub fn bundle(&self) -> Vec<u8> {
+        let values: Vec<&[u8]> = self.data.values().map(|value| value.0.as_slice()).collect();
+        values.join(&b'\n')
+    }
 }

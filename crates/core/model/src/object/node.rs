@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::NodeCondition;
 use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
+use crate::resource::RecordMeta;
 use crate::spec::{GenericResource, Taint, TaintEffect};
 use crate::version::VersionRange;
-use crate::{ByteSize, MilliCpu, NodeId, Timestamp, TunnelKey};
+use crate::{BoxedOrDefault, ByteSize, MilliCpu, NodeId, Timestamp, TunnelKey};
 
 /// One machine with an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,9 @@ pub struct Node {
     pub status_since: Timestamp,
     /// The description that the agent reported at the start of its session.
     pub facts: NodeFacts,
+    /// Metadata that has no field of its own; see [`Self::object_meta`].
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub metadata: BoxedOrDefault<RecordMeta>,
     /// When the node joined.
     pub joined_at: Timestamp,
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Exposure, Rollout};
 use crate::boxed_or_default::static_default;
+use crate::resource::RecordMeta;
 use crate::spec::{PolicyRule, PortSpec, ServiceSpec};
 use crate::{BoxedOrDefault, Name, ServiceId, SmallMap, Text, Timestamp};
 
@@ -50,6 +51,9 @@ pub struct Service {
     /// Why the controller skips this service; empty unless it is quarantined.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub quarantine: Text,
+    /// Metadata that has no field of its own; see [`Self::object_meta`].
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub metadata: BoxedOrDefault<RecordMeta>,
     /// When it was first applied.
     pub created_at: Timestamp,
     /// When its spec last changed.

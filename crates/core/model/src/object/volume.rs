@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::spec::{LocalKind, ProjectMount};
-use crate::{NodeId, QualifiedName};
+use crate::{NodeId, QualifiedName, Timestamp};
 
 /// Binds node-local data to a node. It is created when the first replica that uses the data is placed, and outlives replicas and,
 /// except for anonymous volumes, services.
@@ -30,6 +30,9 @@ pub struct VolumeRecord {
     /// The writable directory of the project that a host path belongs to. It lets `apply` find the data after the service is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<ProjectMount>,
+    /// When a user deleted the volume. The record remains until the node has removed the data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted_at: Option<Timestamp>,
 }
 
 impl VolumeRecord {

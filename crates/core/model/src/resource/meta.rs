@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Kind;
+use super::{GenericType, Kind};
+use crate::boxed_or_default::static_default;
 use crate::{Name, Timestamp, Uid};
 
-/// Common metadata. The server sets `uid`, `generation` and `created_at`.
+/// Common metadata. The server sets `uid`, `generation` and the times.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectMeta {
     /// Distinguishes resources that had the same name at different times.
@@ -25,25 +26,67 @@ pub struct ObjectMeta {
     pub annotations: BTreeMap<String, String>,
     /// Starts at 1 and increases whenever the spec changes.
     pub generation: u64,
-    /// The resources that this one belongs to.
+    /// The objects that this one belongs to. It is deleted when all of them are gone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub owners: Vec<OwnerReference>,
-    /// The resource cannot be deleted until this is empty.
+    /// A deleted resource remains until this is empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub finalizers: Vec<String>,
     /// Creation time.
     pub created_at: Timestamp,
+    /// When the deletion was requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted_at: Option<Timestamp>,
 }
+
+/// The part of [`ObjectMeta`] that the record of a service or node has no other field for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecordMeta {
+    /// Labels in addition to those of a service's spec, which they override. A node has its own field.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// See [`ObjectMeta::annotations`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
+    /// The generation minus 1, so that a new record has the default value.
+    pub spec_changes: u64,
+    /// See [`ObjectMeta::owners`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub owners: Vec<OwnerReference>,
+    /// See [`ObjectMeta::finalizers`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub finalizers: Vec<String>,
+    /// See [`ObjectMeta::deleted_at`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deleted_at: Option<Timestamp>,
+}
+
+static_default!(RecordMeta);
 
 /// A reference to an owner, which is cluster-scoped or in the same namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerReference {
     /// The owner's kind.
-    pub kind: Kind,
+    pub kind: OwnerKind,
     /// The owner's name.
     pub name: Name,
     /// The owner's uid.
     pub uid: Uid,
+}
+
+/// The kinds of objects that can own others.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OwnerKind {
+    /// A service.
+    Service,
+    /// A node.
+    Node,
+    /// A stored resource that is not generic.
+    Resource(Kind),
+    /// A generic resource.
+    Generic(GenericType),
 }
 
 impl ObjectMeta {
@@ -60,6 +103,18 @@ impl ObjectMeta {
             owners: Vec::new(),
             finalizers: Vec::new(),
             created_at: Timestamp(0),
+            deleted_at: None,
+        }
+    }
+
+    /// Returns the metadata of an object that is only a view of a record.
+    #[must_use]
+    pub fn derived(uid: Uid, namespace: Option<Name>, name: Name, created_at: Timestamp) -> Self {
+        Self {
+            uid,
+            generation: 1,
+            created_at,
+            ..Self::new(namespace, name)
         }
     }
 }

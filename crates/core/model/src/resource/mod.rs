@@ -2,22 +2,32 @@
 //!
 //! See `docs/design/api.md`. Out of scope: evaluating roles and bindings (`gantry-auth`).
 
+mod data;
+mod generic;
 mod meta;
 mod namespace;
+mod network;
 mod rbac;
+mod records;
 mod selector;
 mod user;
+mod volume;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use meta::{ObjectMeta, OwnerReference};
+pub use data::{DEFAULT_DATA_KEY, DataEntries, DataObject, entries_size, single_entry};
+pub use generic::{GenericObject, GenericType};
+pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota, image_namespace};
+pub use network::{ClusterNetwork, NetworkStatus};
 pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Rule, Subject, WILDCARD};
 pub use selector::LabelSelector;
 pub use user::{AccessTokenSpec, UserRef, UserSpec};
+pub use volume::{ClusterVolume, VolumeStatus};
 
+use crate::spec::DataKind;
 use crate::{Name, Text};
 
 /// An object with common metadata.
@@ -43,6 +53,16 @@ pub enum Spec {
     Role(RoleSpec),
     /// A role binding; without a namespace, it applies to the whole cluster.
     RoleBinding(RoleBindingSpec),
+    /// A config.
+    Config(DataObject),
+    /// A secret.
+    Secret(DataObject),
+    /// A cluster network.
+    Network(ClusterNetwork),
+    /// A volume; only a view, never stored as a resource.
+    Volume(ClusterVolume),
+    /// A resource that is only stored.
+    Generic(GenericObject),
 }
 
 /// The kind of a resource.
@@ -59,15 +79,28 @@ pub enum Kind {
     Role,
     /// [`Spec::RoleBinding`].
     RoleBinding,
+    /// [`Spec::Config`].
+    Config,
+    /// [`Spec::Secret`].
+    Secret,
+    /// [`Spec::Network`].
+    Network,
+    /// [`Spec::Volume`].
+    Volume,
+    /// [`Spec::Generic`].
+    Generic,
 }
 
-/// The key of a resource. Keys sort by kind, namespace and name.
+/// The key of a resource. Keys sort by kind, namespace, generic type and name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ResourceKey {
     /// The kind.
     pub kind: Kind,
     /// Empty for a cluster-scoped resource.
     pub namespace: Text,
+    /// The type of a generic resource.
+    #[serde(default)]
+    pub generic_type: Option<GenericType>,
     /// The name.
     pub name: Text,
 }
@@ -91,6 +124,11 @@ impl Resource {
             Spec::AccessToken(_) => Kind::AccessToken,
             Spec::Role(_) => Kind::Role,
             Spec::RoleBinding(_) => Kind::RoleBinding,
+            Spec::Config(_) => Kind::Config,
+            Spec::Secret(_) => Kind::Secret,
+            Spec::Network(_) => Kind::Network,
+            Spec::Volume(_) => Kind::Volume,
+            Spec::Generic(_) => Kind::Generic,
         }
     }
 
@@ -98,27 +136,80 @@ impl Resource {
     #[must_use]
     pub fn key(&self) -> ResourceKey {
         let namespace = self.metadata.namespace.as_ref().map_or("", Name::as_str);
-        ResourceKey::new(self.kind(), namespace, self.metadata.name.as_str())
+        let key = ResourceKey::new(self.kind(), namespace, self.metadata.name.as_str());
+        match &self.spec {
+            Spec::Generic(generic) => key.with_type(Some(generic.generic_type.clone())),
+            _ => key,
+        }
+    }
+
+    /// Returns the content of a config or secret.
+    #[must_use]
+    pub const fn data(&self) -> Option<(DataKind, &DataObject)> {
+        match &self.spec {
+            Spec::Config(data) => Some((DataKind::Config, data)),
+            Spec::Secret(data) => Some((DataKind::Secret, data)),
+            _ => None,
+        }
+    }
+
+    /// Like [`Resource::data`], for changing it.
+    pub fn data_mut(&mut self) -> Option<&mut DataObject> {
+        match &mut self.spec {
+            Spec::Config(data) | Spec::Secret(data) => Some(data),
+            _ => None,
+        }
+    }
+}
+
+impl Spec {
+    /// Returns a config or a secret.
+    #[must_use]
+    pub const fn of_data(kind: DataKind, data: DataObject) -> Self {
+        match kind {
+            DataKind::Config => Self::Config(data),
+            DataKind::Secret => Self::Secret(data),
+        }
+    }
+}
+
+impl From<DataKind> for Kind {
+    fn from(kind: DataKind) -> Self {
+        match kind {
+            DataKind::Config => Self::Config,
+            DataKind::Secret => Self::Secret,
+        }
     }
 }
 
 impl Kind {
     /// All kinds in key order.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 10] = [
         Self::Namespace,
         Self::User,
         Self::AccessToken,
         Self::Role,
         Self::RoleBinding,
+        Self::Config,
+        Self::Secret,
+        Self::Network,
+        Self::Volume,
+        Self::Generic,
     ];
 
     /// Returns whether a resource of this kind may have a namespace.
     #[must_use]
     pub const fn is_namespaced(self) -> bool {
-        matches!(self, Self::Role | Self::RoleBinding)
+        !matches!(self, Self::Namespace | Self::User | Self::AccessToken | Self::Network)
     }
 
-    /// Returns the name by which RBAC rules refer to this kind.
+    /// Returns whether a resource of this kind must have a namespace.
+    #[must_use]
+    pub const fn requires_namespace(self) -> bool {
+        self.is_namespaced() && !matches!(self, Self::Role | Self::RoleBinding | Self::Generic)
+    }
+
+    /// Returns the name by which RBAC rules refer to this kind. They refer to a generic resource by its own type.
     #[must_use]
     pub const fn plural(self) -> &'static str {
         match self {
@@ -127,6 +218,11 @@ impl Kind {
             Self::AccessToken => "accesstokens",
             Self::Role => "roles",
             Self::RoleBinding => "rolebindings",
+            Self::Config => "configs",
+            Self::Secret => "secrets",
+            Self::Network => "networks",
+            Self::Volume => "volumes",
+            Self::Generic => "generics",
         }
     }
 }
@@ -139,6 +235,11 @@ impl fmt::Display for Kind {
             Self::AccessToken => "access token",
             Self::Role => "role",
             Self::RoleBinding => "role binding",
+            Self::Config => "config",
+            Self::Secret => "secret",
+            Self::Network => "network",
+            Self::Volume => "volume",
+            Self::Generic => "generic resource",
         })
     }
 }
@@ -150,14 +251,27 @@ impl ResourceKey {
         Self {
             kind,
             namespace: namespace.into(),
+            generic_type: None,
             name: name.into(),
         }
+    }
+
+    /// Sets the type of a generic resource.
+    #[must_use]
+    pub fn with_type(mut self, generic_type: Option<GenericType>) -> Self {
+        self.generic_type = generic_type;
+        self
     }
 }
 
 impl fmt::Display for ResourceKey {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let separator = if self.namespace.is_empty() { "" } else { "/" };
-        write!(formatter, "{} {}{separator}{}", self.kind, self.namespace, self.name)
+        match &self.generic_type {
+            None => write!(formatter, "{}", self.kind)?,
+            Some(GenericType { group, kind }) if group.is_empty() => write!(formatter, "{kind}")?,
+            Some(GenericType { group, kind }) => write!(formatter, "{kind}.{group}")?,
+        }
+        write!(formatter, " {}{separator}{}", self.namespace, self.name)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ByteSize, DataId, Name};
+use crate::{ByteSize, Bytes64, DataId, Name};
 
 /// Placeholder for the slot in the names of per-slot volumes; the agent expands it.
 pub const VOLUME_SLOT: &str = "{{.Task.Slot}}";
@@ -223,7 +223,7 @@ pub enum Propagation {
     Slave,
 }
 
-/// A config or secret mounted into a container as a file.
+/// A config or secret mounted into a container as a file, or as a directory of files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataMount {
     /// Key in the application's `configs` or `secrets`.
@@ -240,6 +240,53 @@ pub struct DataMount {
     pub gid: u32,
     /// Mode bits; 0o444 by default.
     pub mode: u32,
+    /// The keys to mount.
+    #[serde(default, skip_serializing_if = "DataItems::is_single")]
+    pub items: DataItems,
+}
+
+/// The keys of a config or secret that a mount selects.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DataItems {
+    /// The only key, as a file.
+    #[default]
+    Single,
+    /// This key, as a file.
+    Key(String),
+    /// Every key, as a file of that name in the target directory.
+    Directory,
+}
+
+impl DataItems {
+    const fn is_single(&self) -> bool {
+        matches!(self, Self::Single)
+    }
+}
+
+impl DataMount {
+    /// Returns the path and content of each file.
+    ///
+    /// # Errors
+    /// Returns the reason if `entries` do not have the selected key.
+    pub fn files<'a>(&self, entries: &'a BTreeMap<String, Bytes64>) -> Result<Vec<(String, &'a Bytes64)>, String> {
+        let file = |content: &'a Bytes64| (self.target.clone(), content);
+        match &self.items {
+            DataItems::Single if entries.len() == 1 => Ok(entries.values().map(file).collect()),
+            DataItems::Single => Err(format!("has {} keys, and the mount selects none", entries.len())),
+            DataItems::Key(key) => match entries.get(key) {
+                Some(content) => Ok(vec![file(content)]),
+                None => Err(format!("has no key '{key}'")),
+            },
+            DataItems::Directory => {
+                let directory = self.target.trim_end_matches('/');
+                Ok(entries
+                    .iter()
+                    .map(|(key, content)| (format!("{directory}/{key}"), content))
+                    .collect())
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -24,6 +24,8 @@ impl Application {
                 return;
             }
             for (name, spec) in &self.services {
+                at.key(name.as_str())
+                    .length(name.as_str().len(), crate::NAME_LENGTH_MAX);
                 check_service(at.key(name.as_str()), spec);
                 references(at.key(name.as_str()), spec, self);
             }

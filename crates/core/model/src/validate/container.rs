@@ -236,6 +236,9 @@ fn check_subpath(at: Field<'_>, path: &str) {
 fn data_mount(at: Field<'_>, mount: &DataMount) {
     target(at.key("target"), &mount.target);
     at.key("mode").at_most(mount.mode, MODE_MAX);
+    if let crate::spec::DataItems::Key(key) = &mount.items {
+        super::resource::check_data_key(at.key("items").key("key"), key);
+    }
 }
 
 fn health(at: Field<'_>, check: &HealthCheck) {

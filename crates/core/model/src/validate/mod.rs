@@ -90,7 +90,11 @@ impl Violations {
     #[must_use]
     pub fn into_error(self, object: impl Into<String>) -> ApiError {
         let hint = self.0.first().and_then(|first| first.hint);
-        ApiError::new(ErrorCode::Invalid, object, self.to_string()).hint(hint.unwrap_or_default())
+        let listed = self.0.iter().take(LISTED_MAX);
+        ApiError {
+            fields: listed.map(|one| (one.path.to_string(), one.reason.clone())).collect(),
+            ..ApiError::new(ErrorCode::Invalid, object, self.to_string()).hint(hint.unwrap_or_default())
+        }
     }
 }
 

@@ -1,13 +1,27 @@
-//! Validation of resources: metadata, namespaces, users, tokens, roles and bindings.
+//! Validation of resources: their metadata and the spec of each kind.
 
 use super::Violations;
 use super::field::{Field, collect};
 use super::object::check_labels;
 use crate::limits::{CPU_MAX, IDENTIFIER_BYTES_MAX, RULES_MAX};
-use crate::resource::{BUILT_IN_ROLES, ObjectMeta, Resource, RoleBindingSpec, RoleRef, RoleSpec, Spec, Subject};
+use crate::resource::{
+    API_GROUP, BUILT_IN_ROLES, DataObject, GenericType, Kind, ObjectMeta, OwnerKind, Resource, RoleBindingSpec,
+    RoleRef, RoleSpec, Spec, Subject,
+};
+use crate::spec::DataKind;
+use crate::{LONG_NAME_LENGTH_MAX, NAME_LENGTH_MAX, Uid};
 
-/// Maximum size of a resource as JSON.
+/// Maximum size of a resource as JSON, without the values of a config or secret and the body of a generic resource.
 const RESOURCE_BYTES_MAX: usize = 256 << 10;
+
+/// Maximum size of the body of a generic resource.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum number of keys of a config or secret. Each can become a mount in a container.
+const DATA_KEYS_MAX: usize = 256;
+
+/// Names that have a special meaning in `--network`.
+const RESERVED_NETWORKS: [&str; 5] = ["bridge", "container", "default", "host", "none"];
 
 /// Maximum number of combinations that the rules of one role expand to. The escalation check visits each.
 const PERMISSIONS_MAX: usize = 4096;
@@ -28,11 +42,22 @@ impl Resource {
     pub fn validate_update(&self, stored: &Self) -> Result<(), Violations> {
         collect(|root| {
             self.check(root);
-            if let (Spec::RoleBinding(new), Spec::RoleBinding(old)) = (&self.spec, &stored.spec)
-                && new.role != old.role
-            {
-                let hint = "delete the binding and create it again";
-                root.key("role_binding").key("role").reject_with("is immutable", hint);
+            let immutable = |spec: &str, field: &str| {
+                let at = root.key(spec);
+                at.key(field)
+                    .reject_with("is immutable", "delete the resource and create it again");
+            };
+            match (&self.spec, &stored.spec) {
+                (Spec::RoleBinding(new), Spec::RoleBinding(old)) if new.role != old.role => {
+                    immutable("role_binding", "role")
+                }
+                (Spec::Secret(new), Spec::Secret(old)) if new.data_type != old.data_type => {
+                    immutable("secret", "data_type")
+                }
+                (Spec::Network(new), Spec::Network(old)) if new.internal != old.internal => {
+                    immutable("network", "internal")
+                }
+                _ => {}
             }
         })
     }
@@ -40,9 +65,7 @@ impl Resource {
     fn check(&self, root: Field<'_>) {
         let (at, metadata) = (root.key("metadata"), &self.metadata);
         check_metadata(at, metadata);
-        if metadata.namespace.is_some() && !self.kind().is_namespaced() {
-            at.key("namespace").reject("must be empty for this kind");
-        }
+        check_for_kind(at, metadata, self.kind());
         match &self.spec {
             Spec::Namespace(namespace) => {
                 let (at, quota) = (root.key("namespace"), &namespace.quota);
@@ -64,17 +87,133 @@ impl Resource {
                 check_role(root.key("role"), role);
             }
             Spec::RoleBinding(binding) => check_binding(root.key("role_binding"), metadata, binding),
+            Spec::Config(data) => check_data(root.key("config"), DataKind::Config, data),
+            Spec::Secret(data) => check_data(root.key("secret"), DataKind::Secret, data),
+            Spec::Network(_) => {
+                if RESERVED_NETWORKS.contains(&metadata.name.as_str()) {
+                    at.key("name")
+                        .reject_with("is a reserved name for --network", "choose another name");
+                }
+            }
+            Spec::Volume(_) => {
+                let hint = "declare the volume in a service; it is created when a replica is placed";
+                root.key("volume").reject_with("cannot be written directly", hint);
+            }
+            Spec::Generic(generic) => {
+                let at = root.key("generic");
+                check_generic_type(at.key("generic_type"), &generic.generic_type);
+                at.key("body").length(generic.body.0.len(), BODY_BYTES_MAX);
+            }
         }
-        root.encoded(self, RESOURCE_BYTES_MAX);
+        match self.kind() {
+            Kind::Config | Kind::Secret | Kind::Generic => at.encoded(metadata, RESOURCE_BYTES_MAX),
+            _ => root.encoded(self, RESOURCE_BYTES_MAX),
+        }
+    }
+}
+
+impl ObjectMeta {
+    /// Checks the metadata of a service or node.
+    ///
+    /// # Errors
+    /// The broken rules.
+    pub fn validate(&self) -> Result<(), Violations> {
+        collect(|root| {
+            check_metadata(root.key("metadata"), self);
+            root.key("metadata").encoded(self, RESOURCE_BYTES_MAX);
+        })
+    }
+}
+
+impl GenericType {
+    /// Checks the type in a request.
+    ///
+    /// # Errors
+    /// The broken rules.
+    pub fn validate(&self) -> Result<(), Violations> {
+        collect(|root| check_generic_type(root.key("generic_type"), self))
     }
 }
 
 fn check_metadata(at: Field<'_>, metadata: &ObjectMeta) {
     check_labels(at.key("labels"), &metadata.labels);
     check_labels(at.key("annotations"), &metadata.annotations);
-    at.key("owners").count(metadata.owners.len(), RULES_MAX);
+    at.key("owners").list(&metadata.owners, RULES_MAX, |at, owner| {
+        if owner.uid == Uid(0) {
+            at.key("uid").reject("must be the uid of a stored object");
+        }
+        match &owner.kind {
+            OwnerKind::Generic(generic_type) => check_generic_type(at.key("generic_type"), generic_type),
+            OwnerKind::Resource(Kind::Volume | Kind::Generic) => at.key("kind").reject("cannot own other objects"),
+            OwnerKind::Service | OwnerKind::Node | OwnerKind::Resource(_) => {}
+        }
+    });
     at.key("finalizers")
         .list(&metadata.finalizers, RULES_MAX, |at, text| at.identifier(text));
+}
+
+fn check_for_kind(at: Field<'_>, metadata: &ObjectMeta, kind: Kind) {
+    match metadata.namespace {
+        Some(_) if !kind.is_namespaced() => at.key("namespace").reject("must be empty for this kind"),
+        None if kind.requires_namespace() => at.key("namespace").reject("is required for this kind"),
+        Some(_) | None => {}
+    }
+    // The names of the other kinds are DNS labels, or are referred to by short names.
+    if !matches!(
+        kind,
+        Kind::Config | Kind::Secret | Kind::Generic | Kind::Role | Kind::RoleBinding
+    ) {
+        at.key("name").length(metadata.name.as_str().len(), NAME_LENGTH_MAX);
+    }
+    // Nobody may delay the revocation of a credential or a grant.
+    let grants_access = matches!(kind, Kind::User | Kind::AccessToken | Kind::Role | Kind::RoleBinding);
+    if grants_access && !metadata.finalizers.is_empty() {
+        at.key("finalizers").reject("must be empty for this kind");
+    }
+    if kind == Kind::User && !metadata.owners.is_empty() {
+        at.key("owners").reject("must be empty for this kind");
+    }
+}
+
+fn check_data(at: Field<'_>, kind: DataKind, object: &DataObject) {
+    let type_max = if kind == DataKind::Secret {
+        IDENTIFIER_BYTES_MAX
+    } else {
+        0
+    };
+    at.key("data_type").length(object.data_type.len(), type_max);
+    let at = at.key("data");
+    if at.count(object.data.len(), DATA_KEYS_MAX) {
+        for key in object.data.keys() {
+            check_data_key(at.key(key), key);
+        }
+    }
+    at.length(object.data.values().map(|value| value.0.len()).sum(), kind.size_max());
+}
+
+/// A key becomes a file name, so it must not be able to leave its directory.
+pub(super) fn check_data_key(at: Field<'_>, key: &str) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if matches!(key, "" | ".") || key.starts_with("..") || !key.bytes().all(is_allowed) {
+        at.reject("invalid key: expected a file name of a-z, A-Z, 0-9, '_', '.', '-'");
+    }
+    at.length(key.len(), LONG_NAME_LENGTH_MAX);
+}
+
+fn check_generic_type(at: Field<'_>, GenericType { group, kind }: &GenericType) {
+    for (key, text) in [("group", group), ("kind", kind)] {
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-".contains(&byte);
+        if !text.bytes().all(is_allowed) {
+            at.key(key).reject("must consist of a-z, 0-9, '.' and '-'");
+        }
+        at.key(key).length(text.len(), LONG_NAME_LENGTH_MAX);
+    }
+    if kind.is_empty() {
+        at.key("kind").reject("must not be empty");
+    }
+    if group.as_str() == API_GROUP {
+        at.key("group").reject("is reserved for Gantry's own kinds");
+    }
 }
 
 fn check_role(at: Field<'_>, role: &RoleSpec) {
@@ -135,6 +274,37 @@ mod tests {
         Spec::RoleBinding(RoleBindingSpec { role, subjects })
     }
 
+    fn secret(key: &str) -> Spec {
+        Spec::Secret(DataObject {
+            data: std::sync::Arc::new([(key.to_string(), crate::Bytes64::default())].into()),
+            ..DataObject::default()
+        })
+    }
+
+    fn generic(group: &str, kind: &str) -> Spec {
+        Spec::Generic(crate::resource::GenericObject {
+            generic_type: GenericType {
+                group: group.into(),
+                kind: kind.into(),
+            },
+            body: crate::Bytes64::default(),
+        })
+    }
+
+    #[test]
+    fn only_some_kinds_have_long_names() {
+        let long = Name::long("a".repeat(253)).expect("valid name");
+        assert_eq!(
+            Resource::new(Some(name("team")), long.clone(), secret("a")).validate(),
+            Ok(())
+        );
+        assert!(
+            Resource::new(None, long, Spec::User(UserSpec::default()))
+                .validate()
+                .is_err()
+        );
+    }
+
     #[test]
     fn invalid_resources_are_rejected_with_a_path() {
         let cases = [
@@ -143,6 +313,12 @@ mod tests {
             (None, "a", role(Rule::new(&[], &["*"])), "role.rules[0].verbs"),
             (None, "a", role(Rule::new(&["get"; 99], &["*"; 99])), "role.rules"),
             (None, "a", binding(RoleRef::Role(name("a"))), "role_binding.role"),
+            (None, "a", secret("a"), "metadata.namespace"),
+            (Some("team"), "a", secret("a/b"), "secret.data.a/b"),
+            (Some("team"), "a", secret(".."), "secret.data[\"..\"]"),
+            (None, "host", Spec::Network(Default::default()), "metadata.name"),
+            (None, "a", generic("gantry", "services"), "generic.generic_type.group"),
+            (None, "a", generic("", "*"), "generic.generic_type.kind"),
         ];
         for (namespace, text, spec, path) in cases {
             let resource = Resource::new(namespace.map(name), name(text), spec);

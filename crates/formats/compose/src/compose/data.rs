@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::spec::{DataKind, DataMount, DataSpec};
+use gantry_model::spec::{DataItems, DataKind, DataMount, DataSpec};
 use gantry_model::{Bytes64, Name};
 
 use super::environment::resolve;
@@ -210,6 +210,7 @@ fn mount(source: Name, target: String) -> DataMount {
         uid: 0,
         gid: 0,
         mode: MODE_DEFAULT,
+        items: DataItems::Single,
     }
 }
 

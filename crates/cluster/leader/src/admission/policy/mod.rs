@@ -9,14 +9,15 @@ mod quota;
 
 use std::collections::BTreeMap;
 
-use gantry_model::object::{DataRecord, Replica, Service};
-use gantry_model::resource::{Kind, PodSecurityLevel, ResourceKey, image_namespace};
+use gantry_model::object::{Replica, Service};
+use gantry_model::resource::{Kind, PodSecurityLevel, Resource, ResourceKey, image_namespace};
 use gantry_model::spec::{Application, ContainerSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use super::unchanged;
 use pod_security::violations;
+pub(super) use protected::live_specs;
 
 /// Maximum number of violations that an error lists.
 const LISTED_MAX: usize = 8;
@@ -34,7 +35,8 @@ pub struct ExecOptions {
 #[derive(Default)]
 struct Writes<'a> {
     services: Vec<&'a Service>,
-    data: Vec<&'a DataRecord>,
+    /// Configs and secrets.
+    data: Vec<&'a Resource>,
 }
 
 /// Checks the services, configs and secrets that a transaction stores, and makes it conflict with concurrent writes that would
@@ -129,8 +131,10 @@ fn writes_by_namespace(ops: &[Op]) -> BTreeMap<&Name, Writes<'_>> {
         let Op::Put(object) = op else { continue };
         if let Object::Service(service) = object.as_ref() {
             all.entry(&service.namespace).or_default().services.push(service);
-        } else if let Object::Data(record) = object.as_ref() {
-            all.entry(&record.namespace).or_default().data.push(record);
+        } else if let Object::Resource(resource) = object.as_ref()
+            && let (Some(_), Some(namespace)) = (resource.data(), &resource.metadata.namespace)
+        {
+            all.entry(namespace).or_default().data.push(resource);
         }
     }
     all

@@ -425,6 +425,7 @@ impl<'a> Checker<'a> {
             uid: _,
             gid: _,
             mode: _,
+            items: _,
         } in configs.iter().chain(secrets)
         {}
         // A health check runs with the privileges of its container.

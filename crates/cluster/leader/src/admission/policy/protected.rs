@@ -22,7 +22,7 @@ pub(super) fn check(
     level: PodSecurityLevel,
     revision: Option<u32>,
 ) -> Result<(), ApiError> {
-    let specs = specs(state, service, revision);
+    let specs = live_specs(state, service, revision);
     let mut found = specs
         .iter()
         .flat_map(|spec| violations(state, &service.namespace, spec, level));
@@ -39,7 +39,7 @@ pub(super) fn check_deletions(state: &State, level: PodSecurityLevel, writes: &W
     let stored = deleted.filter_map(|service| state.service(service.id));
     for service in stored.filter(|service| !service.deleting) {
         let volumes = |spec: &&ServiceSpec| ownership::volumes(&service.namespace, spec);
-        let volume = specs(state, service, None).iter().flat_map(volumes).next();
+        let volume = live_specs(state, service, None).iter().flat_map(volumes).next();
         if let Some(volume) = volume
             && check(state, service, level.min(PodSecurityLevel::Baseline), None).is_err()
         {
@@ -61,8 +61,13 @@ pub(super) fn check_dependencies(
     let mounted: Vec<String> = written()
         .flat_map(|service| ownership::volumes(namespace, &service.spec))
         .collect();
-    let mut replaced: BTreeSet<(DataKind, &Name)> =
-        writes.data.iter().map(|record| (record.kind, &record.name)).collect();
+    let mut replaced: BTreeSet<(DataKind, &Name)> = BTreeSet::new();
+    for resource in &writes.data {
+        let new = resource
+            .data()
+            .filter(|(_, object)| object.version.is_none_or(|id| state.data(id).is_none()));
+        replaced.extend(new.map(|(kind, _)| (kind, &resource.metadata.name)));
+    }
     // The leader stores an ACME certificate in the secret that its rule names.
     let rules = written().flat_map(|service| &service.spec.ingress);
     let issued = rules
@@ -73,7 +78,7 @@ pub(super) fn check_dependencies(
         return Ok(());
     }
     for service in state.services_in(namespace) {
-        let specs = specs(state, service, None);
+        let specs = live_specs(state, service, None);
         let shared = specs
             .iter()
             .find_map(|spec| shared_volume(namespace, spec, &mounted).or_else(|| shared_data(state, spec, &replaced)));
@@ -103,7 +108,11 @@ fn shared_data(state: &State, spec: &ServiceSpec, replaced: &BTreeSet<(DataKind,
 }
 
 /// Returns the specs that the service runs or that an automatic rollback can return to, and that of `revision`.
-fn specs<'a>(state: &'a State, service: &'a Service, revision: Option<u32>) -> Vec<&'a ServiceSpec> {
+pub(in crate::admission) fn live_specs<'a>(
+    state: &'a State,
+    service: &'a Service,
+    revision: Option<u32>,
+) -> Vec<&'a ServiceSpec> {
     let live = state
         .replicas_of(service.id)
         .filter(|replica| replica.is_active() || replica.holds_resources());

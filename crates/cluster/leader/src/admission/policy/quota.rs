@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{DataRecord, Service};
 use gantry_model::phase::Desired;
-use gantry_model::resource::Quota;
+use gantry_model::resource::{Kind, Quota, Resource, entries_size};
 use gantry_model::spec::{Mode, Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, DataId, ErrorCode, MilliCpu, Name, ServiceId};
 use gantry_state::{Key, Op, State};
+
+use crate::admission::{data, resources};
 
 /// Maximum total size of the stored versions of a namespace's configs and secrets, which every server keeps in memory.
 const DATA_BYTES_MAX: u64 = 64 << 20;
@@ -94,8 +96,8 @@ fn check_stopping(
     )
 }
 
-/// Checks the size of a namespace's configs and secrets after `ops`, which store the versions `written`.
-pub(super) fn check_data(state: &State, namespace: &Name, written: &[&DataRecord], ops: &[Op]) -> Result<(), ApiError> {
+/// Checks the size of a namespace's configs and secrets after `ops`, which store `written`.
+pub(super) fn check_data(state: &State, namespace: &Name, written: &[&Resource], ops: &[Op]) -> Result<(), ApiError> {
     if written.is_empty() {
         return Ok(());
     }
@@ -106,13 +108,31 @@ pub(super) fn check_data(state: &State, namespace: &Name, written: &[&DataRecord
     let deleted: BTreeSet<DataId> = deleted.collect();
     let size = |record: &DataRecord| {
         let labels: usize = record.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
-        (DATA_OVERHEAD_BYTES + record.content.0.len() + labels) as u64
+        DATA_OVERHEAD_BYTES + entries_size(&record.data) + labels
     };
-    let kept = state
-        .all_data()
-        .filter(|record| record.namespace == *namespace && !deleted.contains(&record.id));
-    let total = kept.map(size).sum::<u64>() + written.iter().copied().map(size).sum::<u64>();
-    if total <= DATA_BYTES_MAX {
+    let mut total: usize = state
+        .data_in(namespace)
+        .filter(|record| !deleted.contains(&record.id))
+        .map(size)
+        .sum();
+    for kind in [Kind::Config, Kind::Secret] {
+        total += state
+            .resources_in(kind, namespace.as_str())
+            .map(resources::metadata_size)
+            .sum::<usize>();
+    }
+    let before = total;
+    for resource in written {
+        total -= state
+            .resource(&resource.key())
+            .map_or(0, resources::metadata_size)
+            .min(total);
+        total += match data::version(resource).and_then(|id| state.data(id)) {
+            Some(_) => resources::metadata_size(resource),
+            None => DATA_OVERHEAD_BYTES + resources::size(resource),
+        };
+    }
+    if total <= before || total as u64 <= DATA_BYTES_MAX {
         return Ok(());
     }
     let reason = format!("its configs and secrets would exceed {}", ByteSize(DATA_BYTES_MAX));

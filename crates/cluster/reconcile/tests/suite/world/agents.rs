@@ -51,6 +51,7 @@ impl World {
                 fences: true,
                 ..NodeFacts::default()
             },
+            metadata: Default::default(),
             joined_at: self.now,
         };
         self.write(vec![Op::put(node)]);

@@ -175,6 +175,7 @@ impl World {
             job: Default::default(),
             certificates: Default::default(),
             quarantine: Default::default(),
+            metadata: Default::default(),
             created_at: self.now,
             updated_at: self.now,
         };

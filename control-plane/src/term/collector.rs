@@ -1,0 +1,36 @@
+//! Runs the garbage collector. `gantry_leader::admission::owners` decides what to delete.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gantry_leader::admission::{Decision, owners};
+use gantry_state::State;
+
+use crate::context::Context;
+use crate::term_state::TermHandle;
+
+/// Interval between checks for missing owners. A check reads one index entry unless there are any.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Deletes objects whose owners are gone, until the term ends.
+pub async fn collect_garbage(context: Arc<Context>, term: Arc<TermHandle>) {
+    let env = context.env.as_ref();
+    let work = async {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            while !owners::collect_garbage(&context.raft.state(), env).ops.is_empty() {
+                let decide = |state: &State| {
+                    Ok(Decision {
+                        transaction: owners::collect_garbage(state, env),
+                        changes: Vec::new(),
+                    })
+                };
+                if let Err(problem) = context.commit_unchecked(decide).await {
+                    tracing::warn!(%problem, "failed to delete objects without owners; retrying");
+                    break;
+                }
+            }
+        }
+    };
+    term.ended.run_until_cancelled(work).await;
+}

@@ -1,0 +1,82 @@
+//! Cluster networks: their status, and the rules for creating and deleting user-defined ones.
+
+use std::collections::BTreeSet;
+
+use gantry_model::object::Service;
+use gantry_model::resource::{ClusterNetwork, NetworkStatus, Resource, Spec};
+use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_state::State;
+
+/// Returns the networks that exist only because they have members, without their status.
+#[must_use]
+pub fn declared(state: &State) -> Vec<Resource> {
+    let attached = state.nodes().flat_map(|node| &node.facts.attached);
+    let names: BTreeSet<&str> = state
+        .declared_networks()
+        .chain(attached.map(|one| one.network.as_str()))
+        .collect();
+    let unstored = names.into_iter().filter(|name| state.network(name).is_none());
+    let resource = |name: Name| Resource::new(None, name, Spec::Network(ClusterNetwork::default()));
+    unstored
+        .filter_map(|name| Name::long(name).ok())
+        .map(resource)
+        .collect()
+}
+
+/// Returns a network with the status that its current members give it.
+#[must_use]
+pub fn with_status(state: &State, network: &Resource) -> Resource {
+    let name = network.metadata.name.as_str();
+    let user_defined = state.network(name).is_some();
+    let mut internal = matches!(&network.spec, Spec::Network(stored) if stored.internal);
+    let mut status = NetworkStatus {
+        user_defined,
+        attachable: user_defined,
+        ipv6: false,
+        services: services(state, name),
+        containers: containers(state, name),
+    };
+    for attached in state
+        .network_users(name)
+        .filter_map(|service| service.networks.get(name))
+    {
+        internal |= attached.internal;
+        status.attachable |= attached.attachable;
+        status.ipv6 |= attached.ipv6;
+    }
+    let status = Some(status);
+    Resource {
+        metadata: network.metadata.clone(),
+        spec: Spec::Network(ClusterNetwork { internal, status }),
+    }
+}
+
+/// Returns the services and standalone containers on a network.
+pub(super) fn members(state: &State, name: &str) -> Vec<String> {
+    [services(state, name), containers(state, name)].concat()
+}
+
+/// Returns the error for deleting a network that is not stored.
+pub(super) fn not_deletable(state: &State, name: &str) -> ApiError {
+    let (object, services) = (format!("network {name}"), services(state, name));
+    if services.is_empty() {
+        return ApiError::new(ErrorCode::NotFound, object, "not found")
+            .hint("run `gantry network ls` to list networks");
+    }
+    let reason = format!("is managed by its services: {}", services.join(", "));
+    ApiError::new(ErrorCode::Conflict, object, reason).hint("delete the services to remove the network")
+}
+
+fn services(state: &State, name: &str) -> Vec<String> {
+    let qualified = |service: &Service| format!("{}/{}", service.namespace, service.name);
+    state.network_users(name).map(qualified).collect()
+}
+
+fn containers(state: &State, name: &str) -> Vec<String> {
+    let mut containers = Vec::new();
+    for node in state.nodes() {
+        let attached = node.facts.attached.iter().filter(|one| one.network.as_str() == name);
+        containers.extend(attached.map(|one| format!("{}/{}", node.name, one.name)));
+    }
+    containers
+}

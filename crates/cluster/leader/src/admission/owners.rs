@@ -1,0 +1,137 @@
+//! Owners and finalizers, with the semantics of Kubernetes, and the garbage collector.
+//!
+//! **Invariant:** a uid is never reused, so an owner that is gone stays gone and a decision of the collector needs no precondition on it.
+//! Out of scope: who may change owners (`gantry-auth`).
+
+use std::collections::BTreeSet;
+
+use gantry_env::Env;
+use gantry_model::object::Service;
+use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, ResourceKey};
+use gantry_model::{ApiError, ErrorCode, Name, NodeId, ServiceId, Uid};
+use gantry_state::{Key, Object, Op, State, Transaction};
+
+use super::{TransactionBuilder, apply, policy, resources, unchanged};
+
+/// Maximum number of objects that one transaction of the collector changes.
+const BATCH_MAX: usize = 64;
+
+/// Checks the owners and finalizers that a write requests for `object`. An owner that does not exist is accepted, and is then collected.
+///
+/// # Errors
+/// Fails if a finalizer is added to a deleted object, or the uid of a new owner is not that of the named object.
+pub fn check(state: &State, object: &str, stored: Option<&ObjectMeta>, requested: &ObjectMeta) -> Result<(), ApiError> {
+    let invalid = |field: &str, reason: String| ApiError {
+        fields: [(field.to_string(), reason.clone())].into(),
+        ..ApiError::new(ErrorCode::Invalid, object, format!("{field}: {reason}"))
+    };
+    if let Some(stored) = stored.filter(|stored| stored.deleted_at.is_some())
+        && requested.finalizers.iter().any(|one| !stored.finalizers.contains(one))
+    {
+        return Err(invalid(
+            "metadata.finalizers",
+            "cannot be added during deletion".to_string(),
+        ));
+    }
+    for owner in &requested.owners {
+        let is_known = stored.is_some_and(|stored| stored.owners.contains(owner));
+        if !is_known && state.has_uid(owner.uid) && !is_visible(state, requested.namespace.as_ref(), owner) {
+            let reason = format!(
+                "uid {} is not that of '{}' in this namespace or in none",
+                owner.uid, owner.name
+            );
+            return Err(invalid("metadata.owners", reason));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the owner exists, and is cluster-scoped or in `namespace`.
+fn is_visible(state: &State, namespace: Option<&Name>, owner: &OwnerReference) -> bool {
+    let (kind, generic_type) = match &owner.kind {
+        OwnerKind::Node => return state.node(NodeId(owner.uid.0)).is_some(),
+        OwnerKind::Service => {
+            let service = state.service(ServiceId(owner.uid.0));
+            return service.is_some_and(|service| Some(&service.namespace) == namespace && service.name == owner.name);
+        }
+        OwnerKind::Resource(kind) => (*kind, None),
+        OwnerKind::Generic(generic_type) => (Kind::Generic, Some(generic_type.clone())),
+    };
+    [namespace.map_or("", Name::as_str), ""].into_iter().any(|namespace| {
+        let key = ResourceKey::new(kind, namespace, owner.name.as_str()).with_type(generic_type.clone());
+        state
+            .resource(&key)
+            .is_some_and(|found| found.metadata.uid == owner.uid)
+    })
+}
+
+/// Removes `owner` from its dependents, so that they outlive it.
+pub fn orphan_dependents(state: &State, owner: Uid, transaction: &mut Transaction) {
+    let dependents = state.owned_by(owner).filter_map(|key| state.get(key));
+    // An object may list itself, and its deletion must not be undone.
+    for stored in dependents.filter(|stored| metadata(&stored.object).is_some_and(|own| own.uid != owner)) {
+        transaction.require.push(unchanged(state, stored.object.key()));
+        transaction
+            .ops
+            .push(retain_owners(&stored.object, |one| one.uid != owner));
+    }
+}
+
+/// Returns a transaction that deletes objects whose owners are all gone, and removes such owners from the other objects. An
+/// object that cannot be deleted yet, such as a config in use, is left for a later call.
+#[must_use]
+pub fn collect_garbage(state: &State, env: &dyn Env) -> Transaction {
+    let mut seen = BTreeSet::new();
+    let dependents = state.missing_owners().flat_map(|owner| state.owned_by(owner));
+    let steps = dependents
+        .filter(|key| seen.insert(*key))
+        .filter_map(|key| collect(state, env, key));
+    let mut transaction = Transaction::new(env.now(), Vec::new());
+    for step in steps.take(BATCH_MAX) {
+        transaction.require.extend(step.require);
+        transaction.ops.extend(step.ops);
+    }
+    transaction
+}
+
+fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {
+    let object: &Object = &state.get(key)?.object;
+    let metadata = metadata(object).filter(|metadata| metadata.deleted_at.is_none())?;
+    let exists = |owner: &OwnerReference| state.has_uid(owner.uid);
+    if metadata.owners.iter().any(exists) {
+        let transaction = Transaction::new(env.now(), vec![retain_owners(object, exists)]);
+        return Some(transaction.requiring(unchanged(state, key.clone())));
+    }
+    match object {
+        Object::Service(service) => delete_service(state, env, service),
+        Object::Resource(resource) => Some(resources::delete(state, env, &resource.key(), 0).ok()?.transaction),
+        _ => None,
+    }
+}
+
+/// The owner may have been deleted by an editor, so a protected service is kept if an editor could not delete it.
+fn delete_service(state: &State, env: &dyn Env, service: &Service) -> Option<Transaction> {
+    let mut builder = TransactionBuilder::new(state, env);
+    apply::delete_service(&mut builder, service.clone(), Some("its owners were deleted"));
+    let transaction = builder.finish().transaction;
+    policy::check_write(state, &mut transaction.clone(), false).ok()?;
+    Some(transaction)
+}
+
+fn metadata(object: &Object) -> Option<ObjectMeta> {
+    match object {
+        Object::Service(service) => Some(service.object_meta()),
+        Object::Resource(resource) => Some(resource.metadata.clone()),
+        _ => None,
+    }
+}
+
+fn retain_owners(object: &Object, keep: impl Fn(&OwnerReference) -> bool) -> Op {
+    let mut object = object.clone();
+    match &mut object {
+        Object::Service(service) => service.metadata.owners.retain(keep),
+        Object::Resource(resource) => resource.metadata.owners.retain(keep),
+        _ => {}
+    }
+    Op::Put(Box::new(object))
+}

@@ -89,6 +89,7 @@ impl Client {
             kind: T::KIND.into(),
             namespace: namespace.to_string(),
             name: name.to_string(),
+            generic_type: None,
         };
         let reply = self.resources(Idempotency::Idempotent, &request, |mut client, request| async move {
             client.get(request).await

@@ -88,8 +88,8 @@ use crate::shared::Shared;
 pub use config::{AGENT_PORT, AgentConfig, Join};
 pub use drivers::volumes::LABEL_SEEDED;
 pub use gantry_datapath::run_tunnel_daemon;
+pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
-pub use gantry_ingress::{Config as IngressConfig, Report as IngressReport};
 pub use membership::is_rejected;
 
 /// Runs the agent until shutdown. Containers keep running afterwards.

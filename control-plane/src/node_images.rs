@@ -7,9 +7,9 @@ use gantry_leader::catalog::{add_location, is_recorded};
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, NODE_IMAGES_MAX, truncate};
 use gantry_model::object::{ImageRecord, ManifestMetadata};
 use gantry_model::{ApiError, ByteSize, ErrorCode, NodeId, Timestamp};
+use gantry_proto::Convert;
 use gantry_proto::api::{ImageInfo, NamedImage};
 use gantry_proto::internal::{SyncImageNamesReply, SyncImageNamesRequest};
-use gantry_proto::kind;
 use gantry_state::{State, Transaction};
 
 use crate::context::Context;
@@ -19,8 +19,7 @@ use crate::context::Context;
 /// # Errors
 /// Fails if the description exceeds a limit.
 pub(crate) fn record_of(image: &ImageInfo, node: NodeId) -> Result<ImageRecord, ApiError> {
-    let facts = image.manifest.as_ref();
-    let facts = facts.map(|facts| gantry_proto::decode::<ManifestMetadata>(facts, kind::MANIFEST_FACTS));
+    let facts = image.manifest.clone().map(ManifestMetadata::from_proto);
     let manifest = match facts.transpose() {
         Ok(manifest) => manifest.unwrap_or_default(),
         Err(problem) => {

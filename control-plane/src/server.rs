@@ -24,7 +24,7 @@ use tonic::service::Routes;
 use crate::config::ServerConfig;
 use crate::context::{Context, PeerBuilds};
 use crate::enrollment::EnrollmentService;
-use crate::grpc::{AccessService, ClusterService, EngineRelay, NodeAgentRelay, ResourcesService, with_discovery};
+use crate::grpc::{AccessService, ClusterService, EngineRelay, ResourcesService, with_discovery};
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::registry::Registry;
@@ -152,7 +152,6 @@ fn routes(context: &Arc<Context>, udp_heartbeats: Arc<UdpHeartbeats>) -> Routes 
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())))
         .add_service(AccessServer::new(AccessService::new(context.clone())))
         .add_service(EngineRelay::new(context.clone()))
-        .add_service(NodeAgentRelay::new(context.clone()))
         .add_service(RelayService::new(sessions.clone()))
         .add_service(sessions)
         .add_service(

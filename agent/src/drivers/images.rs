@@ -17,8 +17,8 @@ use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{BlobRef, ManifestMetadata};
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, ByteSize, Digest, ErrorCode, ImageReference};
+use gantry_proto::Convert;
 use gantry_proto::api;
-use gantry_proto::api::Document;
 use gantry_proto::internal;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{LocateImageReply, LocateImageRequest, RecordImagesRequest};
@@ -45,7 +45,7 @@ pub(crate) struct NodeImages {
     pinned: PinnedImages,
     names: AcknowledgedNames,
     /// Cache of manifest metadata, which is immutable.
-    facts: Arc<Mutex<BTreeMap<Digest, Document>>>,
+    facts: Arc<Mutex<BTreeMap<Digest, api::ManifestMetadata>>>,
 }
 
 impl NodeImages {
@@ -224,7 +224,7 @@ impl NodeImages {
         }
     }
 
-    fn facts(&self, digest: Digest) -> Option<Document> {
+    fn facts(&self, digest: Digest) -> Option<api::ManifestMetadata> {
         let known = self.all_facts().get(&digest).cloned();
         if known.is_some() {
             return known;
@@ -234,9 +234,9 @@ impl NodeImages {
             volumes: self.declared_volumes(digest),
             ..facts_of(info)
         };
-        let document = gantry_proto::encode(gantry_proto::kind::MANIFEST_FACTS, &facts);
-        self.all_facts().insert(digest, document.clone());
-        Some(document)
+        let facts: api::ManifestMetadata = facts.to_proto();
+        self.all_facts().insert(digest, facts.clone());
+        Some(facts)
     }
 
     /// The paths that an image declares with `VOLUME`, bounded because they are replicated. The leader only needs to know whether
@@ -259,7 +259,7 @@ impl NodeImages {
         self.all_facts().retain(|digest, _| held.contains(digest));
     }
 
-    fn all_facts(&self) -> std::sync::MutexGuard<'_, BTreeMap<Digest, Document>> {
+    fn all_facts(&self) -> std::sync::MutexGuard<'_, BTreeMap<Digest, api::ManifestMetadata>> {
         // Poisoning is harmless: single insertions and removals keep the map consistent.
         self.facts.lock().unwrap_or_else(PoisonError::into_inner)
     }

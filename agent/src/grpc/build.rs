@@ -15,11 +15,11 @@ use gantry_env::{Env, System};
 use gantry_image_store::{ImageError, Selector};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference};
+use gantry_proto::Convert;
 use gantry_proto::api;
 use gantry_proto::api::{
     BuildInput, BuildOutput, PruneImagesReply, PruneImagesRequest, PushImageRequest, build_input, build_output,
 };
-use gantry_proto::{decode, encode, kind};
 use gantry_rpc::status::{from_error, to_error};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -81,7 +81,7 @@ pub(super) async fn open(
             "expected a start message first",
         ));
     };
-    let request: BuildRequest = decode(&start, kind::BUILD_REQUEST)?;
+    let request = BuildRequest::from_proto(start)?;
     let cancel = Cancel::new().map_err(|error| error.into_api_error("build"))?;
     let (output, responses) = mpsc::channel(STREAM_BUFFER);
     let remote = RemoteClient::new(
@@ -132,7 +132,7 @@ async fn build(
         untag_caches(service, &result).await;
     }
     Ok(BuildOutput {
-        output: Some(build_output::Output::Result(encode(kind::BUILD_RESULT, &result))),
+        output: Some(build_output::Output::Result(result.to_proto())),
     })
 }
 
@@ -181,14 +181,12 @@ async fn push(
     (action, remote): (&str, &RemoteClient),
 ) -> Result<Option<String>, ApiError> {
     let mut digest = None;
-    let auth = serde_json::to_vec(&request.registry_auth)
-        .map_err(|_| ApiError::new(ErrorCode::Internal, "registry credentials", "failed to serialize"))?;
     for reference in references {
         let id = remote.next_step_id();
         let title = format!("{action} {reference}");
         remote.emit(BuildEvent::Step { id, title, line: None }).await;
         remote.emit(BuildEvent::Started { id, at: System.now() }).await;
-        let pushed = push_one(service, reference, &auth, (id, remote)).await;
+        let pushed = push_one(service, reference, request, (id, remote)).await;
         let at = System.now();
         let event = match &pushed {
             Ok(_) => BuildEvent::Done { id, at, cached: false },
@@ -208,12 +206,12 @@ async fn push(
 async fn push_one(
     service: &NodeService,
     reference: &str,
-    auth: &[u8],
+    build: &BuildRequest,
     (id, remote): (u32, &RemoteClient),
 ) -> Result<Option<String>, ApiError> {
     let request = PushImageRequest {
         reference: reference.to_string(),
-        registry_auth_json: auth.to_vec().into(),
+        registry_auth: build.registry_auth.to_proto(),
         ..PushImageRequest::default()
     };
     let mut steps = service.registries.push(request)?;

@@ -1,5 +1,5 @@
-//! The `gantry.internal.v1.NodeAgent` and `gantry.api.v1.Engine` gRPC services. Users call them through a server or as root over the
-//! local socket; other agents call them directly.
+//! The `gantry.internal.v1.NodeAgent` and `gantry.api.v1.Engine` gRPC services. Users call `Engine` through a server
+//! or as root over the local socket; servers and other agents call `NodeAgent`.
 //!
 //! **Invariant:** every RPC lists the roles that may call it. Servers act on behalf of users they have already
 //! authorized.

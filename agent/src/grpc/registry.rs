@@ -11,6 +11,8 @@ use gantry_image_spec::Platform;
 use gantry_image_store::{ImageInfo, Lease, Store};
 use gantry_model::build::RegistryAuth;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference};
+use gantry_proto::Convert;
+use gantry_proto::api;
 use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
 use gantry_registry_client::{Client, Keychain, Options, Phase, Platforms, Progress, PullRequest, PushRequest, Step};
 use gantry_rpc::status::from_error;
@@ -54,7 +56,7 @@ impl Registries {
 
     /// Pulls images into the store. The final response lists them.
     pub(crate) fn pull(&self, request: PullImageRequest) -> Result<ResponseStream<TransferProgress>, ApiError> {
-        let transfer = self.transfer(&request.reference, &request.registry_auth_json, request.plain_http)?;
+        let transfer = self.transfer(&request.reference, &request.registry_auth, request.plain_http)?;
         Ok(self.spawn_transfer(async move |progress| transfer.pull(&request, progress).await))
     }
 
@@ -69,11 +71,16 @@ impl Registries {
 
     /// Pushes images from the store. The final response lists them.
     pub(crate) fn push(&self, request: PushImageRequest) -> Result<ResponseStream<TransferProgress>, ApiError> {
-        let transfer = self.transfer(&request.reference, &request.registry_auth_json, request.plain_http)?;
+        let transfer = self.transfer(&request.reference, &request.registry_auth, request.plain_http)?;
         Ok(self.spawn_transfer(async move |progress| transfer.push(&request, progress).await))
     }
 
-    fn transfer(&self, reference: &str, auth_json: &[u8], plain_http: bool) -> Result<Transfer, ApiError> {
+    fn transfer(
+        &self,
+        reference: &str,
+        auth: &BTreeMap<String, api::RegistryAuth>,
+        plain_http: bool,
+    ) -> Result<Transfer, ApiError> {
         let reference: ImageReference = reference
             .parse()
             .map_err(|error| ApiError::new(ErrorCode::Invalid, "image reference", format!("{error}")))?;
@@ -86,7 +93,7 @@ impl Registries {
         };
         Ok(Transfer {
             client,
-            keychain: keychain(auth_json)?,
+            keychain: Keychain::new(BTreeMap::<String, RegistryAuth>::from_proto(auth.clone())?),
             images: self.images.clone(),
             reference,
         })
@@ -284,23 +291,6 @@ impl Transfer {
     fn store(&self) -> &Arc<Store> {
         self.images.store()
     }
-}
-
-/// Parses the credentials sent with a request.
-fn keychain(json: &[u8]) -> Result<Keychain, ApiError> {
-    if json.is_empty() {
-        return Ok(Keychain::default());
-    }
-    let by_host: BTreeMap<String, RegistryAuth> = serde_json::from_slice(json)
-        // Discard the parse error, which could quote a secret.
-        .map_err(|_| {
-            ApiError::new(
-                ErrorCode::Invalid,
-                "registry credentials",
-                "expected a map from registry host to credentials",
-            )
-        })?;
-    Ok(Keychain::new(by_host))
 }
 
 fn wire(step: Step) -> TransferProgress {

@@ -1,8 +1,6 @@
 //! Image name synchronization after the node and the cluster were out of contact. Requires root.
 
-use gantry_model::object::LocalImage;
 use gantry_proto::api::{Empty, TagImageRequest};
-use gantry_proto::kind;
 
 use super::real::{Host, isolated};
 use super::standalone::engine;
@@ -14,10 +12,7 @@ const NEW: &str = "docker.io/library/new:v1";
 /// Returns the node's image names.
 async fn image_names(host: &Host) -> Vec<String> {
     let listed = engine(host).list_images(Empty {}).await.expect("listed").into_inner();
-    let images = listed.items.iter().map(|document| {
-        let image: LocalImage = gantry_proto::decode(document, kind::LOCAL_IMAGE).expect("an image");
-        image.references
-    });
+    let images = listed.items.into_iter().map(|image| image.references);
     images.flatten().collect()
 }
 

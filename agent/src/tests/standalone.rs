@@ -7,17 +7,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use gantry_env::{Env, System};
-use gantry_model::container::{Container, ContainerStats, ContainerStatus, FileChange, NetworkMode, RunSpec};
+use gantry_model::container::{Container, ContainerStats, ContainerStatus, NetworkMode, RunSpec};
 use gantry_model::object::LocalImage;
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
+use gantry_proto::Convert;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::wait_container_request::Until;
 use gantry_proto::api::{
-    AttachInput, AttachStart, CommitContainerRequest, ContainerRequest, CopyFromRequest, CopyToInput, CopyToStart,
-    CreateContainerRequest, Document, Empty, ListContainersRequest, LogsRequest, RemoveContainerRequest,
+    self, AttachInput, AttachStart, CommitContainerRequest, ContainerRequest, CopyFromRequest, CopyToInput,
+    CopyToStart, CreateContainerRequest, Empty, ListContainersRequest, LogsRequest, RemoveContainerRequest,
     StatsContainersRequest, StopContainerRequest, WaitContainerRequest, attach_input, attach_output, copy_to_input,
 };
-use gantry_proto::kind;
 use gantry_rpc::WithLimits;
 use tonic::transport::{Channel, Endpoint};
 
@@ -38,12 +38,12 @@ fn spec(name: &str, command: &[&str]) -> RunSpec {
     spec
 }
 
-fn encoded(spec: &RunSpec) -> Document {
-    gantry_proto::encode(kind::RUN_SPEC, spec)
+fn encoded(spec: &RunSpec) -> api::RunSpec {
+    spec.to_proto()
 }
 
-fn container(document: &Document) -> Container {
-    gantry_proto::decode(document, kind::CONTAINER).expect("a container")
+fn container(message: &api::StandaloneContainer) -> Container {
+    Container::from_proto(message.clone()).expect("a container")
 }
 
 fn named(name: &str) -> ContainerRequest {
@@ -324,8 +324,7 @@ async fn copy_in(client: &mut EngineClient<Channel>, name: &str, dir: &str, tar:
 
 async fn changed_paths(client: &mut EngineClient<Channel>, name: &str) -> Vec<String> {
     let changes = client.diff_container(named(name)).await.expect("compared").into_inner();
-    let change = |document| gantry_proto::decode::<FileChange>(document, kind::FILE_CHANGE).expect("a change");
-    changes.items.iter().map(|document| change(document).path).collect()
+    changes.items.into_iter().map(|change| change.path).collect()
 }
 
 #[test]
@@ -441,7 +440,7 @@ fn copy_diff_top_stats_pause_and_commit_work() {
         };
         let mut stats = client.stats_containers(request).await.expect("it runs").into_inner();
         let stats = stats.message().await.expect("readable").expect("one response");
-        let stats: ContainerStats = gantry_proto::decode(&stats.items[0], kind::CONTAINER_STATS).expect("stats");
+        let stats = ContainerStats::from_proto(stats.items[0].clone()).expect("stats");
         assert!(
             stats.pids >= 1 && stats.memory_usage > 0 && stats.memory_limit > 0,
             "{stats:?}"
@@ -468,7 +467,7 @@ fn copy_diff_top_stats_pause_and_commit_work() {
         let images: Vec<LocalImage> = images
             .items
             .iter()
-            .map(|document| gantry_proto::decode(document, kind::LOCAL_IMAGE).expect("an image"))
+            .map(|image| LocalImage::from_proto(image.clone()).expect("an image"))
             .collect();
         assert_eq!(images.len(), 2);
         assert!(images.iter().any(|image| image.users == 1), "{images:?}");

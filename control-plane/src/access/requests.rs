@@ -16,6 +16,7 @@ use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
 use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, WILDCARD, image_namespace};
 use gantry_model::{ApiError, ErrorCode, ImageReference, ServiceId};
+use gantry_proto::Convert;
 use gantry_proto::{api, kind};
 use prost::Message;
 
@@ -307,7 +308,7 @@ pub fn build(message: Bytes, _: &Identity) -> Derived {
     let Some(api::build_input::Input::Start(start)) = decode::<api::BuildInput>(message)?.input else {
         return Err(missing_start("build"));
     };
-    let request: BuildRequest = gantry_proto::decode(&start, kind::BUILD_REQUEST)?;
+    let request = BuildRequest::from_proto(start)?;
     let spec = &request.spec;
     let mut namespaces = BTreeSet::new();
     for tag in request.tags.iter().chain(&spec.tags) {
@@ -522,7 +523,7 @@ mod tests {
             let mut request = BuildRequest::default();
             let limit = gantry_model::spec::Ulimit { soft: 1, hard: 1 };
             request.spec.ulimits.insert(name.to_string(), limit);
-            let start = gantry_proto::encode(kind::BUILD_REQUEST, &request);
+            let start = request.to_proto();
             let input = Some(api::build_input::Input::Start(start));
             let needed = needs(build, &api::BuildInput { input }).expect("valid");
             assert!(needed.ends_with("use hostaccess cluster-wide"), "{needed}");
@@ -538,7 +539,7 @@ mod tests {
             };
             request.spec.tags = vec![other_tag.to_string()];
             request.spec.host_network = host_network;
-            let start = gantry_proto::encode(kind::BUILD_REQUEST, &request);
+            let start = request.to_proto();
             let input = Some(api::build_input::Input::Start(start));
             needs(build, &api::BuildInput { input }).expect("valid")
         };

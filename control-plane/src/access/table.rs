@@ -71,7 +71,9 @@ impl Rule {
 pub fn method(path: &str) -> Option<Method> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     Some(match (service, name) {
-        ("gantry.internal.v1.Raft", _) => unary(Rule::Member(Role::Server), Audit::Read),
+        ("gantry.internal.v1.Raft" | "gantry.internal.v1.NodeAgent", _) => {
+            unary(Rule::Member(Role::Server), Audit::Read)
+        }
         ("gantry.internal.v1.Relay", "Open") => unary(Rule::Member(Role::Server), Audit::Read),
         ("gantry.internal.v1.Session", _) => unary(Rule::Member(Role::Agent), Audit::Read),
         ("gantry.api.v1.Enrollment", "Enroll") | ("grpc.health.v1.Health", "Check" | "Watch") => {
@@ -83,7 +85,7 @@ pub fn method(path: &str) -> Option<Method> {
             "ServerReflectionInfo",
         ) => stream(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
-        ("gantry.api.v1.Engine" | "gantry.internal.v1.NodeAgent", _) if METHOD_PATHS.contains(&path) => relayed(name),
+        ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
         ("gantry.api.v1.Access", "WhoAmI") => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Access", "ReviewAccess") => read(requests::review_access),
         ("gantry.api.v1.Access", "CreateToken") => write(requests::create_user_token),
@@ -145,7 +147,7 @@ fn cluster(name: &str) -> Option<Method> {
     })
 }
 
-/// The methods of `Engine` and `NodeAgent`. One that is not listed counts as a write.
+/// The methods of `Engine`. One that is not listed counts as a write.
 fn relayed(name: &str) -> Method {
     let proxy = Rule::Fixed(CREATE, NODES_PROXY, Scope::Cluster);
     match name {
@@ -153,8 +155,7 @@ fn relayed(name: &str) -> Method {
         "Build" => stream(Rule::ByRequest(requests::build), Audit::Before),
         "WaitContainer" | "ListContainers" | "InspectContainer" | "WatchEvents" | "ListVolumes" | "InspectVolume"
         | "TopContainer" | "StatsContainers" | "DiffContainer" | "CopyFrom" | "ExportContainer" | "ListImages"
-        | "InspectImage" | "ImageHistory" | "DiskUsage" | "IngressReport" | "Logs" | "GetBlob" | "ExportImage"
-        | "UploadStatus" => stream(proxy, Audit::Read),
+        | "InspectImage" | "ImageHistory" | "DiskUsage" | "IngressReport" | "Logs" => stream(proxy, Audit::Read),
         _ => stream(proxy, Audit::Before),
     }
 }
@@ -205,7 +206,6 @@ mod tests {
             "/gantry.api.v1.Cluster/Read/",
             "/gantry.api.v1.Engine/Other",
             "/gantry.api.v1.Engine/PullImage/../CreateContainer",
-            "/gantry.internal.v1.NodeAgent/PullImage",
             "//gantry.api.v1.Enrollment/Enroll",
         ] {
             assert!(method(path).is_none(), "{path}");

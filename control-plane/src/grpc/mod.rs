@@ -32,7 +32,7 @@ mod wire;
 
 pub use access::AccessService;
 pub use discovery::with_discovery;
-pub use relay::{EngineRelay, NodeAgentRelay};
+pub use relay::EngineRelay;
 pub use resources::ResourcesService;
 pub use service::ClusterService;
 pub use tokens::TOKEN_TTL_DEFAULT;

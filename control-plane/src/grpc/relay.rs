@@ -1,4 +1,4 @@
-//! Relays `gantry.api.v1.Engine` and `gantry.internal.v1.NodeAgent` calls, unparsed, to the agent of the node that the caller names.
+//! Relays `gantry.api.v1.Engine` calls, unparsed, to the agent of the node that the caller names.
 //!
 //! The server authorizes the caller and acts on its behalf towards the agent. Messages are streamed in both
 //! directions, so backpressure propagates from the client's terminal to the agent, and new RPCs need no code here.
@@ -102,35 +102,5 @@ impl tower::Service<http::Request<Body>> for EngineRelay {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let relay = self.clone();
         Box::pin(async move { Ok(relay.relay(request).await.unwrap_or_else(Status::into_http)) })
-    }
-}
-
-/// Relays `gantry.internal.v1.NodeAgent` calls (logs and exec of standalone containers) to an agent.
-#[derive(Clone)]
-pub struct NodeAgentRelay(EngineRelay);
-
-impl NodeAgentRelay {
-    /// Creates the relay.
-    #[must_use]
-    pub const fn new(context: Arc<Context>) -> Self {
-        Self(EngineRelay::new(context))
-    }
-}
-
-impl NamedService for NodeAgentRelay {
-    const NAME: &'static str = "gantry.internal.v1.NodeAgent";
-}
-
-impl tower::Service<http::Request<Body>> for NodeAgentRelay {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut TaskContext<'_>) -> Poll<Result<(), Infallible>> {
-        self.0.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        self.0.call(request)
     }
 }

@@ -10,12 +10,11 @@ use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Scope, resource, verb};
 use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{point_tag, set_removal_mark};
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
-use gantry_model::object::{LocalImage, Node, NodeStatus};
+use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::image_namespace;
 use gantry_model::{ApiError, ErrorCode, ImageReference};
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{Empty, NamedImage, SetTagsRequest};
-use gantry_proto::kind;
 use gantry_rpc::{Remote, WithLimits};
 use gantry_state::{State, Transaction};
 
@@ -153,8 +152,7 @@ async fn has_name(context: &Context, node: &Node, reference: &str, digest: &str)
             "timed out listing its images",
         ));
     };
-    for document in reply.map_err(|status| agent_error(&status))?.into_inner().items {
-        let image: LocalImage = gantry_proto::decode(&document, kind::LOCAL_IMAGE)?;
+    for image in reply.map_err(|status| agent_error(&status))?.into_inner().items {
         if image.digest == digest && image.references.iter().any(|name| name == reference) {
             return Ok(true);
         }

@@ -4,6 +4,7 @@
 //! admitted unless it is denied: most requests name a missing object, so that their handler changes nothing.
 
 use gantry_model::build::BuildRequest;
+use gantry_proto::Convert;
 use gantry_proto::METHOD_PATHS;
 use gantry_proto::api::resource::Spec;
 use gantry_proto::api::{self, Kind, TokenType};
@@ -430,7 +431,7 @@ fn images(table: &mut Table) {
     ] {
         let mut build = message!(BuildRequest { tags: strings(&tags) });
         build.spec.privileged = privileged;
-        let start = api::build_input::Input::Start(gantry_proto::encode(gantry_proto::kind::BUILD_REQUEST, &build));
+        let start = api::build_input::Input::Start(build.to_proto());
         table.add("Build", admitted, message!(api::BuildInput { input: start }));
     }
 }
@@ -441,12 +442,12 @@ fn nodes(table: &mut Table) {
         WaitContainer RemoveContainer RenameContainer ConnectNetwork DisconnectNetwork UpdateContainer ListContainers \
         InspectContainer PruneContainers WatchEvents ListVolumes CreateVolume InspectVolume RemoveVolume PruneVolumes \
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
-        InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache";
+        InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec";
     table.add_empty(methods, CLUSTER_ADMINS);
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage";
-    table.add_empty(methods, CLUSTER_ADMINS);
+    table.add_empty(methods, NONE);
 }
 
 #[test]

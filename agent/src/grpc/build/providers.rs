@@ -10,6 +10,7 @@ use gantry_env::{FreshIds, System};
 use gantry_model::build::RegistryAuth;
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId};
+use gantry_proto::Convert;
 use gantry_proto::api::{ImportImageReply, PullImageRequest, TransferProgress};
 use gantry_registry_client::Keychain;
 use gantry_rpc::status::to_error;
@@ -71,12 +72,10 @@ impl BaseImageProvider {
         progress: &dyn Fn(&str, u64, u64),
     ) -> Result<ImportImageReply, ApiError> {
         let object = format!("image {reference}");
-        let auth = serde_json::to_vec(auth)
-            .map_err(|_| ApiError::new(ErrorCode::Internal, "registry credentials", "failed to serialize"))?;
         let request = PullImageRequest {
             reference: reference.to_string(),
             platform,
-            registry_auth_json: auth.into(),
+            registry_auth: auth.to_proto(),
             ..PullImageRequest::default()
         };
         let stream = {

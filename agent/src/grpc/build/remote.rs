@@ -14,11 +14,11 @@ use gantry_build::{Cancel, Client, Contents, Incoming};
 use gantry_env::System;
 use gantry_model::build::{BuildEvent, BuildRequest, ContextEntry};
 use gantry_model::{ApiError, Digest, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api::{
     BuildInput, BuildOutput, CachePart, ContextEntries, FileChunk, NeedFiles, SecretReply, SshData, build_input,
     build_output,
 };
-use gantry_proto::{encode, kind};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
@@ -154,12 +154,7 @@ impl RemoteClient {
     }
 
     fn handle_entries(&self, message: ContextEntries) -> Result<(), ApiError> {
-        let invalid = |error: serde_json::Error| ApiError::new(ErrorCode::Invalid, "build context", error.to_string());
-        let entries: Vec<ContextEntry> = if message.entries_json.is_empty() {
-            Vec::new()
-        } else {
-            serde_json::from_slice(&message.entries_json).map_err(invalid)?
-        };
+        let entries = Vec::<ContextEntry>::from_proto(message.entries)?;
         let mut inbox = self.inbox();
         inbox
             .entries
@@ -232,7 +227,7 @@ impl RemoteClient {
 
     /// Sends an event from async code.
     pub(super) async fn emit(&self, event: BuildEvent) {
-        let output = build_output::Output::Event(encode(kind::BUILD_EVENT, &event));
+        let output = build_output::Output::Event(event.to_proto());
         // A disconnect is detected elsewhere.
         drop(self.output.send(Ok(BuildOutput { output: Some(output) })).await);
     }
@@ -266,7 +261,7 @@ impl RemoteClient {
 impl Client for RemoteClient {
     fn event(&self, event: BuildEvent) {
         // A failed send cancels the build.
-        let _ = self.send_blocking(build_output::Output::Event(encode(kind::BUILD_EVENT, &event)));
+        let _ = self.send_blocking(build_output::Output::Event(event.to_proto()));
     }
 
     fn entries(&self, context: &str) -> Result<Vec<ContextEntry>, ApiError> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_proto::Convert;
 use gantry_proto::api::{AttachInput, AttachOutput, AttachStart, attach_input, attach_output};
 use gantry_rpc::status::{from_error, to_error};
 use tokio::io::Interest;
@@ -89,8 +90,8 @@ async fn run(
     start: &AttachStart,
     sender: &Sender,
 ) -> Result<(AttachTarget, Option<AttachedStreams>), ApiError> {
-    let spec = ensure_image::pin_image_id(service, containers::spec(start.run.as_ref())?);
-    let image = ensure_image::image(service, &spec, &start.registry_auth_json, Some(sender)).await?;
+    let spec = ensure_image::pin_image_id(service, containers::spec(start.run.clone())?);
+    let image = ensure_image::image(service, &spec, &start.registry_auth, Some(sender)).await?;
     let (id, entry) = service.engine.create(spec, image).await?;
     start_attached(service, start, id, entry, sender).await
 }
@@ -139,10 +140,10 @@ async fn existing(
 }
 
 async fn send_container(service: &NodeService, entry: &ContainerHandle, sender: &Sender) {
-    let document = containers::document(&service.engine.to_container(entry));
+    let container = service.engine.to_container(entry).to_proto();
     drop(
         sender
-            .send(Ok(output(attach_output::Output::Container(document))))
+            .send(Ok(output(attach_output::Output::Container(container))))
             .await,
     );
 }

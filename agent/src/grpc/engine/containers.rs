@@ -1,14 +1,15 @@
 //! RPC handlers to create, start, stop, list and remove containers.
 
-use gantry_model::container::{Container, NetworkMembership, RunSpec};
+use gantry_model::container::{NetworkMembership, RunSpec};
+use gantry_model::spec::{Resources, RestartPolicy};
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Name, NameError, signal};
+use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until as WireUntil;
 use gantry_proto::api::{
-    ConnectNetworkRequest, CreateContainerRequest, DisconnectNetworkRequest, Document, Documents, KillContainerRequest,
-    ListContainersRequest, PruneContainersReply, PruneContainersRequest, RenameContainerRequest, StopContainerRequest,
-    UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
+    self, ConnectNetworkRequest, CreateContainerRequest, DisconnectNetworkRequest, KillContainerRequest,
+    ListContainersReply, ListContainersRequest, PruneContainersReply, PruneContainersRequest, RenameContainerRequest,
+    StandaloneContainer, StopContainerRequest, UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
 };
-use gantry_proto::kind;
 use nix::libc;
 
 use super::super::NodeService;
@@ -16,20 +17,19 @@ use super::ensure_image;
 use crate::engine::WaitCondition;
 use crate::engine::actor::{ContainerUpdate, Stop};
 
-pub(super) fn document(container: &Container) -> Document {
-    gantry_proto::encode(kind::CONTAINER, container)
-}
-
 /// Decodes the spec of a request.
-pub(super) fn spec(document: Option<&Document>) -> Result<RunSpec, ApiError> {
+pub(super) fn spec(spec: Option<api::RunSpec>) -> Result<RunSpec, ApiError> {
     let missing = || ApiError::new(ErrorCode::Invalid, "container", "missing spec");
-    gantry_proto::decode(document.ok_or_else(missing)?, kind::RUN_SPEC)
+    Ok(RunSpec::from_proto(spec.ok_or_else(missing)?)?)
 }
 
-pub(super) async fn create(service: &NodeService, request: CreateContainerRequest) -> Result<Document, ApiError> {
-    let spec = ensure_image::pin_image_id(service, spec(request.spec.as_ref())?);
+pub(super) async fn create(
+    service: &NodeService,
+    request: CreateContainerRequest,
+) -> Result<StandaloneContainer, ApiError> {
+    let spec = ensure_image::pin_image_id(service, spec(request.spec)?);
     let is_local = ensure_image::is_local(service, &spec);
-    let image = ensure_image::image(service, &spec, &request.registry_auth_json, None).await?;
+    let image = ensure_image::image(service, &spec, &request.registry_auth, None).await?;
     let mut container = if request.start {
         service.engine.run(spec, image).await?
     } else {
@@ -38,13 +38,13 @@ pub(super) async fn create(service: &NodeService, request: CreateContainerReques
             .to_container(&service.engine.create(spec, image).await?.1)
     };
     container.image_pulled = !is_local;
-    Ok(document(&container))
+    Ok(container.to_proto())
 }
 
-pub(super) async fn start(service: &NodeService, container: &str) -> Result<Document, ApiError> {
+pub(super) async fn start(service: &NodeService, container: &str) -> Result<StandaloneContainer, ApiError> {
     let (id, entry) = service.engine.find(container)?;
     service.engine.start(id, &entry, None).await?;
-    Ok(document(&service.engine.to_container(&entry)))
+    Ok(service.engine.to_container(&entry).to_proto())
 }
 
 fn parse_signal(text: &str) -> Result<i32, ApiError> {
@@ -58,7 +58,7 @@ pub(super) async fn stop(
     service: &NodeService,
     request: &StopContainerRequest,
     then_start: bool,
-) -> Result<Document, ApiError> {
+) -> Result<StandaloneContainer, ApiError> {
     let signal = match request.signal.as_str() {
         "" => None,
         text => Some(parse_signal(text)?),
@@ -68,19 +68,26 @@ pub(super) async fn stop(
         signal,
     };
     let container = service.engine.stop(&request.container, stop, then_start).await?;
-    Ok(document(&container))
+    Ok(container.to_proto())
 }
 
-pub(super) async fn kill(service: &NodeService, request: &KillContainerRequest) -> Result<Document, ApiError> {
+pub(super) async fn kill(
+    service: &NodeService,
+    request: &KillContainerRequest,
+) -> Result<StandaloneContainer, ApiError> {
     let signal = match request.signal.as_str() {
         "" => libc::SIGKILL,
         text => parse_signal(text)?,
     };
-    Ok(document(&service.engine.kill(&request.container, signal).await?))
+    Ok(service.engine.kill(&request.container, signal).await?.to_proto())
 }
 
-pub(super) async fn freeze(service: &NodeService, container: &str, frozen: bool) -> Result<Document, ApiError> {
-    Ok(document(&service.engine.freeze(container, frozen).await?))
+pub(super) async fn freeze(
+    service: &NodeService,
+    container: &str,
+    frozen: bool,
+) -> Result<StandaloneContainer, ApiError> {
+    Ok(service.engine.freeze(container, frozen).await?.to_proto())
 }
 
 pub(super) async fn wait(
@@ -97,12 +104,18 @@ pub(super) async fn wait(
     Ok(WaitContainerReply { exit_code })
 }
 
-pub(super) async fn rename(service: &NodeService, request: &RenameContainerRequest) -> Result<Document, ApiError> {
+pub(super) async fn rename(
+    service: &NodeService,
+    request: &RenameContainerRequest,
+) -> Result<StandaloneContainer, ApiError> {
     let container = service.engine.rename(&request.container, &request.name).await?;
-    Ok(document(&container))
+    Ok(container.to_proto())
 }
 
-pub(super) async fn connect(service: &NodeService, request: ConnectNetworkRequest) -> Result<Document, ApiError> {
+pub(super) async fn connect(
+    service: &NodeService,
+    request: ConnectNetworkRequest,
+) -> Result<StandaloneContainer, ApiError> {
     let aliases = request.aliases.iter().map(|alias| {
         let invalid = |error: NameError| ApiError::new(ErrorCode::Invalid, format!("alias {alias}"), error.to_string());
         alias.parse::<Name>().map_err(invalid)
@@ -111,34 +124,37 @@ pub(super) async fn connect(service: &NodeService, request: ConnectNetworkReques
         aliases: aliases.collect::<Result<_, _>>()?,
         network: request.network,
     };
-    Ok(document(&service.engine.connect(&request.container, joined).await?))
+    Ok(service.engine.connect(&request.container, joined).await?.to_proto())
 }
 
-pub(super) async fn disconnect(service: &NodeService, request: DisconnectNetworkRequest) -> Result<Document, ApiError> {
+pub(super) async fn disconnect(
+    service: &NodeService,
+    request: DisconnectNetworkRequest,
+) -> Result<StandaloneContainer, ApiError> {
     match service.engine.disconnect(&request.container, request.network).await {
         Err(problem) if request.force && problem.code == ErrorCode::NotFound => inspect(service, &request.container),
-        disconnected => Ok(document(&disconnected?)),
+        disconnected => Ok(disconnected?.to_proto()),
     }
 }
 
-pub(super) async fn update(service: &NodeService, request: &UpdateContainerRequest) -> Result<Document, ApiError> {
-    let resources = request.resources.as_ref();
-    let resources = resources
-        .map(|document| gantry_proto::decode(document, kind::RESOURCES))
-        .transpose()?;
-    let restart = request.restart.as_ref();
-    let restart = restart
-        .map(|document| gantry_proto::decode(document, kind::RESTART_POLICY))
-        .transpose()?;
+pub(super) async fn update(
+    service: &NodeService,
+    request: &UpdateContainerRequest,
+) -> Result<StandaloneContainer, ApiError> {
+    let resources = Option::<Resources>::from_proto(request.resources.clone())?;
+    let restart = request.restart.map(RestartPolicy::from_proto).transpose()?;
     let changes = ContainerUpdate {
         resources,
         restart: restart.map(|policy| (policy, request.unless_stopped)),
     };
     let container = service.engine.update(&request.container, changes).await?;
-    Ok(document(&container))
+    Ok(container.to_proto())
 }
 
-pub(super) async fn list(service: &NodeService, request: &ListContainersRequest) -> Result<Documents, ApiError> {
+pub(super) async fn list(
+    service: &NodeService,
+    request: &ListContainersRequest,
+) -> Result<ListContainersReply, ApiError> {
     let filters = service.engine.filters(&request.filters)?;
     let mut containers = service.engine.list(request.all, &filters);
     if request.sizes {
@@ -147,14 +163,13 @@ pub(super) async fn list(service: &NodeService, request: &ListContainersRequest)
             container.written = written.get(&container.id).copied().map(ByteSize);
         }
     }
-    Ok(Documents {
-        items: containers.iter().map(document).collect(),
-        revision: 0,
+    Ok(ListContainersReply {
+        items: containers.to_proto(),
     })
 }
 
-pub(super) fn inspect(service: &NodeService, container: &str) -> Result<Document, ApiError> {
-    Ok(document(&service.engine.inspect(container)?))
+pub(super) fn inspect(service: &NodeService, container: &str) -> Result<StandaloneContainer, ApiError> {
+    Ok(service.engine.inspect(container)?.to_proto())
 }
 
 pub(super) async fn prune(

@@ -1,9 +1,11 @@
 //! Obtains the image of a new container according to its pull policy.
 
+use std::collections::BTreeMap;
+
 use gantry_image_store::Selector;
 use gantry_model::container::{PullPolicy, RunSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference};
-use gantry_proto::api::{AttachOutput, PullImageRequest, TransferProgress, attach_output};
+use gantry_proto::api::{AttachOutput, PullImageRequest, RegistryAuth, TransferProgress, attach_output};
 use gantry_rpc::status::to_error;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -36,7 +38,7 @@ pub(super) fn is_local(service: &NodeService, spec: &RunSpec) -> bool {
 pub(super) async fn image(
     service: &NodeService,
     spec: &RunSpec,
-    auth_json: &[u8],
+    auth: &BTreeMap<String, RegistryAuth>,
     progress: Option<&ProgressSender>,
 ) -> Result<ReadyImage, ApiError> {
     let reference = &spec.container.image;
@@ -46,10 +48,10 @@ pub(super) async fn image(
         None => is_present(service, reference, spec.platform.as_deref())?,
     };
     match spec.pull {
-        PullPolicy::Always => pull(service, spec, auth_json, progress).await?,
+        PullPolicy::Always => pull(service, spec, auth, progress).await?,
         PullPolicy::Missing | PullPolicy::Every(_) if !is_here => {
             if !fetch_from_cluster(service, spec).await? {
-                pull(service, spec, auth_json, progress).await?;
+                pull(service, spec, auth, progress).await?;
             }
         }
         PullPolicy::Never | PullPolicy::Build if !is_here && !fetch_from_cluster(service, spec).await? => {
@@ -87,13 +89,13 @@ fn is_present(service: &NodeService, reference: &str, platform: Option<&str>) ->
 async fn pull(
     service: &NodeService,
     spec: &RunSpec,
-    auth_json: &[u8],
+    auth: &BTreeMap<String, RegistryAuth>,
     progress: Option<&ProgressSender>,
 ) -> Result<(), ApiError> {
     let request = PullImageRequest {
         reference: spec.container.image.clone(),
         platform: spec.platform.clone().unwrap_or_default(),
-        registry_auth_json: auth_json.to_vec().into(),
+        registry_auth: auth.clone(),
         ..PullImageRequest::default()
     };
     let mut steps = super::images::pull(service, request)?;

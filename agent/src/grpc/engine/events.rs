@@ -1,8 +1,8 @@
 //! Container, image and volume events of this node.
 
 use gantry_model::{ApiError, EngineEvent, ErrorCode, Subject};
-use gantry_proto::api::{Documents, ImageInfo, WatchEventsRequest};
-use gantry_proto::kind;
+use gantry_proto::Convert;
+use gantry_proto::api::{EngineEvents, ImageInfo, WatchEventsRequest};
 use gantry_rpc::status::from_error;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
@@ -15,14 +15,14 @@ use crate::engine::journal::{Attributes, EventFilters};
 pub(super) fn watch(
     service: &NodeService,
     request: &WatchEventsRequest,
-) -> Result<ResponseStream<Documents>, ApiError> {
+) -> Result<ResponseStream<EngineEvents>, ApiError> {
     let filters = EventFilters::parse(&request.filters)?;
     let (history, mut receiver) = service.engine.context().journal.follow();
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let (shutdown, only_past) = (service.shutdown.clone(), request.only_past);
     tokio::spawn(async move {
         let past = history.iter().filter(|event| filters.matches(event));
-        let past = documents(past.map(AsRef::as_ref));
+        let past = batch(past.map(AsRef::as_ref));
         if sender.send(Ok(past)).await.is_err() || only_past {
             return;
         }
@@ -33,7 +33,7 @@ pub(super) fn watch(
                 event = receiver.recv() => event,
             };
             let step = match event {
-                Ok(event) if filters.matches(&event) => Ok(documents(std::iter::once(event.as_ref()))),
+                Ok(event) if filters.matches(&event) => Ok(batch(std::iter::once(event.as_ref()))),
                 Ok(_) => continue,
                 Err(RecvError::Closed) => return,
                 Err(RecvError::Lagged(missed)) => {
@@ -51,12 +51,9 @@ pub(super) fn watch(
     Ok(ReceiverStream::new(responses))
 }
 
-fn documents<'a>(events: impl Iterator<Item = &'a EngineEvent>) -> Documents {
-    Documents {
-        items: events
-            .map(|event| gantry_proto::encode(kind::ENGINE_EVENT, event))
-            .collect(),
-        revision: 0,
+fn batch<'a>(events: impl Iterator<Item = &'a EngineEvent>) -> EngineEvents {
+    EngineEvents {
+        items: events.map(Convert::to_proto).collect(),
     }
 }
 

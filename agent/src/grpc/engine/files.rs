@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gantry_model::container::{FileChange, FileChangeKind};
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
-use gantry_proto::api::{Chunk, CopyFromRequest, CopyToInput, CopyToStart, Documents, Empty, copy_to_input};
-use gantry_proto::kind;
+use gantry_proto::Convert;
+use gantry_proto::api::{Chunk, CopyFromRequest, CopyToInput, CopyToStart, DiffContainerReply, Empty, copy_to_input};
 use gantry_rpc::status::to_error;
 use gantry_runtime::{ChangeKind, CopyError, CopyInOptions, Handle};
 use tokio::sync::mpsc;
@@ -155,7 +155,7 @@ async fn receive(
     }
 }
 
-pub(super) async fn diff(service: &NodeService, container: &str) -> Result<Documents, ApiError> {
+pub(super) async fn diff(service: &NodeService, container: &str) -> Result<DiffContainerReply, ApiError> {
     let target = service.target(container).await?;
     let handle = handle(service, &target).await?;
     let id = target.id;
@@ -171,11 +171,8 @@ pub(super) async fn diff(service: &NodeService, container: &str) -> Result<Docum
         },
     };
     let items = changes.into_iter().map(change);
-    Ok(Documents {
-        items: items
-            .map(|change| gantry_proto::encode(kind::FILE_CHANGE, &change))
-            .collect(),
-        revision: 0,
+    Ok(DiffContainerReply {
+        items: items.map(|change| change.to_proto()).collect(),
     })
 }
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use gantry_image_store::{Finding, GcPolicy, ImageInfo, PruneOptions, Selector, Store};
 use gantry_model::object::LocalImage;
 use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, ImageReference, Timestamp};
+use gantry_proto::Convert;
 use gantry_proto::api::{
-    Document, Documents, Empty, PruneImagesReply, PruneImagesRequest, PullImageRequest, PushImageRequest,
-    TagImageRequest, TransferProgress,
+    self, Empty, PruneImagesReply, PruneImagesRequest, PullImageRequest, PushImageRequest, TagImageRequest,
+    TransferProgress,
 };
-use gantry_proto::kind;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -97,7 +97,7 @@ fn with_events(
     ReceiverStream::new(responses)
 }
 
-pub(super) async fn list(service: &NodeService) -> Result<Documents, ApiError> {
+pub(super) async fn list(service: &NodeService) -> Result<api::ListLocalImagesReply, ApiError> {
     let (shared, containers) = (Arc::clone(&service.shared), service.engine.images());
     let images = with_store(service, move |store| {
         let replicas = in_use(&shared, store)?;
@@ -111,13 +111,8 @@ pub(super) async fn list(service: &NodeService) -> Result<Documents, ApiError> {
             .map(|info| local(info, count(info.digest)))
             .collect::<Vec<_>>())
     });
-    let images = images.await?;
-    Ok(Documents {
-        items: images
-            .iter()
-            .map(|image| gantry_proto::encode(kind::LOCAL_IMAGE, image))
-            .collect(),
-        revision: 0,
+    Ok(api::ListLocalImagesReply {
+        items: images.await?.to_proto(),
     })
 }
 
@@ -133,22 +128,27 @@ fn local(info: &ImageInfo, users: u32) -> LocalImage {
     }
 }
 
-pub(super) async fn inspect(service: &NodeService, image: &str) -> Result<Document, ApiError> {
+pub(super) async fn inspect(service: &NodeService, image: &str) -> Result<api::InspectImageReply, ApiError> {
     let image = image.to_string();
     let inspection = with_store(service, move |store| Ok(store.inspect(find(store, &image)?)?)).await?;
-    Ok(gantry_proto::encode(kind::IMAGE_INSPECT, &inspection))
+    Ok(api::InspectImageReply {
+        details: serde_json::json!(inspection).to_proto(),
+    })
 }
 
-pub(super) async fn history(service: &NodeService, image: &str) -> Result<Documents, ApiError> {
+pub(super) async fn history(service: &NodeService, image: &str) -> Result<api::ImageHistoryReply, ApiError> {
     let image = image.to_string();
     let steps = with_store(service, move |store| Ok(store.history(find(store, &image)?)?)).await?;
-    Ok(Documents {
-        items: steps
-            .iter()
-            .map(|step| gantry_proto::encode(kind::IMAGE_HISTORY, step))
-            .collect(),
-        revision: 0,
-    })
+    let items = steps.into_iter().map(|step| api::ImageHistoryStep {
+        id: step.id.to_proto(),
+        created: step.created,
+        created_by: step.created_by,
+        size_bytes: step.size.0,
+        layer: step.layer.to_proto(),
+        tags: step.tags,
+        comment: step.comment,
+    });
+    Ok(api::ImageHistoryReply { items: items.collect() })
 }
 
 pub(super) async fn tag(service: &NodeService, request: TagImageRequest) -> Result<Empty, ApiError> {
@@ -260,7 +260,7 @@ impl Filters {
     }
 }
 
-pub(super) async fn disk_usage(service: &NodeService) -> Result<Document, ApiError> {
+pub(super) async fn disk_usage(service: &NodeService) -> Result<api::DiskUsageReply, ApiError> {
     let used = used(service).await?;
     let usage = with_store(service, move |store| Ok(store.usage(&used)?)).await?;
     let written = super::files::written_bytes(service).await;
@@ -278,42 +278,59 @@ pub(super) async fn disk_usage(service: &NodeService) -> Result<Document, ApiErr
         let counted = volumes.iter().filter(|volume| !unused || volume.users.is_empty());
         counted.filter_map(|volume| volume.size).map(|size| size.0).sum()
     };
-    let mut document = serde_json::to_value(&usage).unwrap_or_default();
-    if let Some(fields) = document.as_object_mut() {
-        fields.insert("containers".to_string(), (containers.len() + replicas.len()).into());
-        fields.insert("containers_size".to_string(), (size(false) + replicas_size).into());
-        fields.insert("replicas_size".to_string(), replicas_size.into());
-        fields.insert("containers_reclaimable".to_string(), size(true).into());
-        fields.insert("volumes".to_string(), volumes.len().into());
-        fields.insert("volumes_size".to_string(), volumes_size(false).into());
-        fields.insert("volumes_reclaimable".to_string(), volumes_size(true).into());
-    }
-    Ok(gantry_proto::encode(kind::DISK_USAGE, &document))
+    let images = usage.images.iter().map(|image| api::ImageUsage {
+        digest: image.digest.to_string(),
+        references: image.references.to_proto(),
+        size_bytes: image.size.0,
+        shared_bytes: image.shared.0,
+        unique_bytes: image.unique.0,
+        in_use: image.in_use,
+        last_used_ms: image.last_used.0,
+    });
+    Ok(api::DiskUsageReply {
+        images: images.collect(),
+        images_bytes: usage.images_size.0,
+        images_reclaimable_bytes: usage.images_reclaimable.0,
+        layers: usage.layers,
+        layers_bytes: usage.layers_size.0,
+        others_bytes: usage.others.to_proto(),
+        garbage_bytes: usage.garbage.0,
+        containers: (containers.len() + replicas.len()) as u64,
+        containers_bytes: size(false) + replicas_size,
+        replicas_bytes: replicas_size,
+        containers_reclaimable_bytes: size(true),
+        volumes: volumes.len() as u64,
+        volumes_bytes: volumes_size(false),
+        volumes_reclaimable_bytes: volumes_size(true),
+    })
 }
 
-pub(super) async fn verify(service: &NodeService, repair: bool) -> Result<Documents, ApiError> {
+pub(super) async fn verify(service: &NodeService, repair: bool) -> Result<api::VerifyImagesReply, ApiError> {
     let used = used(service).await?;
     let findings = with_store(service, move |store| Ok(store.verify(&used, repair)?)).await?;
     if repair {
         service.images.refresh();
     }
-    Ok(Documents {
-        items: findings
-            .iter()
-            .map(|finding| gantry_proto::encode(kind::FINDING, &with_messages(finding)))
-            .collect(),
-        revision: 0,
+    Ok(api::VerifyImagesReply {
+        items: findings.iter().map(encode_finding).collect(),
     })
 }
 
-/// Serializes a finding together with the message and hint that the CLI prints.
-fn with_messages(finding: &Finding) -> serde_json::Value {
-    let mut document = serde_json::to_value(finding).unwrap_or_default();
-    if let Some(fields) = document.as_object_mut() {
-        fields.insert("message".to_string(), finding.to_string().into());
-        fields.insert("hint".to_string(), finding.hint().into());
+fn encode_finding(finding: &Finding) -> api::ImageFinding {
+    use api::image_finding::Problem;
+    let (problem, object) = match finding {
+        Finding::DamagedBlob { digest, .. } => (Problem::DamagedBlob, digest.to_string()),
+        Finding::IncompleteImage { digest, .. } => (Problem::IncompleteImage, digest.to_string()),
+        Finding::InconsistentImage { digest, .. } => (Problem::InconsistentImage, digest.to_string()),
+        Finding::DamagedLayer { chain, .. } => (Problem::DamagedLayer, chain.to_string()),
+        Finding::DanglingName { reference } => (Problem::DanglingName, reference.to_string()),
+    };
+    api::ImageFinding {
+        problem: problem.into(),
+        object,
+        message: finding.to_string(),
+        hint: finding.hint().into(),
     }
-    document
 }
 
 /// Garbage collects unreferenced content. Above the high watermark, also removes build cache (least recently used

@@ -15,14 +15,14 @@ use gantry_model::ApiError;
 use gantry_model::object::Role;
 use gantry_proto::api::engine_server::Engine;
 use gantry_proto::api::{
-    AttachInput, AttachOutput, BuildInput, BuildOutput, Chunk, CommitContainerRequest, ConnectNetworkRequest,
+    self, AttachInput, AttachOutput, BuildInput, BuildOutput, Chunk, CommitContainerRequest, ConnectNetworkRequest,
     ContainerRequest, CopyFromRequest, CopyToInput, CreateContainerRequest, CreateVolumeRequest,
-    DisconnectNetworkRequest, Document, Documents, Empty, ImageRequest, ImportImageReply, KillContainerRequest,
-    ListContainersRequest, ListVolumesRequest, PruneContainersReply, PruneContainersRequest, PruneImagesReply,
-    PruneImagesRequest, PruneVolumesReply, PruneVolumesRequest, PullImageRequest, PushImageRequest,
-    RemoveContainerRequest, RemoveVolumeRequest, RenameContainerRequest, StatsContainersRequest, StopContainerRequest,
-    TagImageRequest, TopContainerReply, TopContainerRequest, TransferProgress, UpdateContainerRequest,
-    VerifyImagesRequest, VolumeRequest, WaitContainerReply, WaitContainerRequest, WatchEventsRequest,
+    DisconnectNetworkRequest, Empty, ImageRequest, ImportImageReply, KillContainerRequest, ListContainersRequest,
+    ListVolumesRequest, PruneContainersReply, PruneContainersRequest, PruneImagesReply, PruneImagesRequest,
+    PruneVolumesReply, PruneVolumesRequest, PullImageRequest, PushImageRequest, RemoveContainerRequest,
+    RemoveVolumeRequest, RenameContainerRequest, StatsContainersRequest, StopContainerRequest, TagImageRequest,
+    TopContainerReply, TopContainerRequest, TransferProgress, UpdateContainerRequest, VerifyImagesRequest,
+    VolumeRequest, WaitContainerReply, WaitContainerRequest, WatchEventsRequest,
 };
 use gantry_rpc::status::from_error;
 use tonic::{Request, Response, Status, Streaming};
@@ -41,42 +41,94 @@ fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|problem| from_error(&problem))
 }
 
+fn ingress_report(report: gantry_ingress::Report) -> api::IngressReportReply {
+    let routes = report.routes.into_iter().map(|route| api::IngressRuleReport {
+        service: route.service,
+        host: route.host.to_string(),
+        path: route.path.to_string(),
+        replicas: route.replicas as u64,
+        requests: route.requests,
+        by_class: route.by_class.to_vec(),
+        retries: route.retries,
+        unserved: route.unserved,
+        upgrades: route.upgrades,
+        mean_us: route.mean_us,
+        p50_us: route.p50_us,
+        p99_us: route.p99_us,
+        p999_us: route.p999_us,
+    });
+    api::IngressReportReply {
+        node: report.node,
+        http: report.http,
+        https: report.https,
+        problems: report.problems,
+        connections: report.connections,
+        rejected_connections: report.rejected_connections,
+        unrouted: report.unrouted,
+        log_lines_lost: report.log_lines_lost,
+        routes: routes.collect(),
+    }
+}
+
 #[tonic::async_trait]
 impl Engine for NodeService {
-    type StatsContainersStream = ResponseStream<Documents>;
-    type WatchEventsStream = ResponseStream<Documents>;
+    type StatsContainersStream = ResponseStream<api::StatsContainersReply>;
+    type WatchEventsStream = ResponseStream<api::EngineEvents>;
     type CopyFromStream = ResponseStream<Chunk>;
     type ExportContainerStream = ResponseStream<Chunk>;
     type AttachStream = ResponseStream<AttachOutput>;
+    type LogsStream = ResponseStream<api::LogRecord>;
+    type ExecStream = ResponseStream<api::ExecOutput>;
     type PullImageStream = ResponseStream<TransferProgress>;
     type PushImageStream = ResponseStream<TransferProgress>;
     type BuildStream = ResponseStream<BuildOutput>;
 
-    async fn create_container(&self, request: Request<CreateContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn create_container(
+        &self,
+        request: Request<CreateContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::create(self, authorized(request)?).await)
     }
 
-    async fn start_container(&self, request: Request<ContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn start_container(
+        &self,
+        request: Request<ContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::start(self, &authorized(request)?.container).await)
     }
 
-    async fn stop_container(&self, request: Request<StopContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn stop_container(
+        &self,
+        request: Request<StopContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::stop(self, &authorized(request)?, false).await)
     }
 
-    async fn restart_container(&self, request: Request<StopContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn restart_container(
+        &self,
+        request: Request<StopContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::stop(self, &authorized(request)?, true).await)
     }
 
-    async fn kill_container(&self, request: Request<KillContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn kill_container(
+        &self,
+        request: Request<KillContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::kill(self, &authorized(request)?).await)
     }
 
-    async fn pause_container(&self, request: Request<ContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn pause_container(
+        &self,
+        request: Request<ContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::freeze(self, &authorized(request)?.container, true).await)
     }
 
-    async fn unpause_container(&self, request: Request<ContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn unpause_container(
+        &self,
+        request: Request<ContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::freeze(self, &authorized(request)?.container, false).await)
     }
 
@@ -96,30 +148,45 @@ impl Engine for NodeService {
         respond(removed.map(|()| Empty {}))
     }
 
-    async fn rename_container(&self, request: Request<RenameContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn rename_container(
+        &self,
+        request: Request<RenameContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::rename(self, &authorized(request)?).await)
     }
 
-    async fn connect_network(&self, request: Request<ConnectNetworkRequest>) -> Result<Response<Document>, Status> {
+    async fn connect_network(
+        &self,
+        request: Request<ConnectNetworkRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::connect(self, authorized(request)?).await)
     }
 
     async fn disconnect_network(
         &self,
         request: Request<DisconnectNetworkRequest>,
-    ) -> Result<Response<Document>, Status> {
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::disconnect(self, authorized(request)?).await)
     }
 
-    async fn update_container(&self, request: Request<UpdateContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn update_container(
+        &self,
+        request: Request<UpdateContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::update(self, &authorized(request)?).await)
     }
 
-    async fn list_containers(&self, request: Request<ListContainersRequest>) -> Result<Response<Documents>, Status> {
+    async fn list_containers(
+        &self,
+        request: Request<ListContainersRequest>,
+    ) -> Result<Response<api::ListContainersReply>, Status> {
         respond(containers::list(self, &authorized(request)?).await)
     }
 
-    async fn inspect_container(&self, request: Request<ContainerRequest>) -> Result<Response<Document>, Status> {
+    async fn inspect_container(
+        &self,
+        request: Request<ContainerRequest>,
+    ) -> Result<Response<api::StandaloneContainer>, Status> {
         respond(containers::inspect(self, &authorized(request)?.container))
     }
 
@@ -137,15 +204,18 @@ impl Engine for NodeService {
         respond(events::watch(self, &authorized(request)?))
     }
 
-    async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Result<Response<Documents>, Status> {
+    async fn list_volumes(
+        &self,
+        request: Request<ListVolumesRequest>,
+    ) -> Result<Response<api::ListVolumesReply>, Status> {
         respond(volumes::list(self, &authorized(request)?).await)
     }
 
-    async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Result<Response<Document>, Status> {
+    async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Result<Response<api::LocalVolume>, Status> {
         respond(volumes::create(self, authorized(request)?).await)
     }
 
-    async fn inspect_volume(&self, request: Request<VolumeRequest>) -> Result<Response<Document>, Status> {
+    async fn inspect_volume(&self, request: Request<VolumeRequest>) -> Result<Response<api::LocalVolume>, Status> {
         respond(volumes::inspect(self, &authorized(request)?.name).await)
     }
 
@@ -174,7 +244,10 @@ impl Engine for NodeService {
         respond(stats::open(self, authorized(request)?).await)
     }
 
-    async fn diff_container(&self, request: Request<ContainerRequest>) -> Result<Response<Documents>, Status> {
+    async fn diff_container(
+        &self,
+        request: Request<ContainerRequest>,
+    ) -> Result<Response<api::DiffContainerReply>, Status> {
         respond(files::diff(self, &authorized(request)?.container).await)
     }
 
@@ -204,6 +277,14 @@ impl Engine for NodeService {
         respond(attach::open(self, authorized(request)?).await)
     }
 
+    async fn logs(&self, request: Request<api::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+        respond(super::logs::open(self, authorized(request)?).await)
+    }
+
+    async fn exec(&self, request: Request<Streaming<api::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
+        respond(super::exec::open(self, authorized(request)?).await)
+    }
+
     async fn pull_image(&self, request: Request<PullImageRequest>) -> Result<Response<Self::PullImageStream>, Status> {
         respond(images::pull(self, authorized(request)?))
     }
@@ -212,16 +293,16 @@ impl Engine for NodeService {
         respond(images::push(self, authorized(request)?))
     }
 
-    async fn list_images(&self, request: Request<Empty>) -> Result<Response<Documents>, Status> {
+    async fn list_images(&self, request: Request<Empty>) -> Result<Response<api::ListLocalImagesReply>, Status> {
         authorized(request)?;
         respond(images::list(self).await)
     }
 
-    async fn inspect_image(&self, request: Request<ImageRequest>) -> Result<Response<Document>, Status> {
+    async fn inspect_image(&self, request: Request<ImageRequest>) -> Result<Response<api::InspectImageReply>, Status> {
         respond(images::inspect(self, &authorized(request)?.image).await)
     }
 
-    async fn image_history(&self, request: Request<ImageRequest>) -> Result<Response<Documents>, Status> {
+    async fn image_history(&self, request: Request<ImageRequest>) -> Result<Response<api::ImageHistoryReply>, Status> {
         respond(images::history(self, &authorized(request)?.image).await)
     }
 
@@ -233,21 +314,21 @@ impl Engine for NodeService {
         respond(images::prune(self, authorized(request)?).await)
     }
 
-    async fn disk_usage(&self, request: Request<Empty>) -> Result<Response<Document>, Status> {
+    async fn disk_usage(&self, request: Request<Empty>) -> Result<Response<api::DiskUsageReply>, Status> {
         authorized(request)?;
         respond(images::disk_usage(self).await)
     }
 
-    async fn ingress_report(&self, request: Request<Empty>) -> Result<Response<Document>, Status> {
+    async fn ingress_report(&self, request: Request<Empty>) -> Result<Response<api::IngressReportReply>, Status> {
         authorized(request)?;
         let report = self.shared.ingress.report(&self.node).await;
-        Ok(Response::new(gantry_proto::encode(
-            gantry_proto::kind::INGRESS_REPORT,
-            &report,
-        )))
+        Ok(Response::new(ingress_report(report)))
     }
 
-    async fn verify_images(&self, request: Request<VerifyImagesRequest>) -> Result<Response<Documents>, Status> {
+    async fn verify_images(
+        &self,
+        request: Request<VerifyImagesRequest>,
+    ) -> Result<Response<api::VerifyImagesReply>, Status> {
         respond(images::verify(self, authorized(request)?.repair).await)
     }
 

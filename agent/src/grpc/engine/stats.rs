@@ -8,8 +8,10 @@ use std::time::Duration;
 use gantry_cgroup::Stats;
 use gantry_model::container::ContainerStats;
 use gantry_model::{ApiError, ErrorCode, Timestamp};
-use gantry_proto::api::{Documents, StatsContainersRequest, TopContainerReply, TopContainerRequest, TopProcess};
-use gantry_proto::kind;
+use gantry_proto::Convert;
+use gantry_proto::api::{
+    StatsContainersReply, StatsContainersRequest, TopContainerReply, TopContainerRequest, TopProcess,
+};
 use gantry_rpc::status::from_error;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,7 +29,7 @@ const TITLES: [&str; 8] = ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "C
 pub(super) async fn open(
     service: &NodeService,
     request: StatsContainersRequest,
-) -> Result<ResponseStream<Documents>, ApiError> {
+) -> Result<ResponseStream<StatsContainersReply>, ApiError> {
     // All named containers must exist.
     for name in &request.containers {
         service.target(name).await?;
@@ -51,7 +53,7 @@ pub(super) async fn open(
     Ok(ReceiverStream::new(responses))
 }
 
-async fn sample(service: &NodeService, request: &StatsContainersRequest) -> Result<Documents, ApiError> {
+async fn sample(service: &NodeService, request: &StatsContainersRequest) -> Result<StatsContainersReply, ApiError> {
     let names: Vec<String> = match request.containers.as_slice() {
         [] => service
             .engine
@@ -70,9 +72,9 @@ async fn sample(service: &NodeService, request: &StatsContainersRequest) -> Resu
             continue;
         };
         let stats = blocking(move || stats(&target, now)).await?;
-        items.push(gantry_proto::encode(kind::CONTAINER_STATS, &stats));
+        items.push(stats.to_proto());
     }
-    Ok(Documents { items, revision: 0 })
+    Ok(StatsContainersReply { items })
 }
 
 fn stats(target: &Target, now: Timestamp) -> Result<ContainerStats, ApiError> {

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use gantry_model::container::Volume;
 use gantry_model::spec::{Mount, MountKind, VolumeDevice, anonymous_prefix, is_anonymous_volume};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, ReplicaId, Subject};
+use gantry_proto::Convert;
 use gantry_proto::api::{
-    CreateVolumeRequest, Document, Documents, Empty, ListVolumesRequest, PruneVolumesReply, PruneVolumesRequest,
-    RemoveVolumeRequest,
+    CreateVolumeRequest, Empty, ListVolumesReply, ListVolumesRequest, LocalVolume, PruneVolumesReply,
+    PruneVolumesRequest, RemoveVolumeRequest,
 };
-use gantry_proto::kind;
 
 use super::super::NodeService;
 use crate::disk::Record;
@@ -108,20 +108,19 @@ async fn find(service: &NodeService, name: &str, sizes: bool) -> Result<Volume, 
     })
 }
 
-fn document(volume: &Volume) -> Document {
-    gantry_proto::encode(kind::VOLUME, volume)
-}
-
-pub(super) async fn list(service: &NodeService, request: &ListVolumesRequest) -> Result<Documents, ApiError> {
+pub(super) async fn list(service: &NodeService, request: &ListVolumesRequest) -> Result<ListVolumesReply, ApiError> {
     let wanted = filter(&request.filters)?;
     let volumes = all(service, request.sizes).await?;
-    Ok(Documents {
-        items: volumes.iter().filter(|volume| wanted(volume)).map(document).collect(),
-        revision: 0,
+    Ok(ListVolumesReply {
+        items: volumes
+            .iter()
+            .filter(|volume| wanted(volume))
+            .map(Convert::to_proto)
+            .collect(),
     })
 }
 
-pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) -> Result<Document, ApiError> {
+pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) -> Result<LocalVolume, ApiError> {
     let name = match request.name {
         // Use the same name format as for anonymous volumes that outlive their container.
         name if name.is_empty() => format!("{}-0", ReplicaId(service.engine.context().env.random_u64())),
@@ -146,11 +145,11 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
     service.shared.dynamic_info.send_modify(|dynamic_info| {
         dynamic_info.volumes.entry(name).or_insert(created.created_at);
     });
-    Ok(document(&created))
+    Ok(created.to_proto())
 }
 
-pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<Document, ApiError> {
-    Ok(document(&find(service, name, true).await?))
+pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<LocalVolume, ApiError> {
+    Ok(find(service, name, true).await?.to_proto())
 }
 
 pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest) -> Result<Empty, ApiError> {

@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api::ContainerRequest;
 use gantry_proto::api::engine_client::EngineClient;
-use gantry_proto::internal::node_agent_client::NodeAgentClient;
-use gantry_proto::kind;
 use gantry_rpc::{Bearer, BearerChannel, WithLimits};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
@@ -95,14 +94,9 @@ impl Engine {
         let response = engine.client().inspect_container(engine.request(request)).await;
         let found = response
             .ok()
-            .map(|response| gantry_proto::decode(response.get_ref(), kind::CONTAINER));
+            .map(|response| Container::from_proto(response.into_inner()));
         let is_standalone = matches!(found, Some(Ok(Container { service: None, .. })));
         Ok(is_standalone.then_some(engine))
-    }
-
-    /// Returns a client for logs and exec on the node.
-    pub fn node_client(&self) -> NodeAgentClient<BearerChannel> {
-        NodeAgentClient::new(self.channel.clone()).with_limits()
     }
 
     /// Returns an Engine API client.

@@ -14,8 +14,6 @@ pub const NAMESPACE: &str = "namespace";
 pub const NETWORK: &str = "network";
 /// `object::ImageRecord`
 pub const IMAGE: &str = "image";
-/// `object::ManifestMetadata`
-pub const MANIFEST_FACTS: &str = "manifest_facts";
 /// `object::RegistryToken`
 pub const REGISTRY_TOKEN: &str = "registry_token";
 /// `object::TagRecord`
@@ -54,41 +52,6 @@ pub const SERVICE_ROWS: &str = "service_rows";
 pub const SERVICE_CHANGE: &str = "service_change";
 /// `assignment::AssignmentKey`
 pub const ITEM_KEY: &str = "item_key";
-
-/// `container::RunSpec`
-pub const RUN_SPEC: &str = "run_spec";
-/// `container::Container`
-pub const CONTAINER: &str = "container";
-/// `container::Volume`
-pub const VOLUME: &str = "volume";
-/// `EngineEvent`
-pub const ENGINE_EVENT: &str = "engine_event";
-/// `container::ContainerStats`
-pub const CONTAINER_STATS: &str = "container_stats";
-/// `container::FileChange`
-pub const FILE_CHANGE: &str = "file_change";
-/// `spec::Resources`
-pub const RESOURCES: &str = "resources";
-/// `spec::RestartPolicy`
-pub const RESTART_POLICY: &str = "restart_policy";
-/// `object::LocalImage`
-pub const LOCAL_IMAGE: &str = "local_image";
-/// Image details, in the format of `docker image inspect`.
-pub const IMAGE_INSPECT: &str = "image_inspect";
-/// One step of an image's history.
-pub const IMAGE_HISTORY: &str = "image_history";
-/// A node's disk usage by category.
-pub const DISK_USAGE: &str = "disk_usage";
-/// Statistics of a node's HTTP ingress.
-pub const INGRESS_REPORT: &str = "ingress_report";
-/// A problem found in a node's image store.
-pub const FINDING: &str = "finding";
-/// `build::BuildRequest`
-pub const BUILD_REQUEST: &str = "build_request";
-/// `build::BuildEvent`
-pub const BUILD_EVENT: &str = "build_event";
-/// `build::BuildResult`
-pub const BUILD_RESULT: &str = "build_result";
 
 /// Kinds that `Cluster.Read` and `Cluster.Watch` support.
 pub const READABLE: [&str; 12] = [

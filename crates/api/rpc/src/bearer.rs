@@ -1,7 +1,7 @@
 //! Client channels that can send a user's bearer token with every call.
 
 use gantry_pki::AccessSecret;
-use gantry_proto::{api, internal};
+use gantry_proto::api;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -58,5 +58,4 @@ limits! {
     api::resources_client::ResourcesClient<BearerChannel>,
     api::cluster_client::ClusterClient<BearerChannel>,
     api::engine_client::EngineClient<BearerChannel>,
-    internal::node_agent_client::NodeAgentClient<BearerChannel>,
 }

@@ -3,12 +3,12 @@
 //! **Invariant:** past events are printed once and in time order. Later events are printed as they arrive.
 
 use clap::Args;
-use gantry_client::{Client, Engine, EventWatch, Fetched, parse, stream_problem};
+use gantry_client::{Client, Engine, EventWatch, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::explain::Event;
 use gantry_model::{ApiError, EngineEvent, Subject, Timestamp};
-use gantry_proto::api::{Document, Documents, WatchEventsRequest};
-use gantry_proto::kind;
+use gantry_proto::Convert;
+use gantry_proto::api::{EngineEvents, WatchEventsRequest};
 use serde_json::{Value, json};
 use tonic::Streaming;
 
@@ -63,7 +63,7 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
     let (past, mut cluster) = cluster.unzip();
     let mut past = format_cluster_events(past.unwrap_or_default(), args);
     if let Some(stream) = &mut node {
-        past.extend(node_events(&receive(stream).await?.unwrap_or_default())?);
+        past.extend(node_events(receive(stream).await?.unwrap_or_default())?);
     }
     past.sort_by_key(|formatted| formatted.at);
     for formatted in past {
@@ -84,7 +84,7 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
         let events = tokio::select! {
             () = &mut deadline => return Ok(()),
             events = next_of_cluster(&mut cluster) => format_cluster_events(events?, args),
-            documents = next(&mut node) => documents?.map(|documents| node_events(&documents)).transpose()?.unwrap_or_default(),
+            batch = next(&mut node) => batch?.map(node_events).transpose()?.unwrap_or_default(),
         };
         for formatted in events {
             print(global.output, args, &formatted)?;
@@ -110,7 +110,7 @@ async fn next<T>(stream: &mut Option<Streaming<T>>) -> Result<Option<T>, ApiErro
 }
 
 /// Opens the event stream of the selected node, or of the local agent if there is one and no namespace was given.
-async fn watch_node(global: &Global, args: &EventsArgs) -> Result<Option<Streaming<Documents>>, ApiError> {
+async fn watch_node(global: &Global, args: &EventsArgs) -> Result<Option<Streaming<EngineEvents>>, ApiError> {
     let named = args.node.name();
     if named.is_none() && !global.namespace().is_empty() {
         return Ok(None);
@@ -197,12 +197,13 @@ fn matches_filters(event: &Event, filters: &[String]) -> bool {
     keys.all(|key| matches!(key, "type" | "event")) && matches_key("type", kind) && matches_key("event", &event.kind)
 }
 
-fn node_events(documents: &Documents) -> Result<Vec<FormattedEvent>, ApiError> {
-    documents.items.iter().map(node_event).collect()
+fn node_events(batch: EngineEvents) -> Result<Vec<FormattedEvent>, ApiError> {
+    batch.items.into_iter().map(node_event).collect()
 }
 
-fn node_event(document: &Document) -> Result<FormattedEvent, ApiError> {
-    let Fetched { object: event, json } = parse::<EngineEvent>(document, kind::ENGINE_EVENT)?;
+fn node_event(message: gantry_proto::api::EngineEvent) -> Result<FormattedEvent, ApiError> {
+    let event = EngineEvent::from_proto(message)?;
+    let json = json!(event);
     let name = event
         .attributes
         .get("name")
@@ -322,7 +323,7 @@ mod tests {
                 .map(|(key, value)| (key.to_string(), value.to_string()))
                 .into(),
         };
-        let formatted = node_event(&gantry_proto::encode(kind::ENGINE_EVENT, &event)).expect("an event");
+        let formatted = node_event(event.to_proto()).expect("an event");
         assert!(
             formatted.line.ends_with("  container web  die: exit code 3\n"),
             "{}",

@@ -85,7 +85,7 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
     let response = match standalone {
         Some(engine) => {
             engine
-                .node_client()
+                .client()
                 .exec(engine.request(ReceiverStream::new(receiver)))
                 .await
         }

@@ -3,14 +3,12 @@
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
-use gantry_agent::IngressReport;
-use gantry_client::{Client, Engine, parse, stream_problem};
+use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::System;
 use gantry_model::object::NodeStatus;
 use gantry_model::spec::{IngressRedirect, IngressRule, IngressTls};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::api::Empty;
-use gantry_proto::kind;
+use gantry_proto::api::{Empty, IngressReportReply};
 use serde_json::json;
 
 use super::daemon::LogArgs;
@@ -154,8 +152,12 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
                 route.unserved.to_string(),
                 route.upgrades.to_string(),
             ];
-            let mut json = json!(route);
-            json["node"] = json!(name);
+            let json = json!({
+                "node": name, "service": route.service, "host": route.host, "path": route.path, "replicas": route.replicas,
+                "requests": route.requests, "by_class": route.by_class, "retries": route.retries, "unserved": route.unserved,
+                "upgrades": route.upgrades, "mean_us": route.mean_us, "p50_us": route.p50_us, "p99_us": route.p99_us,
+                "p999_us": route.p999_us,
+            });
             table.push(format!("{name} {rule}"), cells, json);
         }
     }
@@ -174,9 +176,8 @@ async fn ready_nodes(global: &Global) -> Result<Vec<String>, ApiError> {
     Ok(ready.map(|node| node.name).collect())
 }
 
-async fn report(global: &Global, node: &str) -> Result<IngressReport, ApiError> {
+async fn report(global: &Global, node: &str) -> Result<IngressReportReply, ApiError> {
     let engine = Engine::open(global, Some(node)).await?;
     let response = engine.client().ingress_report(engine.request(Empty {})).await;
-    let document = response.map_err(|status| stream_problem(&status))?.into_inner();
-    Ok(parse(&document, kind::INGRESS_REPORT)?.object)
+    Ok(response.map_err(|status| stream_problem(&status))?.into_inner())
 }

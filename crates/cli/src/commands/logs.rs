@@ -103,7 +103,7 @@ async fn open(
     request: LogsRequest,
 ) -> Result<Streaming<LogRecord>, ApiError> {
     if let Some(engine) = standalone {
-        let response = engine.node_client().logs(engine.request(request)).await;
+        let response = engine.client().logs(engine.request(request)).await;
         return response
             .map(Response::into_inner)
             .map_err(|status| stream_problem(&status));

@@ -9,6 +9,7 @@ use gantry_model::container::Volume;
 use gantry_model::object::NodeStatus;
 use gantry_model::spec::VOLUME_SLOT;
 use gantry_model::{ApiError, ByteSize};
+use gantry_proto::Convert;
 use gantry_proto::api::{
     CreateVolumeRequest, ListVolumesRequest, PruneVolumesRequest, RemoveVolumeRequest, VolumeRequest,
 };
@@ -134,11 +135,8 @@ async fn volumes_on(engine: &Engine) -> Vec<Volume> {
         .client()
         .list_volumes(engine.request(ListVolumesRequest::default()))
         .await;
-    let documents = response.map(|response| response.into_inner().items).unwrap_or_default();
-    let decoded = documents
-        .iter()
-        .map(|document| gantry_proto::decode::<Volume>(document, gantry_proto::kind::VOLUME));
-    decoded.flatten().collect()
+    let items = response.map(|response| response.into_inner().items).unwrap_or_default();
+    items.into_iter().flat_map(Volume::from_proto).collect()
 }
 
 async fn list(global: &Global, args: &ListArgs) -> Outcome {
@@ -148,15 +146,15 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
         sizes: args.size,
     };
     let response = engine.client().list_volumes(engine.request(request)).await;
-    let documents = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
     let mut columns = vec![Column::new("NAME"), Column::new("MOUNTED BY"), Column::new("CREATED")];
     columns.extend(args.size.then(|| Column::new("SIZE")));
     columns.extend([Column::wide("NODE"), Column::wide("PATH")]);
     let mut table = Table::new(columns);
     let now = System.now();
     let mut names = String::new();
-    for document in &documents.items {
-        let found: Volume = gantry_proto::decode(document, gantry_proto::kind::VOLUME)?;
+    for item in &reply.items {
+        let found = Volume::from_proto(item.clone())?;
         names.push_str(&format!("{}\n", found.name));
         let fields = docker(&found);
         let [name, users, created] = [
@@ -169,13 +167,9 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
             Some(size) => table.push(
                 found.name,
                 [name, users, created, size.to_string(), node, path],
-                gantry_client::json(document),
+                json!(found),
             ),
-            None => table.push(
-                found.name,
-                [name, users, created, node, path],
-                gantry_client::json(document),
-            ),
+            None => table.push(found.name, [name, users, created, node, path], json!(found)),
         }
         table.add_docker(fields);
     }
@@ -199,8 +193,8 @@ async fn create(global: &Global, args: &CreateArgs) -> Outcome {
         options: labels(&args.options)?.into_iter().collect(),
     };
     let response = engine.client().create_volume(engine.request(request)).await;
-    let document = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let created: Volume = gantry_proto::decode(&document, gantry_proto::kind::VOLUME)?;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let created = Volume::from_proto(reply)?;
     output::emit(&format!("{}\n", created.name))?;
     Ok(())
 }
@@ -231,13 +225,13 @@ pub async fn fetch_details(global: &Global, node: Option<&str>, name: &str) -> R
     let engine = Engine::open(global, node).await?;
     let request = VolumeRequest { name: name.to_string() };
     let response = engine.client().inspect_volume(engine.request(request)).await;
-    let document = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let found: Volume = gantry_proto::decode(&document, gantry_proto::kind::VOLUME)?;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let found = Volume::from_proto(reply)?;
     let mut docker = docker(&found);
     docker["Labels"] = json!(found.labels);
     Ok(vec![InspectedObject {
         name: found.name,
-        json: gantry_client::json(&document),
+        json: json!(found),
         docker,
     }])
 }

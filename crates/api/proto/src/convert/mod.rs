@@ -19,6 +19,7 @@ mod service;
 mod service_spec;
 mod standalone;
 mod status;
+mod structs;
 mod template;
 mod values;
 mod version;

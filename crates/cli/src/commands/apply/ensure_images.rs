@@ -379,7 +379,7 @@ pub async fn run(global: &Global, client: &Client, application: &mut Application
             StepAction::Pull { platform, only_missing } => {
                 let engine = Engine::open(global, None).await?;
                 let request = PullImageRequest {
-                    registry_auth_json: registry_auth(&step.image).await.into(),
+                    registry_auth: registry_auth(&step.image).await,
                     reference: without_pinned_tag(&reference),
                     platform,
                     plain_http: false,

@@ -12,10 +12,10 @@ use gantry_env::{Env, System};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult};
 use gantry_model::spec::BuildSecret;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api::build_input::Input;
 use gantry_proto::api::build_output::Output;
 use gantry_proto::api::{BuildInput, BuildOutput, ContextEntries, FileChunk, SecretReply};
-use gantry_proto::kind;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -206,10 +206,7 @@ impl Session {
 
     async fn apply(&mut self, output: Output) -> Result<(), Failure> {
         match output {
-            Output::Event(document) => {
-                let event: BuildEvent = gantry_proto::decode(&document, kind::BUILD_EVENT)?;
-                self.progress.apply(event, System.monotonic());
-            }
+            Output::Event(event) => self.progress.apply(BuildEvent::from_proto(event)?, System.monotonic()),
             Output::NeedFiles(files) => {
                 // A closed channel means that the call has ended with its own error.
                 let _ = self.file_requests.send(files.digests).await;
@@ -234,7 +231,7 @@ impl Session {
                 };
                 cache.write(&part.data)?;
             }
-            Output::Result(document) => self.result = Some(gantry_proto::decode(&document, kind::BUILD_RESULT)?),
+            Output::Result(result) => self.result = Some(BuildResult::from_proto(result)?),
         }
         Ok(())
     }
@@ -285,7 +282,7 @@ fn send_all(
 ) -> Result<(), ApiError> {
     // A closed channel means that the call has ended, and its response has the better error.
     let send = |input: Input| inputs.blocking_send(BuildInput { input: Some(input) }).is_ok();
-    if !send(Input::Start(gantry_proto::encode(kind::BUILD_REQUEST, request))) {
+    if !send(Input::Start(request.to_proto())) {
         return Ok(());
     }
     let ContextListing { entries, files } = walk()?;
@@ -293,11 +290,10 @@ fn send_all(
         let chunk_count = entries.len().div_ceil(ENTRIES_PER_MESSAGE).max(1);
         for part in 0..chunk_count {
             let end = entries.len().min((part + 1) * ENTRIES_PER_MESSAGE);
-            let json =
-                serde_json::to_vec(&entries[part * ENTRIES_PER_MESSAGE..end]).expect("entries serialize to JSON");
+            let batch = &entries[part * ENTRIES_PER_MESSAGE..end];
             let message = ContextEntries {
                 context: context.clone(),
-                entries_json: json.into(),
+                entries: batch.iter().map(Convert::to_proto).collect(),
                 last: part + 1 == chunk_count,
             };
             if !send(Input::Entries(message)) {

@@ -5,6 +5,7 @@ use std::io::Write;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api::attach_input::Input;
 use gantry_proto::api::attach_output::Output;
 use gantry_proto::api::{AttachInput, AttachOutput, AttachStart};
@@ -83,9 +84,9 @@ async fn wait_for_container(outputs: &mut Streaming<AttachOutput>, quiet: bool) 
     loop {
         let message = outputs.message().await.map_err(|status| stream_problem(&status))?;
         match message.and_then(|message| message.output) {
-            Some(Output::Container(document)) => {
+            Some(Output::Container(reply)) => {
                 progress.end();
-                let container = gantry_proto::decode(&document, gantry_proto::kind::CONTAINER)?;
+                let container = Container::from_proto(reply)?;
                 return Ok(Container {
                     image_pulled,
                     ..container

@@ -4,6 +4,7 @@ use clap::{Args, ValueEnum};
 use gantry_client::{Engine, stream_problem};
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api::{ContainerRequest, ImageRequest};
 use serde_json::Value;
 
@@ -109,8 +110,8 @@ async fn container(
         container: resolved_name,
     };
     let response = engine.client().inspect_container(engine.request(request)).await;
-    let document = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let found: Container = gantry_proto::decode(&document, gantry_proto::kind::CONTAINER)?;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let found = Container::from_proto(reply)?;
     let is_native_format = matches!(format, Format::Json | Format::Yaml | Format::Name);
     let docker = if is_native_format {
         Value::Null
@@ -123,7 +124,7 @@ async fn container(
     };
     Ok(vec![InspectedObject {
         name: name.to_string(),
-        json: gantry_client::json(&document),
+        json: serde_json::json!(found),
         docker,
     }])
 }
@@ -134,6 +135,6 @@ async fn image_of(engine: &Engine, image: &str) -> Value {
         image: image.to_string(),
     };
     let response = engine.client().inspect_image(engine.request(request)).await;
-    let shown = response.map(|response| gantry_client::json(response.get_ref()));
-    shown.unwrap_or_default()
+    let details = response.ok().and_then(|response| response.into_inner().details);
+    Value::from_proto(details).unwrap_or_default()
 }

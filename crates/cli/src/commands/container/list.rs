@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 
 use clap::Args;
-use gantry_client::{Engine, json, stream_problem};
+use gantry_client::{Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::container::{Container, ContainerState, ContainerStatus};
 use gantry_model::{ApiError, ByteSize, Timestamp};
+use gantry_proto::Convert;
 use gantry_proto::api::{ListContainersRequest, PruneContainersRequest};
+use serde_json::json;
 
 use super::{NodeArgs, docker, verbs};
 use crate::args::Global;
@@ -120,7 +122,7 @@ pub async fn table(engine: &Engine, all: bool, options: &ListOptions) -> Result<
         sizes: options.size,
     };
     let response = engine.client().list_containers(engine.request(request)).await;
-    let documents = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
     let mut columns = vec![
         Column::new("ID"),
         Column::new("NAME"),
@@ -142,8 +144,8 @@ pub async fn table(engine: &Engine, all: bool, options: &ListOptions) -> Result<
     } else {
         options.last.unwrap_or(usize::MAX)
     };
-    for document in documents.items.iter().take(count) {
-        let found: Container = gantry_proto::decode(document, gantry_proto::kind::CONTAINER)?;
+    for item in reply.items.iter().take(count) {
+        let found = Container::from_proto(item.clone())?;
         let mut cells = vec![
             found.id.to_string(),
             found.name.clone(),
@@ -161,7 +163,7 @@ pub async fn table(engine: &Engine, all: bool, options: &ListOptions) -> Result<
         if options.size {
             cells.push(found.written.unwrap_or_default().to_string());
         }
-        table.push(found.name.clone(), cells, json(document));
+        table.push(found.name.clone(), cells, json!(found));
         table.add_docker(docker::row(&found, now));
     }
     Ok(table)

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use gantry_model::ImageReference;
 use gantry_model::build::RegistryAuth;
+use gantry_proto::Convert;
 use gantry_registry_client::DockerConfig;
 
 use crate::args::Global;
@@ -166,12 +167,12 @@ pub fn proxies() -> BTreeMap<String, String> {
 
 /// Returns the `docker login` credentials for an image's registry. Read errors are ignored, because most images need no
 /// credentials and the registry reports missing ones.
-pub async fn registry_auth(image: &str) -> Vec<u8> {
+pub async fn registry_auth(image: &str) -> BTreeMap<String, gantry_proto::api::RegistryAuth> {
     let mut known: BTreeMap<String, RegistryAuth> = BTreeMap::new();
     if let (Ok(reference), Some(config)) = (image.parse::<ImageReference>(), DockerConfig::for_user())
         && let Ok(Some(auth)) = config.credential(reference.registry()).await
     {
         known.insert(reference.registry().to_string(), auth);
     }
-    serde_json::to_vec(&known).unwrap_or_default()
+    known.to_proto()
 }

@@ -4,6 +4,7 @@ use clap::Args;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::container::{Container, RunSpec};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
 use gantry_proto::api::{AttachStart, ContainerRequest, CreateContainerRequest};
 
 use super::attach::{AttachOptions, AttachOutcome, attach};
@@ -129,18 +130,18 @@ async fn start_new(global: &Global, args: &RunArgs) -> Outcome {
     let streams = Streams::parse(&args.attach, input)?;
     let cidfile = CidFile::claim(args.options.cidfile.as_deref())?;
     let engine = Engine::open(global, args.node.name()).await?;
-    let document = gantry_proto::encode(gantry_proto::kind::RUN_SPEC, &spec);
+    let encoded = spec.to_proto();
     let auth = registry_auth(image).await;
     if args.detach {
-        let container_info = create(&engine, document, auth, true).await?;
+        let container_info = create(&engine, encoded, auth, true).await?;
         publish_pulled(global, image, spec.pull, &container_info).await;
         cidfile.write(&container_info)?;
         output::emit(&format!("{}\n", container_info.id))?;
         return check_started(&container_info);
     }
     let start = AttachStart {
-        run: Some(document),
-        registry_auth_json: auth.into(),
+        run: Some(encoded),
+        registry_auth: auth,
         stdin: streams.stdin,
         stdout: streams.stdout,
         stderr: streams.stderr,
@@ -187,18 +188,18 @@ fn check_started(container_info: &Container) -> Outcome {
 
 async fn create(
     engine: &Engine,
-    spec: gantry_proto::api::Document,
-    auth: Vec<u8>,
+    spec: gantry_proto::api::RunSpec,
+    auth: std::collections::BTreeMap<String, gantry_proto::api::RegistryAuth>,
     start: bool,
 ) -> Result<Container, ApiError> {
     let request = CreateContainerRequest {
         spec: Some(spec),
-        registry_auth_json: auth.into(),
+        registry_auth: auth,
         start,
     };
     let response = engine.client().create_container(engine.request(request)).await;
-    let document = response.map_err(|status| stream_problem(&status))?.into_inner();
-    gantry_proto::decode(&document, gantry_proto::kind::CONTAINER)
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    Ok(Container::from_proto(reply)?)
 }
 
 /// Creates a container and prints its id.
@@ -208,8 +209,8 @@ pub async fn create_only(global: &Global, args: &CreateArgs) -> Outcome {
     let spec = with_proxies(args.options.spec(image, command)?);
     let cidfile = CidFile::claim(args.options.cidfile.as_deref())?;
     let engine = Engine::open(global, args.node.name()).await?;
-    let document = gantry_proto::encode(gantry_proto::kind::RUN_SPEC, &spec);
-    let container_info = create(&engine, document, registry_auth(image).await, false).await?;
+    let encoded = spec.to_proto();
+    let container_info = create(&engine, encoded, registry_auth(image).await, false).await?;
     publish_pulled(global, image, spec.pull, &container_info).await;
     cidfile.write(&container_info)?;
     output::emit(&format!("{}\n", container_info.id))?;
@@ -271,8 +272,8 @@ async fn attach_existing(engine: &Engine, container: &str, attach_options: Exist
         container: container.to_string(),
     };
     let found = engine.client().inspect_container(engine.request(request)).await;
-    let document = found.map_err(|status| stream_problem(&status))?.into_inner();
-    let found: Container = gantry_proto::decode(&document, gantry_proto::kind::CONTAINER)?;
+    let reply = found.map_err(|status| stream_problem(&status))?.into_inner();
+    let found = Container::from_proto(reply)?;
     let (tty, input) = (
         found.spec.container.tty,
         attach_options.input && found.spec.container.stdin_open,

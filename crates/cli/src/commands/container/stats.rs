@@ -6,7 +6,8 @@ use clap::Args;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::ByteSize;
 use gantry_model::container::ContainerStats;
-use gantry_proto::api::{Documents, StatsContainersRequest};
+use gantry_proto::Convert;
+use gantry_proto::api::{StatsContainersReply, StatsContainersRequest};
 use serde_json::json;
 
 use super::NodeArgs;
@@ -54,8 +55,8 @@ pub async fn run(global: &Global, args: &StatsArgs) -> Outcome {
     let is_live = terminal::stdout_is_tty() && !args.no_stream && global.output == Format::Table;
     // CPU usage is the difference between two samples, so the first sample is not displayed.
     let mut is_first = true;
-    while let Some(documents) = samples.message().await.map_err(|status| stream_problem(&status))? {
-        let (table, current) = table(&documents, &previous)?;
+    while let Some(reply) = samples.message().await.map_err(|status| stream_problem(&status))? {
+        let (table, current) = table(&reply, &previous)?;
         previous = current;
         if is_first && !previous.is_empty() {
             is_first = false;
@@ -78,7 +79,7 @@ fn show(global: &Global, table: &Table, is_live: bool) -> Result<(), Failure> {
 }
 
 fn table(
-    documents: &Documents,
+    reply: &StatsContainersReply,
     previous: &BTreeMap<String, ContainerStats>,
 ) -> Result<(Table, BTreeMap<String, ContainerStats>), Failure> {
     let mut table = Table::new(vec![
@@ -93,8 +94,8 @@ fn table(
         Column::new("PIDS"),
     ]);
     let mut current = BTreeMap::new();
-    for document in &documents.items {
-        let stats: ContainerStats = gantry_proto::decode(document, gantry_proto::kind::CONTAINER_STATS)?;
+    for item in &reply.items {
+        let stats = ContainerStats::from_proto(item.clone())?;
         let share = previous.get(&stats.id).map(|before| cpu_percent(before, &stats));
         let cells = [
             stats.id.clone(),
@@ -118,7 +119,7 @@ fn table(
             "BlockIO": cells[7],
             "PIDs": cells[8],
         });
-        table.push(stats.name.clone(), cells, gantry_client::json(document));
+        table.push(stats.name.clone(), cells, json!(stats));
         table.add_docker(fields);
         current.insert(stats.id.clone(), stats);
     }

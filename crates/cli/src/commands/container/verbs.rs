@@ -7,6 +7,7 @@ use clap::Args;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::container::{Container, FileChange, FileChangeKind};
 use gantry_model::{ApiError, DurationMs};
+use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
 use gantry_proto::api::{
     CommitContainerRequest, ContainerRequest, KillContainerRequest, RemoveContainerRequest, RenameContainerRequest,
@@ -328,10 +329,9 @@ pub async fn rename(global: &Global, args: &RenameArgs) -> Outcome {
 pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let limits = args.resources.limits()?;
     let restart = args.restart.as_deref().map(restart_policy).transpose()?;
-    let resources = (limits != gantry_model::spec::Resources::default())
-        .then(|| gantry_proto::encode(gantry_proto::kind::RESOURCES, &limits));
+    let resources = (limits != gantry_model::spec::Resources::default()).then(|| limits.to_proto());
     let unless_stopped = restart.as_ref().is_some_and(|(_, unless_stopped)| *unless_stopped);
-    let restart = restart.map(|(policy, _)| gantry_proto::encode(gantry_proto::kind::RESTART_POLICY, &policy));
+    let restart = restart.map(|(policy, _)| policy.to_proto());
     if resources.is_none() && restart.is_none() {
         let problem = ApiError::new(gantry_model::ErrorCode::Invalid, "update", "no changes specified");
         return Err(problem
@@ -383,15 +383,15 @@ pub async fn diff(global: &Global, args: &SingleArgs) -> Outcome {
     let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     let request = ContainerRequest { container };
     let response = engine.client().diff_container(engine.request(request)).await;
-    let documents = response.map_err(|status| stream_problem(&status))?.into_inner();
-    for document in &documents.items {
-        let change: FileChange = gantry_proto::decode(document, gantry_proto::kind::FILE_CHANGE)?;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    for item in &reply.items {
+        let change = FileChange::from_proto(item.clone())?;
         let letter = match change.kind {
             FileChangeKind::Changed => 'C',
             FileChangeKind::Added => 'A',
             FileChangeKind::Deleted => 'D',
         };
-        let json = gantry_client::json(document);
+        let json = serde_json::json!(change);
         output::stream_item(global.output, &change.path, (&json, &Value::Null), || {
             format!("{letter} {}\n", change.path)
         })?;
@@ -404,8 +404,8 @@ pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
     let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     let request = ContainerRequest { container };
     let response = engine.client().inspect_container(engine.request(request)).await;
-    let document = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let found: Container = gantry_proto::decode(&document, gantry_proto::kind::CONTAINER)?;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let found = Container::from_proto(reply)?;
     let mut table = Table::new(vec![Column::new("PORT"), Column::new("PUBLISHED")]);
     let mut lines = String::new();
     for port in &found.ports {

@@ -9,11 +9,9 @@ use std::time::Duration;
 use gantry_auth::{resource, verb};
 use gantry_client::{Client, Config, Engine, stream_problem};
 use gantry_model::container::{Container, PullPolicy};
-use gantry_model::object::LocalImage;
 use gantry_model::resource::image_namespace;
 use gantry_model::{ApiError, ErrorCode, ImageReference};
 use gantry_proto::api::{Empty, ImportImageReply, NamedImage, SetTagsRequest};
-use gantry_proto::kind;
 use gantry_rpc::Idempotency;
 
 use crate::args::Global;
@@ -146,8 +144,8 @@ async fn resolve(engine: &Engine, references: &[String]) -> Result<Vec<NamedImag
     let requested = normalize(references);
     let listed = engine.client().list_images(engine.request(Empty {})).await;
     let mut tags = Vec::new();
-    for document in listed.map_err(|status| stream_problem(&status))?.into_inner().items {
-        let LocalImage { digest, references, .. } = gantry_proto::decode(&document, kind::LOCAL_IMAGE)?;
+    for image in listed.map_err(|status| stream_problem(&status))?.into_inner().items {
+        let gantry_proto::api::LocalImage { digest, references, .. } = image;
         let named = references.into_iter().filter(|reference| requested.contains(reference));
         tags.extend(named.map(|reference| NamedImage {
             reference,

@@ -5,6 +5,7 @@ use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ByteSize, DurationMs};
+use gantry_proto::Convert;
 use gantry_proto::api::{Empty, ImageRequest, PruneImagesRequest, TagImageRequest, VerifyImagesRequest};
 use serde_json::{Value, json};
 
@@ -112,9 +113,9 @@ pub async fn fetch_details(global: &Global, node: Option<&str>, image: &str) -> 
         image: image.to_string(),
     };
     let response = engine.client().inspect_image(engine.request(request)).await;
-    let document = response.map_err(|status| stream_problem(&status))?.into_inner();
-    // The document already uses Docker's field names, except for this one from the image config.
-    let json = gantry_client::json(&document);
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    // The details already use Docker's field names, except for this one from the image config.
+    let json = Value::from_proto(reply.details)?;
     let mut docker = json.clone();
     docker["RootFS"]["Layers"] = json["RootFS"]["diff_ids"].clone();
     fill(&mut docker, docker_defaults());
@@ -160,7 +161,7 @@ pub async fn history(global: &Global, args: &HistoryArgs) -> Outcome {
         image: args.image.clone(),
     };
     let response = engine.client().image_history(engine.request(request)).await;
-    let documents = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
     let mut table = Table::new(vec![
         Column::new("CREATED"),
         Column::new("CREATED BY"),
@@ -169,42 +170,34 @@ pub async fn history(global: &Global, args: &HistoryArgs) -> Outcome {
         Column::wide("LAYER"),
     ]);
     let now = System.now();
-    for document in &documents.items {
-        let step = gantry_client::json(document);
-        let by = text(&step, &["created_by", "CreatedBy"]);
+    for step in reply.items {
+        let by = step.created_by.clone();
         let shown = if args.no_trunc { by.clone() } else { shorten(&by) };
-        let size = ["size", "Size"]
-            .iter()
-            .find_map(|key| step[*key].as_u64())
-            .unwrap_or_default();
-        let created = text(&step, &["created", "Created"]);
+        let created = step.created.clone().unwrap_or_default();
         let cells = [
-            age::parse_time(&created, now).map_or(created, |at| age::ago(now, at)),
+            age::parse_time(&created, now).map_or_else(|| created.clone(), |at| age::ago(now, at)),
             shown,
-            ByteSize(size).to_string(),
-            text(&step, &["comment", "Comment"]),
-            text(&step, &["layer", "Layer"]),
+            ByteSize(step.size_bytes).to_string(),
+            step.comment.clone(),
+            step.layer.clone().unwrap_or_default(),
         ];
         let fields = json!({
             "ID": "<missing>",
             "CreatedBy": cells[1],
             "CreatedSince": cells[0],
-            "CreatedAt": text(&step, &["created", "Created"]),
+            "CreatedAt": created,
             "Size": cells[2],
             "Comment": cells[3],
         });
-        table.push(by, cells, step);
+        let json = json!({
+            "Id": step.id, "Created": step.created, "CreatedBy": by, "Size": step.size_bytes, "Layer": step.layer,
+            "Tags": step.tags, "Comment": step.comment,
+        });
+        table.push(by, cells, json);
         table.add_docker(fields);
     }
     output::list(global.output, &table, "the image has no history")?;
     Ok(())
-}
-
-fn text(value: &Value, keys: &[&str]) -> String {
-    keys.iter()
-        .find_map(|key| value[*key].as_str())
-        .unwrap_or_default()
-        .to_string()
 }
 
 fn shorten(text: &str) -> String {
@@ -287,8 +280,21 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
 pub async fn usage(global: &Global, args: &UsageArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
     let response = engine.client().disk_usage(engine.request(Empty {})).await;
-    let document = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let usage = gantry_client::json(&document);
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let images = reply.images.iter().map(|image| {
+        json!({
+            "digest": image.digest, "references": image.references, "size": image.size_bytes, "shared": image.shared_bytes,
+            "unique": image.unique_bytes, "in_use": image.in_use, "last_used": image.last_used_ms,
+        })
+    });
+    let usage = json!({
+        "images": images.collect::<Value>(), "images_size": reply.images_bytes,
+        "images_reclaimable": reply.images_reclaimable_bytes, "layers": reply.layers, "layers_size": reply.layers_bytes,
+        "others": reply.others_bytes, "garbage": reply.garbage_bytes, "containers": reply.containers,
+        "containers_size": reply.containers_bytes, "replicas_size": reply.replicas_bytes,
+        "containers_reclaimable": reply.containers_reclaimable_bytes, "volumes": reply.volumes,
+        "volumes_size": reply.volumes_bytes, "volumes_reclaimable": reply.volumes_reclaimable_bytes,
+    });
     output::object(global.output, "usage", &usage, || usage_table(&usage))?;
     Ok(())
 }
@@ -306,7 +312,7 @@ fn usage_table(usage: &Value) -> String {
         let names = image["references"].as_array().into_iter().flatten();
         let names: Vec<String> = names.filter_map(Value::as_str).map(super::familiar).collect();
         let name = if names.is_empty() {
-            super::short_digest(&text(image, &["digest"])).to_string()
+            super::short_digest(image["digest"].as_str().unwrap_or_default()).to_string()
         } else {
             names.join(", ")
         };
@@ -348,19 +354,24 @@ pub async fn verify(global: &Global, args: &VerifyArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
     let request = VerifyImagesRequest { repair: args.repair };
     let response = engine.client().verify_images(engine.request(request)).await;
-    let documents = response.map_err(|status| stream_problem(&status))?.into_inner();
-    for document in &documents.items {
-        let finding = gantry_client::json(document);
-        output::stream_item(global.output, "finding", (&finding, &Value::Null), || {
-            let message = text(&finding, &["message"]);
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    for finding in &reply.items {
+        let problem = finding
+            .problem()
+            .as_str_name()
+            .trim_start_matches("PROBLEM_")
+            .to_lowercase();
+        let (message, hint) = (&finding.message, &finding.hint);
+        let json = json!({ "finding": problem, "object": finding.object, "message": message, "hint": hint });
+        output::stream_item(global.output, "finding", (&json, &Value::Null), || {
             if args.repair {
                 format!("{message}\n")
             } else {
-                format!("{message} ({})\n", text(&finding, &["hint"]))
+                format!("{message} ({hint})\n")
             }
         })?;
     }
-    if documents.items.is_empty() {
+    if reply.items.is_empty() {
         output::note("all content matches its digest");
         return Ok(());
     }

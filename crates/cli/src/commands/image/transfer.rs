@@ -65,7 +65,7 @@ pub async fn pull(global: &Global, args: &PullArgs) -> Outcome {
         let request = PullImageRequest {
             reference: image.clone(),
             platform: args.platform.clone(),
-            registry_auth_json: registry_auth(image).await.into(),
+            registry_auth: registry_auth(image).await,
             plain_http: args.plain_http,
             all_tags: args.all_tags,
             only_missing: false,
@@ -122,7 +122,7 @@ pub async fn push(global: &Global, args: &PushArgs) -> Outcome {
     for image in &args.images {
         let request = PushImageRequest {
             reference: image.clone(),
-            registry_auth_json: registry_auth(image).await.into(),
+            registry_auth: registry_auth(image).await,
             plain_http: args.plain_http,
             all_tags: args.all_tags,
             uncompressed: args.uncompressed,

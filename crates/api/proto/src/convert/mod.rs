@@ -21,6 +21,8 @@ mod standalone;
 mod status;
 mod structs;
 mod template;
+#[cfg(test)]
+mod tests;
 mod values;
 mod version;
 

@@ -104,7 +104,8 @@ impl NodeService {
         let record = self.record(text).await?;
         let template = &record.item.spec.template;
         let Some(found) = template.get(container) else {
-            let names: Vec<&str> = template.all().map(|one| one.name.as_str()).collect();
+            let all = template.init_containers.iter().chain(&template.containers);
+            let names: Vec<&str> = all.map(|one| one.name.as_str()).collect();
             let reason = format!("has no container '{container}'");
             let problem = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
             return Err(problem.hint(format!("available containers: {}", names.join(", "))));

@@ -57,7 +57,7 @@ pub struct ExecArgs {
     /// Working directory inside the container
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     workdir: String,
-    /// Name of the sidecar to run in [default: the main container]
+    /// Name of the container to run in [default: the first container]
     #[arg(short, long, value_name = "NAME", default_value = "", hide_default_value = true)]
     container: String,
     #[command(flatten)]

@@ -355,6 +355,7 @@ impl Agent {
         sessions: watch::Receiver<u64>,
         scope: &CancellationToken,
     ) {
+        let versions = self.node_info.facts.cluster_versions;
         let service = NodeService {
             shared: self.shared,
             containers: self.containers,
@@ -370,7 +371,10 @@ impl Agent {
         let mut routes = tonic::service::Routes::builder();
         routes.add_service(NodeAgentServer::new(service.clone()).with_limits());
         routes.add_service(EngineServer::new(service.clone()).with_limits());
-        let (routes, credentials) = (routes.routes(), self.credentials);
+        let (routes, credentials) = (
+            gantry_rpc::check_compatibility(routes.routes(), versions),
+            self.credentials,
+        );
         let (own, remote) = (scope.clone(), scope.clone());
         tasks.spawn(self.socket.serve(routes.clone(), own));
         tasks.spawn(async move {

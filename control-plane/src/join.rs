@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Identity;
+use gantry_proto::Convert;
 use gantry_proto::api::ChangeServerRequest;
 use gantry_proto::api::change_server_request::Action;
 use gantry_proto::api::cluster_client::ClusterClient;
@@ -40,6 +41,7 @@ pub async fn ensure_member(context: &Arc<Context>, servers: &[String], advertise
         action: Action::Add.into(),
         server: context.server.to_string(),
         address: advertise.to_string(),
+        cluster_versions: context.raft.versions().to_proto(),
     };
     let attempt = || {
         // Adding an existing member is a no-op.

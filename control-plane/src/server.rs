@@ -160,6 +160,7 @@ fn routes(context: &Arc<Context>, udp_heartbeats: Arc<UdpHeartbeats>) -> Routes 
                 .max_encoding_message_size(FRAME_BYTES_MAX),
         );
     let registry = gantry_registry_server::router(Registry::new(context.clone()));
+    let services = gantry_rpc::check_compatibility(services, context.raft.versions());
     let services = with_discovery(services).into_axum_router();
     Routes::from(access::protect(context, services, registry))
 }

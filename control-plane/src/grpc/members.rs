@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use gantry_model::object::Role;
+use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ErrorCode, ServerId};
+use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus};
@@ -12,7 +14,8 @@ use gantry_rpc::{Remote, WithLimits};
 use gantry_state::State;
 use tonic::transport::Channel;
 
-use crate::context::Context;
+use super::version;
+use crate::context::{Build, Context};
 use crate::{identities, revocation};
 
 /// Maximum number of automatically promoted voters. More voters make every write wait for more disks with no benefit.
@@ -76,21 +79,37 @@ fn describe(context: &Context, state: &State) -> ClusterStatusReply {
     let members = context.raft.members();
     let leadership = context.raft.leadership().borrow().clone();
     let leader = leadership.leader.map(|leader| leader.id);
-    let server = |member: &Member| ServerStatus {
-        id: member.id.to_string(),
-        address: member.address.clone(),
-        voter: member.voting == Voting::Voter,
-        leader: Some(member.id) == leader,
-        matched: member.matched.unwrap_or_default(),
-        reachable: member.reachable.unwrap_or(true),
+    let server = |member: &Member| {
+        let build = if member.id == context.server {
+            Some(Build::own(context.raft.versions()))
+        } else {
+            // A server that does not respond may have been replaced by another release.
+            context
+                .peer_builds
+                .get(member.id)
+                .filter(|_| member.reachable == Some(true))
+        };
+        ServerStatus {
+            id: member.id.to_string(),
+            address: member.address.clone(),
+            voter: member.voting == Voting::Voter,
+            leader: Some(member.id) == leader,
+            matched: member.matched.unwrap_or_default(),
+            reachable: member.reachable.unwrap_or(true),
+            cluster_versions: build.as_ref().map(|build| build.versions.to_proto()),
+            release: build.map(|build| build.release).unwrap_or_default(),
+        }
     };
+    let servers: Vec<ServerStatus> = members.servers.iter().map(server).collect();
     let counts = state.counts();
     let count = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
     ClusterStatusReply {
         name: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
         leader: leader.map(|id| id.to_string()).unwrap_or_default(),
         term: leadership.term,
-        servers: members.servers.iter().map(server).collect(),
+        version: state.cluster_version().map_or(0, |version| version.0),
+        available_version: version::available(state, &servers).map(|version| version.0),
+        servers,
         applied: state.revision(),
         nodes_ready: count(counts.nodes_ready),
         nodes_down: count(counts.nodes_down),
@@ -158,6 +177,9 @@ async fn add(context: &Context, request: &ChangeServerRequest) -> Result<(), Api
     if context.raft.state().is_revoked(&id.to_string()) {
         return Err(gantry_rpc::status::revoked(Role::Server, &id.to_string()));
     }
+    let versions = VersionRange::from_proto(request.cluster_versions)?;
+    let state = context.raft.linearizable().await?;
+    versions.check_cluster("cluster", context.cluster(&state)?.config.version)?;
     context.raft.add_server(id, request.address.clone()).await?;
     let voters = context.raft.members().voters().count();
     if voters < VOTERS_AUTOMATIC_MAX {

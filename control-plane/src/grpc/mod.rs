@@ -26,6 +26,7 @@ mod service;
 mod settings;
 mod tags;
 mod tokens;
+mod version;
 mod views;
 mod watch;
 mod wire;

@@ -4,11 +4,13 @@ use std::fmt::Display;
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
+use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
+use super::{members, version};
 use crate::context::Context;
 
 /// Updates the settings named in the request and returns the resulting configuration.
@@ -16,7 +18,21 @@ use crate::context::Context;
 /// # Errors
 /// Fails without changing anything if a value is invalid or the write fails.
 pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result<ClusterConfig, ApiError> {
-    let changed = change(context, |cluster, _| edit(&mut cluster.config, request)).await?;
+    let raise = match request.version {
+        Some(target) => Some((
+            ClusterVersion(target),
+            members::status_via_leader(context).await?.servers,
+        )),
+        None => None,
+    };
+    let edit_record = |cluster: &mut ClusterRecord, state: &State| {
+        if let Some((target, servers)) = &raise {
+            version::check_change(state, servers, cluster.config.version, *target)?;
+            cluster.config.version = *target;
+        }
+        edit(&mut cluster.config, request)
+    };
+    let changed = change(context, edit_record).await?;
     Ok(changed.config)
 }
 

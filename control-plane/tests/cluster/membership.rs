@@ -41,7 +41,7 @@ async fn removed_server_leaves_the_cluster() {
     let request = ChangeServerRequest {
         action: Action::Remove.into(),
         server: gone.clone(),
-        address: String::new(),
+        ..ChangeServerRequest::default()
     };
     // Send the request to the server being removed. It has no leader afterwards and must respond without waiting for
     // one.

@@ -10,12 +10,14 @@ mod frames;
 pub mod kind;
 mod parts;
 pub mod rows;
+mod schema;
 mod strict;
 
 pub use convert::{Convert, DecodeError};
 pub use document::{decode, decode_strict, encode, parse_id};
 pub use frames::{FrameDecoder, decode_frame, encode_frames};
 pub use parts::Reassembler;
+pub use schema::RequestType;
 
 pub use generated::api::v1 as api;
 pub use generated::internal::v1 as internal;

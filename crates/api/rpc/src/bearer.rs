@@ -1,4 +1,4 @@
-//! Client channels that can send a user's bearer token with every call.
+//! Client channels that send the client's versions, and a user's bearer token, with every call.
 
 use gantry_pki::AccessSecret;
 use gantry_proto::api;
@@ -8,6 +8,8 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use crate::status::from_error;
+use crate::version::{VERSIONS_HEADER, supported_versions};
 use crate::{REPLY_BYTES_MAX, WithLimits};
 
 /// A channel that sends its bearer token, if it has one.
@@ -36,6 +38,9 @@ impl Bearer {
 
 impl Interceptor for Bearer {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        let versions = supported_versions().map_err(|problem| from_error(&problem))?;
+        let versions: MetadataValue<Ascii> = versions.to_string().parse().expect("a range is printable ASCII");
+        request.metadata_mut().insert(VERSIONS_HEADER, versions);
         if let Some(value) = &self.0 {
             request.metadata_mut().insert("authorization", value.clone());
         }

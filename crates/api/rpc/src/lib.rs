@@ -10,6 +10,7 @@
 mod agent_runtime;
 mod bearer;
 mod caller;
+mod compatibility;
 mod connect;
 mod credentials;
 mod enroll;
@@ -29,6 +30,7 @@ mod version;
 pub use agent_runtime::AgentRuntime;
 pub use bearer::{Bearer, BearerChannel};
 pub use caller::{Caller, require};
+pub use compatibility::check_compatibility;
 pub use connect::{Channels, ConnectFailure, Remote};
 pub use credentials::{Credentials, CredentialsError};
 pub use enroll::{Enrolled, enroll, enroll_channel};

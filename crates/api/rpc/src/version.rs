@@ -6,6 +6,9 @@ use gantry_model::{ApiError, ErrorCode};
 /// Makes a server, an agent or a client behave as a binary whose newest cluster version is the given one.
 const EMULATED_VERSION: &str = "GANTRY_EMULATED_VERSION";
 
+/// The request header in which a client states its versions, such as `1-2`.
+pub(crate) const VERSIONS_HEADER: &str = "gantry-versions";
+
 /// Returns the versions of this binary, or those that `GANTRY_EMULATED_VERSION` selects.
 ///
 /// # Errors

@@ -9,6 +9,7 @@ use gantry_env::System;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ClusterConfig, IngressNodes, Role};
 use gantry_model::spec::{Rebalance, Strategy};
+use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, DurationMs, Encryption, ErrorCode};
 use gantry_pki::Token;
 use gantry_proto::Convert;
@@ -34,7 +35,7 @@ pub enum Command {
     Init(InitArgs),
     /// Obtain a client identity using a user's or an admin's join token
     Join(JoinArgs),
-    /// Show the servers, the leader and object counts
+    /// Show the servers, the leader, versions and object counts
     Status,
     /// Update cluster settings and print the result
     Update(UpdateArgs),
@@ -121,6 +122,9 @@ pub struct UpdateArgs {
     /// Nodes that run the HTTP ingress and receive its TLS keys: all, or labeled (gantry.ingress=true)
     #[arg(long, value_name = "NODES")]
     ingress_nodes: Option<IngressNodes>,
+    /// Raise the cluster version once all servers are upgraded; this enables its features and ends the option to downgrade
+    #[arg(long, value_name = "VERSION")]
+    cluster_version: Option<u32>,
 }
 
 // Arguments of `gantry cluster join`.
@@ -157,7 +161,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     let change = |action, server: &str| ChangeServerRequest {
         action: action as i32,
         server: server.to_string(),
-        address: String::new(),
+        ..ChangeServerRequest::default()
     };
     match command {
         Command::Init(args) => initialize(global, args),
@@ -348,6 +352,7 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let request = UpdateClusterRequest {
         placement: args.placement.as_ref().map(Convert::to_proto),
         rebalance: args.rebalance.as_ref().map(Convert::to_proto),
+        version: args.cluster_version,
         image_copies: args.image_copies,
         ingress_nodes: args.ingress_nodes.as_ref().map(Convert::to_proto),
     };
@@ -358,7 +363,7 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         })
         .await?;
     let config = ClusterConfig::from_proto(reply).map_err(ApiError::from)?;
-    let lines = config.changeable().map(|(name, value)| format!("{name:<14}{value}\n"));
+    let lines = config.changeable().map(|(name, value)| format!("{name:<17}{value}\n"));
     output::object(global.output, "cluster", &json!(config), || lines.concat())?;
     Ok(())
 }
@@ -379,7 +384,7 @@ fn show(global: &Global, reply: &ClusterStatusReply) -> Outcome {
     let servers: Vec<_> = reply.servers.iter().map(server_json).collect();
     let json = json!({
         "name": reply.name, "leader": reply.leader, "term": reply.term, "applied": reply.applied,
-        "servers": servers,
+        "servers": servers, "version": reply.version, "available_version": reply.available_version,
         "nodes_ready": reply.nodes_ready, "nodes_down": reply.nodes_down, "services": reply.services,
         "replicas_running": reply.replicas_running, "replicas_desired": reply.replicas_desired,
     });
@@ -391,7 +396,12 @@ fn server_json(server: &ServerStatus) -> serde_json::Value {
     json!({
         "id": server.id, "address": server.address, "voter": server.voter, "leader": server.leader,
         "matched": server.matched, "reachable": server.reachable,
+        "release": server.release, "cluster_versions": cluster_versions(server),
     })
+}
+
+fn cluster_versions(server: &ServerStatus) -> Option<VersionRange> {
+    VersionRange::from_proto(server.cluster_versions?).ok()
 }
 
 fn format_status(reply: &ClusterStatusReply) -> String {
@@ -405,6 +415,7 @@ fn format_status(reply: &ClusterStatusReply) -> String {
         Column::new("ROLE"),
         Column::new("STATUS"),
         Column::new("LOG"),
+        Column::new("VERSION"),
     ]);
     for server in &reply.servers {
         let role = match (server.leader, server.voter) {
@@ -429,13 +440,21 @@ fn format_status(reply: &ClusterStatusReply) -> String {
             role.into(),
             status.into(),
             log,
+            cluster_versions(server)
+                .map(|versions| output::version(&server.release, versions))
+                .unwrap_or_default(),
         ];
         table.push(server.id.as_str(), cells, serde_json::Value::Null);
     }
+    let raise = reply
+        .available_version
+        .map(|next| format!(", can be raised with `gantry cluster update --cluster-version {next}`"));
     format!(
-        "Cluster {}: {leader}, revision {}\nNodes      {} ready, {} down\nServices   {}\nReplicas   {} of {} ready\n\n{}",
+        "Cluster {}: {leader}, revision {}\nVersion    {}{}\nNodes      {} ready, {} down\nServices   {}\nReplicas   {} of {} ready\n\n{}",
         reply.name,
         reply.applied,
+        reply.version,
+        raise.unwrap_or_default(),
         reply.nodes_ready,
         reply.nodes_down,
         reply.services,
@@ -451,13 +470,15 @@ mod tests {
 
     #[test]
     fn status_is_formatted_as_summary_and_table() {
-        let server = |id: &str, leader, voter, reachable, matched| ServerStatus {
+        let server = |id: &str, leader, voter, reachable: bool, matched| ServerStatus {
             id: id.to_string(),
             address: format!("{id}:7600"),
             voter,
             leader,
             matched,
             reachable,
+            release: "0.1.0".to_string(),
+            cluster_versions: reachable.then_some(gantry_proto::api::VersionRange { min: 1, max: 2 }),
         };
         let reply = ClusterStatusReply {
             name: "prod".to_string(),
@@ -470,16 +491,19 @@ mod tests {
             services: 4,
             replicas_running: 7,
             replicas_desired: 9,
+            version: 1,
+            available_version: Some(2),
         };
         let expected = "\
 Cluster prod: leader aa, term 3, revision 12
+Version    1, can be raised with `gantry cluster update --cluster-version 2`
 Nodes      2 ready, 1 down
 Services   4
 Replicas   7 of 9 ready
 
-SERVER   ADDRESS   ROLE      STATUS        LOG
-aa       aa:7600   leader    reachable     12
-bb       bb:7600   learner   unreachable   -
+SERVER   ADDRESS   ROLE      STATUS        LOG   VERSION
+aa       aa:7600   leader    reachable     12    0.1.0 (1-2)
+bb       bb:7600   learner   unreachable   -     -
 ";
         assert_eq!(format_status(&reply), expected);
     }

@@ -101,6 +101,12 @@ pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
     let loaded = load(&sources, &options, &DiskFiles);
     eprint!("{}", render(&loaded.diagnostics, &loaded.sources, style::on_stderr()));
     if let Some(application) = loaded.application {
+        let versions = gantry_rpc::supported_versions()?;
+        for (name, spec) in &application.services {
+            for feature in spec.features() {
+                versions.check_feature(format!("service {name}"), feature)?;
+            }
+        }
         let images = loaded.images;
         let project = Project {
             directory: options.base_dir,

@@ -152,10 +152,10 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
         Column::new("ADDRESS"),
         Column::new("CPU"),
         Column::new("MEMORY"),
+        Column::new("VERSION"),
         Column::wide("SUBNET"),
         Column::wide("PLATFORM"),
         Column::wide("KERNEL"),
-        Column::wide("VERSION"),
         Column::wide("LABELS"),
         Column::wide("JOINED"),
     ]);
@@ -178,10 +178,10 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
             node.address.clone(),
             node.facts.cpu.to_string(),
             node.facts.memory.to_string(),
+            output::version(&node.facts.version, node.facts.cluster_versions),
             node.subnet.to_string(),
             format!("{}/{}", node.facts.os, node.facts.arch),
             node.facts.kernel.clone(),
-            node.facts.version.clone(),
             labels.join(","),
             age::ago(now, node.joined_at),
         ];
@@ -249,7 +249,7 @@ async fn change_servers(client: &Client, args: &NodeArgs, action: Action) -> Out
         let request = ChangeServerRequest {
             action: action as i32,
             server,
-            address: String::new(),
+            ..ChangeServerRequest::default()
         };
         client
             .call(Idempotency::NonIdempotent, |mut cluster| {
@@ -327,6 +327,7 @@ mod tests {
             facts: NodeFacts {
                 os: "linux".to_string(),
                 arch: "amd64".to_string(),
+                version: "0.1.0".to_string(),
                 cpu: MilliCpu(2500),
                 memory: ByteSize::mib(1536),
                 ..NodeFacts::default()
@@ -336,8 +337,8 @@ mod tests {
         };
         let text = table(vec![node], Timestamp(300_000)).render(false);
         let expected = "\
-ID              NAME    STATUS     AVAILABILITY   ADDRESS         CPU   MEMORY
-0000000000007   alpha   ready 5m   drain          10.0.0.7:7601   2.5   1.5 GiB
+ID              NAME    STATUS     AVAILABILITY   ADDRESS         CPU   MEMORY    VERSION
+0000000000007   alpha   ready 5m   drain          10.0.0.7:7601   2.5   1.5 GiB   0.1.0 (1-2)
 ";
         assert_eq!(text, expected);
     }

@@ -10,6 +10,7 @@ mod yaml;
 use std::io::{self, Write};
 
 use clap::ValueEnum;
+use gantry_model::version::VersionRange;
 use serde_json::Value;
 
 pub use table::{Column, Table};
@@ -33,6 +34,11 @@ pub enum Format {
     /// The template given with `--format`
     #[value(skip)]
     Template(template::FormatTemplate),
+}
+
+/// Formats the release of a server or an agent with the cluster versions that it supports: `0.1.0 (1-2)`.
+pub fn version(release: &str, versions: VersionRange) -> String {
+    format!("{release} ({versions})")
 }
 
 /// Writes text to stdout.

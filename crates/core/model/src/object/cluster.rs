@@ -96,12 +96,13 @@ pub struct ClusterConfig {
 impl ClusterConfig {
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 4] {
+    pub fn changeable(&self) -> [(&'static str, String); 5] {
         [
             ("placement", self.placement.to_string()),
             ("rebalance", self.rebalance.to_string()),
             ("image-copies", self.image_copies.to_string()),
             ("ingress-nodes", self.ingress_nodes.to_string()),
+            ("cluster-version", self.version.to_string()),
         ]
     }
 }

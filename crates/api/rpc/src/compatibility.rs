@@ -1,0 +1,166 @@
+//! Rejects the requests that this binary would misread: those of a client outside its range of versions, and those with unknown fields.
+//!
+//! **Invariant:** a handler never receives the last byte of a message that has an unknown field.
+//! Out of scope: Raft and sessions, whose sender knows the receiver's versions, and enrollment, which an anonymous caller may use.
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use gantry_model::version::VersionRange;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::RequestType;
+use hyper::body::Frame;
+use tonic::service::Routes;
+
+use crate::REQUEST_BYTES_MAX;
+use crate::status::from_error;
+use crate::version::VERSIONS_HEADER;
+
+/// A gRPC message starts with a compression flag and a four-byte length.
+const HEADER_BYTES: usize = 5;
+
+/// Returns the routes of a server or an agent with these versions, behind the checks.
+#[must_use]
+pub fn check_compatibility(routes: Routes, versions: VersionRange) -> Routes {
+    Routes::from(routes.into_axum_router().layer(from_fn_with_state(versions, intercept)))
+}
+
+fn is_checked(path: &str) -> bool {
+    let is_public = path.starts_with("/gantry.api.v1.") && !path.starts_with("/gantry.api.v1.Enrollment/");
+    is_public || path.starts_with("/gantry.internal.v1.NodeAgent/")
+}
+
+async fn intercept(State(versions): State<VersionRange>, request: Request, next: Next) -> Response {
+    if let Err(problem) = check_client(versions, &request) {
+        return from_error(&problem).into_http();
+    }
+    let path = request.uri().path();
+    let Some(request_type) = is_checked(path).then(|| RequestType::of(path)).flatten() else {
+        return next.run(request).await;
+    };
+    let rejection = Arc::new(OnceLock::new());
+    let request = request.map(|body| {
+        Body::new(CheckedBody {
+            body,
+            messages: Messages::new(request_type),
+            rejection: rejection.clone(),
+        })
+    });
+    let response = next.run(request).await;
+    // A handler that relays the body reports its failure as a broken connection.
+    match rejection.get() {
+        Some(problem) => from_error(problem).into_http(),
+        None => response,
+    }
+}
+
+/// A client that does not state its versions is limited only by the fields that it uses.
+fn check_client(versions: VersionRange, request: &Request) -> Result<(), ApiError> {
+    let Some(value) = request.headers().get(VERSIONS_HEADER) else {
+        return Ok(());
+    };
+    versions.check_peer("this client", value.to_str().unwrap_or_default().parse()?)
+}
+
+/// Splits a request body into messages and checks them.
+struct Messages {
+    request_type: RequestType,
+    /// The start of an incomplete message.
+    pending: Vec<u8>,
+    /// Set after a compressed or oversized message, at which the decoder fails the call.
+    is_abandoned: bool,
+}
+
+impl Messages {
+    const fn new(request_type: RequestType) -> Self {
+        Self {
+            request_type,
+            pending: Vec::new(),
+            is_abandoned: false,
+        }
+    }
+
+    /// Checks the messages that `data` completes.
+    fn push(&mut self, data: &[u8]) -> Result<(), ApiError> {
+        if self.is_abandoned {
+            return Ok(());
+        }
+        self.pending.extend_from_slice(data);
+        let mut start = 0;
+        while let Some((&[is_compressed, length @ ..], rest)) =
+            self.pending[start..].split_first_chunk::<HEADER_BYTES>()
+        {
+            let length = u32::from_be_bytes(length) as usize;
+            self.is_abandoned = is_compressed != 0 || length > REQUEST_BYTES_MAX;
+            let Some(message) = rest.get(..length).filter(|_| !self.is_abandoned) else {
+                break;
+            };
+            self.request_type.check(message).map_err(|error| {
+                let object = if error.path.is_empty() {
+                    "request"
+                } else {
+                    error.path.as_str()
+                };
+                ApiError::new(ErrorCode::Invalid, object, error.reason)
+                    .hint("the request uses a newer API than this server or agent: upgrade it, or leave the field out")
+            })?;
+            start += HEADER_BYTES + length;
+        }
+        self.pending.drain(..start);
+        Ok(())
+    }
+}
+
+struct CheckedBody {
+    body: Body,
+    messages: Messages,
+    rejection: Arc<OnceLock<ApiError>>,
+}
+
+impl hyper::body::Body for CheckedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let this = self.get_mut();
+        if this.rejection.get().is_some() {
+            return Poll::Ready(None);
+        }
+        let frame = ready!(hyper::body::Body::poll_frame(Pin::new(&mut this.body), context));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+            && let Err(problem) = this.messages.push(data)
+        {
+            let status = from_error(this.rejection.get_or_init(|| problem));
+            return Poll::Ready(Some(Err(axum::Error::new(status))));
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        hyper::body::Body::is_end_stream(&self.body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_field_is_found_in_any_message_however_the_body_is_split() {
+        // An empty message, and one with the varint field 2047.
+        const SENT: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 0xf8, 0x7f, 1];
+        for size in 1..=SENT.len() {
+            let mut messages = Messages::new(RequestType::of("/gantry.api.v1.Resources/Get").unwrap());
+            let mut results: Vec<_> = SENT.chunks(size).map(|chunk| messages.push(chunk)).collect();
+            let last = results.pop().unwrap().unwrap_err();
+            assert_eq!(last.reason, "unknown field number 2047");
+            assert!(results.iter().all(Result::is_ok));
+        }
+    }
+}

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gantry_auth::Principal;
+use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_model::audit::AuditRecord;
-use gantry_state::{Op, Transaction};
+use gantry_state::{Op, State, Transaction};
 
 tokio::task_local! {
     static CURRENT: Arc<Call>;
@@ -40,6 +40,13 @@ impl Call {
     #[must_use]
     pub fn current() -> Option<Arc<Self>> {
         CURRENT.try_with(Arc::clone).ok()
+    }
+
+    /// Returns whether the caller may change the image tags that all namespaces share.
+    #[must_use]
+    pub fn may_move_tags(&self, state: &State) -> bool {
+        let update = Attributes::new(verb::UPDATE, resource::IMAGES, Scope::Cluster);
+        self.principal.is_in(GROUP_MASTERS) || Authorizer::new(state.rbac()).allows(&self.principal, &update)
     }
 
     /// Adds the audit record to the call's first write, so that both are committed atomically.

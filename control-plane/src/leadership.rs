@@ -13,7 +13,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::registry::replicate_images;
-use crate::term::{Standby, collect_garbage, fan_out_changes, lead, renew_certificates, rotate_tunnel_keys};
+use crate::term::{
+    Standby, collect_garbage, fan_out_changes, lead, pull_images, renew_certificates, rotate_tunnel_keys,
+};
 use crate::term_state::TermHandle;
 
 /// Maximum time that sessions survive without a quorum. Another leader has usually been elected by then.
@@ -141,6 +143,7 @@ fn start_term(context: &Arc<Context>, term: u64, standby: Standby) -> LeaderTerm
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
     let controller = tokio::spawn(lead(context.clone(), handle.clone(), reports, standby));
+    tokio::spawn(pull_images(context.clone(), handle.clone()));
     tokio::spawn(renew_certificates(context.clone(), handle.clone()));
     tokio::spawn(collect_garbage(context.clone(), handle.clone()));
     tokio::spawn(rotate_tunnel_keys(context.clone(), handle.clone()));

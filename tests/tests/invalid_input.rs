@@ -124,11 +124,11 @@ fn oversized_manifest_is_rejected_quickly() {
 }
 
 #[test]
-fn unknown_image_rejects_the_whole_manifest() {
+fn image_that_must_not_be_pulled_rejects_the_whole_manifest() {
     let cluster = &start();
     let path = cluster.manifest(
         "image.yaml",
-        "name: bad\nservices:\n  good: {image: 'busybox:v1'}\n  web: {image: 'no-such-image:v7'}\n",
+        "name: bad\nservices:\n  good: {image: 'busybox:v1'}\n  web: {image: 'no-such-image:v7', pull_policy: never}\n",
     );
     let error = cluster.gantry(&["apply", "-f", &path]).fails_with(FAILED);
     assert!(error.contains("no-such-image:v7"), "{error}");

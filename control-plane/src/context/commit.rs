@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use gantry_leader::admission::{Decision, policy};
+use gantry_leader::admission::{Decision, policy, pulls};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State};
 
@@ -37,6 +37,9 @@ impl Context {
         let has_host_access = call.as_ref().is_some_and(|call| call.has_host_access);
         let admit = |state: &State| -> Result<Decision, ApiError> {
             let mut decision = decide(state)?;
+            pulls::keep_tags(state, &mut decision, || {
+                call.as_ref().is_some_and(|call| call.may_move_tags(state))
+            });
             policy::check_write(state, &mut decision.transaction, has_host_access)?;
             if let Some(call) = &call {
                 call.attach_record(&mut decision.transaction);
@@ -63,6 +66,9 @@ impl Context {
         }
         let state = self.raft.linearizable().await?;
         let mut decision = decide(&state)?;
+        pulls::keep_tags(&state, &mut decision, || {
+            Call::current().is_some_and(|call| call.may_move_tags(&state))
+        });
         let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
         policy::check_write(&state, &mut decision.transaction, has_host_access)?;
         decision.transaction.ops.clear();

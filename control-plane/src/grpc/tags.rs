@@ -1,12 +1,12 @@
 //! Cluster tags, which determine the image that a reference such as `web:v1` resolves to in the next `apply`.
 //!
 //! **Invariant:** a tag changes only in a call from an authenticated user (`SetTags`, an import, a removal, a registry
-//! push or delete), and every change records an event. Agent calls and reports never change a tag.
+//! push or delete) or in a pull that an apply requested, and every change records an event. Agent calls and reports never change a tag.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Scope, resource, verb};
+use gantry_auth::GROUP_MASTERS;
 use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{point_tag, set_removal_mark};
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
@@ -77,8 +77,7 @@ async fn verified(context: &Context, request: &SetTagsRequest) -> Result<Vec<Nam
         return Ok(request.tags.clone());
     }
     let state = context.raft.linearizable().await?;
-    let update = Attributes::new(verb::UPDATE, resource::IMAGES, Scope::Cluster);
-    if call.is_some_and(|call| Authorizer::new(state.rbac()).allows(&call.principal, &update)) {
+    if call.is_some_and(|call| call.may_move_tags(&state)) {
         return Ok(request.tags.clone());
     }
     check_capacity(&state, &request.tags)?;

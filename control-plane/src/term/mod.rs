@@ -1,4 +1,4 @@
-//! The leader's tasks for one term: the controller, the fan-out of changes, certificate renewal and key rotation. The
+//! The leader's tasks for one term: the controller, the fan-out of changes, image pulls, certificate renewal and key rotation. The
 //! state that they share with the sessions is in `term_state`.
 
 mod announcement;
@@ -6,6 +6,7 @@ mod certificates;
 mod collector;
 mod controller;
 mod fanout;
+mod pulls;
 mod standby;
 mod tunnels;
 
@@ -13,5 +14,6 @@ pub use certificates::renew_certificates;
 pub use collector::collect_garbage;
 pub use controller::lead;
 pub use fanout::fan_out_changes;
+pub use pulls::pull_images;
 pub use standby::Standby;
 pub use tunnels::rotate_tunnel_keys;

@@ -59,12 +59,18 @@ pub struct DeleteArgs {
     wait: WaitArgs,
 }
 
+/// An application with the work that precedes its apply.
+pub(super) struct Prepared {
+    pub client: Client,
+    pub application: Application,
+    pub steps: Vec<Step>,
+    pub binds: Binds,
+    /// A note for each registry login that the application has as a secret.
+    pub logins: Vec<String>,
+}
+
 /// Reads a manifest and plans the work needed for its images and bind mounts.
-pub(super) async fn prepare(
-    global: &Global,
-    files: &ManifestArgs,
-    mut image_args: ImageArgs,
-) -> Result<(Client, Application, Vec<Step>, Binds), Failure> {
+pub(super) async fn prepare(global: &Global, files: &ManifestArgs, image_args: ImageArgs) -> Result<Prepared, Failure> {
     let Manifest {
         mut application,
         mut images,
@@ -74,20 +80,34 @@ pub(super) async fn prepare(
     ensure_images::localize_references(&client, &mut application).await?;
     let known = ensure_images::cluster_images(&client).await?;
     if !client.is_allowed(verb::UPDATE, resource::IMAGES).await? {
-        for warning in ensure_images::confine_to_namespace(&mut application, &mut images, &known, &mut image_args) {
-            output::note(&warning);
-        }
+        ensure_images::confine_to_namespace(&mut application, &mut images, &known, image_args);
     }
-    let steps = ensure_images::plan(&application, &images, &known, image_args)?;
+    let steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
+    let logins = ensure_images::add_credentials(&mut application, &known).await;
     let binds = binds::resolve(global, &client, &mut application, &project).await?;
-    Ok((client, application, steps, binds))
+    Ok(Prepared {
+        client,
+        application,
+        steps,
+        binds,
+        logins,
+    })
 }
 
 /// Applies the manifest.
 pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
-    let (client, mut application, steps, binds) = prepare(global, &args.manifest, args.images).await?;
-    ensure_images::run(global, &client, &mut application, steps).await?;
+    let Prepared {
+        client,
+        application,
+        steps,
+        binds,
+        logins,
+    } = prepare(global, &args.manifest, args.images).await?;
+    ensure_images::run(global, &client, steps).await?;
     binds.upload(&client).await?;
+    for login in &logins {
+        output::note(login);
+    }
     let reply = client.apply(&application, args.prune).await?;
     let namespace = application.namespace.to_string();
     let json = json!({ "namespace": namespace, "revision": reply.revision, "changes": changes_json(&reply.changes) });

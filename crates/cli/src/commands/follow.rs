@@ -1,31 +1,25 @@
-//! `--wait`: watches services until they converge, with live progress.
+//! `--wait`: watches the status of services until they converge, with live progress.
+//!
+//! Out of scope: deciding whether a service has converged or failed, which the leader does.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use gantry_client::{Client, parse, stream_problem};
+use gantry_client::{Client, Query, Update};
 use gantry_env::{Env, System};
-use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot};
-use gantry_model::spec::{DependencyCondition, RestartCondition};
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_proto::api::{ExplainReply, ExplainRequest, WatchDocumentsRequest, WatchReply};
-use gantry_proto::kind;
+use gantry_model::object::{ConditionReason, Service, ServiceCondition, ServiceStatus};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId};
+use gantry_proto::api::{ExplainReply, ExplainRequest};
 use gantry_rpc::Idempotency;
-use tonic::Streaming;
 
-use super::ps::short_name;
-use super::rollout_status::{NodeNames, RolloutStatus, State, assess, crash_loop, overdue};
 use crate::failure::{Failure, Outcome, render};
 use crate::output::screen::Screen;
 use crate::output::{self, style};
 use crate::terminal;
 
-/// Delay before reopening a broken watch.
-const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-
-/// Interval at which deadlines are checked while nothing changes.
-const DEADLINE_POLL: DurationMs = DurationMs::secs(1);
+/// Interval at which inherited failures are checked while nothing changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 // Arguments of commands that can wait.
 #[derive(Debug, Clone, Args)]
@@ -76,22 +70,33 @@ struct Follower {
     goal: Goal,
     namespace: String,
     names: Vec<String>,
-    /// The revision each service had when the waiting began.
+    /// The followed services.
+    services: BTreeMap<Name, Followed>,
+    /// The newest revision seen of each service. A rollback to another one is a failure.
     expected: BTreeMap<ServiceId, u32>,
-    services: BTreeMap<ServiceId, Service>,
-    replicas: BTreeMap<ReplicaId, Replica>,
-    /// Nodes that are down: their replicas neither serve nor report that they have stopped.
-    down: BTreeSet<NodeId>,
-    /// Nodes that are paused or under disk pressure: rollouts skip their global replicas.
-    paused: BTreeSet<NodeId>,
-    node_names: NodeNames,
-    /// When the wait began.
-    started_at: Timestamp,
-    /// When a followed service was last seen starting. Others may crash until it is up, so their crash loops count from here.
-    last_starting: Timestamp,
-    /// The end of the monitor period, during which all services must stay converged.
-    monitor_until: Option<Timestamp>,
+    /// The monotonic time at which the wait began.
+    started_at: DurationMs,
+    /// The missed deadlines and crash loops of the first state; `None` until that has arrived.
+    inherited: Option<BTreeMap<ServiceId, ServiceCondition>>,
     progress: Progress,
+}
+
+struct Followed {
+    service: Service,
+    /// Absent until the leader has seen the latest write of the service.
+    status: Option<ServiceStatus>,
+}
+
+impl Followed {
+    fn is_converged(&self) -> bool {
+        self.status.as_ref().is_some_and(ServiceStatus::is_converged)
+    }
+
+    fn summary(&self) -> &str {
+        self.status
+            .as_ref()
+            .map_or("no status yet", |status| status.summary.as_str())
+    }
 }
 
 impl Follower {
@@ -100,213 +105,45 @@ impl Follower {
             goal,
             namespace: namespace.to_string(),
             names: names.to_vec(),
-            expected: BTreeMap::new(),
             services: BTreeMap::new(),
-            replicas: BTreeMap::new(),
-            down: BTreeSet::new(),
-            paused: BTreeSet::new(),
-            node_names: NodeNames::new(),
-            started_at: System.now(),
-            last_starting: System.now(),
-            monitor_until: None,
+            expected: BTreeMap::new(),
+            started_at: System.monotonic(),
+            inherited: None,
             progress: Progress::new(),
         }
     }
 
     async fn run(&mut self, client: &Client) -> Outcome {
-        let (documents, mut revision) = client.documents(kind::SERVICE, &self.namespace, "").await?;
-        for document in &documents {
-            let service: Service = parse(document, kind::SERVICE)?.object;
-            self.expected.insert(service.id, service.revision);
-        }
+        let mut watch = client.watch::<(Service, Option<ServiceStatus>)>(&Query::namespace(&self.namespace));
+        let mut is_synced = false;
         loop {
-            match self.watch(client, &mut revision).await {
-                Err(Failure::Problem(problem)) if problem.code == ErrorCode::Unavailable => {
-                    tokio::time::sleep(RECONNECT_DELAY).await;
-                }
-                outcome => return outcome,
+            match tokio::time::timeout(POLL_INTERVAL, watch.next()).await {
+                // Servers may be unavailable for as long as `--timeout` allows.
+                Ok(Err(problem)) if problem.code == ErrorCode::Unavailable => tokio::time::sleep(POLL_INTERVAL).await,
+                Ok(update) => is_synced = self.apply(update?),
+                Err(_) => {}
             }
-        }
-    }
-
-    /// Runs one watch until the goal is reached or the stream breaks. The server may lag behind the one that accepted
-    /// the change, so a snapshot older than `revision` is ignored.
-    async fn watch(&mut self, client: &Client, revision: &mut u64) -> Outcome {
-        let mut stream = self.open(client).await?;
-        self.services.clear();
-        self.replicas.clear();
-        self.down.clear();
-        self.paused.clear();
-        self.monitor_until = None;
-        let mut synced = false;
-        loop {
-            let timeout = self
-                .monitor_until
-                .map_or(DEADLINE_POLL, |until| until.since(System.now()));
-            let Ok(next) = tokio::time::timeout(timeout.to_std(), stream.message()).await else {
-                if self.monitor_until.is_some() {
-                    return Ok(());
-                }
-                if synced && let Some(outcome) = self.evaluate()? {
-                    return outcome;
-                }
-                continue;
-            };
-            let Some(reply) = next.map_err(|status| stream_problem(&status))? else {
-                break;
-            };
-            if reply.synced {
-                if synced || reply.revision < *revision {
-                    // The server restarted the watch or is lagging, so reopen it.
-                    break;
-                }
-                synced = true;
-            } else {
-                self.apply(&reply)?;
-            }
-            if !synced {
-                continue;
-            }
-            *revision = reply.revision.max(*revision);
-            if let Some(outcome) = self.evaluate()? {
+            if is_synced && let Some(outcome) = self.evaluate() {
                 return outcome;
             }
         }
-        Err(ApiError::new(ErrorCode::Unavailable, "watch", "stream closed").into())
     }
 
-    async fn open(&self, client: &Client) -> Result<Streaming<WatchReply>, ApiError> {
-        let request = WatchDocumentsRequest {
-            kinds: [kind::SERVICE, kind::REPLICA, kind::NODE].map(String::from).into(),
-            namespace: self.namespace.clone(),
-            only_changes: false,
-        };
-        client
-            .call(Idempotency::Idempotent, |mut cluster| {
-                let request = request.clone();
-                async move { cluster.watch(request).await }
-            })
-            .await
-    }
-
-    fn apply(&mut self, reply: &WatchReply) -> Result<(), ApiError> {
-        let Some(document) = &reply.document else {
-            return Ok(());
-        };
-        if document.kind == kind::SERVICE {
-            let service: Service = parse(document, kind::SERVICE)?.object;
-            if reply.deleted {
-                self.services.remove(&service.id);
-            } else {
-                self.services.insert(service.id, service);
+    /// Returns whether the services now form a consistent state.
+    fn apply(&mut self, update: Update<(Service, Option<ServiceStatus>)>) -> bool {
+        match update {
+            Update::Synced => return true,
+            Update::Reset => self.services.clear(),
+            Update::Deleted((service, _)) => drop(self.services.remove(&service.name)),
+            Update::Applied((service, status)) if self.is_followed(&service) => {
+                let expected = self.expected.entry(service.id).or_default();
+                *expected = service.revision.max(*expected);
+                let status = status.filter(|status| status.observed_generation == service.generation());
+                self.services.insert(service.name.clone(), Followed { service, status });
             }
-        } else if document.kind == kind::NODE {
-            let node: Node = parse(document, kind::NODE)?.object;
-            if node.status == NodeStatus::Down {
-                self.down.insert(node.id);
-            } else {
-                self.down.remove(&node.id);
-            }
-            if node.availability == Availability::Pause || node.has_disk_pressure() {
-                self.paused.insert(node.id);
-            } else {
-                self.paused.remove(&node.id);
-            }
-            self.node_names.insert(node.id, node.name);
-        } else {
-            let replica: Replica = parse(document, kind::REPLICA)?.object;
-            if reply.deleted {
-                self.replicas.remove(&replica.id);
-            } else {
-                self.replicas.insert(replica.id, replica);
-            }
+            Update::Applied(_) => {}
         }
-        Ok(())
-    }
-
-    fn statuses(&self) -> Vec<(&Service, RolloutStatus)> {
-        let mut followed: Vec<&Service> = self
-            .services
-            .values()
-            .filter(|service| self.is_followed(service))
-            .collect();
-        followed.sort_by(|left, right| left.name.cmp(&right.name));
-        followed
-            .into_iter()
-            .map(|service| (service, self.status(service)))
-            .collect()
-    }
-
-    fn status(&self, service: &Service) -> RolloutStatus {
-        let is_lost =
-            |replica: &Replica| replica.holds_resources() && replica.node.is_some_and(|node| self.down.contains(&node));
-        let own = self
-            .replicas
-            .values()
-            .filter(|replica| replica.service == service.id && !is_lost(replica));
-        let is_skipped = |replica: &&Replica| {
-            let is_paused = matches!(replica.slot, Slot::Node(node) if self.paused.contains(&node));
-            is_paused && replica.is_active() && replica.revision != service.revision
-        };
-        let (skipped, own): (Vec<&Replica>, Vec<&Replica>) = own.partition(is_skipped);
-        let expected = self.expected.get(&service.id).copied().unwrap_or(service.revision);
-        let now = System.now();
-        let mut status = assess(service, own.iter().copied(), expected, now, &self.node_names);
-        for replica in skipped {
-            let (name, revision) = (short_name(replica, &self.node_names), replica.revision);
-            let note = format!("; {name} stays at revision {revision} while its node accepts no new replicas");
-            status.text.push_str(&note);
-        }
-        status.state = match status.state {
-            State::Converged | State::Progressing if service.deleting && service.spec.job.ttl.is_none() => {
-                State::Failed("is being deleted".to_string())
-            }
-            State::Converged if self.is_still_migrating(service, &own) => State::Progressing,
-            State::Progressing => overdue(service, &own, self.started_at, now, &self.node_names)
-                .or_else(|| {
-                    crash_loop(
-                        service,
-                        &own,
-                        self.last_starting,
-                        self.followed_count(),
-                        &self.node_names,
-                    )
-                })
-                .map_or(State::Progressing, State::Failed),
-            state @ (State::Converged | State::Failed(_)) => state,
-        };
-        status
-    }
-
-    /// Whether a followed service that has not converged has a replica that is placed and has never exited.
-    fn is_any_starting(&self, statuses: &[(&Service, RolloutStatus)]) -> bool {
-        let progressing = statuses.iter().filter(|(_, status)| status.state == State::Progressing);
-        let progressing: BTreeMap<ServiceId, &Service> =
-            progressing.map(|(service, _)| (service.id, *service)).collect();
-        self.replicas.values().any(|replica| {
-            let is_fresh = replica.is_active() && replica.node.is_some() && replica.observed.last_exit.is_none();
-            let is_unfinished = |service: &&Service| {
-                let must_complete = service.spec.mode.is_job() || self.is_still_migrating(service, &[replica]);
-                replica.revision == service.revision && (must_complete || !replica.is_ready())
-            };
-            is_fresh && progressing.get(&replica.service).is_some_and(is_unfinished)
-        })
-    }
-
-    /// Returns whether the service is running while another depends on its successful completion, so that having
-    /// started is not enough.
-    fn is_still_migrating(&self, service: &Service, replicas: &[&Replica]) -> bool {
-        let mut conditions = self
-            .services
-            .values()
-            .filter_map(|replica| replica.spec.depends_on.get(&service.name));
-        service.spec.restart.condition != RestartCondition::Any
-            && replicas.iter().any(|replica| replica.is_ready())
-            && conditions.any(|on| on.condition == DependencyCondition::CompletedSuccessfully)
-    }
-
-    fn followed_count(&self) -> usize {
-        self.services.values().filter(|one| self.is_followed(one)).count()
+        false
     }
 
     fn is_followed(&self, service: &Service) -> bool {
@@ -314,57 +151,57 @@ impl Follower {
     }
 
     /// Updates the progress display and returns the outcome once there is one.
-    fn evaluate(&mut self) -> Result<Option<Outcome>, Failure> {
-        let statuses = self.statuses();
-        let lines: Vec<String> = statuses
-            .iter()
-            .map(|(service, status)| format!("{}/{}: {}", service.namespace, service.name, status.text))
-            .collect();
-        let failed: Vec<ApiError> = statuses
-            .iter()
-            .filter_map(|(service, status)| match &status.state {
-                State::Failed(reason) => Some(failure(service, reason)),
-                State::Converged | State::Progressing => None,
-            })
-            .collect();
-        let reached = match self.goal {
-            Goal::Deleted => statuses.is_empty(),
-            Goal::Converged => statuses.iter().all(|(_, status)| status.state == State::Converged),
-        };
-        let periods = statuses.iter().map(|(_, status)| status.monitor_remaining);
-        let monitor_period = periods
-            .max()
-            .filter(|_| self.goal == Goal::Converged)
-            .unwrap_or_default();
-        if self.is_any_starting(&statuses) {
-            self.last_starting = System.now();
+    fn evaluate(&mut self) -> Option<Outcome> {
+        if self.inherited.is_none() {
+            let timed = self.services.values().filter_map(|one| {
+                let failure = one.status.as_ref()?.failure(one.service.revision)?;
+                let reasons = [ConditionReason::CrashLoop, ConditionReason::ProgressDeadlineExceeded];
+                reasons
+                    .contains(&failure.reason)
+                    .then(|| (one.service.id, failure.clone()))
+            });
+            self.inherited = Some(timed.collect());
         }
-        self.progress.show(&lines);
-        if reached {
-            if monitor_period == DurationMs::ZERO {
-                return Ok(Some(Ok(())));
-            }
-            if self.monitor_until.is_none() {
-                self.monitor_until = Some(System.now().after(monitor_period));
-            }
-            return Ok(None);
+        // A service without a current status keeps its last line.
+        if self.services.values().all(|one| one.status.is_some()) {
+            let line = |one: &Followed| format!("{}/{}: {}", self.namespace, one.service.name, one.summary());
+            let lines: Vec<String> = self.services.values().map(line).collect();
+            self.progress.show(&lines);
         }
-        self.monitor_until = None;
-        if self.goal == Goal::Converged && !failed.is_empty() {
-            for problem in &failed {
-                output::note(render(problem, style::on_stderr()).trim_end());
-            }
-            return Ok(Some(Err(Failure::REPORTED)));
+        if self.goal == Goal::Deleted {
+            return self.services.is_empty().then_some(Ok(()));
         }
-        Ok(None)
+        let problem = |one: &Followed| Some(failure(&one.service, self.failure_reason(one)?));
+        let failed: Vec<ApiError> = self.services.values().filter_map(problem).collect();
+        for problem in &failed {
+            output::note(render(problem, style::on_stderr()).trim_end());
+        }
+        if !failed.is_empty() {
+            return Some(Err(Failure::REPORTED));
+        }
+        self.services.values().all(Followed::is_converged).then_some(Ok(()))
+    }
+
+    fn failure_reason<'a>(&self, followed: &'a Followed) -> Option<&'a str> {
+        let service = &followed.service;
+        if service.deleting && service.spec.job.ttl.is_none() {
+            return Some("is being deleted");
+        }
+        let failure = followed.status.as_ref()?.failure(*self.expected.get(&service.id)?)?;
+        // This write may have fixed the cause in another service, so an older failure must recur or persist.
+        let inherited = self.inherited.as_ref().and_then(|all| all.get(&service.id));
+        let waited = System.monotonic().saturating_sub(self.started_at);
+        (inherited != Some(failure) || waited >= service.spec.update.progress_deadline)
+            .then_some(failure.message.as_str())
     }
 
     /// Explains each unfinished service after the timeout.
     async fn report_timeout(&self, client: &Client, timeout: DurationMs) -> Outcome {
-        for (service, status) in self.statuses() {
-            if status.state == State::Converged && self.goal == Goal::Converged {
+        for followed in self.services.values() {
+            if followed.is_converged() && self.goal == Goal::Converged {
                 continue;
             }
+            let service = &followed.service;
             let request = ExplainRequest {
                 namespace: service.namespace.to_string(),
                 object: service.name.to_string(),
@@ -377,7 +214,13 @@ impl Follower {
                 })
                 .await
                 .unwrap_or_default();
-            let reason = timeout_reason(self.goal, timeout, service.name.as_str(), &status.text, &explained);
+            let reason = timeout_reason(
+                self.goal,
+                timeout,
+                service.name.as_str(),
+                followed.summary(),
+                &explained,
+            );
             let problem = ApiError::new(ErrorCode::Timeout, service.object(), reason).hint(explained.hint);
             output::note(render(&problem, style::on_stderr()).trim_end());
         }

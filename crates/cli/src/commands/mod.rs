@@ -33,7 +33,6 @@ pub mod ps;
 pub mod registry;
 pub mod role;
 mod rollout;
-mod rollout_status;
 pub mod server;
 pub mod service;
 pub mod system;

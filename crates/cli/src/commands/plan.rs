@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::apply::binds::Binds;
 use super::apply::ensure_images::{ImageArgs, Step};
-use super::apply::{changes_json, changes_text, prepare};
+use super::apply::{Prepared, changes_json, changes_text, prepare};
 use super::manifest::ManifestArgs;
 use crate::args::Global;
 use crate::complete;
@@ -45,7 +45,13 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
         output::object(global.output, "plan", &json, || impacts_text(&reply.removal_impacts))?;
         return Ok(());
     }
-    let (client, application, steps, binds) = prepare(global, &args.manifest, args.images).await?;
+    let Prepared {
+        client,
+        application,
+        steps,
+        binds,
+        ..
+    } = prepare(global, &args.manifest, args.images).await?;
     if steps.iter().any(Step::adds_new_image) {
         return print_steps_only(global, &application.namespace, &steps, &binds);
     }

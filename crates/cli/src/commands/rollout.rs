@@ -80,7 +80,7 @@ async fn send_action(
 }
 
 /// Returns whether the rollout is waiting for manual promotion.
-pub fn awaits_promotion(service: &Service, rollout: &Rollout) -> bool {
+fn awaits_promotion(service: &Service, rollout: &Rollout) -> bool {
     let update = rollout.kind == RolloutKind::Update;
     let held = service.spec.update.strategy.hold(rollout.stage) == Some(None);
     rollout.is_running() && update && held && rollout.stage_reached_at.is_some()
@@ -90,6 +90,9 @@ pub fn awaits_promotion(service: &Service, rollout: &Rollout) -> bool {
 pub fn format_state(service: &Service) -> String {
     if service.deleting {
         return "deleting".to_string();
+    }
+    if let Some(pull) = service.describe_pull() {
+        return pull;
     }
     if let Some(end) = &service.job.ended {
         return format_job_end(end);

@@ -1,16 +1,13 @@
 //! `gantry service`: manages services.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::Client;
+use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
 use gantry_model::ApiError;
-use gantry_model::object::{NodeStatus, Replica, Service, Slot};
-use gantry_model::phase::Phase;
+use gantry_model::Timestamp;
+use gantry_model::object::{ReplicaCounts, Service, ServiceStatus};
 use gantry_model::spec::Mode;
-use gantry_model::{NodeId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest, UpdateServiceRequest,
@@ -160,12 +157,10 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 }
 
 async fn list(global: &Global, client: &Client) -> Outcome {
-    let services = client.services(&global.namespace()).await?;
-    let replicas = client.replicas(&global.namespace(), "").await?;
-    let nodes = client.nodes().await?;
-    let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
-    let down: BTreeSet<NodeId> = down.map(|node| node.id).collect();
-    let table = table(services, &replicas, &down, System.now());
+    let mut services: Vec<(Service, Option<ServiceStatus>)> =
+        client.list(&Query::namespace(&global.namespace())).await?;
+    services.sort_by(|(left, _), (right, _)| (&left.namespace, &left.name).cmp(&(&right.namespace, &right.name)));
+    let table = table(services, System.now());
     output::list(
         global.output,
         &table,
@@ -174,7 +169,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
     Ok(())
 }
 
-fn table(services: Vec<Service>, replicas: &[Replica], down: &BTreeSet<NodeId>, now: Timestamp) -> Table {
+fn table(services: Vec<(Service, Option<ServiceStatus>)>, now: Timestamp) -> Table {
     let mut table = Table::new(vec![
         Column::new("NAME"),
         Column::new("MODE"),
@@ -187,8 +182,7 @@ fn table(services: Vec<Service>, replicas: &[Replica], down: &BTreeSet<NodeId>, 
         Column::wide("ADDRESS"),
         Column::wide("UPDATED"),
     ]);
-    for service in services {
-        let own = || replicas.iter().filter(|replica| replica.service == service.id);
+    for (service, status) in services {
         let ports: Vec<String> = service.ports.iter().map(ToString::to_string).collect();
         let vips: Vec<String> = service
             .networks
@@ -200,7 +194,10 @@ fn table(services: Vec<Service>, replicas: &[Replica], down: &BTreeSet<NodeId>, 
         let cells = [
             name.clone(),
             mode(&service).to_string(),
-            replica_counts(&service, own(), down),
+            replica_counts(
+                &service,
+                status.as_ref().map(|status| status.replicas).unwrap_or_default(),
+            ),
             service.spec.template.first().spec.image.clone(),
             ports.join(","),
             rollout::format_state(&service),
@@ -209,7 +206,7 @@ fn table(services: Vec<Service>, replicas: &[Replica], down: &BTreeSet<NodeId>, 
             vips.join(","),
             age::ago(now, service.updated_at),
         ];
-        table.push(name, cells, serde_json::json!(service));
+        table.push(name, cells, with_status(&service, status.as_ref()));
     }
     table
 }
@@ -225,33 +222,16 @@ fn mode(service: &Service) -> &'static str {
     }
 }
 
-/// Formats ready or completed replicas out of the desired count, such as `2/3`. A replica on a node that is
-/// down receives no traffic, so it is not ready.
-fn replica_counts<'a>(
-    service: &Service,
-    replicas: impl Iterator<Item = &'a Replica>,
-    down: &BTreeSet<NodeId>,
-) -> String {
-    let (mut ready, mut active, mut completed) = (0u32, 0u32, 0u32);
-    let has_completed = |one: &Replica| one.revision == service.revision && one.observed.phase == Phase::Completed;
-    let mut newest: BTreeMap<Slot, &Replica> = BTreeMap::new();
-    for replica in replicas {
-        let last = newest.entry(replica.slot).or_insert(replica);
-        if replica.created_at > last.created_at {
-            *last = replica;
-        }
-        ready += u32::from(replica.is_endpoint() && replica.node.is_some_and(|node| !down.contains(&node)));
-        active += u32::from(replica.is_active());
-        completed += u32::from(has_completed(replica));
-    }
+/// Formats ready or completed replicas out of the desired count, such as `2/3`.
+fn replica_counts(service: &Service, counts: ReplicaCounts) -> String {
+    let (ready, active, completed) = (counts.ready, counts.active, counts.completed);
     if let Some(cron) = &service.spec.cron {
         return cron.schedule.to_string();
     }
-    let finished = newest.into_values().filter(|one| has_completed(one)).count();
     match service.spec.mode {
         // A service that is not restarted, such as a migration, ends like a job.
-        Mode::Replicated { replicas } if replicas > 0 && finished == replicas as usize => {
-            format!("{finished}/{replicas} completed")
+        Mode::Replicated { replicas } if replicas > 0 && completed == replicas => {
+            format!("{completed}/{replicas} completed")
         }
         Mode::Replicated { replicas } => format!("{ready}/{replicas}"),
         Mode::Global => format!("{ready}/{active}"),
@@ -260,14 +240,20 @@ fn replica_counts<'a>(
     }
 }
 
+fn with_status(service: &Service, status: Option<&ServiceStatus>) -> serde_json::Value {
+    let mut json = serde_json::json!(service);
+    json["status"] = serde_json::json!(status);
+    json
+}
+
 async fn inspect(global: &Global, client: &Client, args: &ServicesArg) -> Outcome {
     let mut found = Vec::new();
     for text in &args.services {
         let (namespace, name) = global.qualified(text);
-        let service = client.service(&namespace, &name).await?;
+        let (service, status): (Service, Option<ServiceStatus>) = client.get(&namespace, &name).await?;
         found.push(InspectedObject {
             name: format!("{}/{}", service.namespace, service.name),
-            json: serde_json::json!(service),
+            json: with_status(&service, status.as_ref()),
             docker: serde_json::Value::Null,
         });
     }
@@ -403,44 +389,6 @@ async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::phase::Observed;
-    use gantry_model::{ReplicaId, ServiceId};
-    use serde_json::{from_value, json};
-
-    #[test]
-    fn counts_leave_out_down_nodes_and_show_completion() {
-        let service: Service = from_value(json!({
-            "id": ServiceId(1), "namespace": "shop", "name": "web", "revision": 1, "networks": {}, "ports": [],
-            "spec": { "mode": { "replicated": { "replicas": 2 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "web" } }] } },
-            "created_at": 0, "updated_at": 0,
-        }))
-        .expect("a service");
-        let observed = Observed {
-            phase: Phase::Running,
-            ready: true,
-            ..Observed::default()
-        };
-        let replicas = [1, 2].map(|id: u64| {
-            let replica = json!({
-                "id": ReplicaId(id), "service": ServiceId(1), "namespace": "shop", "service_name": "web", "slot": { "index": id },
-                "revision": 1, "created_at": 0, "node": NodeId(id), "address": format!("10.128.{id}.2"), "observed": observed,
-            });
-            from_value::<Replica>(replica).expect("a replica")
-        });
-        assert_eq!(replica_counts(&service, replicas.iter(), &BTreeSet::new()), "2/2");
-        assert_eq!(
-            replica_counts(&service, replicas.iter(), &BTreeSet::from([NodeId(2)])),
-            "1/2"
-        );
-        let ended = replicas.map(|mut replica| {
-            replica.observed.phase = Phase::Completed;
-            replica
-        });
-        assert_eq!(
-            replica_counts(&service, ended.iter(), &BTreeSet::new()),
-            "2/2 completed"
-        );
-    }
 
     #[test]
     fn scale_and_env_arguments_are_validated_locally() {

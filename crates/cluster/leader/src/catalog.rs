@@ -3,12 +3,14 @@
 //! **Invariant:** every change of a tag records an event.
 //! Out of scope: authorization and calls to nodes (`control-plane`).
 
+use gantry_env::Env;
 use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, TagRecord};
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, NodeId, Timestamp};
 use gantry_state::{Key, NewEvent, Object, Op, RegistryKey, RegistryObject, State, Transaction};
 
-use crate::admission::unchanged;
+use crate::admission::pulls::Pull;
+use crate::admission::{Decision, unchanged};
 
 /// Resolves an image reference or digest to a digest.
 pub fn digest_of(state: &State, image: &str) -> Result<String, ApiError> {
@@ -122,6 +124,24 @@ pub fn point_tag(state: &State, reference: &str, digest: &str, actor: &str, tran
         .push(unchanged(state, Key::Tag(tag.reference.clone())));
     transaction.ops.push(Op::Put(Box::new(Object::Tag(tag))));
     transaction.ops.push(event(reference, "tagged", message));
+}
+
+/// Stores a successful pull for a service. It creates the image's tag, and moves an existing one only for a refresh.
+///
+/// # Errors
+/// Fails if no node has reported the image, or the service is not admissible with it.
+pub fn record_pull(state: &State, env: &dyn Env, pull: &Pull, pulled: &str) -> Result<Decision, ApiError> {
+    let digest = pull.known_digest(state).unwrap_or_else(|| pulled.to_string());
+    let mut decision = pull.succeeded(state, env, &digest)?;
+    let transaction = &mut decision.transaction;
+    if let Some(service) = state.service(pull.service).filter(|_| !transaction.ops.is_empty()) {
+        set_removal_mark(state, &digest, None, transaction);
+        let tag = pull.reference.to_string();
+        if pull.reference.digest().is_none() && (pull.refresh || state.tag(&tag).is_none()) {
+            point_tag(state, &tag, &digest, &service.object(), transaction);
+        }
+    }
+    Ok(decision)
 }
 
 /// Returns the event for a deleted tag.

@@ -9,6 +9,7 @@
 
 mod fast_path;
 mod quarantine;
+mod statuses;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,6 +29,7 @@ use crate::rebalance::Rebalancer;
 use crate::work::Work;
 pub use quarantine::EVENT_QUARANTINED;
 use quarantine::Quarantine;
+use statuses::StatusWriter;
 
 /// Backoff after a failed write, so that a cluster without quorum is not hammered.
 const FAILURE_BACKOFF: DurationMs = DurationMs(100);
@@ -90,6 +92,7 @@ pub struct Controller {
     autoscaler: Autoscaler,
     rebalancer: Rebalancer,
     quarantine: Quarantine,
+    statuses: StatusWriter,
     /// Objects that the scheduler omits and for which an event was already recorded.
     omissions_recorded: BTreeSet<Key>,
     /// The number of reports at the front of `pending` that were in a failed entry; they are written one per transaction.
@@ -128,6 +131,8 @@ struct PassDecisions {
     replicas: Vec<ReplicaId>,
     /// Other objects that the cache has assumed.
     others: Vec<Key>,
+    /// The services whose status is written.
+    statuses: Vec<ServiceId>,
     /// The number of operations that were planned for `services`.
     ops: usize,
     /// The transaction holds nothing but one report of a failed entry.
@@ -186,6 +191,7 @@ impl Controller {
             autoscaler,
             rebalancer: Rebalancer::begin(&state),
             quarantine: Quarantine::default(),
+            statuses: StatusWriter::default(),
             omissions_recorded: BTreeSet::new(),
             suspect_reports: 0,
             term,
@@ -287,7 +293,7 @@ impl Controller {
     /// Returns the earliest requeue time of any service.
     #[must_use]
     pub fn next_wake(&self) -> Option<Timestamp> {
-        self.work.next_wake()
+        self.work.next_wake().into_iter().chain(self.statuses.next_wake()).min()
     }
 
     /// Whether to call `propose` again immediately although it returned nothing.
@@ -336,6 +342,17 @@ impl Controller {
             self.decided.replicas = transaction.ops.iter().filter_map(assumed_replica).collect();
             self.decided.ops = transaction.ops.len();
             self.has_more = transaction.ops.is_empty() && self.in_flight.is_empty() && self.work.has_unreconciled();
+            self.statuses.mark(&self.decided.services, clocks.monotonic);
+        }
+        if may_decide {
+            let is_idle = transaction.ops.is_empty() && self.in_flight.is_empty() && !self.work.has_unreconciled();
+            let changed = self
+                .statuses
+                .take_changed(&self.state, (clocks.now, clocks.monotonic), is_idle);
+            self.has_more |= is_idle && changed.is_empty() && self.statuses.has_queued();
+            self.decided.statuses = changed.iter().map(|status| status.service).collect();
+            let puts = changed.into_iter().map(|status| Op::put(Object::Status(status)));
+            transaction.ops.extend(puts);
         }
         // Append reports after the decisions made without them: a replica just reported ready must not be stopped as
         // non-serving.
@@ -492,6 +509,7 @@ impl Controller {
                 after,
             });
         }
+        self.statuses.mark(&decided.statuses, DurationMs::ZERO);
         self.work.put_back(decided.services.into_iter());
     }
 

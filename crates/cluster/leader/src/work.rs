@@ -315,13 +315,14 @@ fn wanted(service: &Service) -> u32 {
 
 /// Requeue timers, indexed by service and by time.
 #[derive(Debug, Default)]
-struct RequeueTimers {
+pub struct RequeueTimers {
     times: BTreeMap<ServiceId, Timestamp>,
     order: BTreeSet<(Timestamp, ServiceId)>,
 }
 
 impl RequeueTimers {
-    fn set(&mut self, service: ServiceId, at: Option<Timestamp>) {
+    /// Sets or clears the timer of a service.
+    pub fn set(&mut self, service: ServiceId, at: Option<Timestamp>) {
         let before = match at {
             Some(at) => self.times.insert(service, at),
             None => self.times.remove(&service),
@@ -332,12 +333,13 @@ impl RequeueTimers {
         self.order.extend(at.map(|at| (at, service)));
     }
 
-    fn next(&self) -> Option<Timestamp> {
+    /// Returns the earliest time.
+    pub fn next(&self) -> Option<Timestamp> {
         self.order.first().map(|(at, _)| *at)
     }
 
     /// Takes one service that is due.
-    fn take(&mut self, now: Timestamp) -> Option<ServiceId> {
+    pub fn take(&mut self, now: Timestamp) -> Option<ServiceId> {
         let (_, service) = self.order.first().copied().filter(|(at, _)| *at <= now)?;
         self.set(service, None);
         Some(service)

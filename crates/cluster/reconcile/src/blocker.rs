@@ -1,4 +1,4 @@
-//! Dependencies that block a service, as recorded in its explanations.
+//! Dependencies and image pulls that block a service, as recorded in its explanations.
 
 use gantry_model::explain::Explanation;
 use gantry_model::object::{Replica, Service};
@@ -6,11 +6,11 @@ use gantry_model::object::{Replica, Service};
 /// Why the conditions of a service's dependencies do not hold, in order of severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Blocker {
-    /// A dependency is making progress.
+    /// A dependency or the pull of an image is making progress.
     Pending,
     /// A dependency's canary or blue-green rollout waits to be promoted.
     Promotion,
-    /// A dependency has failed.
+    /// A dependency or the pull of an image has failed.
     Failed,
 }
 
@@ -37,7 +37,7 @@ pub fn blocked<'a>(
     service: &'a Service,
     replicas: impl IntoIterator<Item = &'a Replica>,
 ) -> Option<(Blocker, &'a Explanation)> {
-    if service.spec.depends_on.is_empty() {
+    if service.spec.depends_on.is_empty() && !service.spec.image_pull.pending {
         return None;
     }
     let rollout = service.rollout.as_deref().filter(|rollout| rollout.is_running());

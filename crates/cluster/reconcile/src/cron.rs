@@ -165,6 +165,7 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
         owner: Some(service.id),
         job: Default::default(),
         certificates: Default::default(),
+        pull: Default::default(),
         quarantine: Default::default(),
         metadata: Default::default(),
         created_at: now,

@@ -77,6 +77,9 @@ pub(crate) fn updated_first<'a>(state: &'a State, service: &'a Service) -> Optio
 /// Returns what blocks new replicas of the current revision, if anything. Until a service [`has_run`], this applies to
 /// all revisions.
 pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
+    if service.spec.image_pull.pending {
+        return pull_gate(service);
+    }
     if service.spec.depends_on.is_empty() {
         return None;
     }
@@ -107,6 +110,32 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
             nodes: Vec::new(),
             count: 0,
         }],
+    })
+}
+
+/// Explains that a revision waits for its images.
+fn pull_gate(service: &Service) -> Option<Explanation> {
+    let (blocker, hint) = match service.pull.failed {
+        true => (
+            Blocker::Failed,
+            "check the image name and your login (`gantry login`), or build or load the image, then apply again",
+        ),
+        false => (Blocker::Pending, ""),
+    };
+    // Transient errors are left out, or every attempt would rewrite every pending replica.
+    let summary = match blocker {
+        Blocker::Failed => service.describe_pull()?,
+        Blocker::Pending | Blocker::Promotion => format!("waiting for image {}", service.next_pull()?),
+    };
+    Some(Explanation {
+        hint: hint.to_string(),
+        rejections: vec![NodeRejection {
+            filter: blocker.filter().to_string(),
+            reason: summary.clone(),
+            nodes: Vec::new(),
+            count: 0,
+        }],
+        summary,
     })
 }
 
@@ -150,7 +179,9 @@ impl Check<'_> {
         let replicas: Vec<&Replica> = self.state.replicas_of(other.id).collect();
         let condition = dependency.condition;
         let rollout_failure = self.rollout_failure(other, condition);
-        if rollout_failure.is_none() && self.is_satisfied(other, &replicas, condition) {
+        // A refreshed image may still give the dependency a new revision.
+        let is_pulling = other.next_pull().is_some() && !self.accepts_any_revision();
+        if rollout_failure.is_none() && !is_pulling && self.is_satisfied(other, &replicas, condition) {
             return None;
         }
         let blocker = blocked(other, replicas.iter().copied()).map(|(blocker, _)| blocker);

@@ -5,8 +5,8 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::{DurationMs, NodeId, Timestamp};
 use gantry_state::State;
 
+use crate::names::not_serving_reason;
 use crate::names::replica_object;
-use crate::status::not_serving_reason;
 
 /// Returns why a replica cannot leave the drained node, if any is stuck. The drain itself continues.
 #[must_use]

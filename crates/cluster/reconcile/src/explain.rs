@@ -13,8 +13,9 @@ use gantry_state::State;
 use crate::autoscale::EVENT_SCALED;
 use crate::blocker::Blocker;
 use crate::calendar::{local_time, next_run, time_zone};
+use crate::convergence::converged;
 use crate::names::{last_exit, replica_name, replica_object};
-use crate::status::{converged, not_serving_reason, warning};
+use crate::names::{not_serving_reason, warning};
 use crate::{budget, depends, desired, fence, job_end, relocate, rollout, strategy, volumes};
 
 /// What to explain.

@@ -62,7 +62,9 @@ fn stop_misplaced(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
             continue;
         }
         if replica.revision != builder.service.revision {
-            builder.retire(replica, "replaced by a new revision of the job", Disposition::Stop);
+            if !builder.service.spec.image_pull.pending {
+                builder.retire(replica, "replaced by a new revision of the job", Disposition::Stop);
+            }
             continue;
         }
         match placement_status(builder, replica) {

@@ -12,7 +12,7 @@
 //!    `stage`, `slot`. For a service: `failures`, `rollout`, `job`, `cron`, `reap`, `drain`, `replicated`, `delete`.
 //! 5. `service`, where [`reconcile`] runs the policies in order.
 //!
-//! `status`, `explain` and `invariant` report on the result.
+//! `status` (from `tally`, `verdict` and `deadlines`), `convergence`, `explain` and `invariant` report on the result.
 //!
 //! **Invariant:** a replica that receives traffic is drained first, and stopped only once no node routes to it.
 //! **Invariant:** a converged service yields an empty plan.
@@ -27,7 +27,9 @@ mod builder;
 mod by_slot;
 mod calendar;
 pub mod claims;
+mod convergence;
 mod cron;
+mod deadlines;
 mod delete;
 mod depends;
 mod desired;
@@ -62,6 +64,8 @@ mod stateful;
 mod status;
 mod strategy;
 mod surplus;
+mod tally;
+mod verdict;
 mod volumes;
 
 pub use autoscale::{
@@ -71,6 +75,7 @@ pub use autoscale::{
 pub use backoff::{BACKOFF_FIRST, BACKOFF_MAX};
 pub use blocker::{Blocker, blocked};
 pub use calendar::{latest_run, local_time, next_run, time_zone};
+pub use convergence::{ServiceProgress, converged};
 pub use cron::{CronRun, cron_run, run_name};
 pub use delete::deletion_blocker;
 pub use depends::{dependants, dependencies, is_migration};
@@ -85,5 +90,5 @@ pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View};
 pub use retry::{Retry, retry};
 pub use rollback::{rollback_to, rollback_warning};
 pub use service::{reconcile, request_for};
-pub use status::{ServiceProgress, converged, not_serving_reason};
+pub use status::{Assessment, assess};
 pub use volumes::{check_volumes, demand_of_new_slot};

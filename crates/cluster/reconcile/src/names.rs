@@ -1,6 +1,7 @@
-//! The names of replicas as users see and type them, and their exit statuses in messages.
+//! The names of replicas as users see and type them, and their states in messages.
 
 use gantry_model::object::{Replica, Slot};
+use gantry_model::phase::Phase;
 use gantry_model::plural;
 use gantry_state::State;
 
@@ -36,4 +37,30 @@ pub(crate) fn last_exit(replica: &Replica) -> Option<String> {
         (false, code) if code > 128 => format!("terminated by signal {}{again}", code - 128),
         (false, code) => format!("exited with code {code}{again}"),
     })
+}
+
+/// Returns the agent's warning about a ready replica, such as that nothing listens on its published port.
+pub(crate) fn warning(replica: &Replica) -> Option<&str> {
+    let observed = &replica.observed;
+    let has_warning = replica.is_ready() && !observed.message.is_empty();
+    has_warning.then_some(&observed.message)
+}
+
+/// Briefly describes why a replica is not serving.
+pub(crate) fn not_serving_reason(replica: &Replica) -> Option<String> {
+    let observed = &replica.observed;
+    match observed.phase {
+        Phase::Pending => replica.explanation.as_ref().map(|why| why.summary.clone()),
+        Phase::Failed | Phase::Rejected | Phase::Lost if observed.message.is_empty() => {
+            Some(observed.phase.to_string())
+        }
+        Phase::Failed | Phase::Rejected | Phase::Lost => Some(format!("{}: {}", observed.phase, observed.message)),
+        Phase::Assigned | Phase::Preparing | Phase::Starting if !observed.message.is_empty() => {
+            Some(observed.message.to_string())
+        }
+        Phase::Running if !observed.ready && !observed.message.is_empty() => Some(observed.message.to_string()),
+        Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => None,
+        Phase::Completed | Phase::Stopped => None,
+    }
+    .map(|text| text.trim_end().to_string())
 }

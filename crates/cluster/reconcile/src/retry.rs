@@ -38,6 +38,13 @@ pub fn retry(state: &State, service: &Service) -> Option<Retry> {
 
 /// Why the current revision of the service as a whole has failed, if it has.
 pub(crate) fn failure(state: &State, service: &Service) -> Option<String> {
+    if service.pull.failed {
+        return service.describe_pull();
+    }
+    // Its replicas may still have the explanation of a pull that is now retried.
+    if service.spec.image_pull.pending {
+        return None;
+    }
     if let Some((Blocker::Failed, why)) = blocked(service, state.replicas_of(service.id)) {
         return Some(why.summary.clone());
     }

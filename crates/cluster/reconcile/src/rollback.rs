@@ -47,6 +47,7 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
         revision: to.number,
         rollout: Some(Box::new(rollout)),
         quarantine: Default::default(),
+        pull: Default::default(),
         updated_at: now,
         ..service.clone()
     };

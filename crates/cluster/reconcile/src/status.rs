@@ -1,234 +1,211 @@
-//! Computes how far a service has converged to its spec.
+//! Computes the status of a service, which the controller stores and clients wait on.
+//!
+//! **Invariant:** the result equals the stored status unless something that it reports has changed.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use gantry_model::object::{NodeStatus, Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
-use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::CronSpec;
-use gantry_model::{NodeId, ServiceId, plural};
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
+use gantry_model::object::{
+    ConditionKind, ConditionReason, Rollout, RolloutKind, RolloutState, Service, ServiceCondition, ServiceStatus,
+};
+use gantry_model::{DurationMs, Text, Timestamp};
 use gantry_state::State;
 
-use crate::blocker::{Blocker, blocked};
-use crate::names::replica_name;
-use crate::retry::job_failure;
-use crate::{depends, desired, strategy};
+use crate::deadlines::{self, Deadline};
+use crate::names::{replica_name, warning};
+use crate::strategy;
+use crate::tally::Tally;
+use crate::verdict::{Verdict, is_migrating, rollout_cause, verdict};
 
-/// The progress of a service, for clients that wait for it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ServiceProgress {
-    /// Desired replicas, or completions for a job.
-    pub wanted: u32,
-    /// Serving slots, or completed slots for a job.
-    pub ready: u32,
-    /// Of these, slots at the current revision.
-    pub updated: u32,
-    /// One human-readable line: what the service is waiting for, or why it failed.
-    pub message: String,
-    /// The service has converged, or its rollout is waiting for promotion.
-    pub done: bool,
-    /// The service will not converge without user action.
-    pub failed: bool,
+/// Number of replicas that a summary names for staying at an earlier revision.
+const SKIPPED_NAMED_MAX: usize = 3;
+
+/// The status of a service at some time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Assessment {
+    /// The status.
+    pub status: ServiceStatus,
+    /// When it changes, even if the state does not.
+    pub expires_at: Option<Timestamp>,
 }
 
-/// Returns the service's progress. A deleted service is done.
+/// Returns the status of a service. It changes only with the inputs of [`crate::reconcile`], and at `expires_at`.
 #[must_use]
-pub fn converged(state: &State, service: ServiceId) -> ServiceProgress {
-    let Some(service) = state.service(service) else {
-        return ServiceProgress {
-            message: "deleted".to_string(),
-            done: true,
-            ..ServiceProgress::default()
-        };
+pub fn assess(state: &State, service: &Service, now: Timestamp) -> Assessment {
+    let assessor = Assessor {
+        state,
+        service,
+        tally: Tally::of(state, service),
+        stored: state.status_of(service.id),
+        now,
     };
-    if !service.quarantine.is_empty() {
-        return ServiceProgress {
-            message: format!("quarantined: {}", service.quarantine),
-            failed: true,
-            ..ServiceProgress::default()
-        };
-    }
-    if service.deleting {
-        let left = state.replicas_of(service.id).count();
-        let first = depends::deleted_first(state, service).or_else(|| depends::updated_first(state, service));
-        let waiting = match (first, crate::deletion_blocker(state, service)) {
-            (Some(first), _) => format!(", waiting for its dependant {}", first.name),
-            (None, Some((reason, _))) => format!(", {reason}"),
-            (None, None) => String::new(),
-        };
-        return ServiceProgress {
-            message: format!("being deleted, {} left{waiting}", plural(left, "replica")),
-            ..ServiceProgress::default()
-        };
-    }
-    progress_of(state, service)
-}
-
-fn progress_of(state: &State, service: &Service) -> ServiceProgress {
-    let slots = desired::wanted(state, service).slots;
-    let replicas: Vec<&Replica> = state.replicas_of(service.id).collect();
-    let live = |one: &Replica| one.node.is_some_and(|node| is_live(state, node));
-    let counts = |replica: &Replica| {
-        let completed = replica.observed.phase == Phase::Completed;
-        if service.spec.mode.is_job() {
-            completed
-        } else {
-            replica.is_endpoint() && live(replica)
-        }
+    let (verdict, expires_at) = assessor.timed_verdict();
+    let is_monitoring = matches!(verdict, Verdict::Progressing(ConditionReason::Monitoring, _));
+    let status = ServiceStatus {
+        service: service.id,
+        observed_generation: service.generation(),
+        observed_revision: service.revision,
+        replicas: assessor.tally.counts,
+        summary: bounded(&assessor.summary(&verdict)),
+        conditions: assessor.conditions(&verdict),
+        monitor_until: expires_at.filter(|_| is_monitoring),
     };
-    let filled = |current_only: bool| {
-        let fills = |one: &&&Replica| counts(one) && (!current_only || one.revision == service.revision);
-        let filled: BTreeSet<Slot> = replicas.iter().filter(fills).map(|one| one.slot).collect();
-        u32::try_from(filled.intersection(&slots).count()).unwrap_or(u32::MAX)
-    };
-    let wanted = u32::try_from(slots.len()).unwrap_or(u32::MAX);
-    let (ready, updated) = (filled(false), filled(true));
-    let exited = finished_slots(service, &replicas, &slots);
-    let rollout = service.rollout.as_deref();
-    let rolling = rollout.is_some_and(Rollout::is_running);
-    // Do not wait for replicas on unreachable nodes.
-    let leaving = replicas
-        .iter()
-        .any(|one| is_surplus(one, &slots) && one.holds_resources() && live(one));
-    let finished = if service.spec.mode.is_job() {
-        updated
-    } else {
-        updated.saturating_add(exited.completed)
-    };
-    let failed = (exited.failed > 0 || job_failure(service).is_some()) && !rolling;
-    let failed = failed || matches!(blocked(service, replicas.iter().copied()), Some((Blocker::Failed, _)));
-    ServiceProgress {
-        wanted,
-        ready,
-        updated,
-        done: (finished >= wanted && !rolling && !leaving && !is_paused(rollout))
-            || strategy::awaiting_promotion(service).is_some(),
-        failed: is_paused(rollout) || rolled_back(rollout) || failed,
-        message: message(state, service, &replicas, wanted, ready, updated),
+    Assessment {
+        status,
+        expires_at: expires_at.filter(|at| *at > now),
     }
 }
 
-/// Counts of slots whose newest replica has exited and will not be replaced.
-#[derive(Default)]
-struct FinishedSlots {
-    completed: u32,
-    failed: u32,
+struct Assessor<'a> {
+    state: &'a State,
+    service: &'a Service,
+    tally: Tally<'a>,
+    stored: Option<&'a ServiceStatus>,
+    now: Timestamp,
 }
 
-fn finished_slots(service: &Service, replicas: &[&Replica], slots: &BTreeSet<Slot>) -> FinishedSlots {
-    let mut newest: BTreeMap<Slot, &Replica> = BTreeMap::new();
-    for one in replicas.iter().filter(|one| slots.contains(&one.slot)) {
-        let last = newest.entry(one.slot).or_insert(one);
-        if (one.created_at, one.id) > (last.created_at, last.id) {
-            *last = one;
+impl Assessor<'_> {
+    /// Applies deadlines and monitor periods to the verdict, and returns when the next one ends.
+    fn timed_verdict(&self) -> (Verdict, Option<Timestamp>) {
+        let (state, service, tally) = (self.state, self.service, &self.tally);
+        let monitoring = |until| (Verdict::Progressing(ConditionReason::Monitoring, String::new()), until);
+        match verdict(state, service, tally) {
+            converged @ Verdict::Converged(ConditionReason::ReplicasReady, _) => match self.monitored_until() {
+                Some(until) => monitoring(Some(until)),
+                None => (converged, None),
+            },
+            rolling @ Verdict::Progressing(ConditionReason::RollingOut, _) => {
+                let until = deadlines::rollout_monitored_until(service, tally);
+                match until.filter(|_| !is_migrating(state, service, tally)) {
+                    Some(_) if deadlines::is_proven(service, tally) => {
+                        (Verdict::Converged(ConditionReason::ReplicasReady, String::new()), None)
+                    }
+                    Some(until) => monitoring(Some(until)),
+                    None => (rolling, None),
+                }
+            }
+            pending @ Verdict::Progressing(ConditionReason::ReplicasPending, _) => {
+                let deadline = Deadline::of(service, tally);
+                if let Some(missed) = deadline.as_ref().filter(|one| one.at <= self.now) {
+                    let message = missed.describe(state, service);
+                    return (
+                        Verdict::Failed(ConditionReason::ProgressDeadlineExceeded, message),
+                        None,
+                    );
+                }
+                let crash_loop = deadlines::crash_loop(state, service, tally, self.now);
+                let failed = crash_loop.map(|message| Verdict::Failed(ConditionReason::CrashLoop, message));
+                (failed.unwrap_or(pending), deadline.map(|one| one.at))
+            }
+            // A slow pull has no deadline, but one that keeps failing does.
+            Verdict::Progressing(reason @ ConditionReason::PullingImage, message) if service.pull.attempts > 0 => {
+                let deadline = Some(service.spec.update.progress_deadline).filter(|one| *one != DurationMs::ZERO);
+                match deadline.map(|deadline| service.updated_at.after(deadline)) {
+                    Some(due) if due <= self.now => (Verdict::Failed(ConditionReason::ImagePullFailed, message), None),
+                    due => (Verdict::Progressing(reason, message), due),
+                }
+            }
+            other @ (Verdict::Converged(..) | Verdict::Progressing(..) | Verdict::Failed(..)) => (other, None),
         }
     }
-    let mut finished_slots = FinishedSlots::default();
-    for last in newest.values() {
-        let current = last.desired == Desired::Run && last.revision == service.revision;
-        finished_slots.completed += u32::from(current && last.observed.phase == Phase::Completed);
-        finished_slots.failed += u32::from(current && last.observed.phase == Phase::Failed);
+
+    /// Returns the end of the monitor period of a service whose replicas are all ready, if it is still to come.
+    fn monitored_until(&self) -> Option<Timestamp> {
+        let until = deadlines::unproven_until(self.service, &self.tally).filter(|until| *until > self.now)?;
+        // Start times are by the nodes' clocks. One that is ahead must neither prolong nor repeat the period.
+        let stored = self
+            .stored
+            .filter(|one| one.observed_generation == self.service.generation());
+        let latest = self.now.after(self.service.spec.update.monitor);
+        let until = match stored.map(|one| (one.is_converged(), one.monitor_until)) {
+            Some((true, _)) if until > latest => return None,
+            Some((_, Some(earlier))) if until > latest => earlier,
+            Some(_) | None => until.min(latest),
+        };
+        (until > self.now).then_some(until)
     }
-    finished_slots
-}
 
-fn is_live(state: &State, node: NodeId) -> bool {
-    state.node(node).is_some_and(|node| node.status == NodeStatus::Ready)
-}
-
-fn is_surplus(replica: &Replica, slots: &BTreeSet<Slot>) -> bool {
-    replica.desired > Desired::Run || !slots.contains(&replica.slot)
-}
-
-fn is_paused(rollout: Option<&Rollout>) -> bool {
-    rollout.is_some_and(|rollout| rollout.state == RolloutState::Paused)
-}
-
-/// Whether an update failed and was rolled back. Only automatic rollbacks have a message.
-fn rolled_back(rollout: Option<&Rollout>) -> bool {
-    rollout.is_some_and(|rollout| rollout.kind == RolloutKind::Rollback && !rollout.message.is_empty())
-}
-
-fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32, ready: u32, updated: u32) -> String {
-    if let Some(rollout) = &service.rollout
-        && matches!(rollout.state, RolloutState::Running | RolloutState::Paused)
-        && !rollout.message.is_empty()
-    {
-        return rollout.message.clone();
-    }
-    let running = service.rollout.as_deref().filter(|rollout| rollout.is_running());
-    if let Some(why) = running.and_then(|rollout| rollout.blocked.as_ref()) {
-        return why.summary.clone();
-    }
-    if let Some(stage) = strategy::awaiting_promotion(service) {
-        return stage;
-    }
-    if let Some(cron) = &service.spec.cron {
-        return describe_schedule(cron);
-    }
-    if let Some(failure) = job_failure(service) {
-        return format!("the job failed: {failure}");
-    }
-    let mut newest_first: Vec<&&Replica> = replicas.iter().filter(|one| one.desired == Desired::Run).collect();
-    newest_first.sort_by_key(|one| std::cmp::Reverse((one.created_at, one.id)));
-    let mut seen = BTreeSet::new();
-    newest_first.retain(|one| seen.insert(one.slot));
-    let first_problem = newest_first
-        .iter()
-        .find_map(|one| Some(format!("{}: {}", replica_name(state, one), not_serving_reason(one)?)));
-    let count = match ready.saturating_sub(updated) {
-        _ if service.spec.mode.is_job() => format!("{updated} of {wanted} completed"),
-        0 => format!("{ready} of {wanted} ready"),
-        old => format!("{ready} of {wanted} ready ({updated} new, {old} old)"),
-    };
-    let done = newest_first
-        .iter()
-        .filter(|one| one.observed.phase == Phase::Completed)
-        .count();
-    let count = match done {
-        0 => count,
-        _ if service.spec.mode.is_job() => count,
-        done if done == wanted as usize => format!("{done} of {wanted} completed"),
-        done => format!("{count}, {done} completed"),
-    };
-    let failed = service.rollout.as_deref().filter(|rollout| rolled_back(Some(rollout)));
-    let first_warning = newest_first
-        .iter()
-        .find_map(|one| Some(format!("{}: {}", replica_name(state, one), warning(one)?)));
-    match (first_problem.filter(|_| updated < wanted).or(first_warning), failed) {
-        (Some(first_problem), _) => format!("{count}; {first_problem}"),
-        (_, Some(rollout)) => format!("{count}; the last update failed: {}", rollout.message),
-        _ => count,
-    }
-}
-
-fn describe_schedule(cron: &CronSpec) -> String {
-    let suspended = if cron.suspend { ", suspended" } else { "" };
-    format!("runs at '{}' {}{suspended}", cron.schedule, cron.time_zone)
-}
-
-/// Returns the agent's warning about a ready replica, such as that nothing listens on its published port.
-pub(crate) fn warning(replica: &Replica) -> Option<&str> {
-    let observed = &replica.observed;
-    let has_warning = replica.is_ready() && !observed.message.is_empty();
-    has_warning.then_some(&observed.message)
-}
-
-/// Briefly describes why a replica is not serving.
-#[must_use]
-pub fn not_serving_reason(replica: &Replica) -> Option<String> {
-    let observed = &replica.observed;
-    match observed.phase {
-        Phase::Pending => replica.explanation.as_ref().map(|why| why.summary.clone()),
-        Phase::Failed | Phase::Rejected | Phase::Lost if observed.message.is_empty() => {
-            Some(observed.phase.to_string())
+    fn summary(&self, verdict: &Verdict) -> String {
+        let (state, service) = (self.state, self.service);
+        let mut text = self.tally.describe(service);
+        if let Some(rollout) = service.rollout.as_deref().filter(|one| one.is_running()) {
+            let word = match rollout.kind {
+                RolloutKind::Update => "rolling out",
+                RolloutKind::Rollback => "rolling back to",
+            };
+            text.push_str(&format!(", {word} revision {}", rollout.to));
         }
-        Phase::Failed | Phase::Rejected | Phase::Lost => Some(format!("{}: {}", observed.phase, observed.message)),
-        Phase::Assigned | Phase::Preparing | Phase::Starting if !observed.message.is_empty() => {
-            Some(observed.message.to_string())
+        if strategy::awaiting_promotion(service).is_some() {
+            let name = &service.name;
+            text.push_str(&format!(
+                ", waiting for 'gantry service promote {name}' or 'gantry service abort {name}'"
+            ));
         }
-        Phase::Running if !observed.ready && !observed.message.is_empty() => Some(observed.message.to_string()),
-        Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => None,
-        Phase::Completed | Phase::Stopped => None,
+        match verdict {
+            Verdict::Progressing(ConditionReason::Deleting, _) | Verdict::Failed(..) => {}
+            Verdict::Progressing(ConditionReason::Monitoring, _) => {
+                let running = service.rollout.as_deref().filter(|one| one.is_running());
+                let kind = running.map_or(RolloutKind::Update, |one| one.kind);
+                let period = strategy::config_of(&service.spec, kind).monitor;
+                text.push_str(&format!("; watching for failures for the monitor period of {period}"));
+            }
+            Verdict::Converged(_, message) | Verdict::Progressing(_, message) if message.is_empty() => {}
+            Verdict::Converged(_, message) | Verdict::Progressing(_, message) => text.push_str(&format!("; {message}")),
+        }
+        let mut replicas = self.tally.replicas.iter();
+        if let Some((replica, warning)) = replicas.find_map(|one| Some((one, warning(one)?))) {
+            text.push_str(&format!("; {} {warning}", replica_name(state, replica)));
+        }
+        for replica in self.tally.skipped.iter().take(SKIPPED_NAMED_MAX) {
+            let (name, revision) = (replica_name(state, replica), replica.revision);
+            text.push_str(&format!(
+                "; {name} stays at revision {revision} while its node accepts no new replicas"
+            ));
+        }
+        text
     }
-    .map(|text| text.trim_end().to_string())
+
+    fn conditions(&self, verdict: &Verdict) -> Vec<ServiceCondition> {
+        let is_available = self.tally.is_available();
+        let availability = match is_available {
+            true => ConditionReason::ReplicasReady,
+            false => ConditionReason::ReplicasPending,
+        };
+        let (Verdict::Converged(reason, message)
+        | Verdict::Progressing(reason, message)
+        | Verdict::Failed(reason, message)) = verdict;
+        let is_converged = matches!(verdict, Verdict::Converged(..));
+        let mut conditions = vec![
+            self.condition(ConditionKind::Available, is_available, availability, ""),
+            self.condition(ConditionKind::Converged, is_converged, *reason, message),
+        ];
+        if matches!(verdict, Verdict::Failed(..)) {
+            conditions.push(self.condition(ConditionKind::Failed, true, *reason, message));
+        }
+        let is_rolled_back = |one: &&Rollout| one.kind == RolloutKind::Rollback && one.state == RolloutState::Completed;
+        if let Some(rollout) = self.service.rollout.as_deref().filter(is_rolled_back) {
+            // Only automatic rollbacks have a message.
+            let reason = match rollout.message.is_empty() {
+                true => ConditionReason::RollbackRequested,
+                false => ConditionReason::UpdateFailed,
+            };
+            let message = format!("rolled back to revision {}: {}", rollout.to, rollout_cause(rollout));
+            conditions.push(self.condition(ConditionKind::RolledBack, true, reason, &message));
+        }
+        conditions
+    }
+
+    fn condition(&self, kind: ConditionKind, holds: bool, reason: ConditionReason, message: &str) -> ServiceCondition {
+        let earlier = self.stored.and_then(|status| status.condition(kind));
+        let unchanged = earlier.filter(|earlier| earlier.holds == holds);
+        ServiceCondition {
+            kind,
+            holds,
+            reason,
+            message: bounded(message),
+            since: unchanged.map_or(self.now, |earlier| earlier.since),
+        }
+    }
+}
+
+fn bounded(text: &str) -> Text {
+    truncate(text, MESSAGE_BYTES_MAX).to_string().into()
 }

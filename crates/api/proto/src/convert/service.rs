@@ -6,7 +6,7 @@ use super::{Convert, DecodeError};
 use crate::api;
 
 message! { object::Service => api::Service {
-    id, namespace, name, spec, revision, networks, ports, rollout, deleting, owner, job, certificates, quarantine,
+    id, namespace, name, spec, revision, networks, ports, rollout, deleting, owner, job, certificates, pull, quarantine,
     created_at as created_at_ms, updated_at as updated_at_ms, metadata as generation,
 } }
 

@@ -6,7 +6,7 @@ use super::{Convert, DecodeError};
 use crate::api;
 
 message! { spec::ServiceSpec => api::ServiceSpec {
-    mode, template, placement, restart, update, rollback, endpoint_mode, balance, ports, expose, external_volumes,
+    mode, template, image_pull, placement, restart, update, rollback, endpoint_mode, balance, ports, expose, external_volumes,
     networks, host_network, policy, depends_on, labels, restart_generation, revisions_kept, job, cron, autoscale,
     stateful, ingress,
 } }

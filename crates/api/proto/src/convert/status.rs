@@ -1,6 +1,9 @@
-//! Conversions of the status of a service.
+//! Conversions of the status of a service and of its image pulls.
 
-use gantry_model::object::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
+use gantry_model::object::{
+    ConditionKind, ConditionReason, PendingImage, PullStatus, ReplicaCounts, ServiceCondition, ServiceStatus,
+};
+use gantry_model::spec::{ImagePullSpec, PullOptions};
 
 use crate::api;
 
@@ -19,3 +22,11 @@ enumeration! { ConditionReason => api::ConditionReason {
     Deleting, Quarantined, ImagePullFailed, DependencyFailed, RolloutPaused, JobFailed, ReplicaFailed, CrashLoop,
     ProgressDeadlineExceeded, UpdateFailed, RollbackRequested,
 } }
+
+message! { ImagePullSpec => api::ImagePullSpec { images, secrets, pending } }
+
+message! { PullOptions => api::PullOptions { policy, platform } }
+
+message! { PullStatus => api::PullStatus { images, attempts, error, retry_at as retry_at_ms, failed } }
+
+message! { PendingImage => api::PendingImage { image, refresh, digest } }

@@ -1,27 +1,25 @@
-//! Builds or pulls the images that an application needs before it is applied.
+//! Builds the images that an application needs before it is applied, and tells the cluster how to pull the others.
 //!
-//! **Invariant:** all steps are planned up front from the cluster's images, so `plan` shows exactly what `apply` does.
+//! **Invariant:** all builds are planned up front from the cluster's images, so `plan` shows exactly what `apply` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
-use gantry_client::{Client, Engine};
+use gantry_client::Client;
 use gantry_compose::ImageSource;
-use gantry_env::{Env, System};
 use gantry_model::container::PullPolicy;
 use gantry_model::object::TagRecord;
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
-use gantry_model::spec::{Application, BuildSpec, ServiceSpec};
-use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference, Name, Timestamp};
-use gantry_proto::api::{Empty, PullImageRequest};
+use gantry_model::spec::{Application, BuildSpec, DataSpec, PullOptions, ServiceSpec};
+use gantry_model::{ApiError, Bytes64, ErrorCode, ImageReference, NAME_LENGTH_MAX, Name};
+use gantry_proto::api::Empty;
+use gantry_registry_client::DockerConfig;
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use crate::args::{Global, pull_policy};
 use crate::commands::build::{self, BuildJob, Mode, Target};
-use crate::commands::container::registry_auth;
-use crate::commands::image::transfer::pull_one;
 use crate::failure::{Failure, Outcome};
 use crate::output;
 
@@ -51,96 +49,138 @@ pub struct ImageArgs {
 /// The images available in the cluster.
 #[derive(Debug, Default)]
 pub struct ClusterImages {
-    /// The time at which each reference was last updated.
-    references: BTreeMap<String, Timestamp>,
+    references: BTreeSet<String>,
     digests: BTreeSet<String>,
-    now: Timestamp,
 }
 
 impl ClusterImages {
-    /// Returns when the reference was last updated. A digest reference is never outdated.
-    fn updated_at(&self, image: &str) -> Option<Timestamp> {
-        let image: ImageReference = image.parse().ok()?;
-        match image.digest() {
-            Some(digest) => self.digests.contains(&digest.to_string()).then_some(self.now),
-            None => self.references.get(&image.to_string()).copied(),
-        }
+    fn has(&self, image: &str) -> bool {
+        image.parse::<ImageReference>().is_ok_and(|image| match image.digest() {
+            Some(digest) => self.digests.contains(&digest.to_string()),
+            None => self.references.contains(&image.to_string()),
+        })
     }
 }
 
-/// A build or pull of one image.
+/// The build of one image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     /// The services that use the image.
     services: Vec<Name>,
     image: String,
-    act: StepAction,
+    spec: BuildSpec,
     reason: &'static str,
     /// Whether the cluster has no image with this name yet.
     is_new: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum StepAction {
-    Build(Box<BuildSpec>),
-    Pull { platform: String, only_missing: bool },
-}
-
-/// Plans the builds and pulls for an application, given the cluster's images.
+/// Plans the builds for an application, given the cluster's images, and sets the pull options of its services.
 ///
 /// # Errors
 /// Fails if builds depend on each other in a cycle, or on a service that does not exist.
 pub fn plan(
-    application: &Application,
+    application: &mut Application,
     sources: &BTreeMap<Name, ImageSource>,
     cluster_images: &ClusterImages,
     args: ImageArgs,
 ) -> Result<Vec<Step>, ApiError> {
     let mut steps: Vec<Step> = Vec::new();
+    let mut options: BTreeMap<String, PullOptions> = BTreeMap::new();
     for name in in_build_order(sources)? {
         let Some(source) = sources.get(name) else { continue };
         for (image, source) in images(application, name, source) {
-            let age = cluster_images
-                .updated_at(image)
-                .map(|since| cluster_images.now.since(since));
-            let Some((act, reason)) = decide(&source, age, args) else {
-                continue;
-            };
-            let act = match act {
-                StepAction::Build(spec) => StepAction::Build(Box::new(with_images(*spec, application))),
-                // No registry has the images of a namespace.
-                StepAction::Pull { .. } if image_namespace(image).is_some() => continue,
-                pull @ StepAction::Pull { .. } => pull,
-            };
-            add(&mut steps, name, image, act, (reason, age.is_none()));
+            let is_new = !cluster_images.has(image);
+            let (policy, reason) = decide(image, &source, is_new, args);
+            if let (Some(reason), Some(spec)) = (reason, source.build) {
+                let step = Step {
+                    services: vec![name.clone()],
+                    image: image.to_string(),
+                    spec: with_images(spec, application),
+                    reason,
+                    is_new,
+                };
+                add(&mut steps, step);
+            }
+            // Services that share an image share its options, so that they run the same digest and none pulls a built one.
+            let shared = options.entry(image.to_string()).or_default();
+            if shared.policy == PullPolicy::Missing || policy == PullPolicy::Build {
+                shared.policy = policy;
+            }
+            if shared.platform.is_empty() {
+                shared.platform = source.platform.unwrap_or_default();
+            }
+        }
+    }
+    options.retain(|_, one| *one != PullOptions::default());
+    for spec in application.services.values_mut() {
+        let mut own = options.clone();
+        own.retain(|image, _| spec.containers().any(|one| one.image == *image));
+        if !own.is_empty() {
+            spec.image_pull.images = own;
         }
     }
     Ok(steps)
 }
 
-/// Adapts an application to a user who cannot move shared tags: built images get names in its namespace, and only missing images
-/// are pulled. Returns a warning for each pull policy that is ignored.
+/// Adds the user's login for each registry that the cluster may pull from as a secret, which the services name. A secret
+/// of the manifest with that name takes precedence. Returns a note for each login.
+pub async fn add_credentials(application: &mut Application, cluster_images: &ClusterImages) -> Vec<String> {
+    let config = DockerConfig::for_user();
+    let (mut notes, mut asked) = (Vec::new(), BTreeSet::new());
+    for spec in application.services.values_mut() {
+        for registry in registries_to_pull_from(spec, cluster_images) {
+            let Some(name) = secret_name(&registry) else { continue };
+            if !application.secrets.contains_key(&name)
+                && asked.insert(registry.clone())
+                && let Some(config) = &config
+                && let Ok(Some(auth)) = config.credential(&registry).await
+            {
+                let secret = DataSpec {
+                    content: Some(Bytes64(auth.to_pull_secret(&registry))),
+                    shared_name: None,
+                    labels: BTreeMap::new(),
+                };
+                application.secrets.insert(name.clone(), secret);
+                notes.push(format!(
+                    "storing your login for {registry} as secret {}/{name}, which the namespace's editors can use",
+                    application.namespace
+                ));
+            }
+            if application.secrets.contains_key(&name) {
+                spec.image_pull.secrets.push(name);
+            }
+        }
+    }
+    notes
+}
+
+fn registries_to_pull_from(spec: &ServiceSpec, cluster_images: &ClusterImages) -> BTreeSet<String> {
+    let may_pull = |image: &&String| match spec.image_pull.images.get(*image).map(|one| one.policy) {
+        None | Some(PullPolicy::Missing) => !cluster_images.has(image),
+        Some(PullPolicy::Always | PullPolicy::Every(_)) => true,
+        Some(PullPolicy::Never | PullPolicy::Build) => false,
+    };
+    let images = spec.containers().map(|one| &one.image).filter(may_pull);
+    let references = images.filter_map(|image| image.parse::<ImageReference>().ok());
+    references.map(|reference| reference.registry().to_string()).collect()
+}
+
+/// Returns `registry-HOST`, with `_` for the characters that a name cannot have.
+fn secret_name(registry: &str) -> Option<Name> {
+    let name = format!("registry-{registry}").replace([':', '[', ']'], "_");
+    name.chars().take(NAME_LENGTH_MAX).collect::<String>().parse().ok()
+}
+
+/// Adapts an application to a user who cannot move shared tags: built images get names in its namespace.
 pub fn confine_to_namespace(
     application: &mut Application,
     sources: &mut BTreeMap<Name, ImageSource>,
     cluster_images: &ClusterImages,
-    args: &mut ImageArgs,
-) -> Vec<String> {
+    args: ImageArgs,
+) {
     let namespace = application.namespace.clone();
-    let (mut renamed, mut warnings) = (BTreeMap::new(), Vec::new());
-    let mut keep_tags = |policy: &mut PullPolicy, setting: &str| {
-        if matches!(policy, PullPolicy::Always | PullPolicy::Every(_)) {
-            *policy = PullPolicy::Missing;
-            warnings.push(format!(
-                "warning: {setting} is ignored: moving an image tag requires a cluster-wide role"
-            ));
-        }
-    };
-    if let Some(policy) = &mut args.pull {
-        keep_tags(policy, "--pull always");
-    }
+    let mut renamed = BTreeMap::new();
     for (name, source) in sources {
-        keep_tags(&mut source.policy, &format!("the pull_policy of {name}"));
         let image = images(application, name, source)
             .first()
             .map(|(image, _)| (*image).to_string());
@@ -151,7 +191,7 @@ pub fn confine_to_namespace(
             *tag = in_namespace(tag, &namespace);
         }
         let own = in_namespace(&image, &namespace);
-        if !args.no_build || cluster_images.updated_at(&own).is_some() {
+        if !args.no_build || cluster_images.has(&own) {
             renamed.insert(image, own);
         }
     }
@@ -160,7 +200,6 @@ pub fn confine_to_namespace(
             container.image.clone_from(own);
         }
     }
-    warnings
 }
 
 /// Returns the name of an image in a namespace. An invalid reference is left for the build to report.
@@ -202,60 +241,41 @@ fn images<'a>(application: &'a Application, name: &Name, source: &ImageSource) -
         .collect()
 }
 
-/// Adds a step, or adds the service to an existing step for the same image.
-fn add(steps: &mut Vec<Step>, name: &Name, image: &str, act: StepAction, (reason, is_new): (&'static str, bool)) {
-    match steps.iter_mut().find(|step| step.image == image && step.act == act) {
-        Some(step) if step.services.contains(name) => {}
-        Some(step) => step.services.push(name.clone()),
-        None => steps.push(Step {
-            services: vec![name.clone()],
-            image: image.to_string(),
-            act,
-            reason,
-            is_new,
-        }),
+/// Adds a step, or adds its service to an existing step for the same build.
+fn add(steps: &mut Vec<Step>, new: Step) {
+    match steps
+        .iter_mut()
+        .find(|step| step.image == new.image && step.spec == new.spec)
+    {
+        Some(step) => step.services.extend(new.services),
+        None => steps.push(new),
     }
 }
 
-/// Chooses between build and pull like `docker compose up`: a build takes the place of a pull. `age` is the time since
-/// the reference was last updated in the cluster.
-fn decide(source: &ImageSource, age: Option<DurationMs>, args: ImageArgs) -> Option<(StepAction, &'static str)> {
-    let is_known = age.is_some();
-    let pull = |only_missing| StepAction::Pull {
-        platform: source.platform.clone().unwrap_or_default(),
-        only_missing,
-    };
+/// Chooses between build and pull like `docker compose up`: a build takes the place of a pull. Returns the policy for the
+/// cluster, and the reason to build now.
+fn decide(image: &str, source: &ImageSource, is_new: bool, args: ImageArgs) -> (PullPolicy, Option<&'static str>) {
     let policy = match args.pull {
         // An image that is always built is never pulled.
         _ if source.policy == PullPolicy::Build => PullPolicy::Build,
         Some(policy) => policy,
         None => source.policy,
     };
-    let always = if args.pull.is_some() {
-        "--pull always"
-    } else {
-        "pull_policy: always"
+    if source.build.is_none() || args.no_build {
+        return (policy, None);
+    }
+    // No registry has the images of a namespace.
+    let is_pullable = image_namespace(image).is_none();
+    let reason = match policy {
+        _ if args.build => Some("--build"),
+        PullPolicy::Build => Some("pull_policy: build"),
+        PullPolicy::Always if is_pullable => return (policy, None),
+        PullPolicy::Every(_) if is_pullable && !is_new => return (policy, None),
+        PullPolicy::Missing | PullPolicy::Never | PullPolicy::Always | PullPolicy::Every(_) => {
+            is_new.then_some("not in the cluster")
+        }
     };
-    let is_outdated = |period| age.is_some_and(|age| age > period);
-    let build = source.build.as_ref().filter(|_| !args.no_build);
-    if let Some(spec) = build {
-        let act = || StepAction::Build(Box::new(spec.clone()));
-        return match policy {
-            _ if args.build => Some((act(), "--build")),
-            PullPolicy::Build => Some((act(), "pull_policy: build")),
-            PullPolicy::Always => Some((pull(false), always)),
-            PullPolicy::Every(period) if is_outdated(period) => Some((pull(false), "pull_policy interval elapsed")),
-            PullPolicy::Missing | PullPolicy::Never | PullPolicy::Every(_) if is_known => None,
-            PullPolicy::Missing | PullPolicy::Never | PullPolicy::Every(_) => Some((act(), "not in the cluster")),
-        };
-    }
-    match policy {
-        PullPolicy::Always => Some((pull(false), always)),
-        PullPolicy::Never | PullPolicy::Build => None,
-        PullPolicy::Every(period) if is_outdated(period) => Some((pull(false), "pull_policy interval elapsed")),
-        PullPolicy::Missing | PullPolicy::Every(_) if is_known => None,
-        PullPolicy::Missing | PullPolicy::Every(_) => Some((pull(true), "not in the cluster")),
-    }
+    (PullPolicy::Build, reason)
 }
 
 /// Sorts services so that each comes after the services whose images it builds from.
@@ -344,9 +364,8 @@ pub async fn cluster_images(client: &Client) -> Result<ClusterImages, ApiError> 
     let tags = tags(client).await?.into_iter();
     let present = tags.filter(|(_, tag)| digests.contains(&tag.digest));
     Ok(ClusterImages {
-        references: present.map(|(reference, tag)| (reference, tag.updated_at)).collect(),
+        references: present.map(|(reference, _)| reference).collect(),
         digests,
-        now: System.now(),
     })
 }
 
@@ -363,61 +382,20 @@ async fn tags(client: &Client) -> Result<BTreeMap<String, TagRecord>, ApiError> 
     Ok(tags.map(|tag| (tag.reference.clone(), tag)).collect())
 }
 
-/// Runs the builds and pulls sequentially. A reference to the digest of a pulled index is replaced by one to the pulled image,
-/// because nodes report only that to the cluster.
+/// Runs the builds sequentially.
 ///
 /// # Errors
-/// Stops at the first step that fails.
-pub async fn run(global: &Global, client: &Client, application: &mut Application, steps: Vec<Step>) -> Outcome {
+/// Stops at the first build that fails.
+pub async fn run(global: &Global, client: &Client, steps: Vec<Step>) -> Outcome {
     for step in steps {
         let reference: ImageReference = step.image.parse().map_err(|error: gantry_model::ImageRefError| {
             ApiError::new(ErrorCode::Invalid, &step.image, error.to_string())
         })?;
         output::note(&step.line(true));
-        let digests = match step.act {
-            StepAction::Build(spec) => build_one(global, step.image, *spec).await?,
-            StepAction::Pull { platform, only_missing } => {
-                let engine = Engine::open(global, None).await?;
-                let request = PullImageRequest {
-                    registry_auth: registry_auth(&step.image).await,
-                    reference: without_pinned_tag(&reference),
-                    platform,
-                    plain_http: false,
-                    all_tags: false,
-                    only_missing,
-                };
-                let reply = pull_one(global, &engine, request, false).await?;
-                if let Some(pulled) = reply.images.first().filter(|_| step.is_new) {
-                    repin(application, &reference, &pulled.digest);
-                }
-                reply.images.into_iter().map(|image| image.digest).collect()
-            }
-        };
+        let digests = build_one(global, step.image, step.spec).await?;
         wait_until_reported(client, &reference, &digests).await?;
     }
     Ok(())
-}
-
-/// Drops the tag of `NAME:TAG@DIGEST`. Pulling with it would move the node's tag, which requires a cluster-wide role.
-fn without_pinned_tag(reference: &ImageReference) -> String {
-    match reference.digest() {
-        Some(digest) => format!("{}@{digest}", reference.familiar_repository()),
-        None => reference.familiar(),
-    }
-}
-
-/// Replaces the digest of `reference`, if it has one, in all containers.
-fn repin(application: &mut Application, reference: &ImageReference, digest: &str) {
-    for container in application.services.values_mut().flat_map(ServiceSpec::containers_mut) {
-        if let Some((name, _)) = container.image.split_once('@')
-            && container
-                .image
-                .parse::<ImageReference>()
-                .is_ok_and(|own| own == *reference)
-        {
-            container.image = format!("{name}@{digest}");
-        }
-    }
 }
 
 /// Builds one image and returns its digests, one per platform.
@@ -465,23 +443,14 @@ impl Step {
 
     /// Describes the step, for example `build shop-web for web (not in the cluster)`.
     pub fn line(&self, is_in_progress: bool) -> String {
-        let verb = match (&self.act, is_in_progress) {
-            (StepAction::Build(_), true) => "building",
-            (StepAction::Build(_), false) => "build",
-            (StepAction::Pull { .. }, true) => "pulling",
-            (StepAction::Pull { .. }, false) => "pull",
-        };
+        let verb = if is_in_progress { "building" } else { "build" };
         let services: Vec<&str> = self.services.iter().map(Name::as_str).collect();
         format!("{verb} {} for {} ({})", self.image, services.join(", "), self.reason)
     }
 
     /// Returns the step as JSON.
     pub fn json(&self) -> Value {
-        let action = match self.act {
-            StepAction::Build(_) => "build",
-            StepAction::Pull { .. } => "pull",
-        };
-        json!({ "action": action, "image": self.image, "services": self.services, "reason": self.reason })
+        json!({ "action": "build", "image": self.image, "services": self.services, "reason": self.reason })
     }
 }
 
@@ -502,19 +471,21 @@ mod tests {
         (loaded.application.expect("a valid manifest"), loaded.images)
     }
 
+    /// Returns the builds, followed by the pull policies that differ from the default.
     fn planned(manifest: &str, cluster_images: &[&str], args: ImageArgs) -> Result<Vec<String>, ApiError> {
-        let (application, sources) = load(manifest);
-        let now = Timestamp(DurationMs::secs(13 * 3600).0);
+        let (mut application, sources) = load(manifest);
         let cluster_images = ClusterImages {
             references: cluster_images
                 .iter()
-                .map(|name| (name.to_string(), Timestamp(0)))
+                .map(|name| format!("docker.io/library/{name}"))
                 .collect(),
             digests: BTreeSet::new(),
-            now,
         };
-        let steps = plan(&application, &sources, &cluster_images, args)?;
-        Ok(steps.iter().map(|step| step.line(false)).collect())
+        let steps = plan(&mut application, &sources, &cluster_images, args)?;
+        let options = application.services.values().flat_map(|spec| &spec.image_pull.images);
+        let options = options.filter(|(_, one)| one.policy != PullPolicy::Build);
+        let policies = options.map(|(image, one)| format!("{image}: {:?}", one.policy));
+        Ok(steps.iter().map(|step| step.line(false)).chain(policies).collect())
     }
 
     const MANIFEST: &str = "\
@@ -529,130 +500,56 @@ services:
 ";
 
     #[test]
-    fn missing_images_are_built_or_pulled() {
+    fn missing_images_are_built_and_the_others_left_to_the_cluster() {
         let lines = planned(MANIFEST, &[], ImageArgs::default()).expect("no cycle");
         let expected = [
             "build api:1 for api (not in the cluster)",
-            "pull redis:7 for copy, redis (not in the cluster)",
-            "pull postgres:17 for db (pull_policy: always)",
             "build shop-worker for worker (pull_policy: build)",
             "build shop-web for web (not in the cluster)",
+            "postgres:17: Always",
+            "tool:1: Never",
         ];
         assert_eq!(lines, expected);
-        let all = [
-            "docker.io/library/api:1",
-            "docker.io/library/redis:7",
-            "docker.io/library/postgres:17",
-            "docker.io/library/shop-web:latest",
-            "docker.io/library/shop-worker:latest",
-        ];
+        let all = ["api:1", "shop-web:latest", "shop-worker:latest"];
         let lines = planned(MANIFEST, &all, ImageArgs::default()).expect("no cycle");
-        assert_eq!(lines, [expected[2], expected[3]]);
+        assert_eq!(lines, [expected[1], expected[3], expected[4]]);
     }
 
     #[test]
-    fn confined_application_builds_into_its_namespace_and_moves_no_tag() {
+    fn confined_application_builds_into_its_namespace() {
         let manifest = "\
 services:
-  api: {build: ., image: 'ghcr.io/acme/api:1'}
-  db: {image: 'postgres:17', pull_policy: always}
+  api: {build: ., image: 'ghcr.io/acme/api:1', pull_policy: always}
   web: {build: web}
   worker: {image: 'ghcr.io/acme/api:1'}
 ";
         let (mut application, mut sources) = load(manifest);
-        let (known, mut args) = (ClusterImages::default(), ImageArgs::default());
-        let warnings = confine_to_namespace(&mut application, &mut sources, &known, &mut args);
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
-        let steps = plan(&application, &sources, &known, args).expect("no cycle");
+        let (known, args) = (ClusterImages::default(), ImageArgs::default());
+        confine_to_namespace(&mut application, &mut sources, &known, args);
+        let steps = plan(&mut application, &sources, &known, args).expect("no cycle");
         let lines: Vec<String> = steps.iter().map(|step| step.line(false)).collect();
         let expected = [
             "build gantry.local/shop/acme/api:1 for api (not in the cluster)",
-            "pull postgres:17 for db (not in the cluster)",
             "build gantry.local/shop/shop-web:latest for web (not in the cluster)",
         ];
         assert_eq!(lines, expected);
+        let mut specs = application.services.values();
+        assert!(specs.all(|spec| registries_to_pull_from(spec, &known).is_empty()));
     }
 
     #[test]
-    fn pinned_image_is_pulled_without_its_tag() {
-        let pulled = |image: &str| without_pinned_tag(&image.parse().expect("a reference"));
-        let digest = format!("sha256:{}", "a".repeat(64));
-        assert_eq!(
-            pulled(&format!("localhost:5000/db:17@{digest}")),
-            format!("localhost:5000/db@{digest}")
-        );
-        assert_eq!(pulled("postgres:17"), "postgres:17");
-    }
-
-    #[test]
-    fn index_digest_is_replaced_by_the_pulled_image() {
-        let [index, image] = ["a", "b"].map(|digit| format!("sha256:{}", digit.repeat(64)));
-        let manifest = format!("services:\n  a: {{image: 'db:17@{index}'}}\n  b: {{image: 'db:17'}}\n");
-        let (mut application, _) = load(&manifest);
-        for pulled in [format!("db:17@{index}"), "db:17".to_string()] {
-            repin(&mut application, &pulled.parse().expect("a reference"), &image);
-        }
-        let images: Vec<&str> = application
-            .services
-            .values()
-            .map(|spec| spec.template.containers[0].spec.image.as_str())
-            .collect();
-        assert_eq!(images, [format!("db:17@{image}").as_str(), "db:17"]);
-    }
-
-    #[test]
-    fn build_flags_force_or_forbid_building() {
-        let manifest = "services: {a: {build: ., image: 'a:1'}}";
-        let cluster_images = ["docker.io/library/a:1"];
-        let forced = ImageArgs {
-            build: true,
-            ..ImageArgs::default()
+    fn flags_override_the_manifest() {
+        let manifest = "services: {a: {build: ., image: 'a:1'}, b: {image: 'b:1', pull_policy: never}}";
+        let lines = |known: &[&str], build, no_build, pull| {
+            planned(manifest, known, ImageArgs { build, no_build, pull }).expect("no cycle")
         };
+        let always = Some(PullPolicy::Always);
         assert_eq!(
-            planned(manifest, &cluster_images, forced).expect("no cycle"),
-            ["build a:1 for a (--build)"]
+            lines(&["a:1"], true, false, always),
+            ["build a:1 for a (--build)", "b:1: Always"]
         );
-        let forbidden = ImageArgs {
-            no_build: true,
-            ..ImageArgs::default()
-        };
-        let lines = planned(manifest, &[], forbidden).expect("no cycle");
-        assert_eq!(lines, ["pull a:1 for a (not in the cluster)"]);
-    }
-
-    #[test]
-    fn images_are_pulled_again_on_schedule_or_on_demand() {
-        let manifest = "\
-services:
-  a: {image: 'a:1', pull_policy: every_12h}
-  b: {image: 'b:1', pull_policy: daily}
-  c: {image: 'c:1'}
-  d: {build: ., image: 'd:1', pull_policy: build}
-";
-        let cluster_images = ["a", "b", "c", "d"].map(|name| format!("docker.io/library/{name}:1"));
-        let cluster_images: Vec<&str> = cluster_images.iter().map(String::as_str).collect();
-        let build = "build d:1 for d (pull_policy: build)".to_string();
-        let lines = planned(manifest, &cluster_images, ImageArgs::default()).expect("no cycle");
-        assert_eq!(lines, ["pull a:1 for a (pull_policy interval elapsed)", &build]);
-        for (pull, pulled) in [
-            (PullPolicy::Always, &["a", "b", "c"][..]),
-            (PullPolicy::Missing, &[]),
-            (PullPolicy::Never, &[]),
-        ] {
-            let args = ImageArgs {
-                pull: Some(pull),
-                ..ImageArgs::default()
-            };
-            let expected = pulled
-                .iter()
-                .map(|name| format!("pull {name}:1 for {name} (--pull always)"));
-            let expected: Vec<String> = expected.chain([build.clone()]).collect();
-            assert_eq!(
-                planned(manifest, &cluster_images, args).expect("no cycle"),
-                expected,
-                "{pull:?}"
-            );
-        }
+        assert_eq!(lines(&["a:1"], false, false, always), ["a:1: Always", "b:1: Always"]);
+        assert_eq!(lines(&[], false, true, None), ["b:1: Never"]);
     }
 
     #[test]

@@ -86,7 +86,7 @@ pub async fn pull(global: &Global, args: &PullArgs) -> Outcome {
 ///
 /// # Errors
 /// Fails if the registry or the node rejects the request.
-pub async fn pull_one(
+async fn pull_one(
     global: &Global,
     engine: &Engine,
     request: PullImageRequest,

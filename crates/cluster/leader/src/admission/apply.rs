@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use gantry_env::{Env, FreshIds};
 use gantry_model::limits::REPLICAS_MAX;
-use gantry_model::object::{RevisionRecord, Rollout, RolloutKind, RolloutState, Service};
+use gantry_model::object::{
+    ConditionKind, ConditionReason, PendingImage, PullStatus, RevisionRecord, Rollout, RolloutKind, RolloutState,
+    Service, ServiceStatus,
+};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{Application, Mode, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name, QualifiedName, plural};
@@ -17,8 +20,8 @@ use super::{Action, Change, Decision, TransactionBuilder, data, diff, external, 
 /// Admits `application`. Other services of its namespace are retained, or deleted with `prune`.
 ///
 /// # Errors
-/// An invalid spec, or a [`ApiError`] about the first object that cannot be resolved: a missing image, config, secret,
-/// external volume or external network, a published port in use, an exhausted address pool, or a namespace that is
+/// An invalid spec, or a [`ApiError`] about the first object that cannot be resolved: an image that cannot be pulled,
+/// a missing config, secret, external volume or external network, a published port in use, an exhausted address pool, or a namespace that is
 /// being deleted.
 pub fn apply(state: &State, env: &dyn Env, application: &Application, prune: bool) -> Result<Decision, ApiError> {
     decide(TransactionBuilder::new(state, env), application, prune)
@@ -56,7 +59,6 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     builder.ingress.release(decided.map(|service| service.id));
     for (name, spec) in &application.services {
         let mut spec = spec.clone();
-        images::pin(state, &mut spec, &format!("service {}/{name}", application.namespace))?;
         data.fill_in(&mut spec);
         external::fill_in(application, &mut spec);
         for (key, attachment) in spec.networks.iter_mut() {
@@ -225,9 +227,10 @@ fn create_service(
     builder: &mut TransactionBuilder<'_>,
     namespace: &Name,
     name: &Name,
-    spec: ServiceSpec,
+    mut spec: ServiceSpec,
 ) -> Result<(), ApiError> {
     let object = format!("service {namespace}/{name}");
+    let pulls = images::pin(builder.state, &mut spec, None, (object.as_str(), builder.env.now()))?;
     validate::service(&object, &spec)?;
     validate::grow(builder, &object, None, spec.mode)?;
     let id = builder.env.service_id();
@@ -240,15 +243,18 @@ fn create_service(
         name: name.clone(),
     }));
     builder.require.push(Precondition::Absent(Key::Service(id)));
-    builder.record(object, "created", "revision 1".to_string());
+    builder.record(object.clone(), "created", "revision 1".to_string());
+    let mut details = vec![
+        format!("image: {}", spec.template.first().spec.image),
+        format!("mode: {}", diff::mode(&spec.mode)),
+    ];
+    details.extend(pulls.iter().map(images::describe));
+    let pull = request_pulls(builder, &object, pulls);
     builder.changes.push(Change {
         action: Action::Create,
         kind: "service",
         name: name.to_string(),
-        details: vec![
-            format!("image: {}", spec.template.first().spec.image),
-            format!("mode: {}", diff::mode(&spec.mode)),
-        ],
+        details,
         rollout: false,
     });
     let spec = Arc::new(spec);
@@ -272,6 +278,7 @@ fn create_service(
         owner: None,
         job: Default::default(),
         certificates: Default::default(),
+        pull: pull.into(),
         quarantine: Default::default(),
         metadata: Default::default(),
         created_at: now,
@@ -295,14 +302,25 @@ pub(super) fn update_service(
         spec.restart_generation = existing.spec.restart_generation.min(u32::MAX.into());
         keep_scaled(existing, &mut spec);
     }
+    let pulls = resolve_images(builder, existing, &mut spec, cause)?;
     reject_mode_change(existing, &spec)?;
     validate::service(&existing.object(), &spec)?;
     validate::grow(builder, &existing.object(), Some(existing.spec.mode), spec.mode)?;
     let mut details = diff::lines(&existing.spec, &spec);
     let mut rollout = existing.spec.replaces_replicas(&spec);
-    if cause == UpdateCause::Apply && !rollout {
+    // A revision that has never started needs nothing but its images.
+    if cause == UpdateCause::Apply && !rollout && !existing.pull.failed && !spec.image_pull.pending {
         rollout = restart_failed(builder, existing, &mut details);
     }
+    let is_unchanged = details.is_empty();
+    details.extend(pulls.iter().flatten().map(images::describe));
+    let pull = match pulls {
+        Some(pulls) if existing.pull.attempts == 0 && existing.pull.images == pulls => existing.pull.clone(),
+        Some(pulls) => request_pulls(builder, &existing.object(), pulls).into(),
+        // A refresh that has failed is of no further interest.
+        None if existing.pull.failed && !spec.image_pull.pending => Default::default(),
+        None => existing.pull.clone(),
+    };
     let change = |action, details, rollout| Change {
         action,
         kind: "service",
@@ -310,8 +328,8 @@ pub(super) fn update_service(
         details,
         rollout,
     };
-    if *existing.spec == spec && details.is_empty() {
-        builder.changes.push(change(Action::Unchanged, Vec::new(), false));
+    if *existing.spec == spec && is_unchanged && existing.pull == pull {
+        builder.changes.push(change(Action::Unchanged, details, false));
         return Ok(());
     }
     let key = Key::Service(existing.id);
@@ -320,6 +338,7 @@ pub(super) fn update_service(
         key,
     });
     let mut service = existing.clone();
+    service.pull = pull;
     service.ports = builder.network.ports(&existing.object(), existing.id, &spec.ports)?;
     service.networks = builder
         .network
@@ -332,8 +351,12 @@ pub(super) fn update_service(
         begin_rollout(builder, existing, &mut service, cause);
     }
     retain_exposure(builder.state, existing, &mut service);
-    builder.record(service.object(), "updated", details.join(", "));
-    builder.changes.push(change(Action::Update, details, rollout));
+    if is_unchanged {
+        builder.changes.push(change(Action::Unchanged, details, rollout));
+    } else {
+        builder.record(service.object(), "updated", details.join(", "));
+        builder.changes.push(change(Action::Update, details, rollout));
+    }
     // A change in place, such as scaling, does not create the revision.
     let earlier = builder
         .state
@@ -349,6 +372,36 @@ pub(super) fn update_service(
     builder.ops.push(Op::Put(Box::new(Object::Revision(revision))));
     builder.ops.push(Op::put(service));
     Ok(())
+}
+
+/// Pins the images of an applied spec, or of an edit that changes one. Returns the pulls to request instead of any earlier ones.
+fn resolve_images(
+    builder: &TransactionBuilder<'_>,
+    existing: &Service,
+    spec: &mut ServiceSpec,
+    cause: UpdateCause,
+) -> Result<Option<Vec<PendingImage>>, ApiError> {
+    if !matches!(cause, UpdateCause::Apply | UpdateCause::Image) {
+        return Ok(None);
+    }
+    // A client names credentials only when it expects a pull.
+    let secrets = &existing.spec.image_pull.secrets;
+    if spec.image_pull.secrets.is_empty() && !secrets.is_empty() {
+        spec.image_pull.secrets.clone_from(secrets);
+    }
+    let object = existing.object();
+    let context = (object.as_str(), builder.env.now());
+    images::pin(builder.state, spec, Some(&*existing.spec), context).map(Some)
+}
+
+fn request_pulls(builder: &mut TransactionBuilder<'_>, object: &str, images: Vec<PendingImage>) -> PullStatus {
+    for pull in &images {
+        builder.record(object.to_string(), "pulling", format!("image {}", pull.image));
+    }
+    PullStatus {
+        images,
+        ..PullStatus::default()
+    }
 }
 
 /// Restarts permanently failed replicas and adds that to `details`. Returns whether a new revision is needed.
@@ -401,8 +454,16 @@ fn begin_rollout(builder: &mut TransactionBuilder<'_>, existing: &Service, servi
 }
 
 /// Returns the rollback target of a new rollout: the last fully rolled out revision if it supersedes an unfinished
-/// update.
+/// update, and 0 if no revision has ever had its images.
 fn rollback_target(state: &State, existing: &Service) -> u32 {
+    // Probes prove an update before its monitor period ends.
+    let is_proven = |status: &ServiceStatus| {
+        let reason = status.condition(ConditionKind::Converged).map(|one| one.reason);
+        status.observed_revision == existing.revision && reason == Some(ConditionReason::ReplicasReady)
+    };
+    if state.status_of(existing.id).is_some_and(is_proven) {
+        return existing.revision;
+    }
     let open = |rollout: &&Rollout| {
         let open = matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
         open && rollout.kind == RolloutKind::Update && rollout.from != 0
@@ -410,7 +471,8 @@ fn rollback_target(state: &State, existing: &Service) -> u32 {
     let superseded = existing.rollout.as_deref().filter(open).map(|rollout| rollout.from);
     superseded
         .filter(|from| state.revision_of(existing.id, *from).is_some())
-        .unwrap_or(existing.revision)
+        .or((!existing.spec.image_pull.pending).then_some(existing.revision))
+        .unwrap_or(0)
 }
 
 fn reject_mode_change(existing: &Service, spec: &ServiceSpec) -> Result<(), ApiError> {

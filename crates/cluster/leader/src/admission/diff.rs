@@ -18,6 +18,8 @@ const DIGEST_LENGTH: usize = 12;
 /// Lines such as `container.image: web:v1 -> web:v2`, in order of field.
 pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     let (mut from, mut to) = (from.clone(), to.clone());
+    // The pulls that these settings cause are listed instead.
+    (from.image_pull, to.image_pull) = Default::default();
     let mut lines = Vec::new();
     walk(
         "",

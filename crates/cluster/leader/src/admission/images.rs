@@ -1,22 +1,81 @@
-//! Image references become digests when a spec is applied, so that every replica of a revision runs the same bits.
+//! Image references become digests, so that every replica of a revision runs the same bits. That happens when a spec is
+//! applied, or else after the pulls that are requested here (see `pulls`).
 
+use gantry_model::container::PullPolicy;
+use gantry_model::object::PendingImage;
+use gantry_model::resource::image_namespace;
 use gantry_model::spec::{Application, ContainerSpec, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_model::{ApiError, ErrorCode, ImageReference, Timestamp};
 use gantry_state::State;
 
-/// Pins the images of `spec` to the digests that their references currently resolve to.
+/// Pins the images of `spec` to the digests that their references currently resolve to, and returns the images to pull.
+///
+/// If `spec` needs no new revision of `existing` apart from those pulls, it keeps the digests that `existing` runs, so that
+/// pulling the same image again changes nothing. Otherwise it is pending until they complete.
 ///
 /// # Errors
-/// Fails if a reference is malformed or no node has the image.
-pub fn pin(state: &State, spec: &mut ServiceSpec, object: &str) -> Result<(), ApiError> {
+/// Fails if a reference is malformed, or no node has an image that must not or cannot be pulled.
+pub fn pin(
+    state: &State,
+    spec: &mut ServiceSpec,
+    existing: Option<&ServiceSpec>,
+    (object, now): (&str, Timestamp),
+) -> Result<Vec<PendingImage>, ApiError> {
+    let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
+    let mut pulls: Vec<PendingImage> = Vec::new();
     for container in spec.containers_mut() {
-        pin_one(state, container, object)?;
+        let policy = settings.images.get(&container.image).map(|one| one.policy);
+        let mut earlier = existing.into_iter().flat_map(ServiceSpec::containers);
+        let earlier = earlier.find(|one| one.image == container.image);
+        container.image_digest = earlier.and_then(|one| one.image_digest.clone());
+        let pull = pin_one(state, container, policy.unwrap_or_default(), (object, now))?;
+        if pulls.iter().all(|one| one.image != container.image) {
+            pulls.extend(pull);
+        }
     }
+    note_volumes(state, spec);
+    let is_same_revision = |old: &ServiceSpec| !old.image_pull.pending && !old.replaces_replicas(spec);
+    settings.pending = !pulls.is_empty() && !existing.is_some_and(is_same_revision);
+    if settings.pending {
+        let is_pulled = |container: &&mut ContainerSpec| pulls.iter().any(|one| one.image == container.image);
+        spec.containers_mut()
+            .filter(is_pulled)
+            .for_each(|one| one.image_digest = None);
+        note_volumes(state, spec);
+    }
+    spec.image_pull = settings.into();
+    Ok(pulls)
+}
+
+/// Describes a pull as a detail of a change.
+pub fn describe(pull: &PendingImage) -> String {
+    let reason = if pull.refresh {
+        "pull policy"
+    } else {
+        "not in the cluster"
+    };
+    format!("pull {} ({reason})", pull.image)
+}
+
+/// Returns the digest that a reference resolves to, if a node has that image.
+pub fn resolve(state: &State, reference: &ImageReference) -> Option<String> {
+    let digest = match reference.digest() {
+        Some(digest) => digest.to_string(),
+        None => state.tag(&reference.to_string())?.digest.clone(),
+    };
+    Some(digest).filter(|digest| is_held(state, digest))
+}
+
+fn is_held(state: &State, digest: &str) -> bool {
+    state.image(digest).is_some_and(|record| !record.nodes.is_empty())
+}
+
+/// Records whether the pinned images declare volumes, which restricts placement.
+pub fn note_volumes(state: &State, spec: &mut ServiceSpec) {
     let image_volumes = spec.containers().any(|container| has_image_volume(state, container));
     if spec.placement.image_volumes != image_volumes {
         spec.placement.image_volumes = image_volumes;
     }
-    Ok(())
 }
 
 /// Whether the container's image, or an image that its index lists, declares a `VOLUME` that no mount covers.
@@ -30,29 +89,49 @@ fn has_image_volume(state: &State, container: &ContainerSpec) -> bool {
     targets.any(|target| !container.mounts_at(target))
 }
 
-fn pin_one(state: &State, container: &mut ContainerSpec, object: &str) -> Result<(), ApiError> {
-    let image = &container.image;
+/// Pins one container, or leaves it with its earlier digest and returns the pull that it needs.
+fn pin_one(
+    state: &State,
+    container: &mut ContainerSpec,
+    policy: PullPolicy,
+    (object, now): (&str, Timestamp),
+) -> Result<Option<PendingImage>, ApiError> {
+    let image = container.image.clone();
     let reference: ImageReference = image
         .parse()
         .map_err(|error| ApiError::new(ErrorCode::Invalid, object, format!("invalid image '{image}': {error}")))?;
-    let digest = match reference.digest() {
-        Some(digest) => state.image(&digest.to_string()).map(|record| record.digest.clone()),
-        None => state.tag(&reference.to_string()).map(|tag| tag.digest.clone()),
+    let (name, is_tag) = (reference.to_string(), reference.digest().is_none());
+    // Nodes report only the image that they chose from an index, so its digest is known only to the earlier revision.
+    let of_index = container
+        .image_digest
+        .clone()
+        .filter(|one| !is_tag && is_held(state, one));
+    let known = resolve(state, &reference).or(of_index);
+    let (may_pull, is_outdated) = match policy {
+        PullPolicy::Missing => (true, false),
+        PullPolicy::Always => (true, true),
+        PullPolicy::Every(period) => (
+            true,
+            state.tag(&name).is_some_and(|tag| now.since(tag.updated_at) > period),
+        ),
+        PullPolicy::Never | PullPolicy::Build => (false, false),
     };
-    let available = digest.filter(|digest| state.image(digest).is_some_and(|record| !record.nodes.is_empty()));
-    let digest = available.ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotFound,
-            object,
-            format!("image '{image}' is not in the cluster"),
-        )
-        .hint(
-            "add it with `gantry image pull NAME`, `gantry build -t NAME` or `gantry image load FILE`; `gantry \
-             image ls` lists the available images",
-        )
-    })?;
-    container.image_digest = Some(digest);
-    Ok(())
+    // No registry has the images of a namespace.
+    let may_pull = may_pull && image_namespace(&name).is_none();
+    let refresh = may_pull && is_outdated && is_tag;
+    if known.is_some() && !refresh {
+        container.image_digest = known;
+        return Ok(None);
+    }
+    if !may_pull {
+        let reason = format!("image '{image}' is not in the cluster");
+        return Err(ApiError::new(ErrorCode::NotFound, object, reason).hint(
+            "add it with `gantry image pull NAME`, `gantry build -t NAME` or `gantry image load FILE`; `gantry image ls` \
+             lists the available images",
+        ));
+    }
+    let digest = None;
+    Ok(Some(PendingImage { image, refresh, digest }))
 }
 
 /// Checks that the content of every shipped file has been uploaded. A plan skips this check, since it uploads nothing.
@@ -60,13 +139,12 @@ fn pin_one(state: &State, container: &mut ContainerSpec, object: &str) -> Result
 /// # Errors
 /// When no node has the content of a project mount that is new to its service.
 pub fn require_project_files(state: &State, application: &Application) -> Result<(), ApiError> {
-    let is_held = |digest: &String| state.image(digest).is_some_and(|record| !record.nodes.is_empty());
     for (name, spec) in &application.services {
         let existing = state.service_named(&application.namespace, name);
         let used = existing.iter().flat_map(|service| service.spec.containers());
         let used: Vec<&String> = used.flat_map(ContainerSpec::image_digests).collect();
         let mut mounts = spec.containers().flat_map(|container| container.project_mounts.iter());
-        let is_missing = |digest: &String| !is_held(digest) && !used.contains(&digest);
+        let is_missing = |digest: &String| !is_held(state, digest) && !used.contains(&digest);
         if let Some(mount) = mounts.find(|mount| mount.image().is_some_and(is_missing)) {
             let object = format!("service {}/{name}", application.namespace);
             let reason = format!("the content of {} is not in the cluster", mount.source);

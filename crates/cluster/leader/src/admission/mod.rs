@@ -14,6 +14,7 @@ pub mod networks;
 mod operate;
 pub mod owners;
 pub mod policy;
+pub mod pulls;
 pub mod resources;
 mod rollout;
 mod update_cause;
@@ -150,7 +151,21 @@ impl<'a> TransactionBuilder<'a> {
         })
     }
 
+    /// Every admitted write of a service starts a generation, also one that keeps the spec, such as a promotion. A client
+    /// can therefore tell whether a status reflects its write.
+    fn advance_generations(&mut self) {
+        for op in &mut self.ops {
+            if let Op::Put(object) = op
+                && let Object::Service(service) = object.as_mut()
+                && let Some(stored) = self.state.service(service.id)
+            {
+                service.metadata.spec_changes = stored.metadata.spec_changes + 1;
+            }
+        }
+    }
+
     pub(crate) fn finish(mut self) -> Decision {
+        self.advance_generations();
         let claims: Vec<Precondition> = self.services().flat_map(|one| unclaimed(self.state, one)).collect();
         self.require.extend(claims);
         Decision {

@@ -1,6 +1,7 @@
 //! Operations on one service: scale, update, roll back and restart.
 
 use gantry_env::Env;
+use gantry_model::container::PullPolicy;
 use gantry_model::object::Service;
 use gantry_model::spec::{Constraint, Mode, ServiceSpec, UpdateConfig};
 use gantry_model::{ApiError, ErrorCode, Name};
@@ -8,7 +9,7 @@ use gantry_state::{Key, Op, Precondition, State};
 
 use super::apply::update_service;
 use super::update_cause::UpdateCause;
-use super::{Decision, TransactionBuilder, images, validate, volumes};
+use super::{Decision, TransactionBuilder, validate, volumes};
 
 /// Changes to a service. Empty fields are left unchanged.
 #[derive(Debug, Clone, Default)]
@@ -74,12 +75,11 @@ pub fn scale(state: &State, env: &dyn Env, service: &Service, replicas: u32) -> 
 /// Admits an edit of a service.
 ///
 /// # Errors
-/// Fails if the image does not exist or an environment entry has no name.
+/// Fails if the image cannot be pulled or an environment entry has no name.
 pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &ServiceEdit) -> Result<Decision, ApiError> {
     let mut spec = ServiceSpec::clone(&service.spec);
     if let Some(image) = &edit.image {
-        spec.template.first_mut().spec.image.clone_from(image);
-        images::pin(state, &mut spec, &service.object())?;
+        set_image(&mut spec, image);
     }
     for entry in &edit.environment {
         let (name, value) = match entry.split_once('=') {
@@ -117,6 +117,8 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
         spec,
         if edit.restart {
             UpdateCause::Restart
+        } else if edit.image.is_some() {
+            UpdateCause::Image
         } else {
             UpdateCause::Update
         },
@@ -125,6 +127,22 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
         volumes::check(&mut builder)?;
     }
     Ok(builder.finish())
+}
+
+/// Sets the image of the first container. It is pulled if it is missing, for the same platform as the earlier one.
+fn set_image(spec: &mut ServiceSpec, image: &str) {
+    let earlier = std::mem::replace(&mut spec.template.first_mut().spec.image, image.to_string());
+    let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
+    if let Some(mut options) = settings.images.get(&earlier).cloned() {
+        if options.policy != PullPolicy::Never {
+            options.policy = PullPolicy::Missing;
+        }
+        settings.images.insert(image.to_string(), options);
+    }
+    settings
+        .images
+        .retain(|image, _| spec.containers().any(|one| one.image == *image));
+    spec.image_pull = settings.into();
 }
 
 /// Admits a rollback to revision `to`, where 0 means the previous revision.

@@ -7,12 +7,16 @@ use std::fmt;
 pub(super) enum UpdateCause {
     Apply,
     Update,
+    /// An update that sets the image.
+    Image,
     Restart,
     Scale,
     /// A secret or config that the service uses has a new version.
     Rotation,
     /// A certificate was issued for one of its ingress hosts.
     Certificate,
+    /// A refreshed image has another digest.
+    Pull,
     Suspend,
     Resume,
 }
@@ -21,11 +25,12 @@ impl fmt::Display for UpdateCause {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::Apply => "apply",
-            Self::Update => "update",
+            Self::Update | Self::Image => "update",
             Self::Restart => "restart",
             Self::Scale => "scale",
             Self::Rotation => "rotation",
             Self::Certificate => "certificate",
+            Self::Pull => "pull",
             Self::Suspend => "suspend",
             Self::Resume => "resume",
         })

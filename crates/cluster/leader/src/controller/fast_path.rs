@@ -178,7 +178,10 @@ mod tests {
         let combined = schedule_inline(&mut once, &create(6), 0).expect("it is idle");
         assert_eq!(schedule_inline(&mut once, &create(7), 0), None, "one at a time");
         commit(&mut once, &combined);
-        assert_eq!(next(&mut once, 30), None);
+        let status = next(&mut once, 30).expect("the new service has no status yet");
+        assert!(matches!(&status.ops[..], [Op::Put(object)] if matches!(**object, Object::Status(_))));
+        commit(&mut once, &status);
+        assert_eq!(next(&mut once, 30), None, "writing a status causes no further write");
         assert_eq!(once.state().replicas_on(NodeId(1)).count(), 2);
         store(&mut twice, &create(6));
         let pass = next(&mut twice, 20).expect("a replica is wanted");

@@ -228,6 +228,8 @@ fn edits() -> Vec<(&'static str, Edit)> {
         expose: [|s| s.expose = vec!["90".to_string()].into()],
         // Derived from the application's volumes.
         external_volumes: [],
+        // Read only while an image is pulled.
+        image_pull: [],
         networks: [
             |s| attach(s, "back", "www"),
             |s| attach(s, "front", "site"),

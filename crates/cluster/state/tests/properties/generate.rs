@@ -396,6 +396,7 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
             owner: None,
             job: Default::default(),
             certificates: Default::default(),
+            pull: Default::default(),
             quarantine: Default::default(),
             metadata: Default::default(),
             created_at: Timestamp(1),

@@ -8,6 +8,7 @@ mod image;
 mod ingress_nodes;
 mod network;
 mod node;
+mod pull;
 mod registry;
 mod replica;
 mod rollout;
@@ -28,6 +29,7 @@ pub use node::{
     Availability, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT, LABEL_ZONE, Node, NodeFacts, NodeStatus, check_label,
     distinct_devices,
 };
+pub use pull::{PendingImage, PullStatus};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
 pub use replica::{Relocation, Replica, Slot};
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};

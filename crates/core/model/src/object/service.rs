@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Exposure, Rollout};
+use super::{Exposure, PullStatus, Rollout};
 use crate::boxed_or_default::static_default;
 use crate::resource::RecordMeta;
 use crate::spec::{PolicyRule, PortSpec, ServiceSpec};
@@ -48,6 +48,9 @@ pub struct Service {
     /// Status of ACME certificate orders for the service's hosts.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub certificates: BoxedOrDefault<CertificateStatus>,
+    /// The image pulls that the service waits for.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub pull: BoxedOrDefault<PullStatus>,
     /// Why the controller skips this service; empty unless it is quarantined.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub quarantine: Text,

@@ -10,6 +10,7 @@ mod cron;
 mod features;
 mod health;
 mod image_layout;
+mod image_pull;
 mod ingress;
 mod job;
 mod local_data;
@@ -35,6 +36,7 @@ pub use container::{ContainerSpec, DeviceSpec, LogLimits, NamespaceMode, Ulimit,
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
 pub use health::{HealthCheck, HealthTest};
 pub use image_layout::ImageLayout;
+pub use image_pull::{ImagePullSpec, PullOptions};
 pub use ingress::{
     ACME_DIRECTORY, Acme, HOST_LENGTH_MAX, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT,
     IngressRedirect, IngressRule, IngressTls, PathPattern, PatternError, SecretRef, UpstreamProtocol,

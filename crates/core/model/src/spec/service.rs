@@ -20,6 +20,9 @@ pub struct ServiceSpec {
     pub mode: Mode,
     /// What each replica runs.
     pub template: ReplicaTemplate,
+    /// How the images are pulled.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub image_pull: BoxedOrDefault<super::ImagePullSpec>,
     /// Where replicas may and should run.
     #[serde(default)]
     pub placement: BoxedOrDefault<Placement>,

@@ -32,6 +32,7 @@ impl ServiceSpec {
 pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     mode(at.key("mode"), spec.mode);
     check_template(at.key("template"), &spec.template);
+    image_pull(at.key("image_pull"), spec);
     placement(at.key("placement"), &spec.placement);
     restart(at.key("restart"), spec);
     update(at.key("update"), &spec.update);
@@ -46,6 +47,22 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     at.key("restart_generation")
         .at_most(spec.restart_generation, u64::from(u32::MAX));
     at.encoded(spec, SPEC_BYTES_MAX);
+}
+
+fn image_pull(at: Field<'_>, spec: &ServiceSpec) {
+    at.key("secrets").count(spec.image_pull.secrets.len(), RULES_MAX);
+    let at = at.key("images");
+    for (image, options) in &spec.image_pull.images {
+        if spec.containers().all(|container| container.image != *image) {
+            return at.reject("has an image that no container uses");
+        }
+        let (at, platform) = (at.key(image), &options.platform);
+        let is_plain = |one: char| one.is_ascii_alphanumeric() || "/_-.".contains(one);
+        at.key("platform").length(platform.len(), IDENTIFIER_BYTES_MAX);
+        if !platform.chars().all(is_plain) {
+            at.key("platform").reject("expected OS/ARCH, such as linux/arm64");
+        }
+    }
 }
 
 fn replicas(at: Field<'_>, count: u32) {

@@ -1,7 +1,7 @@
 //! The source of a service's image: its name, its build and its pull policy.
 //!
-//! **Invariant:** the build and the pull policy are not part of the service spec. The cluster only sees the name, after
-//! the client has provided the image.
+//! **Invariant:** the build is not part of the service spec. The client runs it, and derives the spec's pull options from
+//! the policy and its own flags.
 
 use gantry_model::container::PullPolicy;
 use gantry_model::spec::BuildSpec;

@@ -113,6 +113,8 @@ impl<'a> Checker<'a> {
             cron: _,
             autoscale: _,
             stateful: _,
+            // It names secrets of the service's own namespace; `pulls::keep_tags` restricts the policy.
+            image_pull: _,
             // These describe the service or affect only connections to it.
             endpoint_mode: _,
             balance: _,

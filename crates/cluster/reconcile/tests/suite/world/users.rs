@@ -174,6 +174,7 @@ impl World {
             owner: None,
             job: Default::default(),
             certificates: Default::default(),
+            pull: Default::default(),
             quarantine: Default::default(),
             metadata: Default::default(),
             created_at: self.now,

@@ -1,0 +1,224 @@
+//! Has nodes pull the images that services wait for.
+//!
+//! Out of scope: what is pulled where, and how results are stored (`gantry_leader::admission::pulls`). A transfer ends
+//! with the term; the node keeps what it has downloaded, and the next leader starts again from the stored state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use gantry_leader::admission::pulls::Pull;
+use gantry_leader::catalog::record_pull;
+use gantry_model::build::RegistryAuth;
+use gantry_model::object::{Node, Service};
+use gantry_model::{ApiError, ErrorCode, Name, ServiceId, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::api::PullImageRequest;
+use gantry_proto::api::engine_client::EngineClient;
+use gantry_raft::{FeedError, Update};
+use gantry_rpc::status::to_error;
+use gantry_rpc::{Remote, WithLimits};
+use gantry_state::{Object, State};
+use tokio_util::sync::CancellationToken;
+
+use crate::context::Context;
+use crate::term_state::TermHandle;
+
+/// Maximum concurrent pulls in the cluster.
+const PULLS_MAX: usize = 32;
+
+/// Maximum concurrent pulls for one namespace, so that its slow registry does not delay the others.
+const NAMESPACE_PULLS_MAX: usize = 4;
+
+/// Interval between checks for due attempts while services wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Time without progress after which an attempt fails. Unpacking a large layer reports none.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Wait before another attempt if a result could not be stored.
+const STORE_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Pulls images until the term ends.
+pub async fn pull_images(context: Arc<Context>, term: Arc<TermHandle>) {
+    term.ended.run_until_cancelled(run(&context)).await;
+}
+
+async fn run(context: &Context) {
+    let (state, mut feed) = context.raft.watch_from();
+    let mut queue = Queue::default();
+    queue.resync(&state);
+    drop(state);
+    let mut attempts = FuturesUnordered::new();
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
+    poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            update = feed.next() => match update {
+                Ok(Update::Changes { changes, .. }) => {
+                    let written = changes.iter().filter_map(|change| change.after.as_deref());
+                    if !queue.note(written) {
+                        continue;
+                    }
+                }
+                Ok(Update::Reset { state }) => queue.resync(&state),
+                Err(FeedError::Lagged) => {
+                    let (state, fresh) = context.raft.watch_from();
+                    feed = fresh;
+                    queue.resync(&state);
+                }
+                Err(FeedError::Closed) => return,
+            },
+            Some(service) = attempts.next() => {
+                queue.running.remove(&service);
+            }
+            _ = poll.tick(), if !queue.waiting.is_empty() => {}
+        }
+        for (pull, obsolete) in queue.start_due(&context.raft.state(), context.env.now()) {
+            attempts.push(attempt(context, pull, obsolete));
+        }
+    }
+}
+
+/// The services that may wait for a pull, and the pulls in progress.
+#[derive(Default)]
+struct Queue {
+    waiting: BTreeSet<ServiceId>,
+    running: BTreeMap<ServiceId, Running>,
+}
+
+struct Running {
+    pull: Pull,
+    namespace: Name,
+    obsolete: CancellationToken,
+}
+
+impl Queue {
+    fn resync(&mut self, state: &State) {
+        let waiting = state.services().filter(|one| one.next_pull().is_some());
+        self.waiting.extend(waiting.map(|one| one.id));
+    }
+
+    /// Notes the written services that wait for a pull. Returns whether there were any.
+    fn note<'a>(&mut self, written: impl Iterator<Item = &'a Object>) -> bool {
+        let mut any = false;
+        for object in written {
+            if let Object::Service(service) = object
+                && service.next_pull().is_some()
+            {
+                self.waiting.insert(service.id);
+                any = true;
+            }
+        }
+        any
+    }
+
+    /// Cancels the pulls that are no longer needed, and returns those to start.
+    fn start_due(&mut self, state: &State, now: Timestamp) -> Vec<(Pull, CancellationToken)> {
+        let next = |id: ServiceId| state.service(id).and_then(|service| Pull::of(state, service));
+        for (id, running) in &self.running {
+            if next(*id).as_ref() != Some(&running.pull) {
+                running.obsolete.cancel();
+            }
+        }
+        let waits = |service: &Service| service.next_pull().is_some() && !service.pull.failed;
+        self.waiting.retain(|id| state.service(*id).is_some_and(waits));
+        let mut started = Vec::new();
+        for service in self.waiting.iter().filter_map(|id| state.service(*id)) {
+            let in_namespace = self.running.values().filter(|one| one.namespace == service.namespace);
+            if self.running.len() >= PULLS_MAX
+                || in_namespace.count() >= NAMESPACE_PULLS_MAX
+                || self.running.contains_key(&service.id)
+                || service.pull.retry_at.is_some_and(|at| at > now)
+            {
+                continue;
+            }
+            // Services that share an image take turns, and the later ones find it in the cluster.
+            let is_shared = |pull: &Pull| self.running.values().any(|one| one.pull.reference == pull.reference);
+            let Some(pull) = next(service.id).filter(|pull| !is_shared(pull)) else {
+                continue;
+            };
+            let running = Running {
+                pull: pull.clone(),
+                namespace: service.namespace.clone(),
+                obsolete: CancellationToken::new(),
+            };
+            started.push((pull, running.obsolete.clone()));
+            self.running.insert(service.id, running);
+        }
+        started
+    }
+}
+
+/// Makes one attempt and stores its result. Returns the service.
+async fn attempt(context: &Context, pull: Pull, obsolete: CancellationToken) -> ServiceId {
+    let env = context.env.as_ref();
+    let result = match obsolete.run_until_cancelled(obtain(context, &pull)).await {
+        None => return pull.service,
+        Some(Ok(digest)) => {
+            let store = |state: &State| record_pull(state, env, &pull, &digest);
+            context.commit_unchecked(store).await.map(drop)
+        }
+        Some(Err(problem)) => Err(problem),
+    };
+    if let Err(problem) = result {
+        tracing::warn!(image = %pull.reference, %problem, "failed to pull an image");
+        let store = |state: &State| Ok(pull.failed(state, env, &problem));
+        if let Err(problem) = context.commit_unchecked(store).await {
+            tracing::warn!(image = %pull.reference, %problem, "failed to record a failed pull");
+            tokio::time::sleep(STORE_BACKOFF).await;
+        }
+    }
+    pull.service
+}
+
+/// Returns the digest of the image, once a node has it.
+async fn obtain(context: &Context, pull: &Pull) -> Result<String, ApiError> {
+    let node = {
+        let state = context.raft.state();
+        if let Some(digest) = pull.known_digest(&state) {
+            return Ok(digest);
+        }
+        let deleted = || ApiError::new(ErrorCode::Conflict, "", "the service was deleted");
+        pull.node(&state, state.service(pull.service).ok_or_else(deleted)?)?
+            .clone()
+    };
+    transfer(context, pull, &node).await
+}
+
+async fn transfer(context: &Context, pull: &Pull, node: &Node) -> Result<String, ApiError> {
+    let object = format!("node {}", node.name);
+    // An error of the node, unlike one of the registry, says nothing about the image.
+    let unavailable = |reason: &str| ApiError::new(ErrorCode::Unavailable, "", format!("{object}: {reason}"));
+    let auth = pull
+        .auth
+        .clone()
+        .map(|auth| (pull.reference.registry().to_string(), auth));
+    let auth: BTreeMap<String, RegistryAuth> = auth.into_iter().collect();
+    let request = PullImageRequest {
+        reference: pull.requested(),
+        platform: pull.platform.clone(),
+        registry_auth: auth.to_proto(),
+        plain_http: false,
+        all_tags: false,
+        only_missing: !pull.refresh,
+    };
+    let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
+    let mut client = EngineClient::new(channel).with_limits();
+    let stalled = |_| unavailable("the pull made no progress");
+    let response = tokio::time::timeout(STALL_TIMEOUT, client.pull_image(request)).await;
+    let response = response.map_err(stalled)?;
+    let mut steps = response
+        .map_err(|status| unavailable(&to_error(&status, &object).reason))?
+        .into_inner();
+    loop {
+        let step = tokio::time::timeout(STALL_TIMEOUT, steps.message()).await;
+        let step = step.map_err(stalled)?.map_err(|status| to_error(&status, &object))?;
+        let step = step.ok_or_else(|| unavailable("the pull ended without a result"))?;
+        if let Some(image) = step.result.and_then(|result| result.images.into_iter().next()) {
+            return Ok(image.digest);
+        }
+    }
+}

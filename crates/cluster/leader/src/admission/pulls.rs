@@ -1,0 +1,245 @@
+//! The pull phase of a revision: what a node pulls next, and how the result is stored.
+//!
+//! **Invariant:** a result is stored only if the service still waits for exactly that pull.
+//! **Invariant:** credentials come from the service's own namespace, and only those for the image's registry.
+//! **Invariant:** a refresh, which moves a tag, requires cluster-wide `update images` ([`keep_tags`]).
+//! Out of scope: which images a new spec needs (`images`), tags (`catalog`), and the transfer (`control-plane`).
+
+use std::sync::Arc;
+
+use gantry_env::Env;
+use gantry_model::build::RegistryAuth;
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
+use gantry_model::object::{Node, NodeStatus, PendingImage, PullStatus, RevisionRecord, Service};
+use gantry_model::spec::{DataKind, ServiceSpec};
+use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference, ServiceId};
+use gantry_state::{Key, Object, Op, State};
+
+use super::apply::update_service;
+use super::update_cause::UpdateCause;
+use super::{Decision, TransactionBuilder, images, unchanged, volumes};
+
+/// The wait after the first failed attempt. It doubles with each further one.
+const BACKOFF_FIRST: DurationMs = DurationMs::secs(1);
+
+/// The longest wait between two attempts.
+const BACKOFF_MAX: DurationMs = DurationMs::secs(60);
+
+/// One pull that a service waits for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pull {
+    /// The service.
+    pub service: ServiceId,
+    /// The image, written as in the containers.
+    image: String,
+    /// The parsed image.
+    pub reference: ImageReference,
+    /// The platform; empty for that of the node.
+    pub platform: String,
+    /// Whether the registry is asked even if the cluster or the node has the tag.
+    pub refresh: bool,
+    /// The credentials for the image's registry.
+    pub auth: Option<RegistryAuth>,
+}
+
+impl Pull {
+    /// Returns the next pull of a service, unless it needs none or has failed permanently. It is due at `pull.retry_at`.
+    #[must_use]
+    pub fn of(state: &State, service: &Service) -> Option<Self> {
+        let image = service.next_pull().filter(|_| !service.pull.failed)?;
+        let reference: ImageReference = image.parse().ok()?;
+        let settings = &service.spec.image_pull;
+        let named = |name| state.data_named(DataKind::Secret, &service.namespace, name);
+        let mut values = settings
+            .secrets
+            .iter()
+            .filter_map(named)
+            .flat_map(|one| one.data.values());
+        let options = settings.images.get(image);
+        Some(Self {
+            service: service.id,
+            image: image.to_string(),
+            platform: options.map(|one| one.platform.clone()).unwrap_or_default(),
+            refresh: service.pull.images.iter().any(|one| one.image == image && one.refresh),
+            auth: values.find_map(|value| RegistryAuth::from_pull_secret(&value.0, reference.registry())),
+            reference,
+        })
+    }
+
+    /// Returns the digest if no transfer is needed, because the cluster has got the image in the meantime.
+    #[must_use]
+    pub fn known_digest(&self, state: &State) -> Option<String> {
+        images::resolve(state, &self.reference).filter(|_| !self.refresh)
+    }
+
+    /// Returns the reference to request. A pinned image is requested without its tag, which would move the node's.
+    #[must_use]
+    pub fn requested(&self) -> String {
+        match self.reference.digest() {
+            Some(digest) => format!("{}@{digest}", self.reference.familiar_repository()),
+            None => self.reference.familiar(),
+        }
+    }
+
+    /// Selects the node that pulls. One that could run the service has the right platform and needs no copy. Each attempt
+    /// uses another, since the registry may be reachable from only some.
+    ///
+    /// # Errors
+    /// Fails if no node is ready.
+    pub fn node<'a>(&self, state: &'a State, service: &Service) -> Result<&'a Node, ApiError> {
+        let rank = |node: &Node| {
+            let is_eligible = gantry_scheduler::eligible(node, &service.spec, None).is_ok();
+            (node.has_disk_pressure(), !is_eligible, !node.is_schedulable())
+        };
+        let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
+        let mut ranked: Vec<_> = ready.map(|node| (rank(node), node)).collect();
+        let best = ranked.iter().map(|(rank, _)| *rank).min();
+        ranked.retain(|(rank, _)| Some(*rank) == best);
+        let turn = self.service.0.wrapping_add(service.pull.attempts.into());
+        let index = turn
+            .checked_rem(ranked.len() as u64)
+            .and_then(|index| usize::try_from(index).ok());
+        let node = index.and_then(|index| ranked.get(index)).map(|(_, node)| *node);
+        node.ok_or_else(|| ApiError::new(ErrorCode::Unavailable, service.object(), "no node is ready"))
+    }
+
+    /// Stores a successful pull. After the service's last one, its spec gets the digests and its rollout may start.
+    ///
+    /// # Errors
+    /// Fails if the node has not reported the image, or the spec is not admissible with these images.
+    pub(crate) fn succeeded(&self, state: &State, env: &dyn Env, digest: &str) -> Result<Decision, ApiError> {
+        let mut builder = TransactionBuilder::new(state, env);
+        let Some(existing) = self.waiting(state) else {
+            return Ok(builder.finish());
+        };
+        if state.image(digest).is_none() {
+            let reason = "the node has not reported the image";
+            return Err(ApiError::new(ErrorCode::Unavailable, existing.object(), reason));
+        }
+        builder.record(existing.object(), "pulled", format!("image {} is {digest}", self.image));
+        let mut service = existing.clone();
+        let mut images = std::mem::take(&mut service.pull).into_inner().images;
+        images.retain(|one| one.image != self.image);
+        images.push(PendingImage {
+            image: self.image.clone(),
+            refresh: false,
+            digest: Some(digest.to_string()),
+        });
+        service.pull.images = images;
+        if service.next_pull().is_some() {
+            store(&mut builder, service);
+        } else {
+            finish(&mut builder, service)?;
+        }
+        Ok(builder.finish())
+    }
+
+    /// Stores a failed attempt. Only a transient error is retried.
+    #[must_use]
+    pub fn failed(&self, state: &State, env: &dyn Env, error: &ApiError) -> Decision {
+        let mut builder = TransactionBuilder::new(state, env);
+        let Some(mut service) = self.waiting(state).cloned() else {
+            return builder.finish();
+        };
+        let failed = match error.code {
+            ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::Denied => true,
+            ErrorCode::Conflict
+            | ErrorCode::Exhausted
+            | ErrorCode::Unavailable
+            | ErrorCode::Timeout
+            | ErrorCode::Internal => false,
+        };
+        let text = match failed && !error.hint.is_empty() {
+            true => format!("{} ({})", error.reason, error.hint),
+            false => error.reason.clone(),
+        };
+        let text = truncate(&text, MESSAGE_BYTES_MAX / 4);
+        let is_new = service.pull.error != text;
+        let wait = DurationMs(BACKOFF_FIRST.0 << service.pull.attempts.min(16)).min(BACKOFF_MAX);
+        *service.pull = PullStatus {
+            images: service.pull.images.clone(),
+            attempts: service.pull.attempts.saturating_add(1),
+            error: text.into(),
+            retry_at: (!failed).then(|| env.now().after(wait)),
+            failed,
+        };
+        if is_new {
+            builder.record(service.object(), "pull_failed", format!("image {}: {text}", self.image));
+        }
+        store(&mut builder, service);
+        builder.finish()
+    }
+
+    fn waiting<'a>(&self, state: &'a State) -> Option<&'a Service> {
+        let service = state.service(self.service)?;
+        (Self::of(state, service).as_ref() == Some(self)).then_some(service)
+    }
+}
+
+/// Moves the pulled digests into the spec. A pending revision has never started, so it is completed in place. Otherwise
+/// a changed digest starts a new revision.
+fn finish(builder: &mut TransactionBuilder<'_>, mut service: Service) -> Result<(), ApiError> {
+    let pulled = std::mem::take(&mut service.pull).into_inner().images;
+    let mut spec = ServiceSpec::clone(&service.spec);
+    for container in spec.containers_mut() {
+        if let Some(one) = pulled.iter().find(|one| one.image == container.image) {
+            container.image_digest.clone_from(&one.digest);
+        }
+    }
+    if spec == *service.spec {
+        store(builder, service);
+        return Ok(());
+    }
+    images::note_volumes(builder.state, &mut spec);
+    if spec.image_pull.pending {
+        let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
+        settings.pending = false;
+        spec.image_pull = settings.into();
+        service.spec = Arc::new(spec);
+        // Deadlines count from here.
+        service.updated_at = builder.env.now();
+        if let Some(revision) = builder.state.revision_of(service.id, service.revision) {
+            builder.ops.push(Op::put(Object::Revision(RevisionRecord {
+                spec: service.spec.clone(),
+                ..revision.clone()
+            })));
+        }
+        store(builder, service);
+    } else {
+        update_service(builder, &service, spec, UpdateCause::Pull)?;
+    }
+    volumes::check_conflicts(builder)
+}
+
+fn store(builder: &mut TransactionBuilder<'_>, service: Service) {
+    builder.require.push(unchanged(builder.state, Key::Service(service.id)));
+    builder.ops.push(Op::put(service));
+}
+
+/// Whether a write requests a refresh, or changes the settings of one.
+fn requests_refresh(state: &State, service: &Service) -> bool {
+    let is_same = |stored: &Service| {
+        stored.pull.images == service.pull.images && stored.spec.image_pull == service.spec.image_pull
+    };
+    service.pull.images.iter().any(|one| one.refresh) && !state.service(service.id).is_some_and(is_same)
+}
+
+/// Turns the refreshes that a decision requests into pulls of missing images, with a warning, unless its user may move
+/// the tags that all namespaces share.
+pub fn keep_tags(state: &State, decision: &mut Decision, may_move_tags: impl Fn() -> bool) {
+    let mut restricted = Vec::new();
+    for op in &mut decision.transaction.ops {
+        if let Op::Put(object) = op
+            && let Object::Service(service) = object.as_mut()
+            && requests_refresh(state, service)
+            && !may_move_tags()
+        {
+            service.pull.images.iter_mut().for_each(|one| one.refresh = false);
+            restricted.push(service.clone());
+        }
+    }
+    for service in restricted {
+        let warning = "its pull policy is ignored: moving an image tag requires a cluster-wide role";
+        decision.warn(&service, warning);
+    }
+}

@@ -1,0 +1,188 @@
+//! The parts of a service's status that depend on the time: crash loops, the progress deadline and the monitor period.
+
+use gantry_model::object::{Replica, Rollout, RolloutKind, Service};
+use gantry_model::phase::{Health, Phase};
+use gantry_model::spec::FailureAction;
+use gantry_model::{DurationMs, Timestamp};
+use gantry_state::State;
+
+use crate::depends::is_migration;
+use crate::names::replica_name;
+use crate::strategy::config_of;
+use crate::tally::Tally;
+use crate::verdict::NO_ELIGIBLE_NODE;
+
+/// Minimum number of restarts for a crash loop. Matches Docker's default for health check retries.
+const CRASH_LOOP_RESTARTS: u32 = 3;
+
+/// Minimum duration of a crash loop. The first restarts take under a second, which is too short to rule out a
+/// transient failure.
+const CRASH_LOOP_DURATION: DurationMs = DurationMs::secs(20);
+
+/// Minimum duration of a crash loop if the program may be exiting until another service accepts connections. A
+/// database without a health check counts as ready while it still initializes its data directory.
+const CRASH_LOOP_DURATION_DEPENDENT: DurationMs = DurationMs::secs(120);
+
+/// A run shorter than this is part of a crash loop. The agent resets its restart backoff after the same time.
+const CRASH_LOOP_RUN_MAX: DurationMs = DurationMs::secs(10);
+
+/// Services whose specs were written at most this far apart count as applied together.
+const APPLY_DURATION: DurationMs = DurationMs::secs(1);
+
+/// Number of services of a namespace that are examined for one crash loop, which bounds the cost in a large namespace.
+const NEIGHBORS_MAX: usize = 64;
+
+/// Describes a replica that is still crashing after a grace period. Does not apply if an attempt limit handles crashes,
+/// or if there is no progress deadline.
+pub(crate) fn crash_loop(state: &State, service: &Service, tally: &Tally<'_>, now: Timestamp) -> Option<String> {
+    let spec = &service.spec;
+    let gives_up = spec.restart.max_attempts.is_some() && spec.restart.window == DurationMs::ZERO;
+    if gives_up || spec.job.backoff_limit.is_some() || spec.update.progress_deadline == DurationMs::ZERO {
+        return None;
+    }
+    let crashes = tally.replicas.iter().filter_map(|one| Some((last_crash(one)?, *one)));
+    let (at, replica) = crashes.max_by_key(|(at, _)| *at)?;
+    if at < crash_loop_due(state, service, now) {
+        return None;
+    }
+    let (name, observed) = (replica_name(state, replica), &replica.observed);
+    let text = format!(
+        "{name} is in a crash loop, restarted {} times: {}",
+        observed.restarts, observed.message
+    );
+    Some(text.trim_end_matches(": ").to_string())
+}
+
+/// Returns when the replica exited, if it is down after several restarts and a brief run.
+fn last_crash(replica: &Replica) -> Option<Timestamp> {
+    let observed = &replica.observed;
+    let (exit, started_at) = ((*observed.last_exit)?, observed.started_at.get()?);
+    let is_down = replica.is_active() && !observed.ready && started_at <= exit.at;
+    let was_brief = observed.ready_since.is_none() || exit.at.since(started_at) < CRASH_LOOP_RUN_MAX;
+    (is_down && was_brief && observed.restarts >= CRASH_LOOP_RESTARTS).then_some(exit.at)
+}
+
+/// Returns the time until which the service may keep crashing. It may be waiting for the services that were applied with
+/// or after it, so the grace period begins once those have started.
+fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp {
+    let spec = &service.spec;
+    let is_recent = |one: &&Service| one.owner.is_none() && one.updated_at.after(APPLY_DURATION) >= service.updated_at;
+    let neighbors = state.services_in(&service.namespace).take(NEIGHBORS_MAX);
+    let others: Vec<&Service> = neighbors.filter(is_recent).filter(|one| one.id != service.id).collect();
+    let started = others
+        .iter()
+        .chain([&service])
+        .map(|one| last_starting(state, one, now));
+    let minimum = match others.is_empty() && spec.depends_on.is_empty() {
+        true => CRASH_LOOP_DURATION,
+        false => CRASH_LOOP_DURATION_DEPENDENT,
+    };
+    let checks = spec.containers().filter_map(|one| one.healthcheck.as_deref());
+    let start_period = checks.map(|check| check.start_period).max().unwrap_or_default();
+    let grace = minimum.max(spec.update.monitor).max(start_period);
+    started.max().unwrap_or(service.updated_at).after(grace)
+}
+
+/// Returns when the service was last starting: it had a placed replica that had neither finished starting nor exited.
+fn last_starting(state: &State, service: &Service, now: Timestamp) -> Timestamp {
+    let must_complete = service.spec.mode.is_job() || is_migration(state, service);
+    let until = |one: &Replica| {
+        let (observed, assigned_at) = (&one.observed, one.assigned_at.get()?);
+        let is_fresh = one.is_active() && observed.last_exit.is_none();
+        Some(match (observed.phase, is_fresh) {
+            (Phase::Completed, _) => observed.at,
+            (_, true) if !must_complete => observed.ready_since.get().unwrap_or(now),
+            (_, true) => now,
+            (_, false) => assigned_at,
+        })
+    };
+    let current = state
+        .replicas_of(service.id)
+        .filter(|one| one.revision == service.revision);
+    current.filter_map(until).fold(service.updated_at, Timestamp::max)
+}
+
+/// When a service misses its progress deadline, unless it makes progress first.
+pub(crate) struct Deadline<'a> {
+    pub(crate) at: Timestamp,
+    /// The replica that is late first; `None` if the service has none.
+    late: Option<&'a Replica>,
+}
+
+impl<'a> Deadline<'a> {
+    /// A job only has to be scheduled by its deadline.
+    pub(crate) fn of(service: &Service, tally: &Tally<'a>) -> Option<Self> {
+        let deadline = Some(service.spec.update.progress_deadline).filter(|one| *one != DurationMs::ZERO)?;
+        if tally.has_no_node(service) {
+            let at = service.updated_at.after(deadline);
+            return Some(Self { at, late: None });
+        }
+        let is_waiting =
+            |one: &&Replica| one.is_active() && (one.node.is_none() || !(one.is_ready() || service.spec.mode.is_job()));
+        let due = |one: &'a Replica| {
+            // A replica that was ready before, and now restarts, has the whole deadline again.
+            let restarted = one
+                .observed
+                .started_at
+                .get()
+                .filter(|_| !one.observed.ready_since.is_none());
+            let began = restarted.or(one.assigned_at.get()).unwrap_or(one.created_at);
+            Self {
+                at: began.max(service.updated_at).after(deadline),
+                late: Some(one),
+            }
+        };
+        let waiting = tally.replicas.iter().copied().filter(is_waiting);
+        waiting.map(due).min_by_key(|one| one.at)
+    }
+
+    pub(crate) fn describe(&self, state: &State, service: &Service) -> String {
+        let deadline = service.spec.update.progress_deadline;
+        let Some(late) = self.late else {
+            return format!("has no replica after the progress deadline of {deadline}: {NO_ELIGIBLE_NODE}");
+        };
+        let unscheduled = late.explanation.as_ref().filter(|_| late.node.is_none());
+        let reason = unscheduled.map_or(late.observed.message.as_str(), |reason| &reason.summary);
+        let name = replica_name(state, late);
+        let text = format!("{name} is not ready after the progress deadline of {deadline}: {reason}");
+        text.trim_end_matches(": ").to_string()
+    }
+}
+
+/// Whether a health check or probe, rather than the start of its process, made the replica ready.
+fn is_probed(service: &Service, replica: &Replica) -> bool {
+    let mut containers = service.spec.template.long_running();
+    replica.observed.health != Health::None || containers.any(|one| one.has_readiness_check())
+}
+
+/// Returns when the last replica without a probe or published port has run for the monitor period, as in Docker Swarm.
+/// Until then, its start does not prove that it works.
+pub(crate) fn unproven_until(service: &Service, tally: &Tally<'_>) -> Option<Timestamp> {
+    let spec = &service.spec;
+    if !spec.ports.is_empty() || !spec.ingress.is_empty() || spec.mode.is_job() {
+        return None;
+    }
+    let is_unproven = |one: &&&Replica| one.is_ready() && !is_probed(service, one);
+    let unproven = tally.replicas.iter().filter(is_unproven);
+    let started_at = unproven.filter_map(|one| one.observed.started_at.get()).max()?;
+    Some(started_at.after(spec.update.monitor))
+}
+
+/// Returns when a running rollout completes, if it has replaced all replicas and only monitors the last batch.
+pub(crate) fn rollout_monitored_until(service: &Service, tally: &Tally<'_>) -> Option<Timestamp> {
+    let rollout = service.rollout.as_deref()?;
+    let config = config_of(&service.spec, rollout.kind);
+    let is_last = rollout.stage >= config.strategy.stages() && tally.is_settled(service);
+    Some(rollout.batch_done_at.filter(|_| is_last)?.after(config.monitor))
+}
+
+/// Whether probes prove an update that is in its last monitor period. They do not if a failure would still roll it back,
+/// or if its completion still closes ports.
+pub(crate) fn is_proven(service: &Service, tally: &Tally<'_>) -> bool {
+    let is_plain = |one: &Rollout| one.kind == RolloutKind::Update && one.retained.is_empty() && one.failed.is_empty();
+    let mut active = tally.replicas.iter().filter(|one| one.is_active()).peekable();
+    service.rollout.as_deref().is_some_and(is_plain)
+        && service.spec.update.failure_action != FailureAction::Rollback
+        && active.peek().is_some()
+        && active.all(|one| is_probed(service, one))
+}

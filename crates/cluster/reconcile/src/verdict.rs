@@ -1,0 +1,122 @@
+//! Decides whether a service has converged, is progressing or has failed, as far as that does not depend on the time.
+
+use gantry_model::object::{ConditionReason, Replica, Rollout, RolloutState, Service};
+use gantry_model::phase::{Desired, Phase};
+use gantry_model::plural;
+use gantry_state::State;
+
+use crate::blocker::{Blocker, blocked};
+use crate::names::{not_serving_reason, replica_name};
+use crate::retry::job_failure;
+use crate::tally::Tally;
+use crate::{depends, strategy};
+
+/// Consecutive rejections after which a slot counts as failed. The backoff reaches the third attempt after 15 s.
+const REJECTIONS_MAX: usize = 3;
+
+pub(crate) const NO_ELIGIBLE_NODE: &str = "no active node satisfies its constraints";
+
+/// The state of a service, with its cause and a message that may be empty.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Converged(ConditionReason, String),
+    Progressing(ConditionReason, String),
+    Failed(ConditionReason, String),
+}
+
+pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Verdict {
+    if !service.quarantine.is_empty() {
+        let message = format!("quarantined: {}", service.quarantine);
+        return Verdict::Failed(ConditionReason::Quarantined, message);
+    }
+    // A job that is deleted after its TTL keeps its outcome.
+    if service.deleting && (service.spec.job.ttl.is_none() || service.job.ended.is_none()) {
+        return Verdict::Progressing(ConditionReason::Deleting, "is being deleted".to_string());
+    }
+    if let Some(message) = service.describe_pull() {
+        return match service.pull.failed {
+            true => Verdict::Failed(ConditionReason::ImagePullFailed, message),
+            false => Verdict::Progressing(ConditionReason::PullingImage, message),
+        };
+    }
+    let rollout = service.rollout.as_deref();
+    if let Some(paused) = rollout.filter(|one| one.state == RolloutState::Paused) {
+        let message = format!("the rollout is paused: {}", rollout_cause(paused));
+        return Verdict::Failed(ConditionReason::RolloutPaused, message);
+    }
+    if strategy::awaiting_promotion(service).is_some() {
+        return Verdict::Converged(ConditionReason::AwaitingPromotion, String::new());
+    }
+    if let Some(failure) = job_failure(service) {
+        return Verdict::Failed(ConditionReason::JobFailed, format!("the job failed: {failure}"));
+    }
+    let is_rolling = rollout.is_some_and(Rollout::is_running);
+    let has_succeeded = service.deleting && service.job.revision == service.revision;
+    if has_succeeded || (!is_rolling && tally.is_settled(service) && !is_migrating(state, service, tally)) {
+        return Verdict::Converged(ConditionReason::ReplicasReady, String::new());
+    }
+    if let Some((blocker, why)) = blocked(service, tally.replicas.iter().copied()) {
+        let message = why.summary.clone();
+        return match blocker {
+            Blocker::Pending => Verdict::Progressing(ConditionReason::WaitingForDependency, message),
+            Blocker::Promotion => Verdict::Converged(ConditionReason::AwaitingPromotion, message),
+            Blocker::Failed => Verdict::Failed(ConditionReason::DependencyFailed, message),
+        };
+    }
+    // A running rollout handles failures itself.
+    if is_rolling {
+        return Verdict::Progressing(ConditionReason::RollingOut, pending_reason(state, service, tally));
+    }
+    match permanent_failure(state, service, tally) {
+        Some(message) => Verdict::Failed(ConditionReason::ReplicaFailed, message),
+        None => Verdict::Progressing(ConditionReason::ReplicasPending, pending_reason(state, service, tally)),
+    }
+}
+
+/// Returns why a rollout was paused or rolled back.
+pub(crate) fn rollout_cause(rollout: &Rollout) -> &str {
+    match rollout.message.as_str() {
+        "" => "requested by a user",
+        message => message,
+    }
+}
+
+/// Whether the service is running while another depends on its completion, so that having started is not enough.
+pub(crate) fn is_migrating(state: &State, service: &Service, tally: &Tally<'_>) -> bool {
+    tally.counts.ready > 0 && depends::is_migration(state, service)
+}
+
+/// Returns why the current revision is not ready yet; empty if that is not known.
+fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String {
+    if tally.has_no_node(service) {
+        return NO_ELIGIBLE_NODE.to_string();
+    }
+    let is_current = |replica: &&&Replica| replica.revision == service.revision && replica.is_active();
+    let mut current = tally.replicas.iter().filter(is_current);
+    let reason = current.find_map(|one| {
+        let reason = not_serving_reason(one)?;
+        Some(format!("{}: {reason}", replica_name(state, one)))
+    });
+    reason.unwrap_or_default()
+}
+
+/// Describes the slots that will not recover: their restart policy is exhausted, or nodes keep rejecting their replicas.
+fn permanent_failure(state: &State, service: &Service, tally: &Tally<'_>) -> Option<String> {
+    if tally.counts.failed == 0 {
+        return None;
+    }
+    let mut history: Vec<&Replica> = tally.replicas.clone();
+    history.retain(|one| one.revision == service.revision);
+    history.sort_by_key(|one| (one.slot, std::cmp::Reverse((one.created_at, one.id))));
+    let slots = history.chunk_by(|left, right| left.slot == right.slot);
+    let mut failed = slots.filter_map(|slot| {
+        let last = slot.first().filter(|last| last.desired == Desired::Run)?;
+        let rejections = slot.iter().take_while(|one| one.observed.phase == Phase::Rejected);
+        // A job may retry a failed replica, so only its outcome counts.
+        let gave_up = last.observed.phase == Phase::Failed && !service.spec.mode.is_job();
+        (gave_up || rejections.count() >= REJECTIONS_MAX).then_some(*last)
+    });
+    let first = failed.next()?;
+    let (count, name) = (plural(failed.count() + 1, "replica"), replica_name(state, first));
+    Some(format!("{count} failed; {name}: {}", first.observed.message))
+}

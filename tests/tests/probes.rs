@@ -97,10 +97,15 @@ fn probes_gate_traffic_and_restart_the_container() {
     let _ = until_unready(cluster, "GET /ready on port 80: status 404");
     until_serving(false);
     let _ = shell(cluster, "web", "touch /state/ready; echo 2 > /state/grpc");
-    let observed = until_unready(cluster, "NOT_SERVING");
+    let _ = until_unready(cluster, "NOT_SERVING");
+    let observed = until_observed(cluster, "only the sidecar fails", |observed| {
+        observed["containers"][2]["ready"] == true
+    });
     assert_eq!(observed["restarts"], 0, "readiness restarts nothing: {observed}");
     let why = cluster.gantry(&["explain", "web.1"]).ok();
     assert!(why.contains("container rpc is running and not ready"), "{why}");
+    let listed = cluster.gantry(&["ps"]).ok();
+    assert!(listed.contains("(not ready: rpc)"), "{listed}");
     let _ = shell(cluster, "web", "echo 1 > /state/grpc");
     until_serving(true);
 

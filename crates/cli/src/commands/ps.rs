@@ -267,7 +267,15 @@ fn status(replica: &Replica, now: Timestamp) -> String {
         Desired::Stop | Desired::Remove if !observed.phase.is_terminal() => "stopping".to_string(),
         Desired::Drain | Desired::Stop | Desired::Remove => observed.phase.to_string(),
     };
+    let awaited = observed
+        .containers
+        .iter()
+        .filter(|one| replica.is_active() && one.is_awaited());
+    let awaited: Vec<&str> = awaited.map(|one| one.name.as_str()).collect();
     let detail = match (observed.phase, observed.health) {
+        (Phase::Running, Health::None | Health::Healthy) if !awaited.is_empty() => {
+            format!(" (not ready: {})", awaited.join(", "))
+        }
         (Phase::Running, Health::Healthy) if replica.held => " (healthy, held: no traffic yet)".to_string(),
         (Phase::Running, Health::Healthy) => " (healthy)".to_string(),
         (Phase::Running, Health::Unhealthy) => " (unhealthy)".to_string(),

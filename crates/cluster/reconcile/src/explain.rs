@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::explain::NodeRejection;
 use gantry_model::object::{Availability, NodeStatus, Replica, Rollout, RolloutState, Service};
-use gantry_model::phase::{Desired, Health, ObservedContainer, Phase, RunState};
+use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{FILTER_VOLUME_DATA, explain_removed_directory};
@@ -342,7 +342,7 @@ fn unready_containers(replica: &Replica) -> impl Iterator<Item = String> {
     let has_completed =
         |one: &ObservedContainer| one.state == RunState::Terminated && one.last_exit.is_some_and(|exit| exit.code == 0);
     let containers = replica.observed.containers.iter();
-    let unready = containers.filter(move |one| replica.is_active() && !one.ready && !has_completed(one));
+    let unready = containers.filter(move |one| replica.is_active() && one.is_awaited());
     unready.map(|one| {
         let mut line = format!("container {} is {} and not ready", one.name, one.state);
         if one.restarts > 0 {

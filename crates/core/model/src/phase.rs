@@ -314,6 +314,13 @@ impl ObservedContainer {
             message: Text::default(),
         }
     }
+
+    /// Returns whether the container keeps its replica from being ready: it is neither ready nor completed.
+    #[must_use]
+    pub fn is_awaited(&self) -> bool {
+        let has_completed = self.state == RunState::Terminated && self.last_exit.is_some_and(|exit| exit.code == 0);
+        !self.ready && !has_completed
+    }
 }
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ impl StatusOutbox {
         while let Some(replica) = inner.unsent_warnings.pop_first() {
             let warnings = inner.warnings.get(&replica).into_iter().flatten();
             taken.extend(warnings.map(|(message, sequence)| ReplicaWarning {
-                replica: replica.to_string(),
+                replica: replica.0,
                 sequence: *sequence,
                 message: message.clone(),
             }));

@@ -49,7 +49,7 @@ impl NodeInfo {
         Hello {
             name: self.name.clone(),
             address: self.address.clone(),
-            facts: Some(gantry_proto::encode(gantry_proto::kind::NODE_FACTS, &facts)),
+            facts: gantry_proto::session::encode_facts(&facts),
             digest: Vec::new(),
             revocations_seen,
         }

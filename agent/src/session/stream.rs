@@ -5,9 +5,8 @@ use std::sync::Arc;
 use gantry_model::assignment_digest::BucketMask;
 use gantry_model::spec::Usage;
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, ServiceId, Timestamp};
-use gantry_proto::internal;
 use gantry_proto::internal::{Assignments, Status as StatusItem, Statuses, agent_message, server_message};
-use gantry_proto::{decode, encode, kind};
+use gantry_proto::{Convert, internal};
 use gantry_rpc::Revocations;
 use gantry_rpc::session::{SessionLink, SessionLoss};
 use gantry_runtime::since_boot_ms;
@@ -166,7 +165,7 @@ impl<'a> SessionStream<'a> {
         match message {
             server_message::Message::Assignments(assignments) => {
                 self.shared.lease.renew(assignments.acked_ms, self.lease);
-                let update = update(&assignments)?;
+                let update = update(assignments)?;
                 permit.send(Incoming::Assignments {
                     epoch: self.epoch,
                     update,
@@ -178,7 +177,7 @@ impl<'a> SessionStream<'a> {
                 self.heartbeat_at = self.shared.clock.now();
             }
             server_message::Message::Revocations(update) => {
-                self.revocations.merge(decode(&update, kind::REVOCATIONS)?);
+                self.revocations.merge(Convert::from_proto(update)?);
             }
             server_message::Message::UdpHeartbeatStatus(_)
             | server_message::Message::Welcome(_)
@@ -229,15 +228,10 @@ impl<'a> SessionStream<'a> {
     }
 }
 
-fn update(assignments: &Assignments) -> Result<Update, ApiError> {
-    let change = assignments
-        .change
-        .iter()
-        .map(|document| decode(document, kind::SERVICE_CHANGE));
-    let remove = assignments
-        .remove
-        .iter()
-        .map(|document| decode(document, kind::ITEM_KEY));
+fn update(assignments: Assignments) -> Result<Update, ApiError> {
+    let (put, mut hashes): (Vec<_>, Vec<u64>) = assignments.decode_put()?.into_iter().unzip();
+    let (change, change_hashes): (Vec<_>, Vec<u64>) = assignments.decode_changes()?.into_iter().unzip();
+    hashes.extend(change_hashes);
     let kept = BucketMask::from_words(&assignments.matching_buckets).ok_or_else(|| {
         ApiError::new(
             ErrorCode::Invalid,
@@ -249,16 +243,16 @@ fn update(assignments: &Assignments) -> Result<Update, ApiError> {
         applies_to: assignments.applies_to,
         results_in: assignments.results_in,
         kept,
-        hashes: assignments.hashes.clone(),
-        put: gantry_proto::rows::items(&assignments.put)?,
-        change: change.collect::<Result<_, _>>()?,
-        remove: remove.collect::<Result<_, _>>()?,
+        hashes,
+        put,
+        change,
+        remove: Convert::from_proto(assignments.removed)?,
     })
 }
 
 fn usage_item((replica, usage): (&ReplicaId, &Usage)) -> internal::ReplicaUsage {
     internal::ReplicaUsage {
-        replica: replica.to_string(),
+        replica: replica.0,
         cpu_milli: usage.cpu.0,
         memory_bytes: usage.memory.0,
     }
@@ -266,22 +260,14 @@ fn usage_item((replica, usage): (&ReplicaId, &Usage)) -> internal::ReplicaUsage 
 
 fn requests_item((service, rate_milli): (&ServiceId, &u64)) -> internal::ServiceRequests {
     internal::ServiceRequests {
-        service: service.to_string(),
+        service: service.0,
         rate_milli: *rate_milli,
     }
 }
 
 fn status_item(reports: StatusUpdate) -> StatusItem {
     match reports {
-        StatusUpdate::Observed(replica, observed) => StatusItem {
-            replica: replica.to_string(),
-            observed: Some(encode(kind::OBSERVED, &observed)),
-            removed: false,
-        },
-        StatusUpdate::Removed(replica) => StatusItem {
-            replica: replica.to_string(),
-            observed: None,
-            removed: true,
-        },
+        StatusUpdate::Observed(replica, observed) => StatusItem::new(replica, Some(&observed)),
+        StatusUpdate::Removed(replica) => StatusItem::new(replica, None),
     }
 }

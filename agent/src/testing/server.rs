@@ -189,36 +189,26 @@ impl Server {
     /// Returns the last reported status of a replica.
     pub(crate) fn observed(&self, replica: ReplicaId) -> Option<Observed> {
         let statuses = self.statuses();
-        let last = statuses
-            .iter()
-            .rev()
-            .find(|status| status.replica == replica.to_string())?;
-        let document = last.observed.as_ref()?;
-        Some(gantry_proto::decode(document, gantry_proto::kind::OBSERVED).expect("an observation"))
+        let last = statuses.iter().rev().find(|status| status.replica == replica.0)?;
+        last.decode_observed().expect("an observation")
     }
 
     /// Returns whether the replica was reported as removed.
     pub(crate) fn is_removed(&self, replica: ReplicaId) -> bool {
         self.statuses()
             .iter()
-            .any(|status| status.replica == replica.to_string() && status.removed)
+            .any(|status| status.replica == replica.0 && status.removed)
     }
 }
 
 fn assignments(applies_to: u64, results_in: u64, put: &[Assignment], remove: &[AssignmentKey]) -> ServerMessage {
-    let assignments = Assignments {
+    let mut assignments = Assignments {
         applies_to,
         results_in,
-        put: put
-            .iter()
-            .map(|item| gantry_proto::encode(gantry_proto::kind::ITEM, item))
-            .collect(),
-        remove: remove
-            .iter()
-            .map(|key| gantry_proto::encode(gantry_proto::kind::ITEM_KEY, key))
-            .collect(),
+        removed: gantry_proto::Convert::to_proto(&remove.to_vec()),
         ..Assignments::default()
     };
+    put.iter().for_each(|item| assignments.put(item, 0));
     ServerMessage {
         message: Some(server_message::Message::Assignments(assignments)),
     }

@@ -4,15 +4,11 @@ use std::net::SocketAddr;
 
 use gantry_leader::NodeInfo;
 use gantry_model::limits::IDENTIFIER_BYTES_MAX;
-use gantry_model::object::NodeFacts;
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::internal::Hello;
 
 /// Decodes the node information in a hello.
 pub(super) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiError> {
-    let facts = hello
-        .facts
-        .ok_or_else(|| ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), "has no facts"))?;
     if hello.name.len().max(hello.address.len()) > IDENTIFIER_BYTES_MAX {
         let reason = format!("name and address must not exceed {IDENTIFIER_BYTES_MAX} bytes");
         return Err(ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), reason));
@@ -22,7 +18,9 @@ pub(super) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiE
         let problem = ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), reason);
         return Err(problem.hint("correct the agent's --advertise"));
     }
-    let facts: NodeFacts = gantry_proto::decode(&facts, "node_facts")?;
+    let facts = hello
+        .decode_facts()
+        .map_err(|error| ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), error.to_string()))?;
     facts
         .validate()
         .map_err(|violations| violations.into_error("node facts"))?;
@@ -36,6 +34,9 @@ pub(super) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiE
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::object::NodeFacts;
+    use gantry_proto::session::encode_facts;
+
     use super::*;
 
     #[test]
@@ -44,10 +45,7 @@ mod tests {
             let hello = Hello {
                 name: "alpha".to_string(),
                 address: address.to_string(),
-                facts: Some(gantry_proto::encode(
-                    gantry_proto::kind::NODE_FACTS,
-                    &NodeFacts::default(),
-                )),
+                facts: encode_facts(&NodeFacts::default()),
                 ..Hello::default()
             };
             parse_node_info(NodeId(1), hello).is_err_and(|problem| problem.to_string().contains("expected IP:PORT"))

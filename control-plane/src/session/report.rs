@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_leader::{EVENT_QUARANTINED, MetricSample, Report, record_once, report};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::phase::Observed;
 use gantry_model::spec::Usage;
-use gantry_model::{ApiError, ByteSize, MilliCpu, NodeId, ReplicaId};
+use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ReplicaId, ServiceId};
 use gantry_proto::internal::{Inventory, MetricsReport, ReplicaUsage, ReplicaWarning, ServiceRequests, Statuses};
 use gantry_state::{EVENT_WARNING, NewEvent, Op, State};
 
@@ -26,25 +25,14 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
     let warnings = statuses.warnings.iter().filter_map(|one| warning(state, node, one));
     ops.extend(warnings.take(WARNINGS_MAX));
     for status in &statuses.items {
-        let Ok(id) = status.replica.parse::<ReplicaId>() else {
-            tracing::warn!(%node, replica = status.replica, "ignoring status with a malformed replica ID");
-            continue;
-        };
-        let status_report = match (status.removed, &status.observed) {
-            (true, _) => Report::Removed,
-            (false, Some(document)) => match gantry_proto::decode::<Observed>(document, "observed") {
-                Ok(observed) => Report::Observed(Box::new(observed)),
-                Err(problem) => {
-                    tracing::warn!(%node, replica = %id, %problem, "failed to decode replica status");
-                    rejected.push(ApiError {
-                        object: format!("status of replica {id}"),
-                        ..problem
-                    });
-                    continue;
-                }
-            },
-            (false, None) => {
-                tracing::warn!(%node, replica = %id, "ignoring empty replica status");
+        let id = ReplicaId(status.replica);
+        let status_report = match status.decode_observed() {
+            Ok(Some(observed)) => Report::Observed(Box::new(observed)),
+            Ok(None) => Report::Removed,
+            Err(error) => {
+                tracing::warn!(%node, replica = %id, %error, "failed to decode replica status");
+                let object = format!("status of replica {id}");
+                rejected.push(ApiError::new(ErrorCode::Invalid, object, error.to_string()));
                 continue;
             }
         };
@@ -56,7 +44,7 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
 
 /// Returns the event for a warning about one of the node's replicas, unless an earlier session delivered it.
 fn warning(state: &State, node: NodeId, warning: &ReplicaWarning) -> Option<Op> {
-    let replica = state.replica(warning.replica.parse().ok()?)?;
+    let replica = state.replica(ReplicaId(warning.replica))?;
     if replica.node != Some(node) || replica.observed.sequence > warning.sequence {
         return None;
     }
@@ -96,11 +84,11 @@ pub fn next_baseline(
     held
 }
 
-/// Converts the node's metrics. Malformed samples and those of other nodes' replicas are skipped.
+/// Converts the node's metrics. Samples of other nodes' replicas are skipped.
 #[must_use]
 pub fn measured(state: &State, node: NodeId, measured: &MetricsReport) -> Vec<MetricSample> {
     let used = |item: &ReplicaUsage| {
-        let id = item.replica.parse::<ReplicaId>().ok()?;
+        let id = ReplicaId(item.replica);
         let usage = Usage {
             cpu: MilliCpu(item.cpu_milli),
             memory: ByteSize(item.memory_bytes),
@@ -109,7 +97,7 @@ pub fn measured(state: &State, node: NodeId, measured: &MetricsReport) -> Vec<Me
     };
     let requests = |item: &ServiceRequests| {
         Some(MetricSample::Requests {
-            service: state.service(item.service.parse().ok()?)?.id,
+            service: state.service(ServiceId(item.service))?.id,
             node,
             rate_milli: item.rate_milli,
         })

@@ -13,10 +13,10 @@ use gantry_leader::{NodeInfo, SessionUpdate};
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::object::{RevocationList, Role};
 use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, SessionId};
-use gantry_proto::internal;
 use gantry_proto::internal::{
     AgentMessage, Assignments, Renewed, ServerMessage, Welcome, agent_message, server_message,
 };
+use gantry_proto::{Convert, internal};
 use gantry_rpc::status::revoked;
 use tokio::sync::{mpsc, watch};
 
@@ -294,8 +294,8 @@ impl SessionTask {
             return Err(revoked(Role::Agent, &id));
         }
         self.revocations_seen = update.revision;
-        let document = gantry_proto::encode(gantry_proto::kind::REVOCATIONS, &update);
-        self.send(server_message::Message::Revocations(document)).await
+        self.send(server_message::Message::Revocations(Convert::to_proto(&update)))
+            .await
     }
 
     async fn send_delta(&self, delta: &AssignmentDelta) -> Result<(), ApiError> {

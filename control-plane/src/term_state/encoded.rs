@@ -3,13 +3,16 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gantry_leader::dispatch::{AssignmentDelta, Cache, Page};
+use bytes::Bytes;
+use gantry_leader::dispatch::{AssignmentDelta, Cache, HashedAssignment, Page};
 use gantry_model::ServiceId;
 use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment, ServiceDelta};
 use gantry_model::spec::ServiceSpec;
-use gantry_proto::api::Document;
-use gantry_proto::internal::Assignments;
-use gantry_proto::{encode, kind, rows};
+use gantry_proto::Convert;
+use gantry_proto::internal::{
+    AssignedReplica, Assignments, HashedPeers, HashedService, HashedServiceDelta, ReplicaGroup,
+};
+use gantry_proto::session::{encode_delta, encode_peer, encode_revision, encode_service};
 
 /// A cache of encoded assignments.
 #[derive(Debug, Default)]
@@ -17,14 +20,14 @@ pub struct EncodingCache(Mutex<Caches>);
 
 #[derive(Debug, Default)]
 struct Caches {
-    items: Documents<AssignmentKey, Assignment>,
-    pages: Documents<u64, Page>,
-    changes: Documents<ServiceId, ServiceDelta>,
-    revisions: Documents<(ServiceId, u32), ServiceSpec>,
+    items: Encodings<AssignmentKey, Assignment>,
+    pages: Encodings<u64, Page>,
+    changes: Encodings<ServiceId, ServiceDelta>,
+    revisions: Encodings<(ServiceId, u32), ServiceSpec>,
 }
 
-/// Encoded documents, each with its source value.
-type Documents<K, T> = Cache<K, (Arc<T>, Document)>;
+/// Encoded messages, each with its source value.
+type Encodings<K, T> = Cache<K, (Arc<T>, Bytes)>;
 
 impl EncodingCache {
     /// Encodes a delta. Equal assignments share the same buffer.
@@ -33,50 +36,39 @@ impl EncodingCache {
             applies_to: delta.applies_to,
             results_in: delta.results_in,
             matching_buckets: delta.kept.to_words(),
-            put: Vec::with_capacity(delta.put.len()),
-            remove: delta.remove.iter().map(|key| encode(kind::ITEM_KEY, key)).collect(),
+            removed: Convert::to_proto(&delta.remove),
             ..Assignments::default()
         };
         let (mut caches, mut replicas) = (self.caches(), Vec::new());
-        for page in &delta.pages {
-            message
-                .put
-                .push(get_or_encode(&mut caches.pages, page.number(), page, || {
-                    rows::packed(
-                        &page
-                            .assignments()
-                            .map(|hashed| hashed.assignment.as_ref())
-                            .collect::<Vec<_>>(),
-                    )
-                }));
-            message.hashes.extend(page.assignments().map(|hashed| hashed.hash));
-        }
-        for hashed in &delta.put {
-            if let Assignment::Replica(replica) = hashed.assignment.as_ref() {
-                replicas.push((replica, hashed.hash));
-            } else {
-                message.put.push(caches.item(&hashed.assignment));
-                message.hashes.push(hashed.hash);
+        message.peers.extend(delta.pages.iter().map(|page| caches.page(page)));
+        let (mut hashes, mut peers) = (Vec::new(), Vec::new());
+        for HashedAssignment { assignment, hash } in &delta.put {
+            let (key, hash) = (assignment.key(), *hash);
+            match assignment.as_ref() {
+                Assignment::Replica(replica) => replicas.push((replica, hash)),
+                Assignment::Service(service) => {
+                    let service = get_or_encode(&mut caches.items, key, assignment, || encode_service(service));
+                    message.services.push(HashedService { hash, service });
+                }
+                Assignment::Peer(peer) => {
+                    hashes.push(hash);
+                    peers.extend_from_slice(&get_or_encode(&mut caches.items, key, assignment, || encode_peer(peer)));
+                }
+                // Not cached, to keep secrets in as few places as possible.
+                Assignment::Node(_) | Assignment::Data(_) => message.put(assignment, hash),
             }
+        }
+        if !hashes.is_empty() {
+            let peers = peers.into();
+            message.peers.push(HashedPeers { hashes, peers });
         }
         // A delta is computed from a single state, in which each revision has one spec.
         replicas.sort_unstable_by_key(|(one, _)| (revision_of(one), one.id));
-        for group in replicas.chunk_by(|one, other| revision_of(one.0) == revision_of(other.0)) {
-            let (first, _) = group[0];
-            let revision = get_or_encode(&mut caches.revisions, revision_of(first), &first.spec, || {
-                rows::revision(first)
-            });
-            message
-                .put
-                .push(rows::replicas(revision, group.iter().map(|(one, _)| *one)));
-            message.hashes.extend(group.iter().map(|(_, hash)| hash));
-        }
+        let groups = replicas.chunk_by(|one, other| revision_of(one.0) == revision_of(other.0));
+        message.replicas.extend(groups.map(|group| caches.replicas(group)));
         for (change, hash) in &delta.change {
-            let encode_value = || encode(kind::SERVICE_CHANGE, change);
-            message
-                .change
-                .push(get_or_encode(&mut caches.changes, change.id, change, encode_value));
-            message.hashes.push(*hash);
+            let delta = get_or_encode(&mut caches.changes, change.id, change, || encode_delta(change));
+            message.changes.push(HashedServiceDelta { hash: *hash, delta });
         }
         message
     }
@@ -96,13 +88,31 @@ impl EncodingCache {
 }
 
 impl Caches {
-    fn item(&mut self, item: &Arc<Assignment>) -> Document {
-        let (key, plain) = (item.key(), || encode(kind::ITEM, item));
-        match item.as_ref() {
-            Assignment::Service(service) => get_or_encode(&mut self.items, key, item, || rows::service(service)),
-            Assignment::Peer(_) => get_or_encode(&mut self.items, key, item, plain),
-            // Not cached, to keep secrets in as few places as possible.
-            Assignment::Node(_) | Assignment::Replica(_) | Assignment::Data(_) => plain(),
+    fn page(&mut self, page: &Arc<Page>) -> HashedPeers {
+        let encode = || {
+            let mut peers = Vec::new();
+            for hashed in page.assignments() {
+                if let Assignment::Peer(peer) = hashed.assignment.as_ref() {
+                    peers.extend_from_slice(&encode_peer(peer));
+                }
+            }
+            Bytes::from(peers)
+        };
+        HashedPeers {
+            hashes: page.assignments().map(|hashed| hashed.hash).collect(),
+            peers: get_or_encode(&mut self.pages, page.number(), page, encode),
+        }
+    }
+
+    /// Encodes the replicas of one revision, with their hashes.
+    fn replicas(&mut self, group: &[(&ReplicaAssignment, u64)]) -> ReplicaGroup {
+        let (first, _) = group[0];
+        let replicas = group.iter().map(|(one, hash)| AssignedReplica::new(one, *hash));
+        ReplicaGroup {
+            revision: get_or_encode(&mut self.revisions, revision_of(first), &first.spec, || {
+                encode_revision(first)
+            }),
+            replicas: replicas.collect(),
         }
     }
 }
@@ -112,25 +122,24 @@ const fn revision_of(replica: &ReplicaAssignment) -> (ServiceId, u32) {
 }
 
 fn get_or_encode<K: Copy + Eq + std::hash::Hash, T>(
-    caches: &mut Documents<K, T>,
+    caches: &mut Encodings<K, T>,
     key: K,
     source: &Arc<T>,
-    encode_value: impl FnOnce() -> Document,
-) -> Document {
-    if let Some((cached, document)) = caches.get(&key)
+    encode_value: impl FnOnce() -> Bytes,
+) -> Bytes {
+    if let Some((cached, encoded)) = caches.get(&key)
         && Arc::ptr_eq(cached, source)
     {
-        return document.clone();
+        return encoded.clone();
     }
-    let document = encode_value();
-    caches.insert(key, (source.clone(), document.clone()));
-    document
+    let encoded = encode_value();
+    caches.insert(key, (source.clone(), encoded.clone()));
+    encoded
 }
 
 #[cfg(test)]
 mod tests {
     use gantry_leader::Session;
-    use gantry_leader::dispatch::HashedAssignment;
     use gantry_model::object::{Node, NodeFacts};
     use gantry_model::{DurationMs, NodeId, SessionId, Timestamp};
     use gantry_state::{Op, State, Transaction};
@@ -166,6 +175,15 @@ mod tests {
         cache.assignments(&delta)
     }
 
+    fn received(message: &Assignments) -> Vec<HashedAssignment> {
+        let put = message.decode_put().expect("valid assignments").into_iter();
+        put.map(|(assignment, hash)| HashedAssignment {
+            assignment: Arc::new(assignment),
+            hash,
+        })
+        .collect()
+    }
+
     #[test]
     fn each_assignment_is_sent_with_its_hash() {
         let cache = EncodingCache::default();
@@ -176,12 +194,8 @@ mod tests {
                 .map(|(id, desired)| replica(id, desired, image));
             let put: Vec<HashedAssignment> = replicas.chain([peer("192.0.2.1")]).collect();
             let message = sent(&cache, put.clone());
-            assert_eq!(message.put.len(), 3);
-            let items = rows::items(&message.put).expect("items").into_iter().map(Arc::new);
-            let mut got: Vec<HashedAssignment> = items
-                .zip(message.hashes)
-                .map(|(assignment, hash)| HashedAssignment { assignment, hash })
-                .collect();
+            assert_eq!(message.replicas.len(), 2);
+            let mut got = received(&message);
             got.sort_by_key(|hashed| hashed.assignment.key());
             assert_eq!(got, put);
         }
@@ -209,42 +223,34 @@ mod tests {
     }
 
     #[test]
-    fn page_is_encoded_as_one_document_and_never_stale() {
+    fn pages_are_never_stale() {
         let cache = EncodingCache::default();
         for port in [1, 2] {
             let delta = large_cluster_set(port);
             let message = cache.assignments(&delta);
-            let items = rows::items(&message.put).expect("items");
-            assert!(
-                items
-                    .iter()
-                    .eq(delta.assignments().map(|hashed| hashed.assignment.as_ref()))
-            );
-            assert!(delta.hashes().eq(message.hashes));
-            let pages: Vec<_> = message
-                .put
-                .into_iter()
-                .filter(|one| one.kind == kind::PACKED_ITEMS)
-                .collect();
-            assert_eq!(pages.len(), 2);
-            for mut page in pages {
-                page.rows.truncate(page.rows.len() - 1);
-                assert!(rows::items(&[page]).is_err());
-            }
+            let (mut got, mut wanted) = (received(&message), delta.assignments().cloned().collect::<Vec<_>>());
+            got.sort_by_key(|hashed| hashed.assignment.key());
+            wanted.sort_by_key(|hashed| hashed.assignment.key());
+            assert_eq!(got, wanted);
+            assert_eq!(message.peers.len(), 3, "two pages and the remaining peers");
         }
     }
 
     #[test]
     fn encoded_bytes_are_shared_until_evicted() {
         let cache = EncodingCache::default();
-        let document = |hashed: &HashedAssignment| sent(&cache, vec![hashed.clone()]).put.remove(0);
-        let (hashed, changed) = (peer("192.0.2.1"), peer("192.0.2.2"));
-        let first = document(&hashed);
+        let encoded = |hashed: &HashedAssignment| sent(&cache, vec![hashed.clone()]).services.remove(0).service;
+        let service = |name: &str| {
+            let item = json!({ "item": "service", "id": 9, "namespace": "shop", "name": name, "endpoint_mode": "vip" });
+            HashedAssignment::new(from_value(item).expect("an item"))
+        };
+        let (hashed, changed) = (service("web"), service("www"));
+        let first = encoded(&hashed);
         for _ in 0..3 {
             cache.evict_unused();
-            assert_eq!(document(&hashed).json.as_ptr(), first.json.as_ptr());
+            assert_eq!(encoded(&hashed).as_ptr(), first.as_ptr());
         }
-        assert_eq!(document(&changed), encode(kind::ITEM, &changed.assignment));
+        assert_ne!(encoded(&changed), first);
         cache.evict_unused();
         cache.evict_unused();
         assert_eq!(

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment, ServiceAssignment, ServiceDelta};
+use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment, ServiceAssignment};
 use gantry_model::object::NodeFacts;
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{ByteSize, MilliCpu, ReplicaId};
 use gantry_pki::Identity;
+use gantry_proto::Convert;
 use gantry_proto::api::ImageInfo;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{
@@ -116,7 +117,7 @@ impl Session {
         let hello = Hello {
             name: self.name.clone(),
             address: "127.0.0.1:1".into(),
-            facts: Some(gantry_proto::encode("node_facts", &facts)),
+            facts: gantry_proto::session::encode_facts(&facts),
             // The fake agent keeps no state between sessions.
             digest: Vec::new(),
             revocations_seen: 0,
@@ -165,9 +166,9 @@ impl Session {
             return vec![agent_message::Message::Applied(Applied { set: 0, resync: true })];
         }
         received.applied = set.results_in;
-        let items = gantry_proto::rows::items(&set.put).expect("items");
+        let items = set.decode_put().expect("valid assignments");
         let mut changed = Vec::new();
-        for item in items {
+        for (item, _) in items {
             received.seen.insert(item.key());
             match item {
                 Assignment::Replica(replica) => {
@@ -182,14 +183,13 @@ impl Session {
                 Assignment::Node(_) | Assignment::Peer(_) | Assignment::Data(_) => {}
             }
         }
-        for document in &set.change {
-            let change: ServiceDelta = gantry_proto::decode(document, "service_change").expect("a change");
+        for (change, _) in set.decode_changes().expect("valid changes") {
             let service = received.services.values_mut().find(|service| service.id == change.id);
             service.expect("change refers to a known service").apply_delta(&change);
         }
         let mut removed = Vec::new();
-        for document in &set.remove {
-            match gantry_proto::decode::<AssignmentKey>(document, "item_key").expect("a key") {
+        for key in &set.removed {
+            match AssignmentKey::from_proto(*key).expect("a key") {
                 AssignmentKey::Replica(id) => {
                     received.replicas.remove(&id);
                     removed.push(id);
@@ -229,9 +229,5 @@ fn report(received: &mut Received, id: ReplicaId) -> Status {
         ready: running,
         ..Observed::default()
     };
-    Status {
-        replica: id.to_string(),
-        observed: (replica.desired != Desired::Remove).then(|| gantry_proto::encode("observed", &observed)),
-        removed: replica.desired == Desired::Remove,
-    }
+    Status::new(id, (replica.desired != Desired::Remove).then_some(&observed))
 }

@@ -4,6 +4,8 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use protox::prost::Message;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
+use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 
 fn main() -> Result<(), Box<dyn Error>> {
     // Read at run time, not at compile time, because checkouts may share a target directory.
@@ -38,6 +40,19 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .btree_map(".")
         .skip_debug([".gantry.api.v1.Secret"]);
-    builder.compile_fds(descriptors)?;
+    builder.compile_fds(with_lazy_fields_as_bytes(descriptors))?;
     Ok(())
+}
+
+/// Gives the `lazy` fields of top-level messages the type `bytes`, which has the same encoding, because prost ignores that option.
+/// `src/session.rs` encodes and decodes their content.
+fn with_lazy_fields_as_bytes(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
+    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+    for field in messages.flat_map(|message| &mut message.field) {
+        if field.options.as_ref().is_some_and(|options| options.lazy()) {
+            field.set_type(Type::Bytes);
+            field.type_name = None;
+        }
+    }
+    descriptors
 }

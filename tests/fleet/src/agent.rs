@@ -138,7 +138,7 @@ impl Agent {
         Hello {
             name: self.name.clone(),
             address: self.address.clone(),
-            facts: Some(gantry_proto::encode(gantry_proto::kind::NODE_FACTS, &facts)),
+            facts: gantry_proto::session::encode_facts(&facts),
             digest: self.node.begin_session().to_words(),
             revocations_seen: 0,
         }

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_model::id_map::IdMap;
+use gantry_model::object::Slot;
 use gantry_model::phase::{Desired, Observed, Phase};
-use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, ServiceId, Timestamp};
-use gantry_proto::api::Document;
-use gantry_proto::internal::{Assignments, Status};
-use gantry_proto::{decode, encode, kind, parse_id, rows};
-use serde::Deserialize;
+use gantry_model::{ApiError, DataId, ErrorCode, ReplicaId, ServiceId, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::internal::{Assignments, HashedPeers, ReplicaGroup, Status};
+use prost::Message;
+use prost::bytes::Bytes;
 
 use crate::application::OPEN;
 use crate::clock::micros;
@@ -24,50 +25,26 @@ use crate::peers::Peers;
 /// Maximum statuses per message, as in a real agent.
 const STATUSES_PER_MESSAGE: usize = 1000;
 
-/// The fields of an assignment that a simulated agent needs; the parser skips the rest.
-#[derive(Deserialize)]
-struct AssignmentHeader {
-    item: Kind,
-    id: Option<String>,
+/// The first fields of a `ServiceAssignment` or an `AssignedRevision`, which are all that a simulated agent needs.
+#[derive(Message)]
+struct Header {
+    #[prost(fixed64, tag = "1")]
+    service: u64,
+    #[prost(string, tag = "2")]
+    namespace: String,
+    #[prost(string, tag = "3")]
+    name: String,
 }
 
-/// The required fields of a service assignment.
-#[derive(Deserialize)]
-struct Service {
-    id: ServiceId,
-    namespace: Name,
+/// The first field of a `ServiceDelta`.
+#[derive(Message)]
+struct DeltaHeader {
+    #[prost(fixed64, tag = "1")]
+    service: u64,
 }
 
-/// The required fields of the revision that replicas share.
-#[derive(Deserialize)]
-struct Revision {
-    namespace: Name,
-    service_name: Name,
-}
-
-#[derive(Deserialize, PartialEq, Eq)]
-#[serde(rename_all = "snake_case")]
-enum Kind {
-    Node,
-    Peer,
-    Data,
-}
-
-/// The service ID of a service change.
-#[derive(Deserialize)]
-struct ServiceChangeHeader {
-    id: ServiceId,
-}
-
-impl AssignmentHeader {
-    fn key(&self) -> Result<AssignmentKey, ApiError> {
-        let id = self.id.as_deref().unwrap_or_default();
-        Ok(match self.item {
-            Kind::Node => AssignmentKey::Node,
-            Kind::Peer => AssignmentKey::Peer(parse_id("node", id)?),
-            Kind::Data => AssignmentKey::Data(parse_id("data", id)?),
-        })
-    }
+fn decode_header<T: Message + Default>(encoded: &Bytes) -> Result<T, ApiError> {
+    T::decode(&encoded[..]).map_err(|error| invalid_set(&error.to_string()))
 }
 
 fn invalid_set(reason: &str) -> ApiError {
@@ -187,13 +164,11 @@ impl Node {
         }
     }
 
-    /// Records updates of the service that every node routes to.
-    fn record_propagation(&self, key: AssignmentKey, hash: Option<u64>) {
-        if let (AssignmentKey::Service(id), Some(hash)) = (key, hash)
-            && self.open == Some(id)
-        {
+    fn put_service(&mut self, id: ServiceId, hash: u64) {
+        if self.open == Some(id) {
             self.metrics.record_propagation(hash, micros());
         }
+        self.set_hash(AssignmentKey::Service(id), Some(hash));
     }
 
     /// Starts a complete set, dropping all assignments outside the kept buckets. Returns the replicas that remain.
@@ -230,37 +205,24 @@ impl Node {
             &self.metrics.deltas
         };
         add(counter, 1);
-        add(&self.metrics.items, set.put.len() + set.change.len());
-        let documents = set.put.iter().chain(&set.change);
-        add(
-            &self.metrics.item_bytes,
-            documents
-                .map(|document| document.json.len() + document.rows.len())
-                .sum(),
-        );
+        let items = set.peers.len() + set.services.len() + set.replicas.len() + set.changes.len();
+        add(&self.metrics.items, items);
+        add(&self.metrics.item_bytes, set.encoded_len());
         let mut named = HashSet::new();
         if is_complete {
             let kept =
                 BucketMask::from_words(&set.matching_buckets).ok_or_else(|| invalid_set("invalid bucket mask"))?;
             named = self.clear(&kept);
         }
-        let mut hashes = set.hashes.iter().copied();
-        for document in &set.put {
-            if document.kind == kind::REPLICA_ROWS {
-                let taken = self.apply_replicas(document, &mut hashes)?;
-                named.extend(taken.filter(|_| is_complete));
-            } else if document.kind == kind::PACKED_ITEMS {
-                let hashes: Vec<u64> = hashes.by_ref().take(decode(document, kind::PACKED_ITEMS)?).collect();
-                self.apply_packed(document, &hashes)?;
-            } else {
-                self.apply_assignment(document, hashes.next())?;
+        self.apply_shared(set)?;
+        for group in &set.replicas {
+            self.apply_replicas(group)?;
+            if is_complete {
+                named.extend(group.replicas.iter().map(|replica| ReplicaId(replica.id)));
             }
         }
-        for document in &set.change {
-            self.apply_assignment(document, hashes.next())?;
-        }
-        for document in &set.remove {
-            let key = decode(document, kind::ITEM_KEY)?;
+        for key in &set.removed {
+            let key = AssignmentKey::from_proto(*key)?;
             self.set_hash(key, None);
             if let AssignmentKey::Replica(id) = key {
                 self.forget(id);
@@ -275,84 +237,65 @@ impl Node {
         Ok(ApplyOutcome::Applied(self.set))
     }
 
-    fn apply_assignment(&mut self, document: &Document, hash: Option<u64>) -> Result<(), ApiError> {
-        if self.apply_cached(hash) {
-            return Ok(());
+    /// Records the hashes of all assignments but the replicas.
+    fn apply_shared(&mut self, set: &Assignments) -> Result<(), ApiError> {
+        if let Some(node) = &set.node {
+            self.set_hash(AssignmentKey::Node, Some(node.hash));
         }
-        let key = match document.kind.as_str() {
-            kind::SERVICE_ROWS => {
-                let Service { id, namespace } = decode(document, kind::SERVICE_ROWS)?;
-                if namespace.as_str() == OPEN {
-                    self.open = Some(id);
-                }
-                AssignmentKey::Service(id)
-            }
-            kind::SERVICE_CHANGE => {
-                AssignmentKey::Service(decode::<ServiceChangeHeader>(document, kind::SERVICE_CHANGE)?.id)
-            }
-            _ => decode::<AssignmentHeader>(document, kind::ITEM)?.key()?,
-        };
-        if let (AssignmentKey::Service(id), Some(hash)) = (key, hash)
-            && self.open != Some(id)
-        {
-            self.metrics.directory().services.insert(hash, id);
+        for page in &set.peers {
+            self.apply_peers(page)?;
         }
-        self.record_propagation(key, hash);
-        self.set_hash(key, hash);
+        for hashed in &set.services {
+            let header: Header = decode_header(&hashed.service)?;
+            if header.namespace == OPEN {
+                self.open = Some(ServiceId(header.service));
+            }
+            self.put_service(ServiceId(header.service), hashed.hash);
+        }
+        for change in &set.changes {
+            let header: DeltaHeader = decode_header(&change.delta)?;
+            self.put_service(ServiceId(header.service), change.hash);
+        }
+        for hashed in &set.data {
+            let record = hashed
+                .record
+                .as_ref()
+                .ok_or_else(|| invalid_set("missing data record"))?;
+            self.set_hash(AssignmentKey::Data(DataId(record.id)), Some(hashed.hash));
+        }
         Ok(())
     }
 
-    fn apply_packed(&mut self, document: &Document, hashes: &[u64]) -> Result<(), ApiError> {
+    /// Decodes the peers only if no other agent in the process has.
+    fn apply_peers(&mut self, page: &HashedPeers) -> Result<(), ApiError> {
         let directory = self.metrics.directory();
-        let known: Option<Vec<_>> = hashes.iter().map(|hash| directory.find(*hash)).collect();
+        let known: Option<Vec<_>> = page.hashes.iter().map(|hash| directory.find(*hash)).collect();
         drop(directory);
         if let Some(known) = known {
-            for ((index, key), hash) in known.into_iter().zip(hashes) {
+            for ((index, key), hash) in known.into_iter().zip(&page.hashes) {
                 let previous = self.peers.replace(index, Some(*hash));
                 self.update_digest(key, previous, Some(*hash));
             }
         } else {
-            for (item, hash) in rows::items(std::slice::from_ref(document))?.iter().zip(hashes) {
-                self.set_hash(item.key(), Some(*hash));
+            for (peer, hash) in page.decode_peers()?.iter().zip(&page.hashes) {
+                self.set_hash(AssignmentKey::Peer(peer.id), Some(*hash));
             }
         }
         Ok(())
     }
 
-    /// Applies an assignment that another agent in the process has already decoded. Returns false if there is none.
-    fn apply_cached(&mut self, hash: Option<u64>) -> bool {
-        let Some(known) = hash else { return false };
-        let peer = self.metrics.directory().find(known);
-        if let Some((index, key)) = peer {
-            let previous = self.peers.replace(index, hash);
-            self.update_digest(key, previous, hash);
-            return true;
-        }
-        let service = self.metrics.directory().services.get(&known).copied();
-        service
-            .map(|id| self.set_hash(AssignmentKey::Service(id), hash))
-            .is_some()
-    }
-
-    fn apply_replicas(
-        &mut self,
-        document: &Document,
-        hashes: &mut dyn Iterator<Item = u64>,
-    ) -> Result<impl Iterator<Item = ReplicaId> + use<>, ApiError> {
-        let Revision {
-            namespace,
-            service_name,
-        } = decode(document, kind::REPLICA_ROWS)?;
+    fn apply_replicas(&mut self, group: &ReplicaGroup) -> Result<(), ApiError> {
+        let Header { namespace, name, .. } = decode_header(&group.revision)?;
         let is_watched = [self.watched.as_str(), OPEN].contains(&namespace.as_str());
-        let rows = rows::replica_rows(document)?;
-        for (row, desired) in &rows {
-            self.set_hash(AssignmentKey::Replica(row.id), hashes.next());
-            if self.put(row.id, *desired) && is_watched {
-                let replica = format!("{service_name}.{}", row.slot);
+        for replica in &group.replicas {
+            let id = ReplicaId(replica.id);
+            self.set_hash(AssignmentKey::Replica(id), Some(replica.hash));
+            if self.put(id, Desired::from_proto(replica.desired)?) && is_watched {
+                let replica = format!("{name}.{}", Slot::from_proto(replica.slot)?);
                 self.metrics.arrived(Arrival { replica, at: micros() });
             }
         }
-        Ok(rows.into_iter().map(|(row, _)| row.id))
+        Ok(())
     }
 
     /// Adds or updates a replica. Returns whether it is new.
@@ -446,11 +389,7 @@ impl Node {
                 break;
             };
             let observed = pending.and_then(|phase| self.observed(id, phase, now));
-            items.push(Status {
-                replica: id.to_string(),
-                removed: observed.is_none(),
-                observed: observed.map(|observed| encode(kind::OBSERVED, &observed)),
-            });
+            items.push(Status::new(id, observed.as_ref()));
         }
         items
     }
@@ -474,6 +413,7 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use gantry_model::assignment::Assignment;
     use std::sync::atomic::Ordering;
 
     fn node(delay: u64) -> (Node, Arc<Metrics>) {
@@ -481,37 +421,33 @@ mod tests {
         (Node::new(metrics.clone(), delay, "one".into()), metrics)
     }
 
-    fn replica(id: u64, namespace: &str, desired: &str) -> Document {
+    fn replica(id: u64, namespace: &str, desired: &str) -> Assignment {
         let spec = gantry_model::spec::ServiceSpec::default();
         let item = serde_json::json!({
             "item": "replica", "id": ReplicaId(id), "service": ReplicaId(9), "namespace": namespace, "service_name": "s",
             "slot": { "index": id }, "revision": 1, "address": "10.0.0.1", "desired": desired, "spec": spec,
         });
-        let item = serde_json::from_value(item).expect("an item");
-        rows::replicas(rows::revision(&item), [&item].into_iter())
+        serde_json::from_value(item).expect("an item")
     }
 
-    fn set(applies_to: u64, put: Vec<Document>, remove: &[u64]) -> Assignments {
-        let remove = remove
-            .iter()
-            .map(|id| encode(kind::ITEM_KEY, &AssignmentKey::Replica(ReplicaId(*id))));
-        Assignments {
+    fn set(applies_to: u64, put: Vec<Assignment>, remove: &[u64]) -> Assignments {
+        let removed: Vec<_> = remove.iter().map(|id| AssignmentKey::Replica(ReplicaId(*id))).collect();
+        let mut set = Assignments {
             applies_to,
             results_in: applies_to + 1,
-            put,
-            remove: remove.collect(),
+            removed: Convert::to_proto(&removed),
             ..Assignments::default()
-        }
+        };
+        put.iter().for_each(|assignment| set.put(assignment, 0));
+        set
     }
 
     fn phases(node: &mut Node) -> Vec<(String, Option<Phase>)> {
         let pending = node.report(Timestamp(1)).into_iter().map(|status| {
-            let observed = status
-                .observed
-                .map(|document| decode::<Observed>(&document, kind::OBSERVED));
+            let observed = status.decode_observed().expect("a report");
             (
-                status.replica,
-                observed.map(|observed| observed.expect("a report").phase),
+                ReplicaId(status.replica).to_string(),
+                observed.map(|observed| observed.phase),
             )
         });
         pending.collect()

@@ -1,7 +1,6 @@
 //! Compact storage of the peers known to each agent. Every agent receives every peer, which is quadratic within one
 //! process, so each assignment is decoded once and agents store only its hash.
 
-use gantry_model::ServiceId;
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::id_map::IdMap;
 
@@ -11,8 +10,6 @@ pub struct Directory {
     keys: Vec<AssignmentKey>,
     indices: IdMap<AssignmentKey, usize>,
     by_hash: IdMap<u64, usize>,
-    /// Services by assignment hash; these too are identical for many agents.
-    pub services: IdMap<u64, ServiceId>,
 }
 
 impl Directory {

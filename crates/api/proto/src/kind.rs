@@ -28,30 +28,12 @@ pub const PROJECT_DIRECTORY: &str = "project_directory";
 pub const TOKEN: &str = "token";
 /// `object::IdentityRecord`
 pub const IDENTITY: &str = "identity";
-/// `object::RevocationList`
-pub const REVOCATIONS: &str = "revocations";
 /// `explain::Event`
 pub const EVENT: &str = "event";
 /// `spec::Application`
 pub const APPLICATION: &str = "application";
 /// `spec::UpdateConfig`
 pub const UPDATE_CONFIG: &str = "update_config";
-/// `object::NodeFacts`
-pub const NODE_FACTS: &str = "node_facts";
-/// `phase::Observed`
-pub const OBSERVED: &str = "observed";
-/// `assignment::Assignment`
-pub const ITEM: &str = "item";
-/// Replica assignments of one revision; see [`crate::rows`].
-pub const REPLICA_ROWS: &str = "replica_rows";
-/// A count of assignments, with the compressed assignments in the rows; see [`crate::rows::packed`].
-pub const PACKED_ITEMS: &str = "packed_items";
-/// A service assignment, with its endpoints in rows.
-pub const SERVICE_ROWS: &str = "service_rows";
-/// `assignment::ServiceDelta`
-pub const SERVICE_CHANGE: &str = "service_change";
-/// `assignment::AssignmentKey`
-pub const ITEM_KEY: &str = "item_key";
 
 /// Kinds that `Cluster.Read` and `Cluster.Watch` support.
 pub const READABLE: [&str; 12] = [

@@ -9,8 +9,8 @@ mod document;
 mod frames;
 pub mod kind;
 mod parts;
-pub mod rows;
 mod schema;
+pub mod session;
 mod strict;
 
 pub use convert::{Convert, DecodeError};

@@ -67,17 +67,15 @@ impl Reassembler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::Document;
-    use crate::internal::Assignments;
+    use crate::internal::{Assignments, HashedService};
 
     fn set(bytes: usize) -> ServerMessage {
-        let item = |number: usize| Document {
-            kind: "item".to_string(),
-            json: vec![number as u8; bytes / 10].into(),
-            ..Document::default()
+        let service = |number: u8| HashedService {
+            hash: number.into(),
+            service: vec![number; bytes / 10].into(),
         };
         let assignments = Assignments {
-            put: (0..10).map(item).collect(),
+            services: (0..10).map(service).collect(),
             ..Assignments::default()
         };
         ServerMessage {

@@ -9,6 +9,7 @@
 #[macro_use]
 mod macros;
 
+mod assignment;
 mod build;
 mod container;
 mod node;
@@ -94,6 +95,6 @@ impl From<DecodeError> for ApiError {
 }
 
 /// Decodes the field `name` of a message.
-fn field<M: Convert<P>, P>(name: &str, proto: P) -> Result<M, DecodeError> {
+pub(crate) fn field<M: Convert<P>, P>(name: &str, proto: P) -> Result<M, DecodeError> {
     M::from_proto(proto).map_err(|error| error.within(name))
 }

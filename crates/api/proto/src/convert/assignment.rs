@@ -1,0 +1,120 @@
+//! Conversions of assignments and revocations. Replicas are grouped by revision in `crate::session`.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use bytes::Bytes;
+use gantry_model::net::Ipv4Net;
+use gantry_model::{KeyEpoch, assignment, object, spec};
+
+use super::{Convert, DecodeError, field};
+use crate::internal;
+
+oneof! { assignment::AssignmentKey => internal::AssignmentKey, kind: internal::assignment_key::Kind {
+    Node, Replica(replica), Service(service), Peer(peer), Data(data),
+} }
+
+message! { assignment::NodeAssignment => internal::NodeAssignment {
+    id, name, subnet, replica_pool, service_pool, encryption, key_epoch, labels, attached, user_defined, internal,
+} }
+
+message! { KeyEpoch => internal::KeyEpoch { number, is_settled } }
+
+message! { assignment::PeerAssignment => internal::PeerAssignment {
+    id, name, subnet, address, port, tunnel_key, second_tunnel_key, zone, attached,
+} }
+
+list!(assignment::PeerAssignment => internal::PeerList);
+
+oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(index), Node(node) } }
+
+message! { assignment::ServiceAssignment => internal::ServiceAssignment {
+    id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, policy, ingress, vip_ports,
+    has_selector,
+} }
+
+message! { assignment::Endpoint => internal::Endpoint { replica, node, address, slot, earlier_ports } }
+
+list!(Ipv4Addr => internal::AddressList);
+
+message! { assignment::ServiceIngress => internal::ServiceIngress { rules, split, is_counted, challenges, earlier } }
+
+message! { assignment::TrafficSplit => internal::TrafficSplit { percent, replicas } }
+
+message! { assignment::ServiceDelta => internal::ServiceDelta { id, endpoints, members } }
+
+message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelta { removed, added } }
+
+message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta { removed, added } }
+
+message! { object::DataRecord => internal::DataRecord {
+    id, kind, namespace, name, version, data, labels, created_at as created_at_ms,
+} }
+
+enumeration! { spec::DataKind => internal::DataKind { Config, Secret } }
+
+message! { object::RevocationList => internal::RevocationList { revision, entries } }
+
+message! { object::Revocation => internal::Revocation { revision, expires_at as expires_at_ms } }
+
+impl Convert<internal::PreviousRoute> for assignment::PreviousRoute {
+    fn to_proto(&self) -> internal::PreviousRoute {
+        internal::PreviousRoute {
+            replica: self.replica.0,
+            rule: u32::try_from(self.rule).unwrap_or(u32::MAX),
+            port: self.port.map(u32::from),
+        }
+    }
+
+    fn from_proto(route: internal::PreviousRoute) -> Result<Self, DecodeError> {
+        Ok(Self {
+            replica: field("replica", route.replica)?,
+            rule: route.rule as usize,
+            port: field("port", route.port)?,
+        })
+    }
+}
+
+impl Convert<internal::PortList> for Box<[spec::PortSpec]> {
+    fn to_proto(&self) -> internal::PortList {
+        internal::PortList {
+            items: Convert::to_proto(self),
+        }
+    }
+
+    fn from_proto(list: internal::PortList) -> Result<Self, DecodeError> {
+        field("items", list.items)
+    }
+}
+
+impl Convert<internal::Ipv4Network> for Ipv4Net {
+    fn to_proto(&self) -> internal::Ipv4Network {
+        internal::Ipv4Network {
+            address: self.base().to_bits(),
+            prefix: self.prefix().into(),
+        }
+    }
+
+    fn from_proto(network: internal::Ipv4Network) -> Result<Self, DecodeError> {
+        match u8::try_from(network.prefix) {
+            Ok(prefix @ 0..=32) => Ok(Self::new(Ipv4Addr::from_bits(network.address), prefix)),
+            Ok(_) | Err(_) => Err(DecodeError::new("must be at most 32").within("prefix")),
+        }
+    }
+}
+
+nested!(Ipv4Net => internal::Ipv4Network);
+
+impl Convert<Bytes> for IpAddr {
+    fn to_proto(&self) -> Bytes {
+        match self {
+            Self::V4(address) => Bytes::copy_from_slice(&address.octets()),
+            Self::V6(address) => Bytes::copy_from_slice(&address.octets()),
+        }
+    }
+
+    fn from_proto(octets: Bytes) -> Result<Self, DecodeError> {
+        let address = <[u8; 4]>::try_from(&octets[..]).map(Self::from);
+        let address = address.or_else(|_| <[u8; 16]>::try_from(&octets[..]).map(Self::from));
+        address.map_err(|_| DecodeError::new("must be 4 or 16 bytes long"))
+    }
+}

@@ -78,7 +78,6 @@ pub fn init(config: &InitConfig, env: &dyn Env) -> Result<InitReport, ApiError> 
             root: ca.to_root(),
             config: config.config.clone(),
             subnets_allocated: 0,
-            networks: Default::default(),
             tunnels: Default::default(),
         },
         tokens: vec![server_record, agent_record],

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NETWORKS, NODES, NODES_PROXY, REPLICAS,
-    REPLICAS_EXEC, REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
+    AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NODES, NODES_PROXY, REPLICAS, REPLICAS_EXEC,
+    REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Scope};
@@ -91,7 +91,6 @@ fn document_resource(document_kind: &str, namespace: &str) -> (&'static str, Sco
         kind::SECRET => (SECRETS, Scope::of(namespace)),
         kind::NODE => (NODES, Scope::Shared),
         "cluster" => (CLUSTER, Scope::Shared),
-        kind::NETWORK => (NETWORKS, Scope::Cluster),
         _ => (WILDCARD, Scope::Cluster),
     }
 }
@@ -105,7 +104,7 @@ pub fn read(message: Bytes, _: &Identity) -> Derived {
         kind::SERVICE | kind::REVISION => return Ok(on_service(verb, resource, qualified)),
         kind::REPLICA => Requirement::new(verb, resource, Scope::of(qualified.0)),
         kind::CONFIG | kind::SECRET => Requirement::of(Attributes::new(verb, resource, scope).named(&request.name)),
-        kind::NODE | kind::NETWORK => Requirement::new(verb, resource, scope),
+        kind::NODE => Requirement::new(verb, resource, scope),
         // The handler ignores the name for the other kinds.
         _ => Requirement::new(LIST, resource, scope),
     };

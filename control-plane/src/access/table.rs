@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, NETWORKS, NODES, NODES_PROXY, REGISTRY_TOKENS, SERVERS,
+    CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, NODES, NODES_PROXY, REGISTRY_TOKENS, SERVERS,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE};
 use gantry_auth::{Attributes, Scope};
@@ -125,8 +125,6 @@ fn cluster(name: &str) -> Option<Method> {
         "ControlRollout" => write(requests::control_rollout),
         "ControlCronJob" => write(requests::control_cron_job),
         "Explain" => read(requests::explain),
-        "CreateNetwork" => cluster_write(CREATE, NETWORKS),
-        "RemoveNetwork" => cluster_write(DELETE, NETWORKS),
         "UpdateNode" => cluster_write(UPDATE, NODES),
         "RemoveNode" => cluster_write(DELETE, NODES),
         "ClusterStatus" | "GetClusterConfig" => unary(Rule::Fixed(GET, CLUSTER, Scope::Shared), Audit::Read),

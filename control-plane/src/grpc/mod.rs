@@ -11,7 +11,6 @@ mod find;
 mod lists;
 mod logs;
 mod members;
-mod networks;
 mod nodes;
 mod plan;
 mod proxy;

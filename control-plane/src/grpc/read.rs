@@ -8,7 +8,7 @@ use gantry_proto::encode;
 use gantry_state::{Object, State, Table};
 use serde::Serialize;
 
-use super::{find, networks};
+use super::find;
 
 /// The readable kinds, in the order shown in help.
 pub const KINDS: &[&str] = &[
@@ -16,7 +16,6 @@ pub const KINDS: &[&str] = &[
     "service",
     "replica",
     "revision",
-    "network",
     "config",
     "secret",
     "project_directory",
@@ -48,7 +47,6 @@ pub fn documents(state: &State, filter: &Filter<'_>) -> Result<Vec<Document>, Ap
             let service = find::service(state, filter.namespace, filter.name)?;
             all("revision", state.revisions_of(service.id))
         }
-        "network" => all("network", networks::find(state, filter.name)?),
         "config" => data(state, DataKind::Config, filter),
         "secret" => data(state, DataKind::Secret, filter),
         "project_directory" => {

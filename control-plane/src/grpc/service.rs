@@ -11,12 +11,12 @@ use gantry_proto::Convert;
 use gantry_proto::api::cluster_server::Cluster;
 use gantry_proto::api::{
     self, ApplyReply, ApplyRequest, ChangeServerRequest, Chunk, ClusterStatusReply, ControlCronJobRequest,
-    ControlRolloutRequest, CreateJoinTokenRequest, CreateNetworkRequest, CreateRegistryTokenRequest, CreateTokenReply,
-    DeleteServicesRequest, Document, Documents, Empty, ExecInput, ExecOutput, ExplainReply, ExplainRequest,
-    ExportImageRequest, ImportImageChunk, ImportImageReply, LogRecord, LogsRequest, PlanReply, PlanRequest,
-    ReadRequest, RemoveImageReply, RemoveImageRequest, RemoveNetworkRequest, RemoveNodeRequest, RevokeIdentityRequest,
-    RevokeTokensReply, RevokeTokensRequest, RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest,
-    SetTagsRequest, UpdateClusterRequest, UpdateNodeRequest, UpdateServiceRequest, WatchDocumentsRequest, WatchReply,
+    ControlRolloutRequest, CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, DeleteServicesRequest,
+    Documents, Empty, ExecInput, ExecOutput, ExplainReply, ExplainRequest, ExportImageRequest, ImportImageChunk,
+    ImportImageReply, LogRecord, LogsRequest, PlanReply, PlanRequest, ReadRequest, RemoveImageReply,
+    RemoveImageRequest, RemoveNodeRequest, RevokeIdentityRequest, RevokeTokensReply, RevokeTokensRequest,
+    RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest, SetTagsRequest, UpdateClusterRequest,
+    UpdateNodeRequest, UpdateServiceRequest, WatchDocumentsRequest, WatchReply,
 };
 use gantry_rpc::Caller;
 use gantry_rpc::status::from_error;
@@ -25,8 +25,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::ResponseStream;
 use super::{
-    actions, events, explain, find, lists, logs, members, networks, nodes, plan, proxy, read, removal, settings, tags,
-    tokens, watch, wire,
+    actions, events, explain, find, lists, logs, members, nodes, plan, proxy, read, removal, settings, tags, tokens,
+    watch, wire,
 };
 use crate::access::qualify;
 use crate::call::Call;
@@ -431,20 +431,6 @@ impl Cluster for ClusterService {
             true => explain::explain(&self.context, &request).await,
         };
         explained.map(Response::new).map_err(to_status)
-    }
-
-    async fn create_network(&self, request: Request<CreateNetworkRequest>) -> RpcResult<Document> {
-        let network = networks::create(&self.context, &request.into_inner()).await;
-        Ok(Response::new(gantry_proto::encode(
-            "network",
-            &network.map_err(to_status)?,
-        )))
-    }
-
-    async fn remove_network(&self, request: Request<RemoveNetworkRequest>) -> RpcResult<Empty> {
-        let removed = networks::remove(&self.context, &request.into_inner().name).await;
-        removed.map_err(to_status)?;
-        Ok(Response::new(Empty {}))
     }
 
     async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<api::Node> {

@@ -37,7 +37,7 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
 }
 
 /// Applies `edit` to the cluster record, commits it, and returns the result. Records an event for each changed setting.
-pub(super) async fn change(
+async fn change(
     context: &Context,
     edit: impl Fn(&mut ClusterRecord, &State) -> Result<(), ApiError>,
 ) -> Result<ClusterRecord, ApiError> {
@@ -46,12 +46,9 @@ pub(super) async fn change(
         let before = context.cluster(state)?;
         let after = edited.insert(before.clone());
         edit(after, state)?;
-        // Removing a network is always possible, so that a record above the limit can be corrected.
-        if after.networks.len() >= before.networks.len() {
-            after
-                .validate()
-                .map_err(|violations| violations.into_error("cluster settings"))?;
-        }
+        after
+            .validate()
+            .map_err(|violations| violations.into_error("cluster settings"))?;
         let put = (after != before).then(|| Op::Put(Box::new(Object::from(after.clone()))));
         let event = |text| Op::Record(NewEvent::new(format!("cluster {}", after.name), "updated", text));
         let events = differences(&before.config, &after.config).map(event);

@@ -195,7 +195,6 @@ async fn cluster(net: &Arc<Net>) -> Vec<Server> {
             ..ClusterConfig::default()
         },
         subnets_allocated: 1,
-        networks: Default::default(),
         tunnels: Default::default(),
     };
     let objects = [Object::from(record), Object::from(node())];

@@ -238,7 +238,6 @@ fn reads(table: &mut Table) {
         ("secret", SHOP, EDITORS),
         ("secret", "", CLUSTER_EDITORS),
         ("node", "", ANY_VIEWER),
-        ("network", "", CLUSTER_VIEWERS),
         ("unknown", "", CLUSTER_ADMINS),
         // A namespace in the request does not make a cluster-scoped kind namespaced.
         ("unknown", SHOP, CLUSTER_ADMINS),
@@ -364,16 +363,12 @@ fn workloads(table: &mut Table) {
 fn administration(table: &mut Table) {
     table.service = "gantry.api.v1.Cluster";
     table.add_empty(
-        "CreateNetwork UpdateCluster ChangeServer CreateToken CreateRegistryToken",
+        "UpdateCluster ChangeServer CreateToken CreateRegistryToken",
         CLUSTER_ADMINS,
     );
     // The first field of each of these requests is a name.
-    let methods = "RemoveNetwork UpdateNode RemoveNode RevokeTokens RevokeRegistryToken RevokeIdentity";
-    table.add(
-        methods,
-        CLUSTER_ADMINS,
-        message!(api::RemoveNetworkRequest { name: MISSING }),
-    );
+    let methods = "UpdateNode RemoveNode RevokeTokens RevokeRegistryToken RevokeIdentity";
+    table.add(methods, CLUSTER_ADMINS, message!(api::VolumeRequest { name: MISSING }));
 }
 
 fn images(table: &mut Table) {

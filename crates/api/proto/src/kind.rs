@@ -10,8 +10,6 @@ pub const REPLICA: &str = "replica";
 pub const REVISION: &str = "revision";
 /// A namespace: its name and contents.
 pub const NAMESPACE: &str = "namespace";
-/// `object::Network`
-pub const NETWORK: &str = "network";
 /// `object::ImageRecord`
 pub const IMAGE: &str = "image";
 /// `object::RegistryToken`
@@ -37,5 +35,5 @@ pub const UPDATE_CONFIG: &str = "update_config";
 
 /// Kinds that `Cluster.Read` and `Cluster.Watch` support.
 pub const READABLE: [&str; 12] = [
-    NODE, SERVICE, REPLICA, REVISION, NAMESPACE, NETWORK, IMAGE, TAG, CONFIG, SECRET, TOKEN, EVENT,
+    NODE, SERVICE, REPLICA, REVISION, NAMESPACE, IMAGE, TAG, CONFIG, SECRET, TOKEN, EVENT,
 ];

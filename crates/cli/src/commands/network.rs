@@ -1,14 +1,15 @@
 //! `gantry network`: manages networks.
 
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
-use gantry_client::{Client, Engine, Fetched, stream_problem};
+use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::container::BRIDGE;
-use gantry_model::object::Network;
-use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::api::{ConnectNetworkRequest, CreateNetworkRequest, DisconnectNetworkRequest, RemoveNetworkRequest};
-use gantry_proto::kind;
-use gantry_rpc::Idempotency;
+use gantry_model::resource::{ClusterNetwork, Kind, Resource, Spec};
+use gantry_model::{ApiError, ErrorCode, Name, Timestamp};
+use gantry_proto::api::{ConnectNetworkRequest, DisconnectNetworkRequest};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::container::{NodeArgs, confirm, inspect_each, labels};
@@ -151,6 +152,59 @@ pub struct NamesArgs {
     networks: Vec<String>,
 }
 
+/// A network as it is shown.
+#[derive(Debug, Serialize)]
+struct Network {
+    name: String,
+    /// `None` for a network that only services declare.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_defined: Option<UserDefined>,
+    attachable: bool,
+    internal: bool,
+    ipv6: bool,
+    services: Vec<String>,
+    containers: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct UserDefined {
+    created_at: Timestamp,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    labels: BTreeMap<String, String>,
+}
+
+impl Network {
+    fn of(Resource { metadata, spec }: Resource) -> Option<Self> {
+        let Spec::Network(network) = spec else { return None };
+        let status = network.status?;
+        Some(Self {
+            name: metadata.name.to_string(),
+            user_defined: status.user_defined.then_some(UserDefined {
+                created_at: metadata.created_at,
+                labels: metadata.labels,
+            }),
+            attachable: status.attachable,
+            internal: network.internal,
+            ipv6: status.ipv6,
+            services: status.services,
+            containers: status.containers,
+        })
+    }
+
+    async fn all(client: &Client) -> Result<Vec<Self>, ApiError> {
+        let resources = client.list_resources(Kind::Network, "").await?;
+        Ok(resources.into_iter().filter_map(Self::of).collect())
+    }
+
+    async fn named(client: &Client, name: &str) -> Result<Self, ApiError> {
+        let found = client.get_resource(Kind::Network, "", name).await?;
+        found.and_then(|(resource, _)| Self::of(resource)).ok_or_else(|| {
+            let problem = ApiError::new(ErrorCode::NotFound, format!("network {name}"), "not found");
+            problem.hint("run `gantry network ls` to list networks")
+        })
+    }
+}
+
 /// Runs a `gantry network` subcommand.
 pub async fn run(global: &Global, command: &Command) -> Outcome {
     match command {
@@ -168,10 +222,7 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
 async fn connect(global: &Global, args: &ConnectArgs) -> Outcome {
     if args.network != BRIDGE {
         // Check that the network exists, because a stopped container would not fail until it is started.
-        let _existing: Vec<Fetched<Network>> = Client::open(global)
-            .await?
-            .read(kind::NETWORK, "", &args.network)
-            .await?;
+        Network::named(&Client::open(global).await?, &args.network).await?;
     }
     let engine = Engine::open(global, args.node.name()).await?;
     let request = ConnectNetworkRequest {
@@ -207,35 +258,25 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
 /// Removes unused user-defined networks and returns their names.
 pub async fn remove_unused(global: &Global) -> Result<Vec<String>, ApiError> {
     let client = Client::open(global).await?;
-    let networks: Vec<Fetched<Network>> = client.read(kind::NETWORK, "", "").await?;
     let mut removed = Vec::new();
-    for Fetched { object: network, .. } in networks {
+    for network in Network::all(&client).await? {
         // Removal fails if a container has joined the network in the meantime.
-        if is_unused(&network) && remove_one(&client, &network.name).await.is_ok() {
+        if is_unused(&network) && client.delete_resource(Kind::Network, "", &network.name).await.is_ok() {
             removed.push(network.name);
         }
     }
     Ok(removed)
 }
 
-async fn remove_one(client: &Client, name: &str) -> Result<(), ApiError> {
-    let request = RemoveNetworkRequest { name: name.to_string() };
-    let removed = client.call(Idempotency::NonIdempotent, |mut cluster| {
-        let request = request.clone();
-        async move { cluster.remove_network(request).await }
-    });
-    removed.await.map(drop)
-}
-
 async fn list(global: &Global, args: &ListArgs) -> Outcome {
     let client = Client::open(global).await?;
-    let mut networks: Vec<Fetched<Network>> = client.read(kind::NETWORK, "", "").await?;
+    let mut networks = Network::all(&client).await?;
     for filter in &args.filter {
         let filter = Filter::parse(filter)?;
-        networks.retain(|network| filter.matches(&network.object));
+        networks.retain(|network| filter.matches(network));
     }
     if args.quiet {
-        let names = networks.iter().map(|network| format!("{}\n", network.object.name));
+        let names = networks.iter().map(|network| format!("{}\n", network.name));
         output::emit(&names.collect::<String>())?;
         return Ok(());
     }
@@ -247,8 +288,8 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
         Column::new("CREATED"),
     ]);
     let now = System.now();
-    for Fetched { object: network, json } in networks {
-        let fields = docker(&network);
+    for network in networks {
+        let (fields, json) = (docker(&network), json!(network));
         let created = network.user_defined.map(|created| age::ago(now, created.created_at));
         let cells = [
             network.name.clone(),
@@ -326,17 +367,15 @@ fn abbreviate(names: &[String]) -> String {
 async fn create(global: &Global, args: &CreateArgs) -> Outcome {
     args.unsupported.check()?;
     let client = Client::open(global).await?;
-    let request = CreateNetworkRequest {
-        name: args.name.clone(),
+    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, format!("network {}", args.name), reason);
+    let name = Name::new(&args.name).map_err(|error| invalid(error.to_string()))?;
+    let spec = Spec::Network(ClusterNetwork {
         internal: args.internal,
-        labels: labels(&args.label)?.into_iter().collect(),
-    };
-    client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.create_network(request).await }
-        })
-        .await?;
+        status: None,
+    });
+    let mut network = Resource::new(None, name, spec);
+    network.metadata.labels = labels(&args.label)?.into_iter().collect();
+    client.create_resource(&network).await?;
     output::emit(&format!("{}\n", args.name))?;
     Ok(())
 }
@@ -374,20 +413,19 @@ async fn inspect(global: &Global, args: &InspectArgs) -> Outcome {
 /// Returns the details of a cluster network.
 pub async fn fetch_details(global: &Global, name: &str) -> Result<Vec<InspectedObject>, ApiError> {
     let client = Client::open(global).await?;
-    let networks: Vec<Fetched<Network>> = client.read(kind::NETWORK, "", name).await?;
-    let shown = networks.into_iter().map(|network| InspectedObject {
+    let network = Network::named(&client, name).await?;
+    Ok(vec![InspectedObject {
         name: name.to_string(),
-        docker: docker(&network.object),
-        json: network.json,
-    });
-    Ok(shown.collect())
+        docker: docker(&network),
+        json: json!(network),
+    }])
 }
 
 async fn remove(global: &Global, args: &NamesArgs) -> Outcome {
     let client = Client::open(global).await?;
     let mut failed = false;
     for name in &args.networks {
-        match remove_one(&client, name).await {
+        match client.delete_resource(Kind::Network, "", name).await {
             Ok(()) => output::emit(&format!("{name}\n"))?,
             Err(problem) => {
                 let _ = Failure::Problem(problem).report();

@@ -91,15 +91,15 @@ fn may_attach(state: &State, node: &Node, known: Option<&NodeFacts>, attached: &
     let network = &attached.network;
     let is_same = |one: &AttachedContainer| one.network == *network && one.address == attached.address;
     let is_attachable = || {
-        let mut attachments = state.services().filter_map(|service| service.networks.get(network));
+        let mut attachments = state
+            .network_users(network)
+            .filter_map(|service| service.networks.get(network));
         attachments.any(|attachment| attachment.attachable)
     };
     node.subnet
         .standalone_range()
         .is_some_and(|pool| pool.contains(attached.address))
         && (known.is_some_and(|known| known.attached.iter().any(is_same))
-            || state
-                .cluster()
-                .is_some_and(|cluster| cluster.networks.contains_key(network))
+            || state.network(network).is_some()
             || is_attachable())
 }

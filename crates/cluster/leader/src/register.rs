@@ -261,7 +261,8 @@ fn free_subnet(cluster: &ClusterRecord, state: &State, joined: &BTreeMap<NodeId,
 mod tests {
     use super::*;
     use gantry_model::container::AttachedContainer;
-    use gantry_model::object::{IdentityRecord, Role, RootCertificate, UserDefinedNetwork};
+    use gantry_model::object::{IdentityRecord, Role, RootCertificate};
+    use gantry_model::resource::{Resource, Spec};
 
     fn node_info(id: u64, name: &str) -> NodeInfo {
         NodeInfo {
@@ -287,7 +288,6 @@ mod tests {
                 ..ClusterConfig::default()
             },
             subnets_allocated: 0,
-            networks: Default::default(),
             tunnels: Default::default(),
         };
         let mut state = State::default();
@@ -376,14 +376,8 @@ mod tests {
     #[test]
     fn a_node_attaches_only_its_own_addresses_to_open_networks() {
         let mut state = state();
-        let mut cluster = state.cluster().expect("initialised").clone();
-        let open = UserDefinedNetwork {
-            created_at: Timestamp(1),
-            labels: Default::default(),
-            internal: false,
-        };
-        cluster.networks.insert("open".to_string(), open);
-        write(&mut state, &Transaction::new(Timestamp(2), vec![Op::put(cluster)]));
+        let open = Resource::new(None, "open".parse().expect("a name"), Spec::Network(Default::default()));
+        write(&mut state, &Transaction::new(Timestamp(2), vec![Op::put(open)]));
         let attached = |network: &str, address: &str| AttachedContainer {
             name: "box".parse().expect("a name"),
             aliases: Vec::new(),

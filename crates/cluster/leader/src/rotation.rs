@@ -105,7 +105,6 @@ mod tests {
                 },
                 config: ClusterConfig::default(),
                 subnets_allocated: 0,
-                networks: Default::default(),
                 tunnels: TunnelRotation::default(),
             };
             let mut fixture = Self {

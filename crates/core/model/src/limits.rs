@@ -51,10 +51,6 @@ pub const SIZE_MAX: ByteSize = ByteSize(1 << 50);
 pub const LABELS_MAX: usize = 256;
 /// Keys and values of those labels together, in bytes.
 pub const LABELS_BYTES_MAX: usize = 64 << 10;
-/// Names and labels of all networks from `network create` together, in bytes. They share one record.
-pub const NETWORKS_BYTES_MAX: usize = 512 << 10;
-/// Networks from `network create`.
-pub const NETWORKS_MAX: usize = 4096;
 
 /// Length of an event message or a replica's status message, in bytes; the rest is cut off.
 pub const MESSAGE_BYTES_MAX: usize = 4096;

@@ -235,7 +235,6 @@ impl World {
             },
             config: ClusterConfig::default(),
             subnets_allocated: 0,
-            networks: Default::default(),
             tunnels: Default::default(),
         };
         let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];

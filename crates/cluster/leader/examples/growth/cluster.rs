@@ -84,7 +84,6 @@ fn bootstrap_ops(now: Timestamp) -> Vec<Op> {
         },
         config: ClusterConfig::default(),
         subnets_allocated: 0,
-        networks: Default::default(),
         tunnels: Default::default(),
     };
     let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];

@@ -20,11 +20,7 @@ fn check_networks(state: &State, application: &Application) -> Result<(), ApiErr
         let resolved = spec.shared_name.as_ref().unwrap_or(name).as_str();
         let is_attached =
             |service: &ServiceSpec| service.networks.values().any(|attached| attached.network == resolved);
-        let is_known = || {
-            let mut user_defined = state.cluster().into_iter().flat_map(|cluster| cluster.networks.keys());
-            user_defined.any(|network| network == resolved)
-                || state.services().any(|service| is_attached(&service.spec))
-        };
+        let is_known = || state.network(resolved).is_some() || state.network_users(resolved).next().is_some();
         if application.services.values().any(is_attached) && !is_known() {
             let problem = ApiError::new(
                 ErrorCode::NotFound,

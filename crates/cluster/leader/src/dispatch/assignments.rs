@@ -217,7 +217,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
     let requested = node.facts.attached.iter().map(|one| &one.network);
     let attached: BTreeSet<String> = requested.chain(&node.facts.refused_networks).cloned().collect();
     let user_defined = || {
-        let user_defined = attached.iter().filter_map(|name| cluster.networks.get_key_value(name));
+        let user_defined = attached.iter().filter_map(|name| Some((name, state.network(name)?)));
         user_defined.filter_map(|(name, user_defined)| Some((name.parse::<Name>().ok()?, user_defined.internal)))
     };
     let mut labels = node.labels.clone();

@@ -55,7 +55,6 @@ impl Cluster {
             },
             config: ClusterConfig::default(),
             subnets_allocated: 0,
-            networks: Default::default(),
             tunnels: Default::default(),
         };
         let mut created = Self {

@@ -281,7 +281,6 @@ fn cluster_strategy_is_the_default() {
             ..ClusterConfig::default()
         },
         subnets_allocated: 0,
-        networks: Default::default(),
         tunnels: Default::default(),
     };
     for (own, expected) in [(None, [1, 2]), (Some(Strategy::Binpack), [1, 1])] {

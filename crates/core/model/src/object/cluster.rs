@@ -1,10 +1,8 @@
 //! Cluster-wide state and settings.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
-use super::{IngressNodes, UserDefinedNetwork};
+use super::IngressNodes;
 use crate::net::Ipv4Net;
 use crate::spec::{Rebalance, Strategy};
 use crate::version::ClusterVersion;
@@ -27,9 +25,6 @@ pub struct ClusterRecord {
     /// Progress of the tunnel key rotation.
     #[serde(default)]
     pub tunnels: TunnelRotation,
-    /// User-defined networks, by name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub networks: BTreeMap<String, UserDefinedNetwork>,
 }
 
 /// The stored state of the tunnel key rotation.

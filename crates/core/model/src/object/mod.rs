@@ -6,7 +6,6 @@ mod data;
 mod identity;
 mod image;
 mod ingress_nodes;
-mod network;
 mod node;
 mod pull;
 mod registry;
@@ -24,7 +23,6 @@ pub use data::DataRecord;
 pub use identity::{IdentityRecord, Revocation, RevocationList};
 pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata, TagRecord};
 pub use ingress_nodes::{IngressNodes, LABEL_INGRESS};
-pub use network::{Network, UserDefinedNetwork};
 pub use node::{
     Availability, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT, LABEL_ZONE, Node, NodeFacts, NodeStatus, check_label,
     distinct_devices,

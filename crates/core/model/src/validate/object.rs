@@ -6,7 +6,7 @@ use super::Violations;
 use super::field::{Field, collect};
 use crate::limits::{
     CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX,
-    LABELS_MAX, MANIFEST_REFERENCES_MAX, NETWORKS_BYTES_MAX, NETWORKS_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
+    LABELS_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
 };
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
 use crate::{Digest, DurationMs};
@@ -32,7 +32,7 @@ fn label_bytes(labels: &BTreeMap<String, String>) -> usize {
 }
 
 impl ClusterRecord {
-    /// Checks the cluster's name, settings and user-defined networks.
+    /// Checks the cluster's name and settings.
     ///
     /// # Errors
     /// The broken rules.
@@ -49,14 +49,6 @@ impl ClusterRecord {
                 at.key(key).within(duration, DurationMs(1)..=DURATION_MAX);
             }
             at.key("image_copies").within(config.image_copies, 1..=u32::MAX);
-            let at = root.key("networks");
-            at.count(self.networks.len(), NETWORKS_MAX);
-            let mut bytes = 0;
-            for (name, network) in &self.networks {
-                check_labels(at.key(name).key("labels"), &network.labels);
-                bytes += name.len() + label_bytes(&network.labels);
-            }
-            at.length(bytes, NETWORKS_BYTES_MAX);
         })
     }
 }

@@ -48,12 +48,9 @@ pub(super) fn owns_volume(state: &State, namespace: &Name, volume: &str) -> bool
 }
 
 pub(super) fn owns_network(state: &State, namespace: &Name, network: &str) -> bool {
-    let mut user_defined = state.cluster().into_iter().flat_map(|cluster| cluster.networks.keys());
-    !user_defined.any(|name| name == network)
+    state.network(network).is_none()
         && owns(state, namespace, network, |other| {
-            state
-                .services_in(other)
-                .any(|service| service.networks.contains_key(network))
+            state.network_users(network).any(|service| service.namespace == *other)
         })
 }
 

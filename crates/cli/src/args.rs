@@ -210,6 +210,12 @@ pub enum Command {
     /// Manage volumes on a node
     #[command(subcommand)]
     Volume(commands::volume::Command),
+    /// Manage configs
+    #[command(subcommand)]
+    Config(commands::data::Command),
+    /// Manage secrets
+    #[command(subcommand)]
+    Secret(commands::data::Command),
     /// Manage a node's disk usage and show system information
     #[command(subcommand)]
     System(commands::system::Command),
@@ -238,6 +244,8 @@ impl Command {
             | Self::Namespace(_)
             | Self::User(commands::user::Command::Add(_))
             | Self::Role(_)
+            | Self::Config(_)
+            | Self::Secret(_)
             | Self::Auth(commands::auth::Command::CanI(_)) => true,
             Self::Container(commands::container::Command::Verb(verb)) | Self::ContainerVerb(verb) => {
                 verb.accepts_replicas()

@@ -25,6 +25,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 use gantry_client::{Client, Config, Engine};
+use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_sys::memory::Allocator;
 
@@ -136,6 +137,8 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Cluster(command) => commands::cluster::run(global, command).await,
         Command::Node(command) => commands::node::run(global, command).await,
         Command::User(command) => commands::user::run(global, command).await,
+        Command::Config(command) => commands::data::run(global, DataKind::Config, &command).await,
+        Command::Secret(command) => commands::data::run(global, DataKind::Secret, &command).await,
         Command::Role(command) => commands::role::run(global, command).await,
         Command::Auth(command) => commands::auth::run(global, command).await,
         Command::Audit(args) => commands::audit::run(global, &args).await,

@@ -11,6 +11,7 @@ pub mod container;
 pub mod context;
 pub mod cron;
 mod daemon;
+pub mod data;
 pub mod dev;
 mod drain;
 pub mod events;

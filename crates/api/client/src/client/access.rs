@@ -71,7 +71,7 @@ impl Client {
         }
     }
 
-    /// Returns the resources of a kind in a namespace, or all of them if it is empty.
+    /// Returns the resources of a kind in a namespace, or all of them if it is empty. The values of secrets are empty.
     pub async fn list_resources(&self, kind: Kind, namespace: &str) -> Result<Vec<Resource>, ApiError> {
         let mut request = api::ListRequest {
             kind: api::Kind::from(kind).into(),
@@ -85,7 +85,10 @@ impl Client {
                     client.list(request).await
                 })
                 .await?;
-            for message in page.resources {
+            for mut message in page.resources {
+                if let Some(api::resource::Spec::Secret(secret)) = &mut message.spec {
+                    secret.redacted = false;
+                }
                 resources.push(Resource::try_from(message)?);
             }
             if page.next_page_token.is_empty() {

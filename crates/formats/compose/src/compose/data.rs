@@ -9,7 +9,7 @@ use gantry_model::{Bytes64, Name};
 
 use super::environment::resolve;
 use super::network::shared;
-use super::scalar::{file_mode, integer, key_name, labels, name, non_empty_text, text};
+use super::scalar::{boolean, file_mode, integer, key_name, labels, name, non_empty_text, text};
 use super::{Context, keys};
 use crate::yaml::cursor::Cursor;
 
@@ -199,7 +199,28 @@ fn long(at: &Cursor<'_>, kind: Kind) -> Option<(DataMount, &'static str)> {
     mount.uid = at.read("uid", id).unwrap_or(0);
     mount.gid = at.read("gid", id).unwrap_or(0);
     mount.mode = at.read("mode", file_mode).unwrap_or(MODE_DEFAULT);
+    mount.items = at.read("x-gantry", items).unwrap_or_default();
     Some((mount, "source"))
+}
+
+/// `x-gantry: {key: NAME}` or `x-gantry: {directory: true}`.
+fn items(at: &Cursor<'_>) -> Option<DataItems> {
+    at.check_keys(keys::X_GANTRY_DATA_MOUNT);
+    match (
+        at.read("key", non_empty_text),
+        at.read("directory", boolean).unwrap_or(false),
+    ) {
+        (Some(_), true) => {
+            at.error_with(
+                "a mount selects one key or the whole directory",
+                "remove 'key' or 'directory'",
+            );
+            None
+        }
+        (Some(key), false) => Some(DataItems::Key(key)),
+        (None, true) => Some(DataItems::Directory),
+        (None, false) => None,
+    }
 }
 
 fn mount(source: Name, target: String) -> DataMount {

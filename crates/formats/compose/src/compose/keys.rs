@@ -596,6 +596,8 @@ pub(crate) const STATEFUL: &[Key] = &[("start", Supported), ("exclusive", Suppor
 pub(crate) const X_GANTRY_NETWORK: &[Key] = &[("policy", Supported)];
 /// `x-gantry` of a published port in its long form.
 pub(crate) const X_GANTRY_PORT: &[Key] = &[("interface", Supported)];
+/// `x-gantry` of a config or secret of a service, in its long form.
+pub(crate) const X_GANTRY_DATA_MOUNT: &[Key] = &[("key", Supported), ("directory", Supported)];
 pub(crate) const POLICY_RULE: &[Key] = &[("from", Supported), ("ports", Supported)];
 /// `x-gantry` of a volume at the top level.
 pub(crate) const X_GANTRY_VOLUME: &[Key] = &[("per_slot", Supported)];

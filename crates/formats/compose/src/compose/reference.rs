@@ -70,6 +70,7 @@ const EXTENSION: &[Mapping] = mappings! {
     "Top level" => X_GANTRY_TOP,
     "Top level.placement" => X_GANTRY_TOP_PLACEMENT,
     "Port, long syntax" => X_GANTRY_PORT,
+    "Config or secret of a service, long syntax" => X_GANTRY_DATA_MOUNT,
     "Top-level volume" => X_GANTRY_VOLUME,
     "Top-level network" => X_GANTRY_NETWORK,
     "Hook" => X_GANTRY_HOOK,

@@ -86,7 +86,6 @@ use crate::session::{NodeInfo, Session};
 use crate::shared::Shared;
 
 pub use config::{AGENT_PORT, AgentConfig, Join};
-pub use drivers::volumes::LABEL_SEEDED;
 pub use gantry_datapath::run_tunnel_daemon;
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;

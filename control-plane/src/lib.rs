@@ -24,6 +24,7 @@ mod join;
 mod leadership;
 mod memory;
 mod node_images;
+mod node_volumes;
 mod peer;
 mod registry;
 mod renewal;

@@ -22,6 +22,7 @@ use futures::future::BoxFuture;
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Failure;
 use gantry_model::container::AnonymousVolume;
+use gantry_model::container::LABEL_SEEDED;
 use gantry_model::spec::{
     ContainerSpec, Mount, MountKind, SharedVolume, VolumeDevice, anonymous_volume, is_anonymous_volume,
 };
@@ -32,9 +33,6 @@ use super::{NamedVolume, ReadyMount, ReadySource, VolumeOwner, Volumes, blocking
 
 pub(crate) use device::MountGuard;
 use device::Mounts;
-
-/// Label of a volume that stores a project directory. Its value is the namespace.
-pub const LABEL_SEEDED: &str = "gantry.seeded-by";
 
 /// File with a volume's labels, stored next to its data directory.
 const LABELS: &str = "labels.json";

@@ -203,6 +203,10 @@ pub fn delete(message: Bytes, _: &Identity) -> Derived {
         requirement.add(DELETE, CONFIGS, scope.clone());
         requirement.add(DELETE, SECRETS, scope);
     }
+    if request.volumes {
+        requirement.add(DELETE, Kind::Volume.plural(), Scope::of(&request.namespace));
+        requirement.add(CREATE, NODES_PROXY, Scope::Cluster);
+    }
     Ok(requirement.targeting(&request.services.join(",")))
 }
 

@@ -4,6 +4,7 @@
 mod access;
 mod actions;
 mod conditions;
+mod deletion;
 mod discovery;
 mod events;
 mod explain;

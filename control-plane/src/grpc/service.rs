@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gantry_model::object::Role;
 use gantry_model::spec::{Application, ServiceSpec, UpdateConfig};
-use gantry_model::{ApiError, ErrorCode, Name, NodeId, system_ports};
+use gantry_model::{ApiError, ErrorCode, NodeId, system_ports};
 use gantry_pki::Peer;
 use gantry_proto::Convert;
 use gantry_proto::api::cluster_server::Cluster;
@@ -25,15 +25,15 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::ResponseStream;
 use super::{
-    actions, events, explain, find, lists, logs, members, nodes, plan, proxy, read, removal, settings, tags, tokens,
-    watch, wire,
+    actions, deletion, events, explain, find, lists, logs, members, nodes, plan, proxy, read, removal, settings, tags,
+    tokens, watch, wire,
 };
 use crate::access::qualify;
 use crate::call::Call;
 use crate::context::Context;
 use crate::identities;
 use crate::registry::resolve_cluster_reference;
-use gantry_leader::admission::{self, Decision, DeleteScope, ServiceEdit};
+use gantry_leader::admission::{self, Decision, ServiceEdit};
 
 /// Number of retries, and their interval, when an external volume is unknown. Nodes report new volumes immediately.
 const VOLUME_RETRIES_MAX: u32 = 10;
@@ -164,10 +164,6 @@ fn actor<T>(request: &Request<T>) -> Result<String, Status> {
         Some(peer) => Ok(peer.object()),
         None => Ok(format!("user {}", current_call()?.principal.name)),
     }
-}
-
-fn names(texts: &[String]) -> Result<Vec<Name>, ApiError> {
-    texts.iter().map(|text| find::name(text, "service")).collect()
 }
 
 fn edit(request: &UpdateServiceRequest) -> Result<ServiceEdit, ApiError> {
@@ -320,30 +316,8 @@ impl Cluster for ClusterService {
         self.dry_run(&state, request).map(Response::new).map_err(to_status)
     }
 
-    async fn delete(&self, request: Request<DeleteServicesRequest>) -> RpcResult<ApplyReply> {
-        let request = request.into_inner();
-        let namespace = find::name(&request.namespace, "namespace").map_err(to_status)?;
-        let names = names(&request.services).map_err(to_status)?;
-        let scope = match (request.of_manifest, names.is_empty()) {
-            (true, _) => DeleteScope::OfManifest(names),
-            (false, true) => DeleteScope::All,
-            (false, false) => DeleteScope::Named(names),
-        };
-        let env = self.context.env.as_ref();
-        let forgets = request.forget_directories;
-        let committed = self
-            .context
-            .commit(|state| match forgets {
-                true => admission::delete_and_forget_directories(state, env, &namespace, &scope),
-                false => admission::delete(state, env, &namespace, &scope),
-            })
-            .await
-            .map_err(to_status)?;
-        let changes = wire::changes(&committed.decision.changes);
-        Ok(Response::new(ApplyReply {
-            changes,
-            revision: committed.revision,
-        }))
+    async fn delete(&self, request: Request<DeleteServicesRequest>) -> RpcResult<api::DeleteServicesReply> {
+        wire::respond(deletion::delete(&self.context, request.into_inner()).await)
     }
 
     async fn scale_service(&self, request: Request<ScaleServiceRequest>) -> RpcResult<ServiceReply> {

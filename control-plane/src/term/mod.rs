@@ -9,6 +9,7 @@ mod fanout;
 mod pulls;
 mod standby;
 mod tunnels;
+mod volumes;
 
 pub use certificates::renew_certificates;
 pub use collector::collect_garbage;
@@ -17,3 +18,4 @@ pub use fanout::fan_out_changes;
 pub use pulls::pull_images;
 pub use standby::Standby;
 pub use tunnels::rotate_tunnel_keys;
+pub use volumes::remove_volumes;

@@ -233,7 +233,7 @@ async fn deleting_a_service_removes_all_its_state() {
         namespace: "shop".into(),
         services: Vec::new(),
         of_manifest: false,
-        forget_directories: false,
+        ..Default::default()
     };
     let call = |channel| {
         let request = request.clone();

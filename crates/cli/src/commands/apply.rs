@@ -3,15 +3,10 @@
 pub(super) mod binds;
 pub(super) mod ensure_images;
 
-use std::collections::BTreeSet;
-
 use clap::Args;
-use gantry_agent::LABEL_SEEDED;
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
-use gantry_model::container::Volume;
-use gantry_model::object::Service;
-use gantry_model::spec::{Application, LocalKind, MountKind, ServiceSpec, VOLUME_SLOT, anonymous_service_prefix};
+use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::change::Action;
 use gantry_proto::api::{Change, DeleteServicesRequest};
@@ -142,39 +137,25 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
             .hint("delete without --volumes, and ask an admin to remove the volumes")
             .into());
     }
-    let (selected, others) = partition_services(&client, &namespace, &services).await?;
-    let mut volumes = volumes_of(&selected);
+    let mut request = DeleteServicesRequest {
+        namespace: namespace.clone(),
+        services: services.clone(),
+        of_manifest,
+        volumes: args.volumes,
+        ..DeleteServicesRequest::default()
+    };
     if let Some(Manifest {
         application, project, ..
     }) = &loaded
     {
-        if args.volumes {
-            // An earlier `delete` may have removed the services and kept their volumes.
-            volumes.extend(
-                application
-                    .services
-                    .values()
-                    .flat_map(|spec| own_volumes(&namespace, spec)),
-            );
-            volumes.extend(project.seeded_volumes(application));
-        }
-        for name in application.external_volumes() {
-            volumes.remove(name);
-        }
+        // An earlier `delete` may have removed the services and kept their volumes.
+        let own = application
+            .services
+            .values()
+            .flat_map(|spec| spec.own_volumes(&application.namespace));
+        request.manifest_volumes = own.chain(project.seeded_volumes(application)).collect();
+        request.external_volumes = application.external_volumes().map(str::to_string).collect();
     }
-    let external: BTreeSet<&String> = selected
-        .iter()
-        .flat_map(|service| service.spec.external_volumes.iter())
-        .collect();
-    volumes.retain(|name| !external.contains(name));
-    let local_volumes = |service: &Service| service.spec.local_volumes(&service.namespace).collect::<Vec<_>>();
-    let in_use: BTreeSet<String> = others.iter().flat_map(local_volumes).collect();
-    let request = DeleteServicesRequest {
-        namespace: namespace.clone(),
-        services: services.clone(),
-        of_manifest,
-        forget_directories: args.volumes,
-    };
     let reply = client
         .call(Idempotency::NonIdempotent, |mut cluster| {
             let request = request.clone();
@@ -189,22 +170,10 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
         return Ok(());
     }
     if args.volumes {
-        let runs = selected.iter().filter(|run| !args.all && run.owner.is_some());
-        let mut awaited: BTreeSet<String> = runs.map(|run| run.name.to_string()).collect();
-        awaited.extend(services);
-        let awaited = Vec::from_iter(awaited);
-        follow::wait(&client, &args.wait.forced(), Goal::Deleted, &namespace, &awaited).await?;
-        let is_selected = |found: &Volume| {
-            // Without a manifest, only the label identifies the seeded volumes of services that were deleted earlier.
-            let is_seeded = args.all && found.labels.get(LABEL_SEEDED) == Some(&namespace);
-            let is_named = volumes.iter().any(|name| volume::matches_name(&found.name, name));
-            is_named || (is_seeded && !external.contains(&found.name))
-        };
-        return volume::remove_everywhere(global, &client, is_selected, &in_use).await;
+        follow::wait(&client, &args.wait.forced(), Goal::Deleted, &namespace, &services).await?;
+        return volume::follow_removal(&client, &reply.volumes, args.wait.timeout).await;
     }
-    volumes.retain(|volume| !in_use.contains(volume));
-    if !volumes.is_empty() {
-        let names: Vec<&str> = volumes.iter().map(String::as_str).collect();
+    if !reply.kept_volumes.is_empty() {
         let can_remove = client
             .is_allowed(verb::CREATE, resource::NODES_PROXY)
             .await
@@ -212,61 +181,10 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
         let hint = if can_remove { "use --volumes" } else { "ask an admin" };
         output::note(&format!(
             "volumes were kept: {} ({hint} to remove them)",
-            names.join(", ")
+            reply.kept_volumes.join(", ")
         ));
     }
     follow::wait(&client, &args.wait, Goal::Deleted, &namespace, &services).await
-}
-
-/// Splits the services of all readable namespaces into those to delete, including the runs of cron jobs, and the others. An empty
-/// list of names means all services in the namespace.
-async fn partition_services(
-    client: &Client,
-    namespace: &str,
-    names: &[String],
-) -> Result<(Vec<Service>, Vec<Service>), ApiError> {
-    let reads_all = client.is_allowed(verb::LIST, resource::SERVICES).await?;
-    let scope = if reads_all { "" } else { namespace };
-    let known = client.services(scope).await?;
-    let is_named = |service: &&Service| {
-        service.namespace.as_str() == namespace && (names.is_empty() || names.contains(&service.name.to_string()))
-    };
-    let ids: BTreeSet<_> = known.iter().filter(is_named).map(|service| service.id).collect();
-    let is_selected =
-        |service: &Service| ids.contains(&service.id) || service.owner.is_some_and(|owner| ids.contains(&owner));
-    Ok(known.into_iter().partition(is_selected))
-}
-
-/// Returns the node-level names of the services' own named volumes, and patterns for their anonymous volumes.
-fn volumes_of(services: &[Service]) -> BTreeSet<String> {
-    let mut volumes = BTreeSet::new();
-    for service in services {
-        volumes.extend(own_volumes(service.namespace.as_str(), &service.spec));
-        let mut data = service.spec.local_data(&service.namespace);
-        if data.any(|(kind, _)| kind == LocalKind::Anonymous) || service.spec.has_writable_copies() {
-            volumes.insert(format!("{}*", anonymous_service_prefix(service.id)));
-        }
-    }
-    volumes
-}
-
-/// Returns the volumes owned by the namespace. Volumes with another name are excluded, because they may be shared.
-fn own_volumes(namespace: &str, spec: &ServiceSpec) -> BTreeSet<String> {
-    let containers = spec.containers();
-    let volumes = containers.flat_map(|container| &container.mounts).filter_map(|mount| {
-        let MountKind::Volume {
-            name: Some(name),
-            node_name,
-            ..
-        } = &mount.kind
-        else {
-            return None;
-        };
-        let own = format!("{namespace}_{name}");
-        let node_level_name = node_name.clone().unwrap_or_else(|| own.clone());
-        (node_level_name == own || node_level_name == format!("{own}.{VOLUME_SLOT}")).then_some(node_level_name)
-    });
-    volumes.collect()
 }
 
 fn delete_targets(

@@ -29,7 +29,7 @@ pub struct WaitArgs {
     wait: bool,
     /// Maximum time to wait
     #[arg(long, value_name = "DURATION", default_value = "10m", requires = "wait")]
-    timeout: DurationMs,
+    pub(super) timeout: DurationMs,
 }
 
 impl WaitArgs {

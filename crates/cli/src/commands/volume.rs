@@ -1,17 +1,18 @@
 //! `gantry volume`: manages the volumes of one node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
-use gantry_model::object::NodeStatus;
-use gantry_model::spec::VOLUME_SLOT;
-use gantry_model::{ApiError, ByteSize};
+use gantry_model::resource::{Kind, Resource, Spec};
+use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{
-    CreateVolumeRequest, ListVolumesRequest, PruneVolumesRequest, RemoveVolumeRequest, VolumeRequest,
+    CreateVolumeRequest, DeletedVolume, ListVolumesRequest, PruneVolumesRequest, RemoveVolumeRequest,
+    VolumeDisposition, VolumeRequest,
 };
 use serde_json::{Value, json};
 
@@ -19,6 +20,9 @@ use super::container::{NodeArgs, confirm, for_each_container, inspect_each, labe
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
 use crate::output::{self, Column, InspectedObject, Table, age};
+
+/// Interval between checks whether a deleted volume has been removed.
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `gantry volume …`.
 #[derive(Debug, Subcommand)]
@@ -247,55 +251,43 @@ async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
     for_each_container(&args.volumes, call, name_line).await
 }
 
-/// Returns whether a volume matches a name, which may be a per-slot template or a prefix followed by `*`.
-pub(super) fn matches_name(volume: &str, name: &str) -> bool {
-    if let Some(prefix) = name.strip_suffix('*') {
-        return volume.starts_with(prefix);
-    }
-    match name.split_once(VOLUME_SLOT) {
-        Some((before, after)) => {
-            let slot = volume.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
-            slot.is_some_and(|slot| slot.parse::<u32>().is_ok())
+/// Waits until the reachable nodes have removed the volumes that `delete --volumes` selected, and reports on each volume.
+pub async fn follow_removal(client: &Client, volumes: &[DeletedVolume], timeout: DurationMs) -> Outcome {
+    for volume in volumes {
+        let (name, node) = (&volume.name, &volume.node);
+        match volume.disposition() {
+            VolumeDisposition::Kept => output::note(&format!(
+                "volume {name} on node {node} was kept: another service or a container uses it"
+            )),
+            VolumeDisposition::Deferred => output::note(&format!(
+                "node {node} is down; volume {name} is removed when it returns"
+            )),
+            VolumeDisposition::Removed | VolumeDisposition::Unspecified => {
+                let removed = tokio::time::timeout(timeout.to_std(), until_removed(client, volume)).await;
+                removed.map_err(|_| {
+                    let reason = format!("still exists on node {node} after {timeout}");
+                    let problem = ApiError::new(ErrorCode::Timeout, format!("volume {name}"), reason);
+                    problem.hint("the cluster keeps trying to remove it; see the server log")
+                })??;
+                output::emit(&format!("- volume {name} on node {node}\n"))?;
+            }
         }
-        None => volume == name,
     }
+    Ok(())
 }
 
-/// Removes the selected volumes from all nodes, except those that match `in_use`, and reports what was not removed.
-pub async fn remove_everywhere(
-    global: &Global,
-    client: &Client,
-    is_selected: impl Fn(&Volume) -> bool,
-    in_use: &BTreeSet<String>,
-) -> Outcome {
-    let nodes = client.nodes().await?;
-    let mut outcome = Ok(());
-    for node in nodes {
-        if node.status != NodeStatus::Ready {
-            output::note(&format!("node {} is down, so its volumes were not removed", node.name));
-            continue;
-        }
-        let engine = Engine::open(global, Some(&node.name)).await?;
-        let present = volumes_on(&engine).await.into_iter();
-        let (kept, present): (Vec<String>, Vec<String>) = present
-            .filter(&is_selected)
-            .map(|volume| volume.name)
-            .partition(|name| in_use.iter().any(|item| matches_name(name, item)));
-        for name in kept {
-            output::note(&format!(
-                "volume {name} on node {} was kept: another service uses it",
-                node.name
-            ));
-        }
-        let call = |name| {
-            let request = engine.request(RemoveVolumeRequest { name, force: true });
-            let mut client = engine.client();
-            async move { client.remove_volume(request).await }
-        };
-        let shown = |name: &str, _| format!("- volume {name} on node {}\n", node.name);
-        outcome = for_each_container(&present, call, shown).await.and(outcome);
+/// A volume is listed in the namespace that used it last, which need not be the one that deletes it.
+async fn until_removed(client: &Client, volume: &DeletedVolume) -> Result<(), ApiError> {
+    let is_pending = |Resource { metadata, spec }: &Resource| {
+        let Spec::Volume(listed) = spec else { return false };
+        metadata.deleted_at.is_some()
+            && listed.name_on_node == volume.name
+            && listed.status.node.to_string() == volume.node_id
+    };
+    while client.list_resources(Kind::Volume, "").await?.iter().any(is_pending) {
+        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
     }
-    outcome
+    Ok(())
 }
 
 async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
@@ -318,18 +310,4 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     }
     output::note(&format!("{} freed", ByteSize(reply.freed_bytes)));
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn name_matches_per_slot_volumes() {
-        assert!(matches_name("shop_data", "shop_data") && !matches_name("shop_data_2", "shop_data"));
-        assert!(matches_name("shop_data.12", "shop_data.{{.Task.Slot}}"));
-        for other in ["shop_data", "shop_data.", "shop_data.x", "shop_data.1.2"] {
-            assert!(!matches_name(other, "shop_data.{{.Task.Slot}}"), "{other}");
-        }
-    }
 }

@@ -101,7 +101,8 @@ impl State {
             record.kind != LocalKind::Memory && (users.iter().any(stays) || (users.is_empty() && record.pinned))
         };
         let here = move |record: &&VolumeRecord| record.node == node && record.lost.is_none();
-        self.volumes("").filter(here).filter(is_needed)
+        let kept = self.volumes("").filter(|record| record.deleted_at.is_none());
+        kept.filter(here).filter(is_needed)
     }
 
     /// Whether data on the node pins an existing service to it. Excludes global services, which have a copy on every node.
@@ -184,7 +185,8 @@ impl State {
     }
 
     /// Whether a replica that may run uses the data.
-    fn is_mounted(&self, record: &VolumeRecord) -> bool {
+    #[must_use]
+    pub fn is_mounted(&self, record: &VolumeRecord) -> bool {
         let mut running = self.replicas_on(record.node).filter(|one| one.holds_resources());
         running.any(|one| self.claims_of(one).iter().any(|claim| claim.key == record.key))
     }
@@ -310,7 +312,8 @@ impl State {
     pub(crate) fn release_volumes_of(&mut self, deleted: &Object, changes: &mut Vec<Change>) {
         if let Object::Service(service) = deleted {
             let prefix = anonymous_service_prefix(service.id);
-            for key in self.volumes(&prefix).map(|one| one.key.clone()).collect::<Vec<_>>() {
+            let released = self.volumes(&prefix).filter(|one| one.deleted_at.is_none());
+            for key in released.map(|one| one.key.clone()).collect::<Vec<_>>() {
                 self.delete(&Key::Volume(key), changes);
             }
         }

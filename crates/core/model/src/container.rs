@@ -109,6 +109,9 @@ impl NetworkMode {
 /// cluster network has this name.
 pub const BRIDGE: &str = "bridge";
 
+/// Label of a volume that stores a project directory. Its value is the namespace.
+pub const LABEL_SEEDED: &str = "gantry.seeded-by";
+
 /// A container's membership in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkMembership {

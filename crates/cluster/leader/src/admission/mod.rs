@@ -19,6 +19,7 @@ pub mod resources;
 mod rollout;
 mod update_cause;
 mod validate;
+pub mod volume_deletion;
 mod volumes;
 
 use gantry_env::Env;

@@ -11,7 +11,7 @@ use gantry_model::resource::{
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, Timestamp, TokenId, Uid};
 use gantry_state::{Key, Object, Op, Precondition, State, Transaction};
 
-use super::{TransactionBuilder, data, networks, owners, unchanged};
+use super::{TransactionBuilder, data, networks, owners, unchanged, volume_deletion};
 
 /// Maximum number of cluster-scoped resources of one kind.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;
@@ -93,6 +93,10 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
     if BUILT_IN_ROLES.iter().any(is_built_in) {
         let reason = "is built in and cannot be deleted";
         return Err(ApiError::new(ErrorCode::Invalid, key.to_string(), reason));
+    }
+    if key.kind == Kind::Volume {
+        let (resource, transaction) = volume_deletion::delete_one(state, env.now(), key, version)?;
+        return Ok(Admitted { resource, transaction });
     }
     if key.kind == Kind::Network && state.resource(key).is_none() {
         return Err(networks::not_deletable(state, &key.name));

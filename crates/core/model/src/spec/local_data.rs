@@ -121,6 +121,20 @@ impl ServiceSpec {
         named.map(|(_, name)| name)
     }
 
+    /// The names of the volumes that belong to the namespace, as in [`Self::local_data`]. Those with another name than
+    /// `NAMESPACE_KEY` are excluded, because they may be shared.
+    pub fn own_volumes(&self, namespace: &Name) -> impl Iterator<Item = String> {
+        let mounts = self.containers().flat_map(|container| &container.mounts);
+        mounts.filter_map(move |mount| {
+            let MountKind::Volume { name, node_name, .. } = &mount.kind else {
+                return None;
+            };
+            let own = format!("{namespace}_{}", name.as_ref()?);
+            let actual = node_name.clone().unwrap_or_else(|| own.clone());
+            (actual == own || actual == format!("{own}.{VOLUME_SLOT}")).then_some(actual)
+        })
+    }
+
     /// Whether replicas use any node-local storage.
     #[must_use]
     pub fn has_local_data(&self) -> bool {

@@ -1,0 +1,105 @@
+//! Removes the data of deleted volumes from their nodes. `gantry_leader::admission::volume_deletion` decides each step.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use gantry_leader::admission::Decision;
+use gantry_leader::admission::volume_deletion::{self, Step};
+use gantry_model::object::VolumeRecord;
+use gantry_model::{ApiError, NodeId, Timestamp};
+use gantry_state::{State, Transaction};
+
+use crate::context::Context;
+use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
+use crate::term_state::TermHandle;
+
+/// Interval between checks for deleted volumes. A check reads one index entry unless there are any.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Additional wait after a node has failed to remove a volume.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Carries out deletions until the term ends.
+pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
+    let context: &Context = &context;
+    let work = async {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let results = futures::stream::iter(due(&context.raft.state()))
+                .map(|(_, records)| advance_all(context, records))
+                .buffer_unordered(CONCURRENT_NODES_MAX);
+            let results: Vec<bool> = results.collect().await;
+            if results.contains(&false) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    };
+    term.ended.run_until_cancelled(work).await;
+}
+
+fn due(state: &State) -> BTreeMap<NodeId, Vec<VolumeRecord>> {
+    let mut due: BTreeMap<NodeId, Vec<VolumeRecord>> = BTreeMap::new();
+    for record in state.deleted_volumes() {
+        if volume_deletion::next_step(state, record) != Step::Wait {
+            due.entry(record.node).or_default().push(record.clone());
+        }
+    }
+    due
+}
+
+/// Advances the deletions of one node, and returns whether all succeeded.
+async fn advance_all(context: &Context, records: Vec<VolumeRecord>) -> bool {
+    let mut has_succeeded = true;
+    for record in records {
+        if let Err(problem) = advance(context, &record).await {
+            tracing::warn!(%problem, volume = record.key, "failed to remove a deleted volume; retrying");
+            has_succeeded = false;
+        }
+    }
+    has_succeeded
+}
+
+async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiError> {
+    // A deposed leader must not remove data because of a deletion that has since been cancelled.
+    let state = context.raft.linearizable().await?;
+    if state.volume(&record.key) != Some(record) {
+        return Ok(());
+    }
+    let (step, node) = (
+        volume_deletion::next_step(&state, record),
+        state.node(record.node).cloned(),
+    );
+    drop(state);
+    match (step, node) {
+        (Step::Wait, _) => Ok(()),
+        (Step::Cancel, _) => commit(context, record, volume_deletion::cancel).await,
+        (Step::Finish, _) | (Step::Remove, None) => commit(context, record, volume_deletion::finish).await,
+        (Step::Remove, Some(node)) => {
+            let mut volumes = node_volumes::list(context, &node).await?;
+            volumes.retain(|volume| volume_deletion::covers(record, volume));
+            if volumes.iter().any(volume_deletion::has_container) {
+                return commit(context, record, volume_deletion::cancel).await;
+            }
+            for volume in volumes {
+                node_volumes::remove(context, &node, volume.name).await?;
+            }
+            commit(context, record, volume_deletion::finish).await
+        }
+    }
+}
+
+async fn commit(
+    context: &Context,
+    record: &VolumeRecord,
+    end: fn(&State, Timestamp, &VolumeRecord) -> Transaction,
+) -> Result<(), ApiError> {
+    let decide = |state: &State| {
+        Ok(Decision {
+            transaction: end(state, context.env.now(), record),
+            changes: Vec::new(),
+        })
+    };
+    context.commit_unchecked(decide).await.map(drop)
+}

@@ -1,0 +1,349 @@
+//! Deletion of volumes. A deletion is a time on a [`VolumeRecord`], which remains until its node has removed the data.
+//!
+//! **Invariant:** data is removed only while no remaining service mounts it. A service that starts to mount it cancels the deletion.
+//! Out of scope: calling the nodes (`control-plane`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_model::container::{LABEL_SEEDED, Volume};
+use gantry_model::object::{NodeStatus, Service, VolumeRecord};
+use gantry_model::resource::{Resource, ResourceKey};
+use gantry_model::spec::{LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
+use gantry_model::{ApiError, ErrorCode, Name, NodeId, QualifiedName, ServiceId, Timestamp};
+use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
+
+use super::{DeleteScope, unchanged};
+
+/// The volumes that belong to services being deleted.
+#[derive(Debug)]
+pub struct Selection {
+    namespace: Name,
+    services: BTreeSet<ServiceId>,
+    /// Names, per-slot templates, and prefixes followed by `*`.
+    patterns: BTreeSet<String>,
+    external: BTreeSet<String>,
+    /// Whether the seeded volumes of services that were deleted earlier are included.
+    has_seeded: bool,
+}
+
+/// What happens to one volume on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Disposition {
+    /// It is removed once its replicas have stopped.
+    Removed,
+    /// It is removed when its node is reachable again.
+    Deferred,
+    /// Another service or a standalone container uses it.
+    Kept,
+}
+
+/// The next step of a deletion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// The node is down, or replicas are still stopping.
+    Wait,
+    /// The node must remove the data.
+    Remove,
+    /// The volume is in use again.
+    Cancel,
+    /// Nothing is left to remove.
+    Finish,
+}
+
+impl Selection {
+    /// Selects the volumes of the services in `scope`, and those that a manifest names in `named`, except external ones.
+    #[must_use]
+    pub fn new(
+        state: &State,
+        namespace: &Name,
+        scope: &DeleteScope,
+        (named, external): (&[String], &[String]),
+    ) -> Self {
+        let is_named = |service: &Service| match scope {
+            DeleteScope::All => true,
+            DeleteScope::Named(names) | DeleteScope::OfManifest(names) => names.contains(&service.name),
+        };
+        let is_selected = |service: &&Service| {
+            is_named(service) || service.owner.and_then(|id| state.service(id)).is_some_and(is_named)
+        };
+        let mut selection = Self {
+            namespace: namespace.clone(),
+            services: BTreeSet::new(),
+            patterns: named.iter().filter(|name| !name.ends_with('*')).cloned().collect(),
+            external: external.iter().cloned().collect(),
+            has_seeded: *scope == DeleteScope::All,
+        };
+        for service in state.services_in(namespace).filter(is_selected) {
+            let spec = &service.spec;
+            selection.services.insert(service.id);
+            selection.patterns.extend(spec.own_volumes(namespace));
+            selection.external.extend(spec.external_volumes.iter().cloned());
+            if spec.has_writable_copies() || spec.local_data(namespace).any(|(kind, _)| kind == LocalKind::Anonymous) {
+                selection
+                    .patterns
+                    .insert(format!("{}*", anonymous_service_prefix(service.id)));
+            }
+        }
+        selection.patterns.retain(|name| !selection.external.contains(name));
+        selection
+    }
+
+    /// Returns the selected names and patterns that no other service uses.
+    #[must_use]
+    pub fn unused(&self, state: &State) -> Vec<String> {
+        let unused = self.patterns.iter().filter(|name| !self.is_used_by_others(state, name));
+        unused.cloned().collect()
+    }
+
+    /// Adds the deletion of the selected volumes to a transaction, and returns what happens to each. `inventories` has the volumes of the
+    /// nodes that have answered; for the others, those that the state knows are deleted.
+    pub fn delete(
+        &self,
+        state: &State,
+        inventories: &BTreeMap<NodeId, Vec<Volume>>,
+        transaction: &mut Transaction,
+    ) -> BTreeMap<(NodeId, String), Disposition> {
+        let mut found = BTreeMap::new();
+        for node in state.nodes() {
+            let Some(volumes) = inventories.get(&node.id) else {
+                let names = node.facts.volumes.keys().filter(|name| self.matches(name));
+                found.extend(names.map(|name| ((node.id, name.clone()), Disposition::Deferred)));
+                continue;
+            };
+            for volume in volumes
+                .iter()
+                .filter(|volume| self.matches(&volume.name) || self.is_seeded(volume))
+            {
+                let disposition = if has_container(volume) {
+                    Disposition::Kept
+                } else {
+                    Disposition::Removed
+                };
+                found.insert((node.id, volume.name.clone()), disposition);
+            }
+        }
+        for ((_, name), disposition) in &mut found {
+            if self.is_used_by_others(state, name) {
+                *disposition = Disposition::Kept;
+            }
+        }
+        let mut unrecorded = found.clone();
+        unrecorded.retain(|_, disposition| *disposition != Disposition::Kept);
+        for record in state
+            .volumes("")
+            .filter(|record| record.kind != LocalKind::Bind && record.lost.is_none())
+        {
+            let place = (record.node, name_or_prefix(record).to_string());
+            // A replica may have been placed on a volume that its node has not created yet.
+            let is_deleted = match found.get(&place) {
+                Some(disposition) => *disposition != Disposition::Kept,
+                None => self.matches(&place.1) && !self.is_used_by_others(state, &place.1),
+            };
+            if is_deleted {
+                unrecorded.remove(&place);
+                mark(state, record.clone(), transaction);
+            }
+        }
+        for (node, name) in unrecorded.into_keys() {
+            mark(state, self.new_record(node, name), transaction);
+        }
+        found
+    }
+
+    fn matches(&self, volume: &str) -> bool {
+        !self.external.contains(volume) && self.patterns.iter().any(|pattern| matches_pattern(volume, pattern))
+    }
+
+    fn is_seeded(&self, volume: &Volume) -> bool {
+        let seeded_by = volume.labels.get(LABEL_SEEDED).map(String::as_str);
+        self.has_seeded && seeded_by == Some(self.namespace.as_str()) && !self.external.contains(&volume.name)
+    }
+
+    fn is_used_by_others(&self, state: &State, volume: &str) -> bool {
+        users(state, volume)
+            .iter()
+            .any(|user| !self.services.contains(&user.id))
+    }
+
+    /// Returns a record for a copy that no placement is bound to.
+    fn new_record(&self, node: NodeId, name: String) -> VolumeRecord {
+        VolumeRecord {
+            key: copy_key(&name, node),
+            kind: LocalKind::Named,
+            name,
+            node,
+            user: QualifiedName {
+                namespace: self.namespace.clone(),
+                name: self.namespace.clone(),
+            },
+            pinned: false,
+            used: true,
+            lost: None,
+            directory: None,
+            deleted_at: None,
+        }
+    }
+}
+
+/// Deletes the volume that is served as the resource `key`. A `version` of 0 matches any.
+pub(super) fn delete_one(
+    state: &State,
+    now: Timestamp,
+    key: &ResourceKey,
+    version: u64,
+) -> Result<(Resource, Transaction), ApiError> {
+    let error = |code, reason: &str| ApiError::new(code, key.to_string(), reason);
+    let own = state
+        .volumes("")
+        .filter(|record| record.user.namespace.as_str() == key.namespace.as_str());
+    let mut resources = own.filter_map(|record| Some((record, record.to_resource()?)));
+    let found = resources.find(|(_, resource)| resource.key() == *key);
+    let (record, mut resource) = found.ok_or_else(|| error(ErrorCode::NotFound, "not found"))?;
+    if version != 0 && version != state.modified(&Key::Volume(record.key.clone())) {
+        return Err(error(ErrorCode::Conflict, "was modified since it was read").hint("read it again and retry"));
+    }
+    let is_anonymous = record.kind == LocalKind::Anonymous || is_anonymous_volume(&record.name);
+    if record.deleted_at.is_none()
+        && (is_anonymous || state.is_mounted(record) || !users(state, &record.name).is_empty())
+    {
+        return Err(error(ErrorCode::Conflict, "is in use").hint("delete the services that mount it first"));
+    }
+    let mut transaction = Transaction::new(now, Vec::new());
+    mark(state, record.clone(), &mut transaction);
+    resource.metadata.deleted_at.get_or_insert(now);
+    Ok((resource, transaction))
+}
+
+fn mark(state: &State, mut record: VolumeRecord, transaction: &mut Transaction) {
+    if record.deleted_at.is_none() {
+        record.deleted_at = Some(transaction.at);
+        transaction
+            .require
+            .push(unchanged(state, Key::Volume(record.key.clone())));
+        transaction.ops.push(Op::put(Object::Volume(Box::new(record))));
+    }
+}
+
+/// Returns the next step for a record of [`State::deleted_volumes`].
+#[must_use]
+pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
+    if !users(state, &record.name).is_empty() {
+        return Step::Cancel;
+    }
+    let Some(node) = state.node(record.node).filter(|_| record.lost.is_none()) else {
+        return Step::Finish;
+    };
+    // A replica that has not stopped yet could create the volume again.
+    let own = state
+        .replicas_on(node.id)
+        .filter(|replica| replica.namespace == record.user.namespace);
+    let mut services = own
+        .filter(|replica| replica.holds_resources())
+        .filter_map(|replica| state.service(replica.service));
+    match node.status == NodeStatus::Ready && !services.any(|service| is_leaving(state, service)) {
+        true => Step::Remove,
+        false => Step::Wait,
+    }
+}
+
+/// Returns whether a volume on the record's node is the record's data.
+#[must_use]
+pub fn covers(record: &VolumeRecord, volume: &Volume) -> bool {
+    match record.kind {
+        LocalKind::Anonymous => volume.name.starts_with(&record.key),
+        LocalKind::Named | LocalKind::Memory => volume.name == record.name,
+        LocalKind::Bind => false,
+    }
+}
+
+/// Returns whether a standalone container mounts the volume. Only the names of replicas have a namespace.
+#[must_use]
+pub fn has_container(volume: &Volume) -> bool {
+    volume.users.iter().any(|user| !user.contains('/'))
+}
+
+/// Ends a deletion whose data is gone. Does nothing if the record has changed since.
+#[must_use]
+pub fn finish(state: &State, now: Timestamp, record: &VolumeRecord) -> Transaction {
+    replace(state, now, record, vec![Op::Delete(Key::Volume(record.key.clone()))])
+}
+
+/// Ends a deletion and keeps the data. Does nothing if the record has changed since.
+#[must_use]
+pub fn cancel(state: &State, now: Timestamp, record: &VolumeRecord) -> Transaction {
+    let kept = VolumeRecord {
+        deleted_at: None,
+        ..record.clone()
+    };
+    let write = match record.kind == LocalKind::Anonymous || record.key == copy_key(&record.name, record.node) {
+        true => Op::Delete(Key::Volume(kept.key)),
+        false => Op::put(Object::Volume(Box::new(kept))),
+    };
+    let object = format!("volume {}/{}", record.user.namespace, name_or_prefix(record));
+    let warning = NewEvent::new(object, EVENT_WARNING, "was not removed, because it is in use again");
+    replace(state, now, record, vec![write, Op::Record(warning)])
+}
+
+fn replace(state: &State, now: Timestamp, record: &VolumeRecord, mut ops: Vec<Op>) -> Transaction {
+    if state.volume(&record.key) != Some(record) {
+        ops.clear();
+    }
+    Transaction::new(now, ops).requiring(unchanged(state, Key::Volume(record.key.clone())))
+}
+
+fn copy_key(name: &str, node: NodeId) -> String {
+    format!("{name}@{node}")
+}
+
+fn name_or_prefix(record: &VolumeRecord) -> &str {
+    if record.kind == LocalKind::Anonymous {
+        &record.key
+    } else {
+        &record.name
+    }
+}
+
+/// Returns the remaining services of all namespaces that mount a volume, as itself or as the volume of one slot.
+fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
+    let template = volume.rsplit_once('.').map(|(base, _)| format!("{base}.{VOLUME_SLOT}"));
+    let of_slots = template.filter(|template| matches_pattern(volume, template));
+    let mut users: Vec<&Service> = state.volume_users(volume).collect();
+    users.extend(of_slots.iter().flat_map(|template| state.volume_users(template)));
+    users.retain(|service| !is_leaving(state, service));
+    users
+}
+
+/// The runs of a cron job are deleted some time after it.
+fn is_leaving(state: &State, service: &Service) -> bool {
+    service.deleting
+        || service
+            .owner
+            .is_some_and(|id| state.service(id).is_none_or(|cron_job| cron_job.deleting))
+}
+
+fn matches_pattern(volume: &str, pattern: &str) -> bool {
+    if let Some(prefix) = pattern.strip_suffix('*') {
+        return volume.starts_with(prefix);
+    }
+    match pattern.split_once(VOLUME_SLOT) {
+        Some((before, after)) => {
+            let slot = volume.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
+            slot.is_some_and(|slot| slot.parse::<u32>().is_ok())
+        }
+        None => volume == pattern,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_template_matches_the_volumes_of_slots() {
+        assert!(matches_pattern("shop_data", "shop_data") && !matches_pattern("shop_data_2", "shop_data"));
+        assert!(matches_pattern("shop_data.12", "shop_data.{{.Task.Slot}}"));
+        for other in ["shop_data", "shop_data.", "shop_data.x", "shop_data.1.2"] {
+            assert!(!matches_pattern(other, "shop_data.{{.Task.Slot}}"), "{other}");
+        }
+    }
+}

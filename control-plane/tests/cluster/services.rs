@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gantry_model::object::{Replica, RolloutState, Service};
+use gantry_model::object::{Replica, RolloutState, Service, ServiceStatus};
 use gantry_model::spec::{Application, ContainerSpec, Mode, NetworkAttachment, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::Convert;
 use gantry_proto::api::Kind;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::resource::Spec;
+use gantry_proto::api::resources_client::ResourcesClient;
 use gantry_proto::api::{
-    ApplyReply, ApplyRequest, DeleteServicesRequest, NamedImage, PlanReply, PlanRequest, ScaleServiceRequest,
-    SetTagsRequest, UpdateServiceRequest, change,
+    ApplyReply, ApplyRequest, DeleteServicesRequest, ListRequest, NamedImage, PlanReply, PlanRequest,
+    ScaleServiceRequest, SetTagsRequest, UpdateServiceRequest, change,
 };
 use gantry_rpc::{Idempotency, WithLimits};
 
@@ -289,13 +290,79 @@ async fn replicas_are_rescheduled_when_heartbeats_stop() {
     );
 }
 
+/// Fake agents serve no API, so every attempt to pull fails.
+#[tokio::test(flavor = "multi_thread")]
+async fn pull_is_retried_by_the_next_leader_and_ends_when_the_image_arrives() {
+    let (mut cluster, _agents) = with_agents(3, 1).await;
+    cluster.apply(&application(1, "app:v2")).await.expect("apply succeeds");
+    let attempts = until_status(&cluster, |service, _| service.pull.attempts > 0)
+        .await
+        .pull
+        .attempts;
+    let leader = cluster.leader().await;
+    cluster.servers[leader].stop().await;
+    until_status(&cluster, |service, status| {
+        service.pull.attempts > attempts && status.summary.contains("pulling image app:v2, attempt")
+    })
+    .await;
+    let tag = NamedImage {
+        reference: "app:v2".into(),
+        digest: IMAGE_DIGEST.into(),
+    };
+    let request = SetTagsRequest {
+        tags: vec![tag],
+        only_new: false,
+    };
+    let set_tags = |channel| {
+        let request = request.clone();
+        async move { ClusterClient::new(channel).with_limits().set_tags(request).await }
+    };
+    let tagged = cluster.pool.call(Idempotency::Idempotent, set_tags).await;
+    tagged.expect("a node has the image");
+    let service = until_status(&cluster, |_, status| status.is_converged()).await;
+    assert_eq!((service.revision, service.next_pull()), (1, None));
+}
+
+/// Waits until the only service and its current status satisfy the predicate.
+async fn until_status(cluster: &Cluster, predicate: impl Fn(&Service, &ServiceStatus) -> bool) -> Service {
+    let list = |channel| async move {
+        let request = ListRequest {
+            kind: Kind::Service.into(),
+            ..ListRequest::default()
+        };
+        ResourcesClient::new(channel).list(request).await
+    };
+    let polling = async {
+        loop {
+            let page = cluster
+                .pool
+                .call(Idempotency::Idempotent, list)
+                .await
+                .unwrap_or_default();
+            if let Some(resource) = page.resources.into_iter().next()
+                && let (Some(Spec::Service(service)), Some(status)) = (resource.spec, resource.service_status)
+            {
+                let service = Service::from_proto(service).expect("a valid service");
+                let status = ServiceStatus::from_proto(status).expect("a valid status");
+                if status.observed_generation == service.generation() && predicate(&service, &status) {
+                    return service;
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, polling)
+        .await
+        .expect("the status is reached")
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_apply_is_rejected_atomically() {
     let (cluster, _agents) = with_agents(1, 1).await;
     let rejected = cluster
-        .apply(&application(1, "nothing:here"))
+        .apply(&application(1, "gantry.local/shop/nothing:here"))
         .await
-        .expect_err("image does not exist");
+        .expect_err("the image cannot be pulled");
     assert_eq!(rejected.code, ErrorCode::NotFound);
     assert!(
         rejected.reason.contains("nothing:here") && !rejected.hint.is_empty(),

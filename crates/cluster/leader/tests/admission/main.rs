@@ -4,6 +4,7 @@ mod claims;
 mod limits;
 mod migrations;
 mod policy;
+mod pulls;
 mod updates;
 
 use std::collections::BTreeMap;

@@ -2,6 +2,7 @@
 
 mod autoscale;
 mod budgets;
+mod conditions;
 mod cron;
 mod data;
 mod depends;

@@ -1,0 +1,179 @@
+//! The pull phase of a revision, from admission to the stored result.
+
+use gantry_env::Env;
+use gantry_leader::admission::pulls::{Pull, keep_tags};
+use gantry_leader::catalog::record_pull;
+use gantry_model::build::RegistryAuth;
+use gantry_model::container::PullPolicy;
+use gantry_model::object::{ConditionReason, ImageRecord};
+use gantry_model::spec::{Application, DataSpec, PullOptions};
+use gantry_model::{ApiError, Bytes64, ErrorCode, Timestamp};
+use gantry_reconcile::{NoAcks, View, assess, reconcile};
+use gantry_state::{Op, Transaction};
+
+use super::{Cluster, IMAGE, admission, application, name, spec};
+
+const REMOTE: &str = "registry.example.org/app:2";
+
+fn web(image: &str, policy: PullPolicy) -> Application {
+    let mut web = spec();
+    web.template.containers[0].spec.image = image.to_string();
+    let options = PullOptions {
+        policy,
+        ..PullOptions::default()
+    };
+    web.image_pull.images.insert(image.to_string(), options);
+    application(&[("web", web)])
+}
+
+fn digest(digit: &str) -> String {
+    format!("sha256:{}", digit.repeat(64))
+}
+
+impl Cluster {
+    fn pull(&self) -> Option<Pull> {
+        Pull::of(&self.state, &self.service("web"))
+    }
+
+    /// Has a node report the image, and stores the result of the pull.
+    fn complete(&mut self, pull: &Pull, digit: &str) {
+        let image = ImageRecord {
+            digest: digest(digit),
+            ..self.state.image(&digest("1")).expect("it exists").clone()
+        };
+        self.commit(&Transaction::new(Timestamp(1), vec![Op::put(image)]));
+        let decision = record_pull(&self.state, &self.env, pull, &digest(digit)).expect("it is admissible");
+        self.commit(&decision.transaction);
+    }
+
+    fn fail(&mut self, code: ErrorCode) {
+        let pull = self.pull().expect("a pull is due");
+        let decision = pull.failed(&self.state, &self.env, &ApiError::new(code, "", "the reason"));
+        self.commit(&decision.transaction);
+    }
+
+    fn is_no_op(&self, application: &Application) -> bool {
+        let decision = admission::apply(&self.state, &self.env, application, false).expect("it is valid");
+        decision.transaction.ops.is_empty()
+    }
+
+    fn requests_placement(&self) -> bool {
+        let (state, now) = (&self.state, self.env.now());
+        let view = View {
+            state,
+            now,
+            acks: &NoAcks,
+        };
+        let plan = reconcile(&view, self.service("web").id, &mut || gantry_model::ReplicaId(7));
+        !plan.place.is_empty()
+    }
+
+    fn tagged(&self, reference: &str) -> Option<String> {
+        self.state.tag(reference).map(|tag| tag.digest.clone())
+    }
+}
+
+#[test]
+fn revision_starts_only_once_its_image_is_pinned() {
+    let (mut cluster, application) = (Cluster::new(), web(REMOTE, PullPolicy::Missing));
+    cluster.apply(&application);
+    assert!(!cluster.requests_placement());
+    assert!(cluster.is_no_op(&application));
+    cluster.complete(&cluster.pull().expect("it is missing"), "2");
+    let service = cluster.service("web");
+    let revision = cluster.state.revision_of(service.id, 1).expect("it exists");
+    assert_eq!(revision.spec.template.first().spec.image_digest, Some(digest("2")));
+    assert_eq!((service.revision, cluster.tagged(REMOTE)), (1, Some(digest("2"))));
+    assert!(cluster.requests_placement());
+    assert!(cluster.is_no_op(&application));
+}
+
+#[test]
+fn transient_errors_back_off_and_a_permanent_one_waits_for_an_apply() {
+    let (mut cluster, application) = (Cluster::new(), web(REMOTE, PullPolicy::Missing));
+    cluster.apply(&application);
+    let failure = |cluster: &Cluster| {
+        let status = assess(&cluster.state, &cluster.service("web"), cluster.env.now()).status;
+        status.failure(1).map(|one| (one.reason, one.message.to_string()))
+    };
+    for wait in [1_000, 2_000] {
+        cluster.fail(ErrorCode::Unavailable);
+        let retry_at = cluster.service("web").pull.retry_at;
+        assert_eq!(retry_at, Some(Timestamp(cluster.env.now().0 + wait)));
+        assert_eq!(failure(&cluster), None);
+    }
+    cluster.fail(ErrorCode::NotFound);
+    let message = format!("failed to pull image {REMOTE}: the reason");
+    assert_eq!(failure(&cluster), Some((ConditionReason::ImagePullFailed, message)));
+    assert_eq!(cluster.pull(), None);
+    assert_eq!(cluster.apply(&application), Vec::<String>::new());
+    assert!(cluster.pull().is_some());
+}
+
+#[test]
+fn refresh_creates_a_revision_only_for_another_digest() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&web(IMAGE, PullPolicy::Missing));
+    for (digit, revision) in [("1", 1), ("2", 2)] {
+        cluster.apply(&web(IMAGE, PullPolicy::Always));
+        assert_eq!(cluster.service("web").revision, 1);
+        cluster.complete(&cluster.pull().expect("it is refreshed"), digit);
+        assert_eq!((cluster.service("web").revision, cluster.pull()), (revision, None));
+        assert_eq!(cluster.tagged(IMAGE), Some(digest(digit)));
+    }
+}
+
+#[test]
+fn refresh_by_a_namespace_editor_moves_no_tag() {
+    let mut cluster = Cluster::new();
+    let application = web(IMAGE, PullPolicy::Always);
+    let mut decision = admission::apply(&cluster.state, &cluster.env, &application, false).expect("it is valid");
+    keep_tags(&cluster.state, &mut decision, || false);
+    assert_eq!(decision.warnings().len(), 1);
+    cluster.commit(&decision.transaction);
+    let pull = cluster.pull().expect("the revision is pending");
+    assert_eq!(pull.known_digest(&cluster.state), Some(digest("1")));
+    cluster.complete(&pull, "2");
+    assert_eq!(cluster.tagged(IMAGE), Some(digest("1")));
+}
+
+#[test]
+fn result_of_a_superseded_pull_is_dropped() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&web(REMOTE, PullPolicy::Missing));
+    let superseded = cluster.pull().expect("it is missing");
+    cluster.apply(&web("registry.example.org/app:3", PullPolicy::Missing));
+    cluster.complete(&superseded, "2");
+    assert!(cluster.service("web").spec.image_pull.pending);
+    assert_eq!(cluster.tagged(REMOTE), None);
+    assert_eq!(cluster.rollout("web").from, 0, "revision 1 never had its image");
+}
+
+#[test]
+fn credentials_stay_in_their_namespace_and_with_their_registry() {
+    let auth = RegistryAuth::Bearer("token".to_string());
+    let with_login = |namespace: &str, image: &str, is_stored: bool| {
+        let mut application = web(image, PullPolicy::Missing);
+        application.namespace = name(namespace);
+        for spec in application.services.values_mut() {
+            spec.image_pull.secrets.push(name("login"));
+        }
+        let secret = DataSpec {
+            content: Some(Bytes64(auth.to_pull_secret("registry.example.org"))),
+            shared_name: None,
+            labels: Default::default(),
+        };
+        application.secrets.extend(is_stored.then(|| (name("login"), secret)));
+        application
+    };
+    let mut cluster = Cluster::new();
+    cluster.apply(&with_login("other", REMOTE, true));
+    for (image, is_stored, expected) in [
+        (REMOTE, false, None),
+        (REMOTE, true, Some(auth.clone())),
+        ("evil.example.org/app:2", true, None),
+    ] {
+        cluster.apply(&with_login("shop", image, is_stored));
+        assert_eq!(cluster.pull().expect("it is missing").auth, expected, "{image}");
+    }
+}

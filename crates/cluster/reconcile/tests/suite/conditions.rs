@@ -1,0 +1,165 @@
+//! The status that clients wait on.
+
+use gantry_model::object::{ConditionKind, ConditionReason, NodeStatus, ServiceStatus};
+use gantry_model::phase::{Exit, Health, Observed};
+use gantry_model::spec::{FailureAction, Mode};
+use gantry_model::{DurationMs, ServiceId};
+use gantry_reconcile::assess;
+use gantry_state::{Object, Op};
+
+use crate::world::World;
+use crate::world::users::{plain, replicated};
+
+fn status(world: &World, id: ServiceId) -> ServiceStatus {
+    assess(&world.state, world.state.service(id).expect("it exists"), world.now).status
+}
+
+fn reason(world: &World, id: ServiceId) -> ConditionReason {
+    let status = status(world, id);
+    status
+        .condition(ConditionKind::Converged)
+        .expect("always present")
+        .reason
+}
+
+/// Changes the report of the service's only active replica.
+fn report(world: &mut World, id: ServiceId, edit: impl FnOnce(&mut Observed)) {
+    let active = world.state.replicas_of(id).find(|one| one.is_active());
+    let active = active.expect("one is active");
+    let (replica, mut observed) = (active.id, active.observed.clone());
+    observed.sequence += 1;
+    edit(&mut observed);
+    world.write(vec![Op::Observe { replica, observed }]);
+}
+
+#[test]
+fn status_follows_scaling_and_leaves_out_down_nodes() {
+    let (mut world, nodes) = World::with_nodes(1);
+    let id = world.apply_spec("web", replicated(3));
+    assert_eq!(reason(&world, id), ConditionReason::ReplicasPending);
+    world.rounds(6);
+    let converged = status(&world, id);
+    assert!(
+        converged.is_converged() && converged.summary == "3/3 ready",
+        "{converged:?}"
+    );
+    world.write(vec![Op::put(Object::Status(converged.clone()))]);
+    world.advance(DurationMs::secs(9));
+    assert_eq!(status(&world, id), converged, "nothing has to be written");
+    world.scale(id, 1);
+    assert!(!status(&world, id).is_converged(), "two replicas have yet to stop");
+    world.rounds(6);
+    world.edit_node(nodes[0], |node| node.status = NodeStatus::Down);
+    assert_eq!(status(&world, id).replicas.ready, 0);
+}
+
+#[test]
+fn replica_without_a_probe_is_monitored_even_if_its_clock_is_ahead() {
+    for ahead in [DurationMs::ZERO, DurationMs::secs(3_600)] {
+        let (mut world, _) = World::with_nodes(1);
+        let id = world.apply_spec("web", replicated(1));
+        world.rounds(6);
+        let now = world.now;
+        report(&mut world, id, |observed| {
+            (observed.health, observed.started_at) = (Health::None, now.after(ahead).into());
+        });
+        let monitored = status(&world, id);
+        assert_eq!(monitored.monitor_until, Some(now.after(DurationMs::secs(5))));
+        assert!(!monitored.is_converged() && monitored.summary.contains("monitor period"));
+        world.write(vec![Op::put(Object::Status(monitored))]);
+        world.advance(DurationMs::secs(5));
+        assert!(status(&world, id).is_converged());
+    }
+}
+
+#[test]
+fn probed_update_converges_at_readiness_unless_it_may_be_rolled_back() {
+    for (action, expected) in [
+        (FailureAction::Pause, ConditionReason::ReplicasReady),
+        (FailureAction::Rollback, ConditionReason::Monitoring),
+    ] {
+        let (mut world, _) = World::with_nodes(1);
+        let mut spec = replicated(1);
+        (spec.update.monitor, spec.update.failure_action) = (DurationMs::secs(600), action);
+        let id = world.apply_spec("web", spec.clone());
+        world.rounds(6);
+        spec.template.containers[0].spec.image = "app:2".to_string();
+        world.apply_spec("web", spec);
+        assert_eq!(reason(&world, id), ConditionReason::RollingOut);
+        world.rounds(15);
+        assert!(world.rollout(id).is_running());
+        assert_eq!(reason(&world, id), expected);
+    }
+}
+
+#[test]
+fn rollback_fails_only_the_revision_that_it_left() {
+    let (mut world, _) = World::with_nodes(1);
+    let mut spec = replicated(1);
+    let id = world.apply_spec("web", spec.clone());
+    world.rounds(6);
+    spec.template.containers[0].spec.image = "app:2".to_string();
+    world.apply_spec("web", spec);
+    world.rounds(20);
+    world.roll_back(id);
+    world.rounds(20);
+    let status = status(&world, id);
+    assert!(status.is_converged() && status.failure(1).is_none(), "{status:?}");
+    assert_eq!(status.failure(2).map(|one| one.kind), Some(ConditionKind::RolledBack));
+}
+
+#[test]
+fn crash_loop_fails_only_after_its_minimum_duration() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    for (restarts, wait, expected) in [
+        (3, 0, ConditionReason::ReplicasPending),
+        (2, 30, ConditionReason::ReplicasPending),
+        (3, 0, ConditionReason::CrashLoop),
+    ] {
+        world.advance(DurationMs::secs(wait));
+        let at = world.now;
+        let exit = Exit {
+            code: 1,
+            oom_killed: false,
+            at,
+        };
+        report(&mut world, id, |observed| {
+            (observed.ready, observed.restarts) = (false, restarts);
+            (observed.started_at, observed.last_exit) = (at.into(), Some(exit).into());
+        });
+        assert_eq!(reason(&world, id), expected, "{restarts} restarts");
+    }
+}
+
+#[test]
+fn global_service_without_an_eligible_node_misses_its_deadline() {
+    let (mut world, _) = World::with_nodes(0);
+    let id = world.apply_spec("web", plain(Mode::Global));
+    let service = world.state.service(id).expect("it exists");
+    let expires_at = assess(&world.state, service, world.now).expires_at;
+    assert_eq!(reason(&world, id), ConditionReason::ReplicasPending);
+    world.now = expires_at.expect("it has a deadline");
+    assert_eq!(reason(&world, id), ConditionReason::ProgressDeadlineExceeded);
+}
+
+#[test]
+fn old_revision_keeps_serving_while_the_new_one_waits_for_its_image() {
+    let (mut world, _) = World::with_nodes(2);
+    let mut spec = replicated(2);
+    let id = world.apply_spec("web", spec.clone());
+    world.rounds(6);
+    spec.template.containers[0].spec.image = "app:2".to_string();
+    spec.image_pull.pending = true;
+    world.apply_spec("web", spec);
+    world.rounds(20);
+    assert!(
+        world
+            .state
+            .replicas_of(id)
+            .all(|one| one.revision == 1 && one.is_endpoint())
+    );
+    let summary = "2/2 ready (0 new, 2 old), rolling out revision 2; pulling image app:2";
+    assert_eq!(status(&world, id).summary, summary);
+}

@@ -13,6 +13,7 @@
 //!
 //! Secrets are stored only in `run_dir`, readable only by the owner. They survive an agent restart but not a reboot.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -21,9 +22,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use gantry_env::{WriteOptions, write_atomic};
+use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Machine;
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
-use gantry_model::spec::DataKind;
+use gantry_model::spec::{Container, DataKind, HealthCheck};
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_sys::process::is_locked_by_exiting_process;
 use nix::fcntl::{Flock, FlockArg};
@@ -57,9 +59,21 @@ pub struct Record {
     pub item: ReplicaAssignment,
     /// The lifecycle state.
     pub machine: Machine,
-    /// Image metadata, once known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<ImageMetadata>,
+    /// The image metadata of the containers that have been prepared, by their index in the machine.
+    pub images: BTreeMap<usize, ImageMetadata>,
+}
+
+impl Record {
+    /// Returns the container with this index in the machine, and its ID.
+    #[must_use]
+    pub fn container(&self, index: usize) -> (&Container, ReplicaId) {
+        let template = &self.item.spec.template;
+        let container = match index.checked_sub(template.init_containers.len()) {
+            Some(index) => &template.containers[index],
+            None => &template.init_containers[index],
+        };
+        (container, template.container_id(self.item.id, &container.name))
+    }
 }
 
 /// Image settings that are needed while the container runs.
@@ -69,6 +83,18 @@ pub struct ImageMetadata {
     pub shell: Vec<String>,
     /// The stop signal, if the image sets one.
     pub stop_signal: Option<String>,
+    /// The image's health check.
+    pub health_check: Option<HealthCheck>,
+}
+
+impl From<&ImageConfig> for ImageMetadata {
+    fn from(config: &ImageConfig) -> Self {
+        Self {
+            shell: config.shell.clone(),
+            stop_signal: config.stop_signal.clone(),
+            health_check: config.healthcheck.clone(),
+        }
+    }
 }
 
 impl Disk {

@@ -32,6 +32,8 @@ mod lease;
 mod limits;
 mod membership;
 mod outbox;
+mod probe;
+mod process;
 mod replica;
 mod session;
 mod shared;

@@ -60,13 +60,14 @@ pub const LINGER_MAX: DurationMs = DurationMs(2_000);
 pub const LISTEN_POLL_INTERVAL: DurationMs = DurationMs(20);
 /// The same interval after the program has been assumed ready without listening.
 pub const LISTEN_POLL_INTERVAL_SLOW: DurationMs = DurationMs(2_000);
-/// A program that has not bound its published ports by this time is assumed ready, as other orchestrators would assume
-/// immediately.
-pub const LISTEN_TIMEOUT: DurationMs = DurationMs(10_000);
 /// Delay before a worker re-reads the container state after a crashed operation.
 pub const WORKER_RECOVERY_WAIT: DurationMs = DurationMs(1_000);
 /// How long starts in progress may take to finish during agent shutdown.
 pub const SHUTDOWN_GRACE: DurationMs = DurationMs(5_000);
+/// Time to wait for the output of a command that has exited. A background process may keep its pipes open.
+pub const EXEC_OUTPUT_WAIT: DurationMs = DurationMs(500);
+/// Time after which a command or request of a lifecycle hook fails.
+pub const HOOK_TIMEOUT: DurationMs = DurationMs::secs(3600);
 /// Maximum retained output of a health check, as in Docker.
 pub const PROBE_OUTPUT_MAX: usize = 4096;
 /// Size of one blob or archive chunk.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use gantry_model::object::RevocationList;
-use gantry_model::{ApiError, NodeId, signal};
+use gantry_model::{ApiError, NodeId};
 use gantry_rpc::Revocations;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use crate::config::AgentConfig;
 use crate::disk::{self, Disk, Record};
 use crate::drivers::blocking;
+use crate::process::stop_signal;
 use crate::shared::Shared;
 
 /// In the identity directory: the instance in which replicas were last started.
@@ -135,32 +136,28 @@ pub(crate) async fn stop_replicas(shared: &Shared) {
 
 async fn stop_replica(shared: &Shared, record: &Record) {
     let (runtime, spec) = (&shared.drivers.runtime, &record.item.spec);
-    let (id, attempt) = (record.item.id, record.machine.attempt());
-    let of_image = record.image.as_ref().and_then(|image| image.stop_signal.as_deref());
-    let number = spec
-        .template
-        .first()
-        .spec
-        .stop_signal
-        .as_deref()
-        .or(of_image)
-        .and_then(signal::number);
-    if runtime
-        .signal(id, attempt, number.unwrap_or(nix::libc::SIGTERM))
-        .await
-        .is_ok()
-    {
-        // Whatever still runs after the grace period is killed below.
-        let _ = tokio::time::timeout(
-            spec.template.first().spec.stop_grace().to_std(),
-            runtime.wait(id, attempt),
-        )
-        .await;
-    }
+    let (id, members) = (record.item.id, &record.machine.policy().members);
+    let mains = (0..members.len()).filter(|index| members[*index].policy.role.is_main());
+    let mains: Vec<_> = mains.map(|index| stop_container(shared, record, index)).collect();
+    join_all(mains).await;
     for container in spec.template.container_ids(id) {
         if let Err(problem) = runtime.release(container).await {
             tracing::error!(%problem, replica = %id, "failed to stop a replica");
         }
+    }
+}
+
+/// Sends the stop signal and waits for at most the grace period. The release kills whatever still runs.
+async fn stop_container(shared: &Shared, record: &Record, index: usize) {
+    let (runtime, (container, id)) = (&shared.drivers.runtime, record.container(index));
+    let attempt = record.machine.containers()[index].attempt();
+    let image = record.images.get(&index).cloned().unwrap_or_default();
+    if runtime
+        .signal(id, attempt, stop_signal(&container.spec, &image))
+        .await
+        .is_ok()
+    {
+        let _ = tokio::time::timeout(container.spec.stop_grace().to_std(), runtime.wait(id, attempt)).await;
     }
 }
 

@@ -7,7 +7,6 @@
 use std::collections::HashMap;
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -19,23 +18,22 @@ use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, LogLimits, Resources, UserNamespace};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
 use gantry_runtime::{
-    DataFile, ExecSpec, ExecStreams, Handle, HandleError, HostFile, ImageDefaults, LaunchError, LaunchInput,
-    LogSettings, ResolvedMount, ResolvedMountKind, Shim, State,
+    DataFile, ExecSpec, Handle, HandleError, HostFile, ImageDefaults, LaunchError, LaunchInput, LogSettings,
+    ResolvedMount, ResolvedMountKind, Shim, State,
 };
 use gantry_sys::Errno;
 use gantry_sys::process::pidfd_open;
 use nix::unistd::Pid;
-use tokio::io::{AsyncRead, AsyncReadExt, Interest};
-use tokio::net::unix::pipe;
+use tokio::io::Interest;
+use tokio::net::TcpSocket;
 
 use super::cdi::allocation;
 use super::user_ids::UserRanges;
 use super::{
     AttachedOutput, AttachedStreams, FileKind, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount,
-    ReadySource, Runtime, StartedContainer, blocking, cdi,
+    ReadySource, Runtime, StartedContainer, blocking, cdi, exec,
 };
 use crate::descriptor::register_fd;
-use crate::limits::PROBE_OUTPUT_MAX;
 
 /// Launches and controls containers through shims.
 #[derive(Clone)]
@@ -627,26 +625,31 @@ impl Runtime for Containers {
         .boxed()
     }
 
-    fn probe(
+    fn exec(
         &self,
         replica: ReplicaId,
-        _attempt: Attempt,
-        command: Vec<String>,
+        spec: ExecSpec,
         timeout: DurationMs,
     ) -> BoxFuture<'_, Result<(i32, String), ApiError>> {
         let inner = Arc::clone(&self.inner);
         async move {
-            let (streams, opened) = tokio::sync::oneshot::channel();
-            let ended = blocking(move || probe(&inner, replica, command, timeout, streams));
-            let output = async {
-                match opened.await {
-                    Ok(streams) => read_output(streams).await,
-                    Err(_) => String::new(),
-                }
-            };
-            let (ended, output) = tokio::join!(ended, tokio::time::timeout(timeout.to_std(), output));
-            Ok((ended?, output.unwrap_or_default()))
+            let handle = blocking(move || inner.handle(replica)).await?;
+            exec::run(handle, spec, timeout)
+                .await
+                .map_err(|error| problem(replica, &error))?
+                .ok_or_else(|| ApiError::new(ErrorCode::Timeout, "health check", format!("timed out after {timeout}")))
         }
+        .boxed()
+    }
+
+    fn socket(&self, replica: ReplicaId) -> BoxFuture<'_, Result<TcpSocket, ApiError>> {
+        let inner = Arc::clone(&self.inner);
+        blocking(move || {
+            exec::socket(&*inner.handle(replica)?).map_err(|error| {
+                let reason = format!("failed to enter the network namespace: {error}");
+                ApiError::new(ErrorCode::Internal, object(replica), reason)
+            })
+        })
         .boxed()
     }
 
@@ -664,57 +667,4 @@ async fn wait_readable(replica: ReplicaId, handle: &Handle) -> Result<(), ApiErr
     let fd = fd.try_clone_to_owned().map_err(failed)?;
     let fd = register_fd(fd, Interest::READABLE).map_err(failed)?;
     fd.readable().await.map(drop).map_err(failed)
-}
-
-/// Runs a command and waits for it. On timeout, kills the command and all its descendants.
-fn probe(
-    inner: &Inner,
-    replica: ReplicaId,
-    command: Vec<String>,
-    timeout: DurationMs,
-    streams: tokio::sync::oneshot::Sender<[OwnedFd; 2]>,
-) -> Result<i32, ApiError> {
-    let failed = |error: HandleError| problem(replica, &error);
-    let handle = inner.handle(replica)?;
-    let spec = ExecSpec {
-        args: command,
-        ..ExecSpec::default()
-    };
-    let mut session = handle.exec(&spec).map_err(failed)?;
-    if let Some(ExecStreams::Pipes { stdout, stderr, .. }) = session.streams.take() {
-        // The worker may have dropped the receiver; the command must still be reaped.
-        let _ = streams.send([stdout, stderr]);
-    }
-    match session.wait_timeout(timeout.to_std()).map_err(failed)? {
-        Some(code) => Ok(code),
-        None => {
-            session.kill().map_err(failed)?;
-            let reason = format!("timed out after {timeout}");
-            Err(ApiError::new(ErrorCode::Timeout, "health check", reason))
-        }
-    }
-}
-
-async fn read_output([stdout, stderr]: [OwnedFd; 2]) -> String {
-    let (stdout, stderr) = tokio::join!(read_pipe(stdout), read_pipe(stderr));
-    let bytes = [stdout, stderr].concat();
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
-async fn read_pipe(fd: OwnedFd) -> Vec<u8> {
-    match pipe::Receiver::from_owned_fd(fd) {
-        Ok(pipe) => read_capped(pipe).await,
-        Err(_) => Vec::new(),
-    }
-}
-
-/// Returns the beginning of the output and drains the rest so that the writer does not block.
-async fn read_capped(mut pipe: impl AsyncRead + Unpin) -> Vec<u8> {
-    let mut kept = Vec::new();
-    let mut buffer = [0; 4096];
-    while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
-        let remaining = PROBE_OUTPUT_MAX.saturating_sub(kept.len()).min(length);
-        kept.extend_from_slice(&buffer[..remaining]);
-    }
-    kept
 }

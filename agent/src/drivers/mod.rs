@@ -4,6 +4,7 @@
 
 pub(crate) mod cdi;
 pub(crate) mod containers;
+mod exec;
 pub(crate) mod images;
 pub(crate) mod local_network;
 pub(crate) mod service_network;
@@ -26,7 +27,8 @@ use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, Mount, Propagation, Resources, SharedVolume, VolumeDevice};
 use gantry_model::{ApiError, Digest, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_netplan::Plan;
-use gantry_runtime::LaunchOptions;
+use gantry_runtime::{ExecSpec, LaunchOptions};
+use tokio::net::TcpSocket;
 use volumes::MountGuard;
 
 /// The set of drivers used by workers.
@@ -271,13 +273,15 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Runs a command in the container and returns its exit status and output. On timeout, kills the command and
     /// returns an error.
-    fn probe(
+    fn exec(
         &self,
         replica: ReplicaId,
-        attempt: Attempt,
-        command: Vec<String>,
+        spec: ExecSpec,
         timeout: DurationMs,
     ) -> BoxFuture<'_, Result<(i32, String), ApiError>>;
+
+    /// Creates an IPv4 socket in the network namespace of a running container.
+    fn socket(&self, replica: ReplicaId) -> BoxFuture<'_, Result<TcpSocket, ApiError>>;
 
     /// Kills the replica's remaining processes and releases everything except its logs.
     fn release(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;

@@ -1,5 +1,5 @@
-//! One actor task per standalone container. It executes commands sequentially and manages the container's lifecycle in
-//! between.
+//! One actor task per standalone container. It turns commands into events of the container's state machine, executes the
+//! machine's actions, and replies once a command has taken effect.
 //!
 //! **Invariant:** `select` only picks the next event; `apply` changes the state and never awaits.
 //! **Invariant:** dropping an actor stops nothing: the container keeps running, and the next agent adopts it.
@@ -9,9 +9,8 @@ mod operations;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use gantry_lifecycle::{Attempt, RecoveredContainer};
-use gantry_model::container::{ContainerStatus, HealthResult, NetworkMembership, NetworkMode};
-use gantry_model::phase::Exit;
+use gantry_lifecycle::{ContainerEvent, RecoveredContainer, Stage, StopOptions};
+use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
 use gantry_model::spec::{Resources, RestartPolicy};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -21,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 use super::context::{ContainerView, EngineContext};
 use super::journal::Attributes;
 use super::launch::{AttachRequest, Launched};
-use super::lifecycle::ExitAction;
 use super::membership;
 use super::networks::Addresses;
 use super::record::Record;
@@ -72,44 +70,17 @@ pub(crate) struct ContainerUpdate {
 }
 
 /// Options for stopping a container.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Stop {
-    /// Grace period before SIGKILL. Defaults to the container's own.
-    pub(crate) grace: Option<DurationMs>,
-    /// Overrides the container's stop signal.
-    pub(crate) signal: Option<i32>,
-}
+pub(crate) type Stop = StopOptions;
 
-/// The state of an actor.
+/// Work that surrounds the runs of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The container is not running.
-    Idle,
-    /// The container is being started.
-    Starting,
-    /// The container is running.
-    Running,
-    /// The stop signal was sent. SIGKILL follows at `kill_at`.
-    Stopping { kill_at: Timestamp },
-    /// Waiting to be restarted.
-    Backoff { until: Timestamp },
-    /// The container has exited, and its network resources are being released.
+enum Task {
+    /// The previous agent's container is being looked up. Commands wait, because they depend on the result.
+    Recovering,
+    /// The container has ended, and its network resources are being released.
     Releasing,
     /// The container is being removed.
     Removing,
-}
-
-/// A command to run once the current operation completes.
-#[derive(Debug)]
-enum PendingCommand {
-    Start {
-        watcher: Option<AttachRequest>,
-        reply: Reply,
-    },
-    Remove {
-        volumes: bool,
-        reply: Option<Reply>,
-    },
 }
 
 /// The actor of one standalone container.
@@ -119,17 +90,18 @@ pub(crate) struct Actor {
     inbox: mpsc::Receiver<Command>,
     view: watch::Sender<ContainerView>,
     shutdown: CancellationToken,
-    phase: Phase,
-    /// Set until the previous agent's container has been looked up. Commands wait, because they depend on the result.
-    is_recovering: bool,
+    task: Option<Task>,
     tasks: JoinSet<Outcome>,
     /// The image from the last start, while it can be reused for the next one.
     image: Option<ReadyImage>,
+    /// A client to attach to the next start.
+    attach: Option<AttachRequest>,
     /// Callers waiting for the start in progress.
     start_waiters: Vec<Reply>,
     /// Callers waiting for the container to exit.
     exit_waiters: Vec<Reply>,
-    pending: VecDeque<PendingCommand>,
+    /// Commands to run once the container has been released.
+    pending: VecDeque<Command>,
     saves: SaveState,
     /// Held while writing to the container's directory, so that no record is written while the directory is being
     /// removed.
@@ -158,8 +130,7 @@ struct SaveState {
 enum Outcome {
     Found(RecoveredContainer),
     Started(Result<Box<Launched>, LaunchFailure>),
-    Exited(Attempt, Exit),
-    Probed(Attempt, HealthResult),
+    Event(ContainerEvent),
     Released(Result<(), ApiError>),
     Removed(Result<(), ApiError>, Option<Reply>),
     Frozen {
@@ -212,10 +183,10 @@ impl Actor {
             inbox,
             view,
             shutdown,
-            phase: Phase::Idle,
-            is_recovering: false,
+            task: None,
             tasks: JoinSet::new(),
             image,
+            attach: None,
             start_waiters: Vec::new(),
             exit_waiters: Vec::new(),
             pending: VecDeque::new(),
@@ -229,11 +200,8 @@ impl Actor {
 
     /// Makes the actor look up the previous agent's container first.
     pub(super) fn recover(mut self) -> Self {
-        self.phase = Phase::Starting;
-        self.is_recovering = true;
-        let (context, id, attempt) = (Arc::clone(&self.context), self.record.id, self.record.lifecycle.attempt);
-        self.tasks
-            .spawn(async move { Outcome::Found(operations::find(&context, id, attempt).await) });
+        self.task = Some(Task::Recovering);
+        self.find();
         self
     }
 
@@ -251,22 +219,14 @@ impl Actor {
     }
 
     async fn select(&mut self) -> Wake {
-        let timer = self.wake_at();
+        let is_recovering = self.task == Some(Task::Recovering);
+        let timer = self.record.lifecycle.machine().wake_at().filter(|_| !is_recovering);
         tokio::select! {
             biased;
             () = self.shutdown.cancelled() => Wake::Shutdown,
             Some(outcome) = self.tasks.join_next() => outcome.map_or(Wake::Crashed, Wake::Task),
-            Some(command) = self.inbox.recv(), if !self.is_recovering => Wake::Command(command),
+            Some(command) = self.inbox.recv(), if !is_recovering => Wake::Command(command),
             () = self.context.shared.clock.sleep_until(timer), if timer.is_some() => Wake::Timer,
-        }
-    }
-
-    fn wake_at(&self) -> Option<Timestamp> {
-        match self.phase {
-            Phase::Running => self.record.lifecycle.check_at(),
-            Phase::Stopping { kill_at } => Some(kill_at),
-            Phase::Backoff { until } => Some(until),
-            Phase::Idle | Phase::Starting | Phase::Releasing | Phase::Removing => None,
         }
     }
 
@@ -274,13 +234,11 @@ impl Actor {
         match wake {
             Wake::Command(command) => self.command(command),
             Wake::Task(outcome) => self.outcome(outcome),
-            Wake::Timer => self.tick(),
+            Wake::Timer => self.step(ContainerEvent::Tick),
             Wake::Crashed => {
                 tracing::error!(container = %self.record.id, "container operation crashed; re-reading the container state");
                 self.resume_network_commands();
-                let (context, id, attempt) = (Arc::clone(&self.context), self.record.id, self.record.lifecycle.attempt);
-                self.tasks
-                    .spawn(async move { Outcome::Found(operations::find(&context, id, attempt).await) });
+                self.find();
             }
             Wake::Shutdown => {}
         }
@@ -328,23 +286,13 @@ impl Actor {
         match outcome {
             Outcome::Found(found) => self.on_found(found),
             Outcome::Started(Ok(started)) => self.on_started(*started),
-            Outcome::Started(Err(failure)) => self.on_start_failed(&failure),
-            Outcome::Exited(attempt, exit) => self.on_exited(attempt, exit),
-            Outcome::Probed(attempt, result) if attempt == self.record.lifecycle.attempt => {
-                self.record.lifecycle.record_check(result);
-                self.changed();
-            }
+            Outcome::Started(Err(failure)) => self.on_start_failed(failure),
+            Outcome::Event(event) => self.on_event(event),
             Outcome::Released(result) => self.on_released(result),
             Outcome::Removed(result, reply) => self.on_removed(result, reply),
             Outcome::Frozen { frozen, result, reply } => {
-                if result.is_ok() && self.record.lifecycle.has_process() {
-                    let status = if frozen {
-                        ContainerStatus::Paused
-                    } else {
-                        ContainerStatus::Running
-                    };
-                    self.record.lifecycle.state.status = status;
-                    self.changed();
+                if result.is_ok() {
+                    self.on_event(ContainerEvent::Paused(frozen));
                 }
                 respond(reply, result);
             }
@@ -370,7 +318,7 @@ impl Actor {
                 self.resume_network_commands();
             }
             Outcome::Saved(result) => self.on_saved(&result),
-            Outcome::Probed(..) | Outcome::Done => {}
+            Outcome::Done => {}
         }
     }
 
@@ -385,173 +333,151 @@ impl Actor {
         }
     }
 
+    fn stage(&self) -> Stage {
+        self.record.lifecycle.machine().stage()
+    }
+
+    /// Returns whether the container has no process and none is being started or scheduled.
+    fn is_at_rest(&self) -> bool {
+        matches!(self.stage(), Stage::Idle | Stage::Ended(_))
+    }
+
+    /// Passes an event to the machine and begins the resulting actions.
+    fn step(&mut self, event: ContainerEvent) {
+        let now = self.now();
+        for action in self.record.step(event, now) {
+            self.begin(action);
+        }
+    }
+
+    /// Handles an event that may change the visible state, and releases the container if it has ended.
+    fn on_event(&mut self, event: ContainerEvent) {
+        let before = self.record.lifecycle.clone();
+        let was_at_rest = self.is_at_rest();
+        self.step(event);
+        if self.is_at_rest() && !was_at_rest {
+            self.release();
+        } else if self.record.lifecycle != before {
+            self.changed();
+        }
+    }
+
     fn on_start(&mut self, watcher: Option<AttachRequest>, reply: Reply) {
-        match self.phase {
-            Phase::Idle | Phase::Backoff { .. } => {
-                self.record.lifecycle.reset_restarts();
-                self.start_waiters.push(reply);
-                self.start(watcher);
+        match (self.task, self.stage()) {
+            (Some(Task::Removing), _) => respond(reply, Err(self.conflict("is being removed", ""))),
+            (Some(_), _) | (None, Stage::Stopping { .. }) => {
+                self.pending.push_back(Command::Start { watcher, reply });
             }
-            Phase::Starting => self.start_waiters.push(reply),
-            Phase::Running => {
+            (None, Stage::Idle | Stage::Backoff { .. } | Stage::Ended(_)) => {
+                self.start_waiters.push(reply);
+                self.attach = watcher;
+                self.step(ContainerEvent::Start);
+            }
+            (None, Stage::Preparing { .. } | Stage::Starting) => self.start_waiters.push(reply),
+            (None, Stage::Running { .. }) => {
                 let result = match self.record.lifecycle.state.status {
                     ContainerStatus::Paused => Err(self.conflict("is paused", "unpause it with `gantry unpause`")),
                     _ => Ok(()),
                 };
                 respond(reply, result);
             }
-            Phase::Stopping { .. } | Phase::Releasing => {
-                self.pending.push_back(PendingCommand::Start { watcher, reply })
-            }
-            Phase::Removing => respond(reply, Err(self.conflict("is being removed", ""))),
         }
     }
 
     fn on_stop(&mut self, stop: Stop, then_start: bool, reply: Reply) {
-        match self.phase {
-            Phase::Idle | Phase::Backoff { .. } if then_start => self.on_start(None, reply),
-            Phase::Idle | Phase::Removing => respond(reply, Ok(())),
-            Phase::Backoff { .. } => {
-                self.record.lifecycle.manually_stopped = true;
-                self.record.lifecycle.cancel_restart();
-                self.exit_waiters.push(reply);
-                self.release();
-            }
-            Phase::Starting | Phase::Running | Phase::Stopping { .. } => {
+        match (self.task, self.stage()) {
+            (Some(Task::Removing), _) => respond(reply, Ok(())),
+            (Some(_), _) => self.queue_after_exit(then_start, reply),
+            (None, Stage::Idle | Stage::Backoff { .. } | Stage::Ended(_)) if then_start => self.on_start(None, reply),
+            (None, Stage::Idle | Stage::Ended(_)) => respond(reply, Ok(())),
+            (None, _) => {
                 self.queue_after_exit(then_start, reply);
-                self.record.lifecycle.manually_stopped = true;
-                if self.phase == Phase::Running {
-                    self.stop(stop);
-                }
+                self.on_event(ContainerEvent::Stop(stop));
             }
-            Phase::Releasing => self.queue_after_exit(then_start, reply),
         }
     }
 
     fn queue_after_exit(&mut self, then_start: bool, reply: Reply) {
         if then_start {
-            self.pending.push_back(PendingCommand::Start { watcher: None, reply });
+            self.pending.push_back(Command::Start { watcher: None, reply });
         } else {
             self.exit_waiters.push(reply);
         }
     }
 
     fn on_remove(&mut self, force: bool, volumes: bool, reply: Reply) {
-        match self.phase {
-            Phase::Idle => self.remove(volumes, Some(reply)),
-            Phase::Removing => respond(reply, Err(self.conflict("is already being removed", ""))),
-            Phase::Releasing => self.pending.push_back(PendingCommand::Remove {
-                volumes,
-                reply: Some(reply),
-            }),
-            Phase::Starting | Phase::Running | Phase::Stopping { .. } | Phase::Backoff { .. } if !force => {
+        match self.task {
+            Some(Task::Removing) => respond(reply, Err(self.conflict("is already being removed", ""))),
+            None if self.is_at_rest() => self.remove(volumes, Some(reply)),
+            None if !force => {
                 let hint = format!("stop it first with `gantry stop {}`, or use --force", self.record.name);
                 respond(reply, Err(self.conflict("is still running", &hint)));
             }
-            Phase::Backoff { .. } => {
-                self.record.lifecycle.cancel_restart();
-                self.pending.push_back(PendingCommand::Remove {
-                    volumes,
-                    reply: Some(reply),
-                });
-                self.release();
-            }
-            Phase::Starting | Phase::Running | Phase::Stopping { .. } => {
-                self.pending.push_back(PendingCommand::Remove {
-                    volumes,
-                    reply: Some(reply),
-                });
-                self.record.lifecycle.manually_stopped = true;
-                if self.phase != Phase::Starting {
-                    self.kill_all();
+            Some(Task::Recovering | Task::Releasing) | None => {
+                self.pending.push_back(Command::Remove { force, volumes, reply });
+                if !self.is_at_rest() {
+                    let (grace, signal) = (Some(DurationMs::ZERO), None);
+                    self.on_event(ContainerEvent::Stop(Stop { grace, signal }));
                 }
             }
         }
     }
 
     fn on_found(&mut self, found: RecoveredContainer) {
-        self.is_recovering = false;
-        let now = self.now();
-        match found {
-            RecoveredContainer::Running { pid, started_at } => {
-                self.record.lifecycle.adopted(pid, started_at, now);
-                self.phase = Phase::Running;
-                self.wait();
-                self.changed();
-            }
-            RecoveredContainer::Exited(exit) if self.record.lifecycle.has_process() => {
-                self.phase = Phase::Running;
-                self.on_exited(self.record.lifecycle.attempt, exit);
-            }
-            RecoveredContainer::Exited(_) | RecoveredContainer::Missing => {
-                self.record.lifecycle.vanished(now);
-                let should_start = self.record.lifecycle.starts_with_agent(&self.record.policy());
-                if should_start {
-                    let (reply, _) = oneshot::channel();
-                    self.pending.push_back(PendingCommand::Start { watcher: None, reply });
-                }
-                self.release();
-            }
+        self.task = None;
+        // The restart policy applies to an exit that the agent missed, like to any other.
+        let had_process = self.record.lifecycle.has_process();
+        let has_exited = had_process && matches!(found, RecoveredContainer::Exited(_));
+        self.step(ContainerEvent::Recovered(found));
+        if !self.is_at_rest() {
+            return self.changed();
+        }
+        let spec = &self.record.spec;
+        if !has_exited
+            && self
+                .record
+                .lifecycle
+                .starts_with_agent(&spec.restart, spec.unless_stopped)
+        {
+            let (reply, _) = oneshot::channel();
+            self.pending.push_back(Command::Start { watcher: None, reply });
+        }
+        self.release();
+    }
+
+    /// Takes over the result of a launch and returns its event.
+    fn record_launch(&mut self, launched: Launched) -> ContainerEvent {
+        (self.record.addresses, self.record.ports) = (launched.addresses, launched.ports);
+        self.image = Some(launched.image);
+        ContainerEvent::Started {
+            attempt: self.record.lifecycle.attempt(),
+            pid: launched.running.pid,
+            at: launched.running.started_at,
         }
     }
 
-    fn on_started(&mut self, started: Launched) {
-        self.record.addresses = started.addresses;
-        self.record.ports = started.ports;
-        self.image = Some(started.image);
-        let stop_now = self.record.lifecycle.manually_stopped;
-        self.record
-            .lifecycle
-            .started(started.running.pid, started.running.started_at, started.check);
-        self.phase = Phase::Running;
-        self.wait();
+    fn on_started(&mut self, launched: Launched) {
+        let (event, now) = (self.record_launch(launched), self.now());
+        let actions = self.record.step(event, now);
+        // The journal must show the start before the signal of a stop that was waiting for it.
         self.changed();
+        actions.into_iter().for_each(|action| self.begin(action));
         for reply in std::mem::take(&mut self.start_waiters) {
             respond(reply, Ok(()));
         }
-        if stop_now {
-            match self
-                .pending
-                .iter()
-                .any(|pending| matches!(pending, PendingCommand::Remove { .. }))
-            {
-                true => self.kill_all(),
-                false => self.stop(Stop::default()),
-            }
-        }
     }
 
-    fn on_start_failed(&mut self, failure: &LaunchFailure) {
-        self.record.lifecycle.start_failed(&failure.reason, failure.exit_code);
-        self.image = None;
+    fn on_start_failed(&mut self, failure: LaunchFailure) {
         let problem = ApiError::new(ErrorCode::Invalid, self.record.object(), failure.reason.clone());
-        let waiting = std::mem::take(&mut self.start_waiters);
+        let (exit_code, policy, now) = (failure.exit_code, self.record.policy(), self.now());
+        self.record
+            .lifecycle
+            .start_failed(failure.into(), exit_code, &policy, now);
+        self.image = None;
         // Update the record first, so that callers see the reason there too.
         self.release();
-        for reply in waiting {
+        for reply in std::mem::take(&mut self.start_waiters) {
             respond(reply, Err(problem.clone()));
-        }
-    }
-
-    fn on_exited(&mut self, attempt: Attempt, exit: Exit) {
-        if attempt != self.record.lifecycle.attempt || !self.record.lifecycle.has_process() {
-            return;
-        }
-        let now = self.now();
-        let policy = super::lifecycle::Policy {
-            restart: &self.record.spec.restart,
-            unless_stopped: self.record.spec.unless_stopped,
-        };
-        match self.record.lifecycle.exited(exit, &policy, now) {
-            ExitAction::RestartAt(until) => {
-                self.phase = Phase::Backoff { until };
-                self.changed();
-                if !self.exit_waiters.is_empty() || !self.pending.is_empty() {
-                    self.record.lifecycle.cancel_restart();
-                    self.release();
-                }
-            }
-            ExitAction::Stop => self.release(),
         }
     }
 
@@ -562,16 +488,16 @@ impl Actor {
             self.record.addresses = Addresses::default();
             self.record.ports.clear();
         }
-        self.phase = Phase::Idle;
+        self.task = None;
         self.changed();
         for reply in std::mem::take(&mut self.exit_waiters) {
             respond(reply, Ok(()));
         }
-        match self.pending.pop_front() {
-            Some(PendingCommand::Start { watcher, reply }) => self.on_start(watcher, reply),
-            Some(PendingCommand::Remove { volumes, reply }) => self.remove(volumes, reply),
-            None if self.record.spec.auto_remove && self.record.lifecycle.exits > 0 => self.remove(true, None),
-            None => {}
+        if self.pending.is_empty() && self.record.spec.auto_remove && self.record.lifecycle.exits > 0 {
+            return self.remove(true, None);
+        }
+        for command in std::mem::take(&mut self.pending) {
+            self.command(command);
         }
     }
 
@@ -586,7 +512,7 @@ impl Actor {
             }
             Err(problem) => {
                 tracing::warn!(%problem, container = %self.record.id, "failed to remove container");
-                self.phase = Phase::Idle;
+                self.task = None;
                 self.record.lifecycle.state.status = ContainerStatus::Exited;
                 self.record.lifecycle.state.error = problem.to_string();
                 self.changed();
@@ -594,21 +520,6 @@ impl Actor {
         }
         if let Some(reply) = reply {
             respond(reply, result);
-        }
-    }
-
-    fn tick(&mut self) {
-        let now = self.now();
-        match self.phase {
-            Phase::Running => self.probe(now),
-            Phase::Stopping { kill_at } if kill_at <= now => self.kill_all(),
-            Phase::Backoff { until } if until <= now => self.start(None),
-            Phase::Idle
-            | Phase::Starting
-            | Phase::Stopping { .. }
-            | Phase::Backoff { .. }
-            | Phase::Releasing
-            | Phase::Removing => {}
         }
     }
 
@@ -622,16 +533,13 @@ impl Actor {
 
     /// Waits for a start in progress so that it is not interrupted midway. The next agent adopts the result.
     async fn finish(mut self) {
-        let is_busy = matches!(self.phase, Phase::Starting | Phase::Releasing | Phase::Removing);
+        let is_busy = self.task.is_some() || self.stage() == Stage::Starting;
         if is_busy || self.saves.in_flight {
             let timeout = SHUTDOWN_GRACE.to_std();
             while let Ok(Some(outcome)) = tokio::time::timeout(timeout, self.tasks.join_next()).await {
                 if let Ok(Outcome::Started(Ok(started))) = outcome {
-                    self.record.addresses = started.addresses;
-                    self.record.ports = started.ports;
-                    self.record
-                        .lifecycle
-                        .started(started.running.pid, started.running.started_at, started.check);
+                    let (event, now) = (self.record_launch(*started), self.now());
+                    self.record.step(event, now);
                     break;
                 } else if !is_busy {
                     break;

@@ -119,7 +119,7 @@ fn changes(before: &Record, after: &Record) -> Vec<(String, Attributes)> {
         emit("die", &[("exitCode", code.to_string())]);
     }
     if after.lifecycle.has_process()
-        && (!before.lifecycle.has_process() || before.lifecycle.attempt != after.lifecycle.attempt)
+        && (!before.lifecycle.has_process() || before.lifecycle.attempt() != after.lifecycle.attempt())
     {
         emit("start", &[]);
     } else if after.lifecycle.has_process() && was.status != is.status {
@@ -132,7 +132,8 @@ fn changes(before: &Record, after: &Record) -> Vec<(String, Attributes)> {
         Health::Unhealthy => emit("health_status: unhealthy", &[]),
         Health::None | Health::Starting => {}
     }
-    if before.spec.resources != after.spec.resources || before.policy() != after.policy() {
+    let (old, new) = (&before.spec, &after.spec);
+    if old.resources != new.resources || old.restart != new.restart || old.unless_stopped != new.unless_stopped {
         emit("update", &[]);
     }
     found
@@ -205,11 +206,8 @@ fn matches_filter(event: &EngineEvent, key: &str, value: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::testing::record;
+    use crate::engine::testing::{begin, exit, record, started};
     use gantry_env::System;
-    use gantry_model::Timestamp;
-    use gantry_model::phase::Exit;
-    use gantry_model::spec::RestartPolicy;
 
     fn actions(before: &Record, after: &Record) -> Vec<String> {
         changes(before, after).into_iter().map(|(action, _)| action).collect()
@@ -219,8 +217,8 @@ mod tests {
     fn events_are_derived_from_record_changes() {
         let created = record("web");
         let mut running = created.clone();
-        running.lifecycle.begin();
-        running.lifecycle.started(7, Timestamp(1), None);
+        begin(&mut running);
+        started(&mut running);
         assert_eq!(actions(&created, &running), ["start"]);
         let mut changed = running.clone();
         changed.name = "other".into();
@@ -231,17 +229,7 @@ mod tests {
             ["rename", "health_status: healthy", "update"]
         );
         let mut exited = running.clone();
-        let exit = Exit {
-            code: 137,
-            oom_killed: true,
-            at: Timestamp(5),
-        };
-        let restart = RestartPolicy::default();
-        let policy = crate::engine::lifecycle::Policy {
-            restart: &restart,
-            unless_stopped: false,
-        };
-        exited.lifecycle.exited(exit, &policy, Timestamp(5));
+        exit(&mut exited, 137, true);
         assert_eq!(actions(&running, &exited), ["oom", "die"]);
         assert!(actions(&exited, &exited).is_empty());
     }

@@ -6,9 +6,9 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
-use gantry_lifecycle::{Failure, effective_health};
+use gantry_lifecycle::Failure;
 use gantry_model::container::NetworkMode;
-use gantry_model::spec::{HealthCheck, NamespaceMode, PortSpec};
+use gantry_model::spec::{NamespaceMode, PortSpec};
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_runtime::{LaunchOptions, NamespacePeers};
 use gantry_sys::path::Resolve;
@@ -47,7 +47,6 @@ pub(super) struct Launched {
     pub(super) running: StartedContainer,
     pub(super) addresses: Addresses,
     pub(super) ports: Vec<PortSpec>,
-    pub(super) check: Option<HealthCheck>,
     /// Reused for the next start.
     pub(super) image: ReadyImage,
 }
@@ -81,10 +80,6 @@ pub(super) async fn launch(
     let (content, attachment, saved) = tokio::join!(content, network(context, &record), save);
     let ((image, mounts), attachment, ()) = (content?, attachment?, saved?);
     let options = options(context, &record, attach.as_ref()).map_err(|problem| engine_failure(&problem))?;
-    let check = effective_health(
-        record.spec.container.healthcheck.as_deref().cloned(),
-        image.config.healthcheck.clone(),
-    );
     let launch = LaunchSpec {
         id: record.id,
         name: record.object(),
@@ -99,14 +94,14 @@ pub(super) async fn launch(
     };
     let mut running = context
         .runtime
-        .launch(Arc::new(launch), record.lifecycle.attempt)
+        .launch(Arc::new(launch), record.lifecycle.attempt())
         .await?;
     if let Some(attach) = attach {
         let started = attach_and_start(context, &record, attach).await;
         if started.is_err() {
             // The container is waiting for a start that will never come. Killing it is harmless if it has already
             // exited.
-            drop(context.runtime.kill(record.id, record.lifecycle.attempt).await);
+            drop(context.runtime.kill(record.id, record.lifecycle.attempt()).await);
         }
         running.started_at = started?;
     }
@@ -117,7 +112,6 @@ pub(super) async fn launch(
             .map(|attachment| attachment.addresses)
             .unwrap_or_default(),
         ports: attachment.ports,
-        check,
         image,
     })
 }

@@ -15,7 +15,6 @@ mod context;
 pub(crate) mod filters;
 pub(crate) mod journal;
 pub(crate) mod launch;
-mod lifecycle;
 mod membership;
 mod names;
 mod networks;
@@ -24,7 +23,8 @@ pub(crate) mod record;
 mod relay;
 mod replica;
 pub(crate) mod resolver;
-pub(crate) mod store;
+pub(crate) mod status;
+mod store;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -217,10 +217,7 @@ impl Engine {
         let record = Record {
             id,
             image_digest: image.digest.to_string(),
-            image: ImageMetadata {
-                shell: image.config.shell.clone(),
-                stop_signal: image.config.stop_signal.clone(),
-            },
+            image: ImageMetadata::from(&image.config),
             command: command(&spec.container, &image),
             created_at: self.context.shared.clock.now(),
             addresses: Default::default(),

@@ -2,13 +2,14 @@
 
 use std::net::IpAddr;
 
+use gantry_lifecycle::{ContainerAction, ContainerEvent, ContainerPolicy, Role};
 use gantry_model::container::{Container, RunSpec};
 use gantry_model::spec::PortSpec;
 use gantry_model::{ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::lifecycle::{ContainerLifecycle, Policy};
 use super::networks::Addresses;
+use super::status::ContainerLifecycle;
 use crate::disk::ImageMetadata;
 
 /// Everything that the next agent needs to adopt a container.
@@ -66,12 +67,15 @@ impl Record {
         joined.filter_map(|joined| Some((joined.network.clone(), self.addresses.on(joined)?.into())))
     }
 
-    /// Returns the restart settings.
-    pub(crate) fn policy(&self) -> Policy<'_> {
-        Policy {
-            restart: &self.spec.restart,
-            unless_stopped: self.spec.unless_stopped,
-        }
+    /// Returns the lifecycle settings.
+    pub(crate) fn policy(&self) -> ContainerPolicy {
+        ContainerPolicy::new(Role::Standalone, &self.spec.container, self.spec.restart.clone())
+    }
+
+    /// Passes an event to the container's state machine.
+    pub(crate) fn step(&mut self, event: ContainerEvent, now: Timestamp) -> Vec<ContainerAction> {
+        let policy = self.policy();
+        self.lifecycle.step(event, &policy, now)
     }
 
     /// Returns the container's name for messages, e.g. `container web`.

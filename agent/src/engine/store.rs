@@ -125,7 +125,7 @@ fn read(path: &Path, id: ReplicaId) -> io::Result<Record> {
 /// Returns the pre-start record if the main record does not include that start yet.
 fn latest(record: Record, starting: Option<Record>) -> Record {
     match starting {
-        Some(starting) if starting.lifecycle.attempt > record.lifecycle.attempt => starting,
+        Some(starting) if starting.lifecycle.attempt() > record.lifecycle.attempt() => starting,
         Some(_) | None => record,
     }
 }

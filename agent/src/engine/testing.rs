@@ -1,6 +1,8 @@
-//! Test fixtures for a container that has never been started.
+//! Test fixtures for the records of standalone containers.
 
+use gantry_lifecycle::ContainerEvent;
 use gantry_model::container::RunSpec;
+use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, RestartCondition, RestartPolicy};
 use gantry_model::{ReplicaId, Timestamp};
 
@@ -43,4 +45,21 @@ pub(crate) fn record(name: &str) -> Record {
         ports: Vec::new(),
         lifecycle: Default::default(),
     }
+}
+
+/// Takes a record to the point at which its container is launched.
+pub(crate) fn begin(record: &mut Record) {
+    record.step(ContainerEvent::Start, Timestamp(1));
+    record.step(ContainerEvent::Prepared { image_health: None }, Timestamp(1));
+}
+
+pub(crate) fn started(record: &mut Record) {
+    let (attempt, at) = (record.lifecycle.attempt(), Timestamp(1));
+    record.step(ContainerEvent::Started { attempt, pid: 7, at }, at);
+}
+
+pub(crate) fn exit(record: &mut Record, code: i32, oom_killed: bool) {
+    let (attempt, at) = (record.lifecycle.attempt(), Timestamp(5));
+    let exit = Exit { code, oom_killed, at };
+    record.step(ContainerEvent::Exited { attempt, exit }, at);
 }

@@ -154,7 +154,7 @@ async fn starting_record_wins_until_the_main_record_catches_up() {
     let found = || store.load().expect("readable").pop().and_then(|(_, record)| record);
     let created = found().expect("the record exists");
     let mut starting = created.clone();
-    starting.lifecycle.begin();
+    super::testing::begin(&mut starting);
     store.save_starting(&starting).expect("written");
     assert_eq!(
         found().as_ref(),
@@ -163,7 +163,7 @@ async fn starting_record_wins_until_the_main_record_catches_up() {
     );
 
     let mut running = starting.clone();
-    running.lifecycle.started(7, running.created_at, None);
+    super::testing::started(&mut running);
     store.save(&running).expect("written");
     assert_eq!(found().as_ref(), Some(&running));
     let torn = store.container(id).join("starting.json");

@@ -1,8 +1,6 @@
 //! The per-replica worker and its preparation steps.
 
-mod auxiliary;
 pub(crate) mod files;
-mod health;
 mod prepare;
 mod project_files;
 pub(crate) mod template;
@@ -10,4 +8,4 @@ mod traffic;
 mod worker;
 
 pub(crate) use prepare::containers;
-pub(crate) use worker::{Command, Worker, WorkerExit, probe_command};
+pub(crate) use worker::{Command, Worker, WorkerExit};

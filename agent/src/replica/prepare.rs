@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
+use gantry_model::DurationMs;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
-use gantry_model::spec::{Container, ContainerSpec, Mount, MountKind, Propagation, Resources, anonymous_prefix};
-use gantry_model::{DurationMs, ReplicaId};
+use gantry_model::spec::{Container, ContainerSpec, Mount, MountKind, Propagation, anonymous_prefix};
 use gantry_runtime::LaunchOptions;
 
-use super::auxiliary::{self, StartTracker};
 use super::files::{self, DataError, HostInfo};
 use super::project_files;
 use super::template::TemplateContext;
@@ -19,52 +18,6 @@ use crate::drivers::{
 };
 use crate::facts::host_name;
 use crate::shared::Shared;
-
-/// One of a replica's containers.
-pub(super) struct ContainerRef<'a> {
-    id: ReplicaId,
-    name: String,
-    /// The auxiliary container's name. Empty for the main container.
-    auxiliary: &'a str,
-    container: &'a ContainerSpec,
-    resources: &'a Resources,
-}
-
-impl<'a> ContainerRef<'a> {
-    /// Refers to an auxiliary container.
-    pub(super) fn of(auxiliary: &'a Container, item: &ReplicaAssignment) -> Self {
-        Self {
-            id: item.spec.template.container_id(item.id, &auxiliary.name),
-            name: format!("{}/{}", item.name(), auxiliary.name),
-            auxiliary: auxiliary.name.as_str(),
-            container: &auxiliary.spec,
-            resources: &auxiliary.resources,
-        }
-    }
-
-    fn main(item: &'a ReplicaAssignment) -> Self {
-        Self {
-            id: item.id,
-            name: item.name(),
-            auxiliary: "",
-            container: &item.spec.template.first().spec,
-            resources: &item.spec.template.first().resources,
-        }
-    }
-}
-
-/// Prepares a replica's image, volumes, files and network, and runs its init containers.
-pub(super) async fn prepare(
-    shared: &Arc<Shared>,
-    item: &ReplicaAssignment,
-    starts: &StartTracker,
-    is_first: bool,
-) -> Result<LaunchSpec, Failure> {
-    await_deleted_predecessor(shared, item).await;
-    let launch = prepare_container(shared, item, ContainerRef::main(item)).await?;
-    auxiliary::start_before_main(shared, item, starts, is_first).await?;
-    Ok(launch)
-}
 
 /// Waits until no replica of a deleted service of the same name uses the slot's data. The leader orders all other successions, but it
 /// forgets the replicas of a service that is deleted while their node is unreachable.
@@ -87,26 +40,34 @@ async fn await_deleted_predecessor(shared: &Arc<Shared>, item: &ReplicaAssignmen
 
 /// Prepares one of the replica's containers.
 pub(super) async fn prepare_container(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     item: &ReplicaAssignment,
-    target: ContainerRef<'_>,
+    target: &Container,
 ) -> Result<LaunchSpec, Failure> {
+    await_deleted_predecessor(shared, item).await;
+    let id = item.spec.template.container_id(item.id, &target.name);
+    // The first container goes by the name of the replica.
+    let (name, volume_suffix) = if id == item.id {
+        (item.name(), String::new())
+    } else {
+        (format!("{}/{}", item.name(), target.name), target.name.to_string())
+    };
     let node = node(shared)?;
-    let mut container = expand(item, target.container, &node)?;
+    let mut container = expand(item, &target.spec, &node)?;
     let image = shared.drivers.images.ensure(&container).await?;
-    project_files::prepare(shared, item, target.id, &mut container).await?;
+    project_files::prepare(shared, item, id, &mut container).await?;
     project_files::require_file_sources(&mut container, &image);
     let owner = VolumeOwner {
-        id: target.id,
+        id,
         namespace: Some(item.namespace.clone()),
         slot: item
             .spec
             .keeps_anonymous_volumes()
-            .then(|| (anonymous_prefix(item.service, item.slot), target.auxiliary.to_string())),
+            .then(|| (anonymous_prefix(item.service, item.slot), volume_suffix)),
         external: item.spec.external_volumes.to_vec(),
     };
     let missing = project_files::missing_sources(&container);
-    mount_shared_volumes(shared, item, target.id, &mut container).await?;
+    mount_shared_volumes(shared, item, target, &mut container).await?;
     let mounts = shared
         .drivers
         .volumes
@@ -118,8 +79,8 @@ pub(super) async fn prepare_container(
     let hostname = container.hostname.clone().unwrap_or_else(|| default_hostname(item));
     let files = files(shared, item, &container, &node, &hostname)?;
     Ok(LaunchSpec {
-        id: target.id,
-        name: target.name,
+        id,
+        name,
         resources: target.resources.clone(),
         container,
         image,
@@ -134,20 +95,14 @@ pub(super) async fn prepare_container(
     })
 }
 
-/// Creates the replica's shared volumes that the container with this id mounts, and adds them to its spec as bind mounts.
+/// Creates the replica's shared volumes that a container mounts, and adds them to its spec as bind mounts.
 async fn mount_shared_volumes(
     shared: &Shared,
     item: &ReplicaAssignment,
-    id: ReplicaId,
+    container: &Container,
     spec: &mut ContainerSpec,
 ) -> Result<(), Failure> {
     let template = &item.spec.template;
-    let Some(container) = template
-        .all()
-        .find(|one| template.container_id(item.id, &one.name) == id)
-    else {
-        return Ok(());
-    };
     for mount in container.shared_mounts.iter() {
         let Some(volume) = template.volumes.iter().find(|one| one.name == mount.volume) else {
             return Err(Failure {

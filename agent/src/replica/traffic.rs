@@ -1,19 +1,16 @@
-//! Port readiness and connection draining of a replica.
-//!
-//! When a replica is asked to stop, it is no longer an endpoint on any node, because the leader waits for their
-//! acknowledgements. Existing connections continue, and the stop signal is delayed for them by up to the grace period.
-//! The delayed stop is not persisted: a restarted agent receives it again and restarts the wait.
+//! Polls the listening ports and the connections of a replica, for its state machine.
 
 use std::collections::BTreeSet;
 
 use gantry_datapath::{Connections, ListeningPorts};
+use gantry_lifecycle::{LISTEN_TIMEOUT, ListenPhase, list_ports};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::Protocol;
 use gantry_model::{DurationMs, ReplicaId, Timestamp, plural};
 
 use crate::limits::{
     CONNECTIONS_POLL_INTERVAL, CONNECTIONS_QUIET_PERIOD, DRAIN_REPORT_DELAY, LINGER_MAX, LISTEN_POLL_INTERVAL,
-    LISTEN_POLL_INTERVAL_SLOW, LISTEN_TIMEOUT,
+    LISTEN_POLL_INTERVAL_SLOW,
 };
 use crate::shared::Shared;
 
@@ -28,34 +25,16 @@ pub(super) enum DrainStatus {
     Busy(Connections),
 }
 
-/// Port-based readiness of a replica's main container.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Readiness {
-    /// The previous agent started the container recently, and its ports have not been checked yet. Reports are withheld
-    /// until then, since it may already be serving.
-    Unknown,
-    /// The container is running but not listening yet, so it is reported as not ready.
-    NotListening,
-    /// Ports do not block readiness. Holds a warning if published ports are unreachable and it is only assumed ready.
-    Ready(Option<String>),
-}
-
 /// Returns the TCP ports that the service publishes or that the ingress sends requests to. The replica is ready when it
 /// listens on them.
 pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
+    if item.spec.networks.is_empty() {
+        return BTreeSet::new();
+    }
     let ports = item.spec.ports.iter();
     let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
     let ingress = item.spec.ingress.iter().filter_map(|rule| rule.port);
     tcp.map(|port| port.target).chain(ingress).collect()
-}
-
-/// The phase of waiting for a program to listen on its published ports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ListenPhase {
-    /// The program has just started.
-    Starting,
-    /// The wait timed out and the program is assumed ready. Holds the last reported warning, if any.
-    AssumedReady(Option<String>),
 }
 
 /// Waits until the replica listens on all `ports` and returns `None`, or returns a new warning about the ports that are
@@ -106,13 +85,6 @@ fn listen_warning(ports: &BTreeSet<u16>, listening: &ListeningPorts) -> Option<S
         "is not listening on published {}{instead}",
         list_ports(&closed)
     ))
-}
-
-/// Formats ports as `port 80` or `ports 80, 443`.
-pub(super) fn list_ports(ports: &BTreeSet<u16>) -> String {
-    let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
-    let noun = if ports.len() == 1 { "port" } else { "ports" };
-    format!("{noun} {}", ports.join(", "))
 }
 
 /// Waits until the connections have drained, the deadline passes, or the number of active connections differs from

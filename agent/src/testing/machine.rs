@@ -293,11 +293,16 @@ impl Runtime for FakeHost {
         .boxed()
     }
 
-    fn probe(
+    fn socket(&self, replica: ReplicaId) -> BoxFuture<'_, Result<tokio::net::TcpSocket, ApiError>> {
+        let failed =
+            move |error: std::io::Error| ApiError::new(ErrorCode::Internal, replica.to_string(), error.to_string());
+        async move { tokio::net::TcpSocket::new_v4().map_err(failed) }.boxed()
+    }
+
+    fn exec(
         &self,
         _replica: ReplicaId,
-        _attempt: Attempt,
-        _command: Vec<String>,
+        _spec: gantry_runtime::ExecSpec,
         _timeout: DurationMs,
     ) -> BoxFuture<'_, Result<(i32, String), ApiError>> {
         async move {

@@ -234,7 +234,7 @@ async fn unhealthy_sidecar_is_restarted_and_makes_the_replica_unready() {
         !observed.ready
             && observed
                 .message
-                .contains("sidecar proxy: health check failed 3 times: checked; restarting")
+                .contains("sidecar proxy: health check failed 3 times: checked (killed by signal 15); restarting")
     })
     .await;
     fixture.machine.state().is_unhealthy = false;

@@ -1,39 +1,21 @@
 //! Host operations of an actor. Each spawns a background task whose result is fed back to the actor.
 
 use std::collections::VecDeque;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use gantry_lifecycle::{Attempt, RecoveredContainer};
-use gantry_model::container::{ContainerStatus, HealthResult, NetworkMembership, NetworkMode};
+use gantry_lifecycle::{Attempt, ContainerAction, ContainerEvent, Operation};
+use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
 use gantry_model::spec::{Resources, RestartCondition, RestartPolicy, SwapLimit};
-use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp, signal};
+use gantry_model::{ApiError, ErrorCode};
 use nix::libc;
 
-use super::{Actor, ContainerUpdate, Lock, Outcome, Phase, Reply, Stop, respond};
+use super::{Actor, ContainerUpdate, Lock, Outcome, Reply, Task, respond};
 use crate::drivers::blocking;
 use crate::engine::context::{ContainerView, EngineContext};
 use crate::engine::journal::Attributes;
-use crate::engine::launch::{self, AttachRequest};
-use crate::engine::networks;
-use crate::limits::{RELEASE_ATTEMPTS, RELEASE_RETRY, WORKER_RECOVERY_WAIT};
-use crate::replica::probe_command;
-
-/// Interval at which SIGKILL is resent while the container still exists.
-const KILL_AGAIN: DurationMs = gantry_lifecycle::KILL_AGAIN;
-
-/// Looks up a container, retrying until the lookup succeeds.
-pub(super) async fn find(context: &EngineContext, id: ReplicaId, attempt: Attempt) -> RecoveredContainer {
-    loop {
-        match context.runtime.find(id, attempt).await {
-            Ok(found) => return found,
-            Err(problem) => tracing::error!(%problem, container = %id, "failed to look up container, retrying"),
-        }
-        tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
-    }
-}
-
-/// Exit status of a health check that timed out or could not run, as in Docker.
-const CHECK_FAILED: i32 = -1;
+use crate::engine::{launch, networks};
+use crate::process::{self, Process, with_retries};
 
 /// A change to a container's networks.
 enum NetworkChange {
@@ -70,31 +52,56 @@ impl Actor {
         });
     }
 
-    pub(super) fn start(&mut self, watcher: Option<AttachRequest>) {
-        self.phase = Phase::Starting;
-        self.record.lifecycle.begin();
-        let (context, record, image) = (Arc::clone(&self.context), self.record.clone(), self.image.take());
+    pub(super) fn find(&mut self) {
+        let (context, id, attempt) = (
+            Arc::clone(&self.context),
+            self.record.id,
+            self.record.lifecycle.attempt(),
+        );
+        self.tasks
+            .spawn(async move { Outcome::Found(process::find(context.runtime.as_ref(), id, attempt).await) });
+    }
+
+    pub(super) fn begin(&mut self, action: ContainerAction) {
+        match action {
+            // The launch prepares the container while it saves the record, which is faster than one after the other.
+            ContainerAction::Prepare => {
+                let image_health = self.record.image.health_check.clone();
+                self.step(ContainerEvent::Prepared { image_health });
+            }
+            ContainerAction::Start(_) => self.launch(),
+            ContainerAction::Process(attempt, operation) => self.operate(attempt, operation),
+        }
+    }
+
+    fn launch(&mut self) {
+        let (context, record) = (Arc::clone(&self.context), self.record.clone());
+        let (image, attach) = (self.image.take(), self.attach.take());
         let (dir_lock, network_lock) = (Arc::clone(&self.dir_lock), Arc::clone(&self.network_lock));
         self.tasks.spawn(async move {
             let _guard = network_lock.lock().await;
-            let started = launch::launch(&context, record, image, watcher, &dir_lock).await;
+            let started = launch::launch(&context, record, image, attach, &dir_lock).await;
             Outcome::Started(started.map(Box::new))
         });
     }
 
-    pub(super) fn wait(&mut self) {
-        let (context, id, attempt) = (Arc::clone(&self.context), self.record.id, self.record.lifecycle.attempt);
-        self.tasks.spawn(async move {
-            loop {
-                match context.runtime.wait(id, attempt).await {
-                    Ok(exit) => return Outcome::Exited(attempt, exit),
-                    Err(problem) => {
-                        tracing::error!(%problem, container = %id, "failed to wait for container, retrying")
-                    }
-                }
-                tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
-            }
-        });
+    fn operate(&mut self, attempt: Attempt, operation: Operation) {
+        let process = Process {
+            runtime: Arc::clone(&self.context.runtime),
+            clock: self.context.shared.clock.clone(),
+            id: self.record.id,
+            attempt,
+            address: Ipv4Addr::LOCALHOST,
+            shell: self.record.image.shell.clone(),
+            stop_signal: self.stop_signal(),
+        };
+        match &operation {
+            Operation::Signal { signal, .. } => self.emit_kill_event(signal.unwrap_or(process.stop_signal)),
+            Operation::Kill => self.emit_kill_event(libc::SIGKILL),
+            Operation::Wait | Operation::Check(_) | Operation::Hooks(..) => {}
+        }
+        self.tasks
+            .spawn(async move { process.execute(operation).await.map_or(Outcome::Done, Outcome::Event) });
     }
 
     fn emit_kill_event(&self, signal: i32) {
@@ -103,77 +110,24 @@ impl Actor {
     }
 
     fn stop_signal(&self) -> i32 {
-        let spec = self.record.spec.container.stop_signal.as_deref();
-        let image = self.record.image.stop_signal.as_deref();
-        spec.or(image).and_then(signal::number).unwrap_or(libc::SIGTERM)
-    }
-
-    pub(super) fn stop(&mut self, stop: Stop) {
-        let grace = stop.grace.unwrap_or(self.record.spec.container.stop_grace());
-        if grace == DurationMs::ZERO {
-            return self.kill_all();
-        }
-        self.phase = Phase::Stopping {
-            kill_at: self.now().after(grace),
-        };
-        let signal = stop.signal.unwrap_or_else(|| self.stop_signal());
-        self.emit_kill_event(signal);
-        let is_frozen = self.record.lifecycle.state.status == ContainerStatus::Paused;
-        let (context, id, attempt) = (Arc::clone(&self.context), self.record.id, self.record.lifecycle.attempt);
-        self.tasks.spawn(async move {
-            let sent = context.runtime.signal(id, attempt, signal).await;
-            let sent = match sent {
-                // A frozen process only handles the signal once it is thawed.
-                Ok(()) if is_frozen => context.runtime.freeze(id, false).await,
-                sent => sent,
-            };
-            if let Err(problem) = sent {
-                tracing::warn!(%problem, container = %id, "failed to signal container; it will be killed after the grace period");
-            }
-            Outcome::Done
-        });
-        self.changed();
-    }
-
-    pub(super) fn kill_all(&mut self) {
-        self.phase = Phase::Stopping {
-            kill_at: self.now().after(KILL_AGAIN),
-        };
-        self.emit_kill_event(libc::SIGKILL);
-        let (context, id, attempt) = (Arc::clone(&self.context), self.record.id, self.record.lifecycle.attempt);
-        self.tasks.spawn(async move {
-            if let Err(problem) = context.runtime.kill(id, attempt).await {
-                tracing::warn!(%problem, container = %id, "failed to kill container, retrying");
-            }
-            Outcome::Done
-        });
+        process::stop_signal(&self.record.spec.container, &self.record.image)
     }
 
     pub(super) fn on_kill(&mut self, signal: i32, reply: Reply) {
-        if !matches!(self.phase, Phase::Running | Phase::Stopping { .. }) {
+        if !self.record.lifecycle.has_process() {
             return respond(reply, Err(self.conflict("is not running", "")));
         }
-        self.emit_kill_event(signal);
-        let is_terminating = signal == libc::SIGKILL || signal == self.stop_signal();
-        if is_terminating {
-            self.record.lifecycle.manually_stopped = true;
+        if signal == libc::SIGKILL || signal == self.stop_signal() {
+            self.step(ContainerEvent::Finish);
         }
-        let is_frozen = self.record.lifecycle.state.status == ContainerStatus::Paused;
-        let (context, id, attempt) = (Arc::clone(&self.context), self.record.id, self.record.lifecycle.attempt);
+        let attempt = self.record.lifecycle.attempt();
         if signal == libc::SIGKILL {
             self.exit_waiters.push(reply);
-            self.tasks.spawn(async move {
-                let mut sent = context.runtime.signal(id, attempt, signal).await;
-                if sent.is_ok() && is_frozen {
-                    sent = context.runtime.freeze(id, false).await;
-                }
-                if let Err(problem) = sent {
-                    tracing::warn!(%problem, container = %id, "failed to kill container");
-                }
-                Outcome::Done
-            });
-            return;
+            let (signal, thaw) = (Some(signal), self.record.lifecycle.machine().is_paused());
+            return self.operate(attempt, Operation::Signal { signal, thaw });
         }
+        self.emit_kill_event(signal);
+        let (context, id) = (Arc::clone(&self.context), self.record.id);
         self.tasks.spawn(async move {
             respond(reply, context.runtime.signal(id, attempt, signal).await);
             Outcome::Done
@@ -181,11 +135,12 @@ impl Actor {
     }
 
     pub(super) fn on_freeze(&mut self, frozen: bool, reply: Reply) {
-        let conflict = match (self.phase, self.record.lifecycle.state.status, frozen) {
-            (Phase::Running, ContainerStatus::Paused, true) => Some("is already paused"),
-            (Phase::Running, ContainerStatus::Running, false) => Some("is not paused"),
-            (Phase::Running, _, _) => None,
-            _ => Some("is not running"),
+        let machine = self.record.lifecycle.machine();
+        let conflict = match (machine.is_running(), machine.is_paused(), frozen) {
+            (false, _, _) => Some("is not running"),
+            (true, true, true) => Some("is already paused"),
+            (true, false, false) => Some("is not paused"),
+            (true, _, _) => None,
         };
         if let Some(reason) = conflict {
             return respond(reply, Err(self.conflict(reason, "")));
@@ -226,19 +181,20 @@ impl Actor {
 
     /// Returns the container's networks, or an error if they cannot be changed now.
     fn networks(&self) -> Result<Vec<NetworkMembership>, ApiError> {
-        match (&self.record.spec.network, self.phase) {
+        let is_steady = self.task.is_none() && (self.is_at_rest() || self.record.lifecycle.machine().is_running());
+        match (&self.record.spec.network, is_steady) {
             (NetworkMode::Host | NetworkMode::Container(_), _) => {
                 let reason = "shares the network of the host or another container, so its networks cannot be changed";
                 Err(self.conflict(reason, "recreate it with a different --network"))
             }
-            (NetworkMode::Own(networks), Phase::Idle | Phase::Running) => Ok(networks.clone()),
-            (NetworkMode::Own(_), _) => Err(self.conflict("is being started or stopped", "try again in a moment")),
+            (NetworkMode::Own(networks), true) => Ok(networks.clone()),
+            (NetworkMode::Own(_), false) => Err(self.conflict("is being started or stopped", "try again in a moment")),
         }
     }
 
     /// Applies `change`, after which the container is on `networks`.
     fn change_networks(&mut self, networks: Vec<NetworkMembership>, change: NetworkChange, reply: Reply) {
-        if self.phase == Phase::Idle {
+        if self.is_at_rest() {
             self.record.spec.network = NetworkMode::Own(networks);
             self.changed();
             return respond(reply, Ok(()));
@@ -325,29 +281,9 @@ impl Actor {
         }
     }
 
-    pub(super) fn probe(&mut self, now: Timestamp) {
-        let Some(check) = self.record.lifecycle.begin_check(now) else {
-            return;
-        };
-        let command = probe_command(&check.test, self.record.image.shell.clone());
-        let (context, id, attempt) = (Arc::clone(&self.context), self.record.id, self.record.lifecycle.attempt);
-        self.tasks.spawn(async move {
-            let result = context.runtime.probe(id, attempt, command, check.timeout).await;
-            let (exit_code, output) = result.unwrap_or_else(|problem| (CHECK_FAILED, problem.reason));
-            let finished_at = context.shared.clock.now();
-            let result = HealthResult {
-                started_at: now,
-                finished_at,
-                exit_code,
-                output,
-            };
-            Outcome::Probed(attempt, result)
-        });
-    }
-
     /// Releases the network resources of an exited container. Pending commands run afterwards.
     pub(super) fn release(&mut self) {
-        self.phase = Phase::Releasing;
+        self.task = Some(Task::Releasing);
         if self.record.spec.auto_remove && self.record.lifecycle.exits > 0 {
             // Free the name immediately so that a new container can reuse it.
             self.context.release_name(self.record.id, &self.record.name);
@@ -363,7 +299,7 @@ impl Actor {
     }
 
     pub(super) fn remove(&mut self, volumes: bool, reply: Option<Reply>) {
-        self.phase = Phase::Removing;
+        self.task = Some(Task::Removing);
         self.record.lifecycle.state.status = ContainerStatus::Removing;
         self.changed();
         let (context, record) = (Arc::clone(&self.context), self.record.clone());
@@ -374,19 +310,6 @@ impl Actor {
             Outcome::Removed(removed, reply)
         });
     }
-}
-
-/// Runs a cleanup and retries transient kernel or disk errors, since nothing else would retry it.
-async fn with_retries<F: Future<Output = Result<(), ApiError>>>(cleanup: impl Fn() -> F) -> Result<(), ApiError> {
-    let mut result = cleanup().await;
-    for _ in 1..RELEASE_ATTEMPTS {
-        if result.is_ok() {
-            break;
-        }
-        tokio::time::sleep(RELEASE_RETRY.to_std()).await;
-        result = cleanup().await;
-    }
-    result
 }
 
 async fn remove(

@@ -9,7 +9,7 @@ use gantry_leader::{MetricSample, Report};
 use gantry_lifecycle::{Action, AssignmentSet, Attempt, Event as LifecycleEvent, Machine, Update};
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::object::{ClusterConfig, Slot};
-use gantry_model::phase::{Desired, Exit, Observed};
+use gantry_model::phase::{Exit, Observed};
 use gantry_model::spec::Usage;
 use gantry_model::{MilliCpu, NodeId, ReplicaId, ServiceId, Timestamp};
 
@@ -505,7 +505,7 @@ impl World {
     fn unwanted(&mut self, node: usize, id: ReplicaId) {
         if let Some(worker) = self.worker(node, id) {
             worker.unwanted = true;
-            self.worker_step(node, id, LifecycleEvent::Desired(Desired::Remove));
+            self.worker_step(node, id, LifecycleEvent::Unassigned);
         }
     }
 

@@ -49,3 +49,4 @@ pub use progress::{Phase, Progress, Step};
 pub use proxy::Proxies;
 pub use pull::{Platforms, PullRequest, Pulled};
 pub use push::{PushRequest, Pushed};
+pub use tls::InsecureVerifier;

@@ -136,7 +136,7 @@ fn configuration(what: &str, reason: &dyn std::fmt::Display) -> Cause {
 /// Accepts any certificate, for registries configured as insecure. Handshake signatures are still verified, so the peer
 /// must hold the certificate's key.
 #[derive(Debug)]
-struct InsecureVerifier(Arc<CryptoProvider>);
+pub struct InsecureVerifier(pub Arc<CryptoProvider>);
 
 impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(

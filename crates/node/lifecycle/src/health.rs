@@ -13,7 +13,7 @@ use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Delay before the first early check. Doubles for each subsequent one.
-pub const EARLY_PROBE_DELAY: DurationMs = DurationMs(100);
+const EARLY_PROBE_DELAY: DurationMs = DurationMs(100);
 
 /// The health state of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ impl HealthState {
     #[must_use]
     pub fn next_at(&self) -> Option<Timestamp> {
         let is_idle = self.probe_begun_at.is_none();
-        (is_idle && self.status != Health::None && self.status != Health::Unhealthy).then_some(self.next_at)
+        (is_idle && self.status != Health::None).then_some(self.next_at)
     }
 
     /// Returns whether `at` is before the first regular check.

@@ -1,8 +1,9 @@
-//! The per-node replica state machine: desired state, observed state, and the actions that follow from each event.
+//! Container supervision as pure state machines: events in, actions out.
 //!
-//! [`Machine::step`] takes an [`Event`] and returns [`Action`]s. The agent's worker executes the actions and feeds
-//! their results back as further events. The machine is plain data: it is persisted at every transition and resumed
-//! after an agent restart.
+//! [`ContainerMachine`] supervises one container of any kind, as directed by a [`ContainerPolicy`]. [`Machine`] combines
+//! the containers of a replica: it orders their starts and stops, and derives the replica's status. The agent and the
+//! simulator execute the actions and feed their results back as events. Both machines are plain data, persisted at every
+//! transition and resumed after an agent restart.
 //!
 //! **Invariant:** the reported phase never decreases, and `Observed::sequence` increases with each report.
 //! **Invariant:** once the leader has requested a stop, no container of the replica is started again.
@@ -10,19 +11,20 @@
 //! is free.
 //! Out of scope: clocks, processes, files, sockets, image pulls, and traffic routing (decided by the leader).
 
-mod event;
+mod checks;
+mod container;
 mod health;
-mod machine;
 mod policy;
+mod replica;
 mod restart;
 mod set;
 
-pub use event::{Action, Attempt, Event, Failure, RecoveredContainer};
-pub use health::{EARLY_PROBE_DELAY, HealthState};
-pub use machine::describe as describe_exit;
-pub use machine::{
-    KILL_AGAIN, Machine, PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, REMOVE_RETRY, State, StopCause, Termination,
+pub use checks::{Check, CheckKind};
+pub use container::{
+    Attempt, ContainerAction, ContainerEvent, ContainerMachine, Ending, Failure, HookKind, KILL_AGAIN, Operation,
+    PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, RecoveredContainer, Stage, StopCause, StopOptions,
 };
-pub use policy::{Policy, effective_health};
-pub use restart::{BACKOFF_RESET_AFTER, RestartTracker};
+pub use policy::{ContainerPolicy, Member, Policy, Role};
+pub use replica::{Action, Event, LISTEN_TIMEOUT, ListenPhase, Machine, REMOVE_RETRY, State, Termination, list_ports};
+pub use restart::BACKOFF_RESET_AFTER;
 pub use set::{AssignmentSet, Delta, DeltaMismatch, Update};

@@ -1,54 +1,167 @@
-//! The parts of a service spec that govern a replica's lifecycle.
+//! The parts of a spec that govern the lifecycle of containers and replicas.
 
-use gantry_model::DurationMs;
-use gantry_model::spec::{HealthCheck, HealthTest, RestartPolicy, ServiceSpec};
+use std::collections::BTreeSet;
+
+use gantry_model::spec::{
+    Container, ContainerSpec, HealthCheck, HealthTest, Hooks, Probes, RestartPolicy, ServiceSpec,
+};
+use gantry_model::{BoxedOrDefault, DurationMs, Name};
 use serde::{Deserialize, Serialize};
 
-/// Lifecycle settings derived from a service spec.
+/// The purpose of a container, which decides what follows its exit or a failed start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// Must exit with status 0 before later containers start. Any other exit counts as a failed start.
+    Init,
+    /// Must have started before later containers start. Stops after the main containers.
+    Sidecar,
+    /// A main container of a service.
+    Service,
+    /// A main container of a job: exit status 0 means completion.
+    Job,
+    /// Starts once the container with this index is ready. Stops after the main containers.
+    Dependent(usize),
+    /// Follows Docker's rules: a failed start is not retried, and an unhealthy container keeps running.
+    Standalone,
+}
+
+impl Role {
+    /// Returns whether the replica exists to run this container, and so ends with it.
+    #[must_use]
+    pub fn is_main(self) -> bool {
+        matches!(self, Self::Service | Self::Job)
+    }
+
+    /// Returns whether the container supports the main containers for as long as they run.
+    #[must_use]
+    pub fn is_auxiliary(self) -> bool {
+        matches!(self, Self::Sidecar | Self::Dependent(_))
+    }
+}
+
+/// The lifecycle settings of one container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Policy {
-    /// Whether exit status 0 means completion.
-    pub is_job: bool,
+pub struct ContainerPolicy {
+    /// The container's purpose.
+    pub role: Role,
     /// Whether a failed initial start (e.g. a failed init container) counts towards the job's backoff limit, as in
     /// Kubernetes. Otherwise the replica is rejected and rescheduled indefinitely.
-    #[serde(default)]
     pub counts_starts: bool,
     /// Applied when the container exits on its own.
     pub restart: RestartPolicy,
-    /// Time between the stop signal and SIGKILL.
+    /// Time from the beginning of a stop until SIGKILL.
     pub stop_grace: DurationMs,
     /// The spec's health check, unmodified.
     pub health: Option<HealthCheck>,
+    /// The probes. If any is set, no health check runs.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub probes: BoxedOrDefault<Probes>,
+    /// The lifecycle hooks.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub hooks: BoxedOrDefault<Hooks>,
+}
+
+impl ContainerPolicy {
+    /// Returns the policy of a container without probes and hooks.
+    #[must_use]
+    pub fn new(role: Role, spec: &ContainerSpec, restart: RestartPolicy) -> Self {
+        Self {
+            role,
+            counts_starts: false,
+            restart,
+            stop_grace: spec.stop_grace(),
+            health: spec.healthcheck.as_deref().cloned(),
+            probes: BoxedOrDefault::default(),
+            hooks: BoxedOrDefault::default(),
+        }
+    }
+
+    /// Returns the health check to run, given that of the image.
+    pub(crate) fn health_check(&self, image: Option<HealthCheck>) -> Option<HealthCheck> {
+        let is_checked = self.role != Role::Init && self.probes.is_default();
+        effective_health(self.health.clone(), image).filter(|_| is_checked)
+    }
+}
+
+/// One container of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Its name in the template.
+    pub name: Name,
+    /// Its settings.
+    pub policy: ContainerPolicy,
+}
+
+/// The lifecycle settings of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policy {
+    /// The template's init containers followed by its containers. Events and actions refer to them by index.
+    pub members: Vec<Member>,
+    /// How long a stop is delayed for active connections.
+    pub drain_timeout: DurationMs,
+    /// The TCP ports on which the replica must listen to be ready, unless its first container has a check for that.
+    pub ports: BTreeSet<u16>,
 }
 
 impl Policy {
     /// Derives the policy from a spec.
     #[must_use]
-    pub fn of(spec: &ServiceSpec) -> Self {
-        let mut restart = spec.restart.clone().into_inner();
+    pub fn of(spec: &ServiceSpec, ports: BTreeSet<u16>) -> Self {
+        let template = &spec.template;
+        let init = template.init_containers.iter().map(|one| {
+            let role = if one.sidecar { Role::Sidecar } else { Role::Init };
+            member(spec, one, role)
+        });
+        let main = if spec.mode.is_job() { Role::Job } else { Role::Service };
+        let others = template.containers.iter().map(|one| {
+            let is_dependency = |other: &Container| Some(&other.name) == one.start_after.as_ref();
+            let dependency = template.containers.iter().position(is_dependency);
+            let role = dependency.map_or(main, |index| Role::Dependent(template.init_containers.len() + index));
+            member(spec, one, role)
+        });
+        let members: Vec<Member> = init.chain(others).collect();
+        let mains = members.iter().filter(|one| one.policy.role.is_main());
+        Self {
+            drain_timeout: mains.map(|one| one.policy.stop_grace).max().unwrap_or_default(),
+            members,
+            ports,
+        }
+    }
+}
+
+fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
+    let mut policy = ContainerPolicy {
+        probes: container.probes.clone(),
+        hooks: container.hooks.clone(),
+        ..ContainerPolicy::new(role, &container.spec, RestartPolicy::default())
+    };
+    if !role.is_auxiliary() {
         let limit = spec.job.backoff_limit.filter(|_| spec.mode.is_job());
+        policy.counts_starts = limit.is_some();
+        policy.restart = spec.restart.clone().into_inner();
         if let Some(limit) = limit
-            && restart.max_attempts.is_none_or(|own| own >= limit)
+            && policy.restart.max_attempts.is_none_or(|own| own >= limit)
         {
             // Enforce the limit locally: the leader would learn of the final failure too late to prevent another
             // restart.
-            restart.max_attempts = Some(limit);
-            restart.window = DurationMs::ZERO;
+            policy.restart.max_attempts = Some(limit);
+            policy.restart.window = DurationMs::ZERO;
         }
-        Self {
-            is_job: spec.mode.is_job(),
-            counts_starts: limit.is_some(),
-            restart,
-            stop_grace: spec.template.first().spec.stop_grace(),
-            health: spec.template.first().spec.healthcheck.as_deref().cloned(),
-        }
+    }
+    if role == Role::Init {
+        // The time that fencing allows for a shutdown does not include init containers.
+        policy.stop_grace = DurationMs::ZERO;
+    }
+    Member {
+        name: container.name.clone(),
+        policy,
     }
 }
 
 /// Returns the health check to run: the spec's if it has one, otherwise the image's with the spec's timings. Returns
 /// `None` if the effective check is disabled. Zero values mean Docker's defaults, as in an image config.
-#[must_use]
-pub fn effective_health(spec: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthCheck> {
+fn effective_health(spec: Option<HealthCheck>, image: Option<HealthCheck>) -> Option<HealthCheck> {
     let check = match spec {
         Some(times) if times.test == HealthTest::Image => with_fallback(times, image?),
         spec => spec.or(image)?,
@@ -88,12 +201,16 @@ mod tests {
     #[test]
     fn job_restarts_are_capped_by_the_backoff_limit() {
         let policy = |own, limit, mode| {
-            let document = serde_json::json!({
-                "mode": mode, "container": { "image": "app:1" }, "job": { "backoff_limit": limit },
-                "restart": RestartPolicy { max_attempts: own, ..RestartPolicy::default() },
-            });
-            let spec: ServiceSpec = serde_json::from_value(document).expect("a valid spec");
-            Policy::of(&spec).restart.max_attempts
+            let mut spec = ServiceSpec {
+                mode,
+                ..ServiceSpec::default()
+            };
+            spec.job.backoff_limit = limit;
+            spec.restart.max_attempts = own;
+            Policy::of(&spec, BTreeSet::new()).members[0]
+                .policy
+                .restart
+                .max_attempts
         };
         let job = Mode::ReplicatedJob {
             completions: 1,

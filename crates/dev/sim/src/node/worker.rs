@@ -1,8 +1,14 @@
 //! Simulated agent workers and their containers. Workers execute the actions of the lifecycle state machine like
 //! production workers.
 
-use gantry_lifecycle::{Action, Attempt, Event as LifecycleEvent, Machine, Policy, RecoveredContainer, State as Stage};
+use std::collections::BTreeSet;
+
+use gantry_lifecycle::{
+    Action, Attempt, ContainerAction, ContainerEvent, ContainerMachine, Event as LifecycleEvent, Machine, Operation,
+    Policy, RecoveredContainer, State as Stage,
+};
 use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::container::HealthResult;
 use gantry_model::object::Slot;
 use gantry_model::phase::{Desired, Exit};
 use gantry_model::{ReplicaId, ServiceId};
@@ -12,9 +18,14 @@ use crate::bugs::InjectedBug;
 use crate::specs::Behavior;
 use crate::world::{Event, World};
 
+/// A simulated replica has one container.
+fn of_container(event: ContainerEvent) -> LifecycleEvent {
+    LifecycleEvent::Container(0, event)
+}
+
 impl World {
     pub(super) fn spawn(&mut self, node: usize, item: ReplicaAssignment) {
-        let machine = Machine::new(Policy::of(&item.spec));
+        let machine = Machine::new(Policy::of(&item.spec, BTreeSet::new()));
         let id = item.id;
         let worker = Worker::new(item, machine);
         if let Some(agent) = self.agent(node) {
@@ -94,35 +105,21 @@ impl World {
         let short = self.rng.between(1, 5);
         match action {
             Action::Save => self.wait_current(node, id, short, WorkerEvent::Saved),
-            Action::Prepare => self.prepare(node, id),
-            Action::Start { attempt } => {
+            Action::Container(_, ContainerAction::Prepare) => self.prepare(node, id),
+            Action::Container(_, ContainerAction::Start(attempt)) => {
                 let delay = self.rng.between(5, 200);
                 self.wait_background(node, id, delay, WorkerEvent::Launched(attempt));
             }
-            Action::Signal => {
-                let ignores_signal = self.rng.one_in(8);
-                if !ignores_signal {
-                    let delay = self.rng.between(5, 400);
-                    self.exit_after(node, id, delay, 143);
-                }
-                self.wait_current(node, id, short, WorkerEvent::Done);
+            Action::Container(_, ContainerAction::Process(attempt, operation)) => {
+                self.operate(node, id, attempt, operation);
             }
-            Action::Kill => {
-                self.exit_after(node, id, 1, 137);
-                self.wait_current(node, id, short, WorkerEvent::Done);
+            Action::WatchPorts(attempt, _) => {
+                let listening = LifecycleEvent::Listening { attempt, warning: None };
+                self.wait_background(node, id, short, WorkerEvent::Lifecycle(listening));
             }
-            Action::Probe { attempt, .. } => {
-                let unhealthy = self.nodes[node]
-                    .containers
-                    .get(&id)
-                    .is_none_or(|one| one.behavior == Behavior::Unhealthy);
-                let probed = LifecycleEvent::Probed {
-                    attempt,
-                    healthy: !unhealthy,
-                    output: String::new(),
-                };
-                let delay = self.rng.between(5, 60);
-                self.wait_background(node, id, delay, WorkerEvent::Lifecycle(probed));
+            Action::Drain(_) => {
+                let delay = self.rng.between(1, 100);
+                self.wait_background(node, id, delay, WorkerEvent::Lifecycle(LifecycleEvent::Drained));
             }
             Action::Release => {
                 self.abort_background(node, id);
@@ -143,6 +140,44 @@ impl World {
         }
     }
 
+    fn operate(&mut self, node: usize, id: ReplicaId, attempt: Attempt, operation: Operation) {
+        let (short, long) = (self.rng.between(1, 5), self.rng.between(5, 60));
+        match operation {
+            // The exit itself notifies the worker.
+            Operation::Wait => {}
+            Operation::Signal { .. } => {
+                let ignores_signal = self.rng.one_in(8);
+                if !ignores_signal {
+                    let delay = self.rng.between(5, 400);
+                    self.exit_after(node, id, delay, 143);
+                }
+                self.wait_current(node, id, short, WorkerEvent::Done);
+            }
+            Operation::Kill => {
+                self.exit_after(node, id, 1, 137);
+                self.wait_current(node, id, short, WorkerEvent::Done);
+            }
+            Operation::Check(check) => {
+                let container = self.nodes[node].containers.get(&id);
+                let result = HealthResult {
+                    exit_code: i32::from(container.is_none_or(|one| one.behavior == Behavior::Unhealthy)),
+                    ..HealthResult::default()
+                };
+                let kind = check.kind();
+                let checked = of_container(ContainerEvent::Checked { attempt, kind, result });
+                self.wait_background(node, id, long, WorkerEvent::Lifecycle(checked));
+            }
+            Operation::Hooks(kind, _) => {
+                let finished = of_container(ContainerEvent::HooksFinished {
+                    attempt,
+                    kind,
+                    error: None,
+                });
+                self.wait_background(node, id, long, WorkerEvent::Lifecycle(finished));
+            }
+        }
+    }
+
     fn abort_background(&mut self, node: usize, id: ReplicaId) {
         if let Some(worker) = self.worker(node, id) {
             worker.background.clear();
@@ -153,15 +188,15 @@ impl World {
         let Some(worker) = self.worker(node, id) else { return };
         let missing = Behavior::of(&worker.item.spec) == Behavior::PrepareFails;
         let event = if missing {
-            LifecycleEvent::PrepareFailed(gantry_lifecycle::Failure {
+            ContainerEvent::PrepareFailed(gantry_lifecycle::Failure {
                 reason: "no such file".to_string(),
                 retryable: true,
             })
         } else {
-            LifecycleEvent::Prepared { image_health: None }
+            ContainerEvent::Prepared { image_health: None }
         };
         let delay = self.rng.between(5, 300);
-        self.wait_background(node, id, delay, WorkerEvent::Lifecycle(event));
+        self.wait_background(node, id, delay, WorkerEvent::Lifecycle(of_container(event)));
     }
 
     pub(crate) fn on_worker_event(
@@ -239,7 +274,9 @@ impl World {
     }
 
     fn on_inspected(&mut self, node: usize, id: ReplicaId) {
-        let attempt = self.worker(node, id).map(|worker| worker.machine.attempt());
+        let attempt = self
+            .worker(node, id)
+            .map(|worker| worker.machine.containers()[0].attempt());
         let container = self.nodes[node]
             .containers
             .get(&id)
@@ -252,7 +289,7 @@ impl World {
                 started_at: container.started_at,
             },
         };
-        self.worker_step(node, id, LifecycleEvent::Recovered(found));
+        self.worker_step(node, id, LifecycleEvent::Recovered(vec![found]));
     }
 
     fn on_launched(&mut self, node: usize, id: ReplicaId, attempt: Attempt) {
@@ -263,11 +300,11 @@ impl World {
                 reason: "the node has lost its lease".to_string(),
                 retryable: true,
             };
-            return self.worker_step(node, id, LifecycleEvent::StartFailed { attempt, failure });
+            return self.worker_step(node, id, of_container(ContainerEvent::StartFailed { attempt, failure }));
         }
         self.create_container(node, &item, attempt);
         let at = self.node_wall(node);
-        self.worker_step(node, id, LifecycleEvent::Started { attempt, pid: 1, at });
+        self.worker_step(node, id, of_container(ContainerEvent::Started { attempt, pid: 1, at }));
     }
 
     /// A shim does not start an exclusive container without a lease.
@@ -364,9 +401,9 @@ impl World {
         // The worker waits for the exit, unless it is still inspecting its container and sees the exit that way.
         let waits = self
             .worker(node, id)
-            .is_some_and(|worker| matches!(worker.machine.state(), Stage::Running { .. } | Stage::Stopping { .. }));
+            .is_some_and(|worker| worker.machine.containers().iter().any(ContainerMachine::has_process));
         if waits {
-            self.worker_step(node, id, LifecycleEvent::Exited { attempt, exit });
+            self.worker_step(node, id, of_container(ContainerEvent::Exited { attempt, exit }));
         }
     }
 }

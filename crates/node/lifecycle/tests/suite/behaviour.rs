@@ -1,9 +1,17 @@
 //! End-to-end lifecycle scenarios: restarts, health checks, jobs, stops and failures.
 
-use gantry_lifecycle::{Action, Event, Failure, KILL_AGAIN, Machine, Policy, RecoveredContainer, State};
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+
+use gantry_lifecycle::{
+    Action, CheckKind, ContainerEvent, ContainerPolicy, Event, Failure, KILL_AGAIN, Machine, Policy,
+    RecoveredContainer, Role, Stage,
+};
 use gantry_model::phase::{Desired, Exit, Health, Phase};
 use gantry_model::spec::{HealthCheck, HealthTest, Mode, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Timestamp};
+
+use crate::fixture::{attempt_of, checked, letters, policy_for, replica, stage_of};
 
 /// A machine, its clock, and the actions of its last step.
 struct Fixture {
@@ -13,9 +21,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(policy: Policy) -> Self {
+    fn new(policy: ContainerPolicy) -> Self {
         let mut fixture = Self {
-            machine: Machine::new(policy),
+            machine: Machine::new(replica(vec![policy])),
             now: Timestamp(1_000),
             log: vec![],
         };
@@ -23,16 +31,16 @@ impl Fixture {
         fixture
     }
 
-    fn running(policy: Policy) -> Self {
+    fn running(policy: ContainerPolicy) -> Self {
         let mut fixture = Self::new(policy);
         fixture.start();
         fixture
     }
 
     fn start(&mut self) {
-        self.step(Event::Prepared { image_health: None });
-        let (attempt, at) = (self.machine.attempt(), self.now);
-        self.step(Event::Started { attempt, pid: 7, at });
+        self.step(Event::Container(0, ContainerEvent::Prepared { image_health: None }));
+        let (attempt, at) = (attempt_of(&self.machine), self.now);
+        self.step(Event::Container(0, ContainerEvent::Started { attempt, pid: 7, at }));
     }
 
     fn step(&mut self, event: Event) {
@@ -45,18 +53,14 @@ impl Fixture {
             oom_killed: false,
             at: self.now,
         };
-        let attempt = self.machine.attempt();
-        self.step(Event::Exited { attempt, exit });
+        let attempt = attempt_of(&self.machine);
+        self.step(Event::Container(0, ContainerEvent::Exited { attempt, exit }));
     }
 
     fn probe(&mut self, healthy: bool) {
-        let attempt = self.machine.attempt();
+        let attempt = attempt_of(&self.machine);
         let output = if healthy { "" } else { "connection refused\n" };
-        self.step(Event::Probed {
-            attempt,
-            healthy,
-            output: output.into(),
-        });
+        self.step(checked(0, attempt, CheckKind::Health, healthy, output));
     }
 
     /// Advances the clock to the machine's next timer.
@@ -74,18 +78,12 @@ impl Fixture {
     }
 }
 
-fn policy() -> Policy {
-    Policy {
-        is_job: false,
-        counts_starts: false,
-        restart: RestartPolicy::default(),
-        stop_grace: DurationMs::secs(10),
-        health: None,
-    }
+fn policy() -> ContainerPolicy {
+    policy_for(Role::Service)
 }
 
-fn on_failure(max_attempts: u32) -> Policy {
-    Policy {
+fn on_failure(max_attempts: u32) -> ContainerPolicy {
+    ContainerPolicy {
         restart: RestartPolicy {
             condition: RestartCondition::OnFailure,
             max_attempts: Some(max_attempts),
@@ -95,8 +93,8 @@ fn on_failure(max_attempts: u32) -> Policy {
     }
 }
 
-fn checked() -> Policy {
-    Policy {
+fn with_check() -> ContainerPolicy {
+    ContainerPolicy {
         health: Some(HealthCheck {
             interval: DurationMs(1000),
             retries: 2,
@@ -108,13 +106,13 @@ fn checked() -> Policy {
 
 #[test]
 fn exit_clears_readiness_before_it_is_persisted() {
-    let mut fixture = Fixture::running(Policy {
+    let mut fixture = Fixture::running(ContainerPolicy {
         health: None,
         ..policy()
     });
-    let attempt = fixture.machine.attempt();
+    let attempt = attempt_of(&fixture.machine);
     assert!(fixture.machine.observed().ready);
-    fixture.step(Event::Exiting { attempt });
+    fixture.step(Event::Container(0, ContainerEvent::Exiting { attempt }));
     assert!(
         matches!(fixture.log.as_slice(), [Action::Report(observed)] if !observed.ready && observed.phase == Phase::Running)
     );
@@ -127,15 +125,15 @@ fn exit_clears_readiness_before_it_is_persisted() {
     fixture.wake();
     fixture.start();
     assert!(fixture.machine.observed().ready, "the new container is ready");
-    fixture.step(Event::Exiting { attempt });
+    fixture.step(Event::Container(0, ContainerEvent::Exiting { attempt }));
     assert!(
         fixture.machine.observed().ready,
         "the event belongs to the previous attempt"
     );
-    let attempt = fixture.machine.attempt();
-    fixture.step(Event::Exiting { attempt });
+    let attempt = attempt_of(&fixture.machine);
+    fixture.step(Event::Container(0, ContainerEvent::Exiting { attempt }));
     let (pid, started_at) = (7, fixture.now);
-    fixture.step(Event::Recovered(RecoveredContainer::Running { pid, started_at }));
+    fixture.step(Event::Recovered(vec![RecoveredContainer::Running { pid, started_at }]));
     assert!(
         fixture.machine.observed().ready,
         "the container was recovered as running"
@@ -151,18 +149,18 @@ fn a_replica_without_a_check_is_ready_when_it_runs() {
         (Phase::Running, true, Health::None)
     );
     assert_eq!(
-        (observed.pid.map(std::num::NonZeroU32::get), observed.ready_since.get()),
+        (observed.pid.map(NonZeroU32::get), observed.ready_since.get()),
         (Some(7), Some(fixture.now))
     );
 }
 
 #[test]
 fn a_replica_with_a_check_is_ready_when_it_is_healthy() {
-    let mut fixture = Fixture::running(checked());
+    let mut fixture = Fixture::running(with_check());
     assert!(!fixture.machine.observed().ready);
     assert_eq!(fixture.machine.observed().health, Health::Starting);
     fixture.wake();
-    assert!(matches!(fixture.log.as_slice(), [Action::Probe { .. }]));
+    assert_eq!(letters(&fixture.log), "B");
     fixture.probe(true);
     assert!(fixture.machine.observed().ready);
     assert_eq!(fixture.machine.observed().health, Health::Healthy);
@@ -170,14 +168,14 @@ fn a_replica_with_a_check_is_ready_when_it_is_healthy() {
 
 #[test]
 fn unhealthy_container_is_restarted() {
-    let mut fixture = Fixture::running(checked());
+    let mut fixture = Fixture::running(with_check());
     fixture.wake();
     fixture.probe(true);
     for _ in 0..2 {
         fixture.wake();
         fixture.probe(false);
     }
-    assert!(fixture.log.contains(&Action::Signal), "{:?}", fixture.log);
+    assert!(letters(&fixture.log).contains('G'), "{:?}", fixture.log);
     let observed = fixture.machine.observed();
     assert_eq!((observed.ready, observed.health), (false, Health::Unhealthy));
     assert_eq!(observed.message, "health check failed 2 times: connection refused");
@@ -201,7 +199,7 @@ fn unhealthy_container_is_restarted() {
 
 #[test]
 fn unready_replica_reports_the_health_check_failure() {
-    let mut fixture = Fixture::running(checked());
+    let mut fixture = Fixture::running(with_check());
     let mut early = 0;
     while fixture.message().is_empty() {
         fixture.wake();
@@ -220,8 +218,8 @@ fn unready_replica_reports_the_health_check_failure() {
 
 #[test]
 fn unhealthy_counts_as_failure_even_with_exit_status_0() {
-    let mut fixture = Fixture::running(Policy {
-        health: checked().health,
+    let mut fixture = Fixture::running(ContainerPolicy {
+        health: with_check().health,
         ..on_failure(0)
     });
     fixture.wake();
@@ -237,8 +235,8 @@ fn unhealthy_counts_as_failure_even_with_exit_status_0() {
 
 #[test]
 fn job_completes_on_exit_0_regardless_of_restart_condition() {
-    let mut fixture = Fixture::running(Policy {
-        is_job: true,
+    let mut fixture = Fixture::running(ContainerPolicy {
+        role: Role::Job,
         ..policy()
     });
     fixture.exit(0);
@@ -255,15 +253,15 @@ fn failed_starts_count_towards_the_job_backoff_limit() {
         ..ServiceSpec::default()
     };
     spec.job.backoff_limit = Some(1);
-    let mut fixture = Fixture::new(Policy::of(&spec));
+    let mut fixture = Fixture::new(Policy::of(&spec, BTreeSet::new()).members.remove(0).policy);
     for _ in 0..2 {
-        fixture.step(Event::Prepared { image_health: None });
+        fixture.step(Event::Container(0, ContainerEvent::Prepared { image_health: None }));
         let failure = Failure {
             reason: "init container setup: exit code 1".into(),
             retryable: true,
         };
-        let attempt = fixture.machine.attempt();
-        fixture.step(Event::StartFailed { attempt, failure });
+        let attempt = attempt_of(&fixture.machine);
+        fixture.step(Event::Container(0, ContainerEvent::StartFailed { attempt, failure }));
         if fixture.machine.wake_at().is_some() {
             fixture.wake();
         }
@@ -294,16 +292,22 @@ fn failed_start_after_a_run_follows_the_restart_policy() {
     let mut fixture = Fixture::running(on_failure(2));
     fixture.exit(1);
     fixture.wake();
-    fixture.step(Event::PrepareFailed(Failure {
-        reason: "bind /srv/data: no such directory".into(),
-        retryable: false,
-    }));
-    assert!(matches!(fixture.machine.state(), State::Backoff { .. }));
+    fixture.step(Event::Container(
+        0,
+        ContainerEvent::PrepareFailed(Failure {
+            reason: "bind /srv/data: no such directory".into(),
+            retryable: false,
+        }),
+    ));
+    assert!(matches!(stage_of(&fixture.machine), Stage::Backoff { .. }));
     fixture.wake();
-    fixture.step(Event::PrepareFailed(Failure {
-        reason: "bind /srv/data: no such directory".into(),
-        retryable: false,
-    }));
+    fixture.step(Event::Container(
+        0,
+        ContainerEvent::PrepareFailed(Failure {
+            reason: "bind /srv/data: no such directory".into(),
+            retryable: false,
+        }),
+    ));
     fixture.step(Event::Released);
     assert_eq!(
         (fixture.phase(), fixture.message()),
@@ -315,10 +319,13 @@ fn failed_start_after_a_run_follows_the_restart_policy() {
 fn missing_image_is_rejected_after_retries() {
     let mut fixture = Fixture::new(policy());
     let missing = || {
-        Event::PrepareFailed(Failure {
-            reason: "image web:v1 is on no node".into(),
-            retryable: true,
-        })
+        Event::Container(
+            0,
+            ContainerEvent::PrepareFailed(Failure {
+                reason: "image web:v1 is on no node".into(),
+                retryable: true,
+            }),
+        )
     };
     let mut waits = vec![];
     for _ in 0..4 {
@@ -326,7 +333,7 @@ fn missing_image_is_rejected_after_retries() {
         fixture.step(missing());
         fixture.wake();
         waits.push(fixture.now.since(before).0);
-        assert!(fixture.log.contains(&Action::Prepare));
+        assert!(letters(&fixture.log).contains('P'));
     }
     fixture.step(missing());
     fixture.step(Event::Released);
@@ -341,16 +348,16 @@ fn missing_image_is_rejected_after_retries() {
 fn stop_signals_then_kills_repeatedly() {
     let mut fixture = Fixture::running(policy());
     fixture.step(Event::Desired(Desired::Stop));
-    assert!(fixture.log.contains(&Action::Signal) && !fixture.machine.observed().ready);
+    assert!(letters(&fixture.log).contains('G') && !fixture.machine.observed().ready);
     let begun = fixture.now;
     fixture.wake();
     assert_eq!(fixture.now.since(begun), DurationMs::secs(10));
-    assert_eq!(fixture.log, [Action::Kill]);
+    assert_eq!(letters(&fixture.log), "K");
     let killed = fixture.now;
     fixture.wake();
     assert_eq!(
-        (fixture.now.since(killed), fixture.log.as_slice()),
-        (KILL_AGAIN, [Action::Kill].as_slice())
+        (fixture.now.since(killed), letters(&fixture.log).as_str()),
+        (KILL_AGAIN, "K")
     );
     fixture.exit(137);
     fixture.step(Event::Released);
@@ -362,23 +369,23 @@ fn stop_signals_then_kills_repeatedly() {
 
 #[test]
 fn zero_grace_period_kills_immediately() {
-    let mut fixture = Fixture::running(Policy {
+    let mut fixture = Fixture::running(ContainerPolicy {
         stop_grace: DurationMs::ZERO,
         ..policy()
     });
     fixture.step(Event::Desired(Desired::Stop));
-    assert!(fixture.log.contains(&Action::Kill) && !fixture.log.contains(&Action::Signal));
+    assert!(letters(&fixture.log).contains('K') && !letters(&fixture.log).contains('G'));
 }
 
 #[test]
 fn stop_during_start_waits_for_the_start() {
     let mut fixture = Fixture::new(policy());
-    fixture.step(Event::Prepared { image_health: None });
+    fixture.step(Event::Container(0, ContainerEvent::Prepared { image_health: None }));
     fixture.step(Event::Desired(Desired::Stop));
-    assert!(!fixture.log.contains(&Action::Signal), "there is no process yet");
-    let (attempt, at) = (fixture.machine.attempt(), fixture.now);
-    fixture.step(Event::Started { attempt, pid: 7, at });
-    assert!(fixture.log.contains(&Action::Signal));
+    assert!(!letters(&fixture.log).contains('G'), "there is no process yet");
+    let (attempt, at) = (attempt_of(&fixture.machine), fixture.now);
+    fixture.step(Event::Container(0, ContainerEvent::Started { attempt, pid: 7, at }));
+    assert!(letters(&fixture.log).contains('G'));
 }
 
 #[test]
@@ -407,35 +414,34 @@ fn desired_state_never_decreases() {
 
 #[test]
 fn stale_probe_result_is_ignored() {
-    let mut fixture = Fixture::running(checked());
-    let previous = fixture.machine.attempt();
+    let mut fixture = Fixture::running(with_check());
+    let previous = attempt_of(&fixture.machine);
     fixture.wake();
     fixture.exit(1);
     fixture.wake();
     fixture.start();
     let before = fixture.machine.clone();
-    fixture.step(Event::Probed {
-        attempt: previous,
-        healthy: true,
-        output: String::new(),
-    });
+    fixture.step(checked(0, previous, CheckKind::Health, true, ""));
     assert_eq!(fixture.machine, before);
 }
 
 #[test]
 fn image_health_check_applies_unless_disabled() {
-    let image = checked().health;
+    let image = with_check().health;
     let disabled = HealthCheck::with_defaults(HealthTest::Disabled);
     for (spec, ready) in [(None, false), (Some(disabled), true)] {
-        let mut fixture = Fixture::new(Policy {
+        let mut fixture = Fixture::new(ContainerPolicy {
             health: spec,
             ..policy()
         });
-        fixture.step(Event::Prepared {
-            image_health: image.clone(),
-        });
-        let (attempt, at) = (fixture.machine.attempt(), fixture.now);
-        fixture.step(Event::Started { attempt, pid: 7, at });
+        fixture.step(Event::Container(
+            0,
+            ContainerEvent::Prepared {
+                image_health: image.clone(),
+            },
+        ));
+        let (attempt, at) = (attempt_of(&fixture.machine), fixture.now);
+        fixture.step(Event::Container(0, ContainerEvent::Started { attempt, pid: 7, at }));
         assert_eq!(fixture.machine.observed().ready, ready);
     }
 }
@@ -444,7 +450,7 @@ fn image_health_check_applies_unless_disabled() {
 fn lost_lease_stops_the_replica_permanently() {
     let mut fixture = Fixture::running(policy());
     fixture.step(Event::LeaseLost);
-    assert!(fixture.log.contains(&Action::Signal));
+    assert!(letters(&fixture.log).contains('G'));
     assert_eq!(fixture.message(), "stopping: the node lost its lease");
     fixture.step(Event::LeaseLost);
     fixture.exit(0);

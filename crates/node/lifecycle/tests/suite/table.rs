@@ -1,24 +1,26 @@
 //! Checks the resulting state and actions for every combination of state and event.
 
-use gantry_lifecycle::{Action, Attempt, Event, Failure, Machine, Policy, RecoveredContainer, State};
+use gantry_lifecycle::{
+    Action, Attempt, CheckKind, ContainerEvent, ContainerPolicy, Event, Failure, Machine, Policy, RecoveredContainer,
+    Role, Stage, State,
+};
 use gantry_model::phase::{Desired, Exit, Phase};
-use gantry_model::spec::{HealthCheck, HealthTest, RestartPolicy};
+use gantry_model::spec::{HealthCheck, HealthTest};
 use gantry_model::{DurationMs, Timestamp};
+
+use crate::fixture::{checked, letters, policy_for, replica, stage_of};
 
 const NOW: Timestamp = Timestamp(100_000);
 
 fn policy() -> Policy {
-    Policy {
-        is_job: false,
-        counts_starts: false,
-        restart: RestartPolicy::default(),
-        stop_grace: DurationMs::secs(10),
+    replica(vec![ContainerPolicy {
         health: Some(HealthCheck {
             retries: 1,
             interval: DurationMs(1000),
             ..HealthCheck::with_defaults(HealthTest::Shell("true".into()))
         }),
-    }
+        ..policy_for(Role::Service)
+    }])
 }
 
 fn exit(code: i32) -> Exit {
@@ -37,26 +39,28 @@ fn failure(retryable: bool) -> Failure {
 }
 
 fn started() -> Event {
-    Event::Started {
-        attempt: Attempt(1),
-        pid: 7,
-        at: NOW,
-    }
+    Event::Container(
+        0,
+        ContainerEvent::Started {
+            attempt: Attempt(1),
+            pid: 7,
+            at: NOW,
+        },
+    )
 }
 
 fn exited() -> Event {
-    Event::Exited {
-        attempt: Attempt(1),
-        exit: exit(1),
-    }
+    Event::Container(
+        0,
+        ContainerEvent::Exited {
+            attempt: Attempt(1),
+            exit: exit(1),
+        },
+    )
 }
 
 fn probed(healthy: bool) -> Event {
-    Event::Probed {
-        attempt: Attempt(1),
-        healthy,
-        output: "refused".into(),
-    }
+    checked(0, Attempt(1), CheckKind::Health, healthy, "refused")
 }
 
 fn after(events: Vec<Event>) -> Machine {
@@ -68,7 +72,7 @@ fn after(events: Vec<Event>) -> Machine {
 }
 
 const RUN: Event = Event::Desired(Desired::Run);
-const PREPARED: Event = Event::Prepared { image_health: None };
+const PREPARED: Event = Event::Container(0, ContainerEvent::Prepared { image_health: None });
 
 /// The table's columns: one machine in each state.
 fn machines() -> Vec<(&'static str, Machine)> {
@@ -84,7 +88,13 @@ fn machines() -> Vec<(&'static str, Machine)> {
     vec![
         ("assigned", after(vec![])),
         ("preparing", after(vec![RUN])),
-        ("waiting", after(vec![RUN, Event::PrepareFailed(failure(true))])),
+        (
+            "waiting",
+            after(vec![
+                RUN,
+                Event::Container(0, ContainerEvent::PrepareFailed(failure(true))),
+            ]),
+        ),
         ("starting", after(vec![RUN, PREPARED])),
         ("running", after(running())),
         ("probing", probing),
@@ -127,40 +137,61 @@ fn machines() -> Vec<(&'static str, Machine)> {
 /// The table's rows: every event, with its time.
 fn events() -> Vec<(&'static str, Event, Timestamp)> {
     let later = Timestamp(NOW.0 + 60_000);
-    let found = |found| Event::Recovered(found);
+    let found = |found| Event::Recovered(vec![found]);
     vec![
         ("want run", RUN, NOW),
         ("want drain", Event::Desired(Desired::Drain), NOW),
         ("want stop", Event::Desired(Desired::Stop), NOW),
         ("want remove", Event::Desired(Desired::Remove), NOW),
         ("prepared", PREPARED, NOW),
-        ("unprepared", Event::PrepareFailed(failure(true)), NOW),
-        ("impossible", Event::PrepareFailed(failure(false)), NOW),
+        (
+            "unprepared",
+            Event::Container(0, ContainerEvent::PrepareFailed(failure(true))),
+            NOW,
+        ),
+        (
+            "impossible",
+            Event::Container(0, ContainerEvent::PrepareFailed(failure(false))),
+            NOW,
+        ),
         ("started", started(), NOW),
         (
             "unstarted",
-            Event::StartFailed {
-                attempt: Attempt(1),
-                failure: failure(true),
-            },
+            Event::Container(
+                0,
+                ContainerEvent::StartFailed {
+                    attempt: Attempt(1),
+                    failure: failure(true),
+                },
+            ),
             NOW,
         ),
         (
             "bad program",
-            Event::StartFailed {
-                attempt: Attempt(1),
-                failure: failure(false),
-            },
+            Event::Container(
+                0,
+                ContainerEvent::StartFailed {
+                    attempt: Attempt(1),
+                    failure: failure(false),
+                },
+            ),
             NOW,
         ),
-        ("ending", Event::Exiting { attempt: Attempt(1) }, NOW),
+        (
+            "ending",
+            Event::Container(0, ContainerEvent::Exiting { attempt: Attempt(1) }),
+            NOW,
+        ),
         ("exited", exited(), NOW),
         (
             "exited old",
-            Event::Exited {
-                attempt: Attempt(0),
-                exit: exit(0),
-            },
+            Event::Container(
+                0,
+                ContainerEvent::Exited {
+                    attempt: Attempt(0),
+                    exit: exit(0),
+                },
+            ),
             NOW,
         ),
         ("healthy", probed(true), NOW),
@@ -186,36 +217,20 @@ fn events() -> Vec<(&'static str, Event, Timestamp)> {
 fn state(machine: &Machine) -> &'static str {
     match machine.state() {
         State::Assigned => "assigned",
-        State::Preparing { retry_at: None, .. } => "preparing",
-        State::Preparing { retry_at: Some(_), .. } => "waiting",
-        State::Starting { .. } => "starting",
-        State::Running { .. } => "running",
-        State::Backoff { .. } => "backoff",
-        State::Stopping { .. } => "stopping",
+        State::Active | State::Stopping { .. } => match stage_of(machine) {
+            Stage::Preparing { retry_at: None } => "preparing",
+            Stage::Preparing { retry_at: Some(_) } => "waiting",
+            Stage::Starting => "starting",
+            Stage::Running { .. } => "running",
+            Stage::Backoff { .. } => "backoff",
+            Stage::Stopping { .. } => "stopping",
+            stage @ (Stage::Idle | Stage::Ended(_)) => panic!("the only container stays in {stage:?}"),
+        },
         State::Releasing { .. } => "releasing",
         State::Ended => "ended",
         State::Removing { .. } => "removing",
         State::Gone => "gone",
     }
-}
-
-/// One letter per action: sAve, Prepare, Start, siGnal, Kill, proBe, reLease, reMove, Forget; reports are left to other tests.
-fn letters(actions: &[Action]) -> String {
-    actions
-        .iter()
-        .filter_map(|action| match action {
-            Action::Save => Some('A'),
-            Action::Prepare => Some('P'),
-            Action::Start { .. } => Some('S'),
-            Action::Signal => Some('G'),
-            Action::Kill => Some('K'),
-            Action::Probe { .. } => Some('B'),
-            Action::Release => Some('L'),
-            Action::Remove => Some('M'),
-            Action::Forget => Some('F'),
-            Action::Report(_) => None,
-        })
-        .collect()
 }
 
 /// Combinations that are not listed leave the state unchanged and produce no actions.
@@ -405,7 +420,11 @@ fn phase_is_terminal_only_after_release() {
         let ended = matches!(column, "ended" | "removing" | "gone");
         assert_eq!(machine.observed().phase.is_terminal(), ended, "{column}");
     }
-    let ended = after(vec![RUN, Event::PrepareFailed(failure(false)), Event::Released]);
+    let ended = after(vec![
+        RUN,
+        Event::Container(0, ContainerEvent::PrepareFailed(failure(false))),
+        Event::Released,
+    ]);
     assert_eq!(ended.observed().phase, Phase::Rejected);
     assert_eq!(ended.observed().message, "no such image");
 }

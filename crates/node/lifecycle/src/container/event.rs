@@ -1,11 +1,14 @@
-//! Input events and output actions of the state machine.
+//! Input events and output actions of a container's state machine.
 
 use std::fmt;
 
-use gantry_model::Timestamp;
-use gantry_model::phase::{Desired, Exit, Observed};
-use gantry_model::spec::HealthCheck;
+use gantry_model::container::HealthResult;
+use gantry_model::phase::Exit;
+use gantry_model::spec::{HealthCheck, Hook};
+use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
+
+use crate::checks::{Check, CheckKind};
 
 /// The 1-based number of a container start. Distinguishes events of a previous container from those of the current one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,7 +29,7 @@ pub struct Failure {
     pub retryable: bool,
 }
 
-/// The state in which a restarted agent found a replica's container.
+/// The state in which a restarted agent found a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecoveredContainer {
     /// The container is running.
@@ -42,13 +45,35 @@ pub enum RecoveredContainer {
     Missing,
 }
 
-/// An input to the state machine.
+/// Overrides for one stop.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StopOptions {
+    /// Grace period before SIGKILL. Defaults to the container's own. Zero also cuts short a stop in progress.
+    pub grace: Option<DurationMs>,
+    /// Overrides the container's stop signal.
+    pub signal: Option<i32>,
+}
+
+/// The point in a container's life at which hooks run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HookKind {
+    /// After the start.
+    PostStart,
+    /// Before the stop signal.
+    PreStop,
+}
+
+/// An input to a container's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
-    /// The leader's desired state for the replica. Only the first value and higher ones have an effect.
-    Desired(Desired),
-    /// The node lost the lease that the replica runs under. The replica stops and is replaced.
-    LeaseLost,
+pub enum ContainerEvent {
+    /// Start the container now, unless it is starting or has a process. Resets the restart count.
+    Start,
+    /// Let the current process run, but start no other.
+    Finish,
+    /// Stop the container and do not restart it.
+    Stop(StopOptions),
+    /// The container was frozen (true) or thawed.
+    Paused(bool),
     /// Image, volumes, files and network are ready.
     Prepared {
         /// The image's health check, used if the spec has none.
@@ -73,7 +98,7 @@ pub enum Event {
         failure: Failure,
     },
     /// The container's init process has exited and no longer serves traffic. The exit status follows as
-    /// [`Event::Exited`] once it has been persisted, which may take a while.
+    /// [`ContainerEvent::Exited`] once it has been persisted, which may take a while.
     Exiting {
         /// The start attempt.
         attempt: Attempt,
@@ -85,62 +110,57 @@ pub enum Event {
         /// The exit status.
         exit: Exit,
     },
-    /// A health check finished.
-    Probed {
+    /// A health check or probe finished.
+    Checked {
         /// The start attempt.
         attempt: Attempt,
-        /// Whether the check exited with status 0 within the timeout.
-        healthy: bool,
-        /// The check's output, or the reason it could not be run.
-        output: String,
+        /// Which one.
+        kind: CheckKind,
+        /// The result; exit code 0 is a success.
+        result: HealthResult,
     },
-    /// [`Action::Release`] completed.
-    Released,
-    /// [`Action::Remove`] completed.
-    Removed,
-    /// Part of the replica could not be removed.
-    RemoveFailed {
-        /// The cause.
-        reason: String,
+    /// The hooks of one kind have run.
+    HooksFinished {
+        /// The start attempt.
+        attempt: Attempt,
+        /// Which ones.
+        kind: HookKind,
+        /// Why one failed.
+        error: Option<String>,
     },
     /// The agent restarted and looked up the container of the last attempt.
     Recovered(RecoveredContainer),
-    /// A status message from the worker about a running or preparing container, such as the connections it is draining
-    /// before a stop.
-    Note(String),
-    /// The time returned by [`crate::Machine::wake_at`] has been reached.
+    /// The time returned by [`crate::ContainerMachine::wake_at`] has been reached.
     Tick,
 }
 
-/// An action for the worker. Actions must be executed in order.
+/// An action on a container. Actions must be begun in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
-    /// Persist the machine. Subsequent actions must wait until it is on disk.
-    Save,
+pub enum ContainerAction {
     /// Prepare the image, volumes, files and network. Idempotent.
     Prepare,
     /// Start the container.
-    Start {
-        /// The start attempt.
-        attempt: Attempt,
+    Start(Attempt),
+    /// Operate on the process of this attempt.
+    Process(Attempt, Operation),
+}
+
+/// An operation on a started container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Operation {
+    /// Wait for the exit.
+    Wait,
+    /// Send a stop signal.
+    Signal {
+        /// Overrides the container's stop signal.
+        signal: Option<i32>,
+        /// Whether to thaw the container afterwards, so that it handles the signal.
+        thaw: bool,
     },
-    /// Send the stop signal.
-    Signal,
     /// Kill all processes in the container.
     Kill,
-    /// Run the health check once.
-    Probe {
-        /// The start attempt.
-        attempt: Attempt,
-        /// The check to run.
-        check: HealthCheck,
-    },
-    /// Cancel any preparation in progress, kill remaining processes, and release the network and rootfs. Logs are kept.
-    Release,
-    /// Remove the replica from the node, including logs and anonymous volumes.
-    Remove,
-    /// Report the removal to the leader and drop the machine.
-    Forget,
-    /// Report the status to the leader.
-    Report(Observed),
+    /// Run a health check or probe once.
+    Check(Check),
+    /// Run hooks in order, until one fails.
+    Hooks(HookKind, Vec<Hook>),
 }

@@ -1,0 +1,112 @@
+//! Access to a running container for probes and hooks: commands with bounded output, and sockets.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use gantry_model::DurationMs;
+use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError, State};
+use nix::sched::{CloneFlags, setns};
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::net::TcpSocket;
+use tokio::net::unix::pipe;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use super::blocking;
+use crate::limits::{EXEC_OUTPUT_WAIT, PROBE_OUTPUT_MAX};
+
+/// Creates a socket in the container's network namespace. Blocks.
+pub(super) fn socket(handle: &Handle) -> io::Result<TcpSocket> {
+    let running_pid = || match handle.state().map_err(|error| io::Error::other(error.to_string()))? {
+        State::Running { pid, .. } => Ok(pid),
+        State::Created { .. } | State::Exited(_) => Err(io::Error::other("the container is not running")),
+    };
+    let pid = running_pid()?;
+    let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
+    // Otherwise the PID may have been reused by a process in another namespace.
+    if running_pid()? != pid {
+        return Err(io::Error::other("the container has restarted"));
+    }
+    // The socket stays in the namespace, and the thread is not reused.
+    let thread = std::thread::Builder::new()
+        .name("netns".to_string())
+        .spawn(move || -> io::Result<TcpSocket> {
+            setns(&namespace, CloneFlags::CLONE_NEWNET)?;
+            TcpSocket::new_v4()
+        })?;
+    thread.join().map_err(|_| io::Error::other("the thread panicked"))?
+}
+
+/// Runs a command and returns its exit status and output. On timeout, kills it with its descendants and returns `None`.
+pub(super) async fn run(
+    handle: Arc<Handle>,
+    spec: ExecSpec,
+    timeout: DurationMs,
+) -> Result<Option<(i32, String)>, HandleError> {
+    let (streams, opened) = oneshot::channel();
+    let has_ended = CancellationToken::new();
+    let status = async {
+        let status = blocking(move || wait(&handle, &spec, timeout, streams)).await;
+        has_ended.cancel();
+        status
+    };
+    let output = async {
+        let Ok(streams) = opened.await else {
+            return String::new();
+        };
+        let deadline = async {
+            has_ended.cancelled().await;
+            tokio::time::sleep(EXEC_OUTPUT_WAIT.to_std()).await;
+        };
+        tokio::select! {
+            output = read_output(streams) => output,
+            () = deadline => String::new(),
+        }
+    };
+    let (status, output) = tokio::join!(status, output);
+    Ok(status?.map(|status| (status, output)))
+}
+
+fn wait(
+    handle: &Handle,
+    spec: &ExecSpec,
+    timeout: DurationMs,
+    streams: oneshot::Sender<[OwnedFd; 2]>,
+) -> Result<Option<i32>, HandleError> {
+    let mut session = handle.exec(spec)?;
+    if let Some(ExecStreams::Pipes { stdout, stderr, .. }) = session.streams.take() {
+        // The caller may have dropped the receiver; the command must still be reaped.
+        let _ = streams.send([stdout, stderr]);
+    }
+    let status = session.wait_timeout(timeout.to_std())?;
+    if status.is_none() {
+        session.kill()?;
+    }
+    Ok(status)
+}
+
+async fn read_output([stdout, stderr]: [OwnedFd; 2]) -> String {
+    let (stdout, stderr) = tokio::join!(read_pipe(stdout), read_pipe(stderr));
+    let bytes = [stdout, stderr].concat();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+async fn read_pipe(fd: OwnedFd) -> Vec<u8> {
+    match pipe::Receiver::from_owned_fd(fd) {
+        Ok(pipe) => read_capped(pipe).await,
+        Err(_) => Vec::new(),
+    }
+}
+
+/// Returns the beginning of the output and drains the rest so that the writer does not block.
+async fn read_capped(mut pipe: impl AsyncRead + Unpin) -> Vec<u8> {
+    let mut kept = Vec::new();
+    let mut buffer = [0; 4096];
+    while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
+        let remaining = PROBE_OUTPUT_MAX.saturating_sub(kept.len()).min(length);
+        kept.extend_from_slice(&buffer[..remaining]);
+    }
+    kept
+}

@@ -1,0 +1,185 @@
+//! The HTTP and gRPC clients of probes. Each uses one connection for one request; the caller bounds the time.
+
+use std::fmt::Display;
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gantry_model::spec::HttpGet;
+use gantry_registry_client::InsecureVerifier;
+use http_body_util::{BodyExt, Empty, Full, Limited};
+use hyper::client::conn::{http1, http2};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use rustls::ClientConfig;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Code, Status};
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+
+/// Bytes of a response body that are read, as in Kubernetes.
+const BODY_BYTES_MAX: usize = 10 << 10;
+
+/// Length of the prefix of a gRPC message: a compression flag and the length.
+const GRPC_PREFIX_BYTES: usize = 5;
+
+fn reason(error: impl Display) -> String {
+    error.to_string()
+}
+
+/// Sends the request and checks the status.
+pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<(), String> {
+    let peer = stream.peer_addr().map_err(reason)?;
+    let status = if request.tls {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
+            .with_safe_default_protocol_versions()
+            .map_err(reason)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
+            .with_no_client_auth();
+        let stream = TlsConnector::from(Arc::new(config)).connect(peer.ip().into(), stream);
+        get(stream.await.map_err(reason)?, peer, request).await?
+    } else {
+        get(stream, peer, request).await?
+    };
+    if status.is_success() || status.is_redirection() {
+        Ok(())
+    } else {
+        Err(format!("status {}", status.as_u16()))
+    }
+}
+
+async fn get<S>(stream: S, peer: SocketAddr, request: &HttpGet) -> Result<StatusCode, String>
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let mut builder = Request::get(request.path.as_str());
+    let host = peer.to_string();
+    for (name, value) in [
+        ("host", host.as_str()),
+        ("user-agent", "gantry-probe"),
+        ("accept", "*/*"),
+        ("connection", "close"),
+    ] {
+        if !request.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)) {
+            builder = builder.header(name, value);
+        }
+    }
+    for (name, value) in &request.headers {
+        builder = builder.header(name.as_str(), value.as_str());
+    }
+    let request = builder.body(Empty::<Bytes>::new()).map_err(reason)?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(reason)?;
+    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let response = sender.send_request(request).await.map_err(reason)?;
+    let status = response.status();
+    // Read only so that the server sees no reset.
+    let _ = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
+    Ok(status)
+}
+
+/// Shuts a connection down when dropped. The HTTP/2 client's own task would otherwise wait for the server.
+struct ShutdownOnDrop(std::net::TcpStream);
+
+impl Drop for ShutdownOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.shutdown(Shutdown::Both);
+    }
+}
+
+/// Calls `grpc.health.v1.Health/Check` and checks that the service is serving.
+pub(super) async fn grpc(stream: TcpStream, service: &str) -> Result<(), String> {
+    let peer = stream.peer_addr().map_err(reason)?;
+    let _shutdown = ShutdownOnDrop(stream.as_fd().try_clone_to_owned().map_err(reason)?.into());
+    let service = service.to_string();
+    let message = HealthCheckRequest { service }.encode_to_vec();
+    let length = u32::try_from(message.len()).map_err(reason)?.to_be_bytes();
+    let body = Bytes::from([&[0][..], &length[..], &message[..]].concat());
+    let request = Request::post(format!("http://{peer}/grpc.health.v1.Health/Check"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Full::new(body))
+        .map_err(reason)?;
+    let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.map_err(reason)?;
+    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let (head, body) = sender.send_request(request).await.map_err(reason)?.into_parts();
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(reason)?;
+    // An error without a message has its status in the headers.
+    match Status::from_header_map(body.trailers().unwrap_or(&head.headers)) {
+        Some(status) if status.code() == Code::Ok => {}
+        Some(status) => return Err(format!("status {:?}: {}", status.code(), status.message())),
+        None => return Err("the response has no gRPC status".to_string()),
+    }
+    let body = body.to_bytes();
+    let response = HealthCheckResponse::decode(body.get(GRPC_PREFIX_BYTES..).unwrap_or_default()).map_err(reason)?;
+    match response.status() {
+        ServingStatus::Serving => Ok(()),
+        other => Err(format!("status {}", other.as_str_name())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use tokio_stream::wrappers::TcpListenerStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn http_succeeds_below_400_and_sends_the_headers() {
+        for (status, expected) in [(200, Ok(())), (302, Ok(())), (503, Err("status 503".to_string()))] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a listener");
+            let address = listener.local_addr().expect("an address");
+            let server = async {
+                let (mut stream, _) = listener.accept().await.expect("a client");
+                let mut head = Vec::new();
+                while !head.ends_with(b"\r\n\r\n") {
+                    head.push(stream.read_u8().await.expect("a byte"));
+                }
+                let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 2\r\n\r\nok");
+                stream.write_all(response.as_bytes()).await.expect("written");
+                String::from_utf8(head).expect("text")
+            };
+            let request = HttpGet {
+                port: address.port(),
+                path: "/ready?a=1".to_string(),
+                tls: false,
+                headers: vec![("Host".to_string(), "shop".to_string())],
+            };
+            let stream = TcpStream::connect(address).await.expect("connected");
+            let (head, result) = tokio::join!(server, http(stream, &request));
+            assert_eq!(result, expected);
+            assert!(head.starts_with("GET /ready?a=1 HTTP/1.1\r\n"), "{head}");
+            assert!(
+                head.contains("host: shop\r\n") && head.matches("host:").count() == 1,
+                "{head}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn grpc_succeeds_only_while_the_service_is_serving() {
+        let (reporter, service) = tonic_health::server::health_reporter();
+        reporter
+            .set_service_status("db", tonic_health::ServingStatus::NotServing)
+            .await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a listener");
+        let address = listener.local_addr().expect("an address");
+        let router = tonic::transport::Server::builder().add_service(service);
+        let _server = AbortOnDropHandle::new(tokio::spawn(
+            router.serve_with_incoming(TcpListenerStream::new(listener)),
+        ));
+        let check = async |service: &str| grpc(TcpStream::connect(address).await.expect("connected"), service).await;
+        assert_eq!(check("").await, Ok(()));
+        assert_eq!(check("db").await, Err("status NOT_SERVING".to_string()));
+        assert!(check("other").await.is_err_and(|reason| reason.contains("NotFound")));
+    }
+}

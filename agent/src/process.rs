@@ -1,0 +1,147 @@
+//! Executes the operations of a container's state machine, for the containers of replicas and for standalone ones.
+//!
+//! Out of scope: preparing, starting and releasing a container, which depend on who owns its network and volumes.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use gantry_lifecycle::{Attempt, Check, ContainerEvent, Operation, RecoveredContainer};
+use gantry_model::container::HealthResult;
+use gantry_model::phase::Exit;
+use gantry_model::spec::{ContainerSpec, HealthTest, ProbeAction};
+use gantry_model::{ApiError, ReplicaId, signal};
+
+use crate::clock::Clock;
+use crate::disk::ImageMetadata;
+use crate::drivers::Runtime;
+use crate::limits::{RELEASE_ATTEMPTS, RELEASE_RETRY, WORKER_RECOVERY_WAIT};
+use crate::probe;
+
+/// One attempt of a container.
+pub(crate) struct Process {
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) clock: Clock,
+    pub(crate) id: ReplicaId,
+    pub(crate) attempt: Attempt,
+    /// The address that network probes and hooks connect to.
+    pub(crate) address: Ipv4Addr,
+    /// The image's shell, for health checks in shell form.
+    pub(crate) shell: Vec<String>,
+    pub(crate) stop_signal: i32,
+}
+
+impl Process {
+    /// Executes an operation and returns its result, if it has one. A failed signal is only logged, because the machine
+    /// kills the container when the grace period expires, and again until it has exited.
+    pub(crate) async fn execute(self, operation: Operation) -> Option<ContainerEvent> {
+        let (id, attempt) = (self.id, self.attempt);
+        let sent = match operation {
+            Operation::Wait => {
+                let exit = self.wait().await;
+                return Some(ContainerEvent::Exited { attempt, exit });
+            }
+            Operation::Check(check) => {
+                let (kind, result) = (check.kind(), self.check(check).await);
+                return Some(ContainerEvent::Checked { attempt, kind, result });
+            }
+            Operation::Hooks(kind, hooks) => {
+                let error = probe::run_hooks(self.target(), &hooks).await.err();
+                return Some(ContainerEvent::HooksFinished { attempt, kind, error });
+            }
+            Operation::Signal { signal, thaw } => self.signal(signal.unwrap_or(self.stop_signal), thaw).await,
+            Operation::Kill => self.runtime.kill(id, attempt).await,
+        };
+        if let Err(problem) = sent {
+            tracing::warn!(%problem, container = %id, "failed to signal container");
+        }
+        None
+    }
+
+    fn target(&self) -> probe::Target<'_> {
+        probe::Target {
+            runtime: self.runtime.as_ref(),
+            id: self.id,
+            address: self.address,
+        }
+    }
+
+    async fn wait(&self) -> Exit {
+        loop {
+            match self.runtime.wait(self.id, self.attempt).await {
+                Ok(exit) => return exit,
+                Err(problem) => {
+                    tracing::error!(%problem, container = %self.id, "failed to wait for container, retrying")
+                }
+            }
+            tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
+        }
+    }
+
+    async fn signal(&self, signal: i32, thaw: bool) -> Result<(), ApiError> {
+        self.runtime.signal(self.id, self.attempt, signal).await?;
+        if thaw {
+            self.runtime.freeze(self.id, false).await?;
+        }
+        Ok(())
+    }
+
+    async fn check(&self, check: Check) -> HealthResult {
+        let started_at = self.clock.now();
+        let (action, timeout) = match check {
+            Check::Health(check) => (
+                ProbeAction::Exec(health_command(check.test, &self.shell)),
+                check.timeout,
+            ),
+            Check::Probe(_, probe) => (probe.action, probe.timeout),
+        };
+        let (exit_code, output) = probe::run_probe(self.target(), &action, timeout).await;
+        HealthResult {
+            started_at,
+            finished_at: self.clock.now(),
+            exit_code,
+            output,
+        }
+    }
+}
+
+/// Returns the command of a health check. The shell form runs in the image's shell, as in Docker.
+fn health_command(test: HealthTest, shell: &[String]) -> Vec<String> {
+    match test {
+        HealthTest::Disabled | HealthTest::Image => Vec::new(),
+        HealthTest::Exec(command) => command,
+        HealthTest::Shell(line) if shell.is_empty() => vec!["/bin/sh".to_string(), "-c".to_string(), line],
+        HealthTest::Shell(line) => shell.iter().cloned().chain([line]).collect(),
+    }
+}
+
+/// Returns the stop signal of the spec, or else of the image, or else SIGTERM.
+pub(crate) fn stop_signal(spec: &ContainerSpec, image: &ImageMetadata) -> i32 {
+    let name = spec.stop_signal.as_deref().or(image.stop_signal.as_deref());
+    name.and_then(signal::number).unwrap_or(nix::libc::SIGTERM)
+}
+
+/// Looks up a container, retrying until the lookup succeeds.
+pub(crate) async fn find(runtime: &dyn Runtime, id: ReplicaId, attempt: Attempt) -> RecoveredContainer {
+    loop {
+        match runtime.find(id, attempt).await {
+            Ok(found) => return found,
+            Err(problem) => tracing::error!(%problem, container = %id, "failed to look up container, retrying"),
+        }
+        tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
+    }
+}
+
+/// Runs a cleanup and retries transient kernel or disk errors.
+pub(crate) async fn with_retries<F: Future<Output = Result<(), ApiError>>>(
+    cleanup: impl Fn() -> F,
+) -> Result<(), ApiError> {
+    let mut result = cleanup().await;
+    for _ in 1..RELEASE_ATTEMPTS {
+        if result.is_ok() {
+            break;
+        }
+        tokio::time::sleep(RELEASE_RETRY.to_std()).await;
+        result = cleanup().await;
+    }
+    result
+}

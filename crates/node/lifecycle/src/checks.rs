@@ -1,0 +1,264 @@
+//! The checks of one run of a container: either a Docker health check or Kubernetes' three probes.
+//!
+//! Both reduce to the same three answers: whether the container has started, is ready, and has failed. A health check
+//! acts as a startup and a liveness probe in one, except that it does not delay the containers after a sidecar.
+
+use gantry_model::container::HealthResult;
+use gantry_model::phase::Health;
+use gantry_model::spec::{HealthCheck, Probe, Probes};
+use gantry_model::{Timestamp, plural};
+use serde::{Deserialize, Serialize};
+
+use crate::health::HealthState;
+
+/// Maximum length of a check's output in a status message. Docker keeps 4 KiB, but one line is enough for display.
+const OUTPUT_LENGTH_MAX: usize = 256;
+
+/// The kinds of checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CheckKind {
+    /// A Docker health check.
+    Health,
+    /// A startup probe.
+    Startup,
+    /// A readiness probe.
+    Readiness,
+    /// A liveness probe.
+    Liveness,
+}
+
+impl CheckKind {
+    fn noun(self) -> &'static str {
+        match self {
+            Self::Health => "health check",
+            Self::Startup => "startup probe",
+            Self::Readiness => "readiness probe",
+            Self::Liveness => "liveness probe",
+        }
+    }
+}
+
+/// A check to run once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Check {
+    /// A Docker health check.
+    Health(HealthCheck),
+    /// A probe of this kind.
+    Probe(CheckKind, Probe),
+}
+
+impl Check {
+    /// Returns the kind to report the result with.
+    #[must_use]
+    pub fn kind(&self) -> CheckKind {
+        match self {
+            Self::Health(_) => CheckKind::Health,
+            Self::Probe(kind, _) => *kind,
+        }
+    }
+}
+
+/// The consequence of a check's result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Nothing to report.
+    None,
+    /// Why the container is not ready.
+    Unready(String),
+    /// Why the container should be restarted.
+    Failed(String),
+}
+
+/// The state of all checks of one run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Checks {
+    started_at: Timestamp,
+    health_check: Option<HealthCheck>,
+    health: HealthState,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    probes: Vec<ProbeState>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct ProbeState {
+    kind: CheckKind,
+    probe: Probe,
+    next_at: Timestamp,
+    #[serde(skip)]
+    is_in_progress: bool,
+    successes_in_row: u32,
+    failures_in_row: u32,
+    /// Whether the success threshold has ever been reached.
+    has_passed: bool,
+    /// Whether the failure threshold was reached more recently than the success threshold.
+    is_failing: bool,
+}
+
+impl Checks {
+    /// Creates the state for a container that has just started.
+    pub(crate) fn new(health_check: Option<HealthCheck>, probes: &Probes, started_at: Timestamp) -> Self {
+        let state = |(kind, probe): (CheckKind, &Option<Probe>)| {
+            let probe = probe.clone()?;
+            Some(ProbeState {
+                kind,
+                next_at: started_at.after(probe.initial_delay),
+                probe,
+                is_in_progress: false,
+                successes_in_row: 0,
+                failures_in_row: 0,
+                has_passed: false,
+                is_failing: false,
+            })
+        };
+        let probes = [
+            (CheckKind::Startup, &probes.startup),
+            (CheckKind::Readiness, &probes.readiness),
+            (CheckKind::Liveness, &probes.liveness),
+        ];
+        Self {
+            started_at,
+            health: HealthState::new(health_check.as_ref(), started_at),
+            health_check,
+            probes: probes.into_iter().filter_map(state).collect(),
+        }
+    }
+
+    fn passes(&self, kind: CheckKind) -> bool {
+        let mut probes = self.probes.iter().filter(|one| one.kind == kind);
+        probes.all(|one| one.has_passed && !one.is_failing)
+    }
+
+    /// Returns whether the startup probe, if any, has succeeded.
+    pub(crate) fn has_started(&self) -> bool {
+        self.passes(CheckKind::Startup)
+    }
+
+    /// Returns whether the container may receive traffic.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.health.is_ready() && self.has_started() && self.passes(CheckKind::Readiness)
+    }
+
+    /// Returns whether a check must succeed before the container is ready.
+    pub(crate) fn decide_readiness(&self) -> bool {
+        self.health_check.is_some() || self.probes.iter().any(|one| one.kind != CheckKind::Liveness)
+    }
+
+    /// Returns the user-visible health. A readiness probe that has never succeeded means a slow start, not a failure.
+    pub(crate) fn status(&self) -> Health {
+        let has_failed = |one: &ProbeState| one.is_failing && (one.has_passed || one.kind != CheckKind::Readiness);
+        if self.probes.is_empty() {
+            self.health.status()
+        } else if self.probes.iter().any(has_failed) {
+            Health::Unhealthy
+        } else if self.is_ready() {
+            Health::Healthy
+        } else {
+            Health::Starting
+        }
+    }
+
+    /// Returns the number of counted health check failures since the last success.
+    pub(crate) fn failing_streak(&self) -> u32 {
+        self.health.failures_in_row()
+    }
+
+    /// Returns when the next check is due.
+    pub(crate) fn next_at(&self) -> Option<Timestamp> {
+        let has_started = self.has_started();
+        let probes = self.probes.iter().filter_map(|one| one.due_at(has_started));
+        probes.chain(self.health.next_at()).min()
+    }
+
+    /// Begins the checks that are due.
+    pub(crate) fn begin_due(&mut self, now: Timestamp) -> Vec<Check> {
+        let mut due = Vec::new();
+        if self.health.next_at().is_some_and(|at| at <= now) {
+            self.health.begin(now);
+            due.extend(self.health_check.clone().map(Check::Health));
+        }
+        let has_started = self.has_started();
+        for one in &mut self.probes {
+            if one.due_at(has_started).is_some_and(|at| at <= now) {
+                one.is_in_progress = true;
+                one.next_at = now.after(one.probe.period);
+                due.push(Check::Probe(one.kind, one.probe.clone()));
+            }
+        }
+        due
+    }
+
+    /// Discards checks lost in an agent restart and schedules the next ones soon, even if the clock has changed.
+    pub(crate) fn resume(&mut self, now: Timestamp) {
+        if let Some(check) = &self.health_check {
+            self.health.resume(check, now);
+        }
+        for one in &mut self.probes {
+            one.is_in_progress = false;
+            one.next_at = one
+                .next_at
+                .min(now.after(one.probe.period.max(one.probe.initial_delay)));
+        }
+    }
+
+    /// Records a result. Ignores it if no such check is in progress.
+    pub(crate) fn record(&mut self, kind: CheckKind, result: &HealthResult, now: Timestamp) -> Verdict {
+        let (is_success, noun) = (result.exit_code == 0, kind.noun());
+        let output = || truncate_output(&result.output);
+        let failing = || Verdict::Unready(format!("{noun} is failing: {}", output()));
+        let failed = |times: u32| Verdict::Failed(format!("{noun} failed {}: {}", plural(times, "time"), output()));
+        if let (CheckKind::Health, Some(check)) = (kind, &self.health_check) {
+            // Early checks usually run before the program is up.
+            let is_significant = !HealthState::is_early(check, self.started_at, now);
+            return match self.health.record_result(check, is_success, self.started_at, now) {
+                Health::Unhealthy => failed(check.retries),
+                Health::Starting if !is_success && is_significant => failing(),
+                Health::Starting | Health::Healthy | Health::None => Verdict::None,
+            };
+        }
+        let is_awaited = |one: &&mut ProbeState| one.kind == kind && one.is_in_progress;
+        let Some(one) = self.probes.iter_mut().find(is_awaited) else {
+            return Verdict::None;
+        };
+        one.record(is_success);
+        if is_success {
+            Verdict::None
+        } else if one.is_failing && kind != CheckKind::Readiness {
+            failed(one.probe.failure_threshold)
+        } else if one.is_failing || (!one.has_passed && kind != CheckKind::Liveness) {
+            failing()
+        } else {
+            Verdict::None
+        }
+    }
+}
+
+impl ProbeState {
+    /// The startup probe runs until it succeeds, and the others from then on.
+    fn due_at(&self, has_started: bool) -> Option<Timestamp> {
+        let is_active = (self.kind == CheckKind::Startup) != has_started;
+        (is_active && !self.is_in_progress).then_some(self.next_at)
+    }
+
+    fn record(&mut self, is_success: bool) {
+        self.is_in_progress = false;
+        if is_success {
+            (self.successes_in_row, self.failures_in_row) = (self.successes_in_row.saturating_add(1), 0);
+            if self.successes_in_row >= self.probe.success_threshold {
+                (self.has_passed, self.is_failing) = (true, false);
+            }
+        } else {
+            (self.successes_in_row, self.failures_in_row) = (0, self.failures_in_row.saturating_add(1));
+            self.is_failing |= self.failures_in_row >= self.probe.failure_threshold;
+        }
+    }
+}
+
+/// Shortens a command's output for a status message.
+pub(crate) fn truncate_output(output: &str) -> String {
+    let line = output.trim();
+    match line.char_indices().nth(OUTPUT_LENGTH_MAX) {
+        Some((end, _)) => format!("{}…", &line[..end]),
+        None => line.to_string(),
+    }
+}

@@ -1,0 +1,97 @@
+//! Recovery after an agent restart: reconciles the persisted state with the actual container.
+//!
+//! Hooks that were in progress run again, so like those of Kubernetes they run at least once.
+
+use gantry_model::Timestamp;
+use gantry_model::phase::Exit;
+
+use super::state::Goal;
+use super::{ContainerAction, ContainerMachine, Ending, HookKind, Operation, RecoveredContainer, Stage, StopCause};
+use crate::policy::{ContainerPolicy, Role};
+
+/// Exit status assigned to a container that is missing after an agent restart. Same as Docker's.
+const EXIT_UNKNOWN: i32 = 255;
+
+impl ContainerMachine {
+    pub(super) fn on_recovered(
+        &mut self,
+        found: RecoveredContainer,
+        policy: &ContainerPolicy,
+        now: Timestamp,
+    ) -> Vec<ContainerAction> {
+        match (self.stage, found) {
+            (_, RecoveredContainer::Running { pid, started_at }) => return self.adopt(pid, started_at, policy, now),
+            (Stage::Starting | Stage::Running { .. } | Stage::Stopping { .. }, RecoveredContainer::Exited(exit)) => {
+                self.on_exited(exit, policy, now);
+            }
+            (Stage::Running { .. } | Stage::Stopping { .. }, RecoveredContainer::Missing) => {
+                self.on_vanished(policy, now);
+            }
+            (Stage::Preparing { .. } | Stage::Starting, _) if self.is_wanted() => self.stage = Stage::Idle,
+            (Stage::Preparing { .. } | Stage::Starting, _) => self.end(Ending::Stopped, String::new()),
+            // Whether a standalone container starts with the agent is not a matter of backoff.
+            (Stage::Backoff { .. }, _) if policy.role == Role::Standalone => self.end(Ending::Failed, String::new()),
+            (Stage::Backoff { until }, _) => {
+                let until = until.min(now.after(policy.restart.delay_max));
+                self.stage = Stage::Backoff { until };
+            }
+            (Stage::Idle | Stage::Ended(_), _) => {}
+        }
+        vec![]
+    }
+
+    fn adopt(&mut self, pid: u32, at: Timestamp, policy: &ContainerPolicy, now: Timestamp) -> Vec<ContainerAction> {
+        let next = match self.stage {
+            Stage::Starting => return self.run(pid, at, policy, now),
+            Stage::Running { in_hooks } => {
+                // The runtime's state is authoritative.
+                (self.pid, self.started_at, self.is_exiting) = (Some(pid), Some(at), false);
+                self.checks.resume(now);
+                in_hooks.then(|| self.hooks(HookKind::PostStart, policy))
+            }
+            Stage::Stopping {
+                cause,
+                in_hooks,
+                kill_at,
+            } => {
+                self.stage = Stage::Stopping {
+                    cause,
+                    in_hooks,
+                    kill_at: kill_at.min(now.after(self.grace(policy))),
+                };
+                Some(if in_hooks {
+                    self.hooks(HookKind::PreStop, policy)
+                } else {
+                    self.signal()
+                })
+            }
+            // The persisted state is stale and has no record of this process.
+            Stage::Idle | Stage::Preparing { .. } | Stage::Backoff { .. } | Stage::Ended(_) => {
+                if policy.role == Role::Standalone {
+                    self.goal = Goal::Run;
+                    return self.run(pid, at, policy, now);
+                }
+                // Its health is unknown, so it is replaced with a monitored one.
+                self.message = "found an untracked container".to_string();
+                Some(self.kill(StopCause::Unhealthy, now))
+            }
+        };
+        std::iter::once(self.operate(Operation::Wait)).chain(next).collect()
+    }
+
+    fn on_vanished(&mut self, policy: &ContainerPolicy, now: Timestamp) {
+        let ran = self.record_exit(Exit {
+            code: EXIT_UNKNOWN,
+            oom_killed: false,
+            at: now,
+        });
+        let reason = "container not found after the agent restarted, possibly due to a host reboot".to_string();
+        match policy.role {
+            Role::Standalone => self.end(Ending::Failed, reason),
+            Role::Init if self.is_wanted() => self.reset(),
+            Role::Init | Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) => {
+                self.restart_or_end(Err(reason), ran, policy, now);
+            }
+        }
+    }
+}

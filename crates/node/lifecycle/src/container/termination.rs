@@ -1,0 +1,112 @@
+//! Exits and failed starts: restart, retry, or end.
+
+use gantry_model::phase::Exit;
+use gantry_model::{DurationMs, Timestamp};
+
+use super::{ContainerMachine, Ending, Failure, PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, Stage, StopCause};
+use crate::policy::{ContainerPolicy, Role};
+
+impl ContainerMachine {
+    pub(super) fn on_prepare_failed(&mut self, failure: Failure, policy: &ContainerPolicy, now: Timestamp) {
+        if self.stage == (Stage::Preparing { retry_at: None }) {
+            self.retry_or_reject(failure, policy, now);
+        }
+    }
+
+    pub(super) fn on_start_failed(&mut self, failure: Failure, policy: &ContainerPolicy, now: Timestamp) {
+        if policy.counts_starts {
+            self.restart_or_end(Err(failure.reason), DurationMs::ZERO, policy, now);
+        } else {
+            self.retry_or_reject(failure, policy, now);
+        }
+    }
+
+    pub(super) fn on_exited(&mut self, exit: Exit, policy: &ContainerPolicy, now: Timestamp) {
+        let reason = match self.stage {
+            Stage::Stopping {
+                cause: StopCause::Unhealthy,
+                ..
+            } => Err(format!("{} ({})", self.message, describe(exit))),
+            Stage::Starting | Stage::Running { .. } | Stage::Stopping { .. } if exit.code == 0 => Ok(describe(exit)),
+            Stage::Starting | Stage::Running { .. } | Stage::Stopping { .. } => Err(describe(exit)),
+            Stage::Idle | Stage::Preparing { .. } | Stage::Backoff { .. } | Stage::Ended(_) => return,
+        };
+        let ran = self.record_exit(exit);
+        // The agent may have missed the whole run.
+        self.has_run |= policy.role != Role::Init || reason.is_ok();
+        match reason {
+            Err(reason) if policy.role == Role::Init => {
+                let retryable = true;
+                self.on_start_failed(Failure { reason, retryable }, policy, now);
+            }
+            reason => self.restart_or_end(reason, ran, policy, now),
+        }
+    }
+
+    /// Records an exit and returns the run time.
+    pub(super) fn record_exit(&mut self, exit: Exit) -> DurationMs {
+        (self.pid, self.is_paused, self.last_exit) = (None, false, Some(exit));
+        self.exits += 1;
+        self.started_at.map_or(DurationMs::ZERO, |start| exit.at.since(start))
+    }
+
+    /// Applies the restart policy after a run that succeeded or failed for the given reason.
+    pub(super) fn restart_or_end(
+        &mut self,
+        reason: Result<String, String>,
+        ran: DurationMs,
+        policy: &ContainerPolicy,
+        now: Timestamp,
+    ) {
+        let failed = reason.is_err();
+        let (Ok(reason) | Err(reason)) = reason;
+        if !self.is_wanted() {
+            return self.end(Ending::Stopped, reason);
+        }
+        if !failed && matches!(policy.role, Role::Init | Role::Job) {
+            return self.end(Ending::Completed, reason);
+        }
+        match self.backoff.decide(&policy.restart, failed, ran, now) {
+            Some(delay) => {
+                self.message = format!("{reason}; restarting in {delay}");
+                self.stage = Stage::Backoff {
+                    until: now.after(delay),
+                };
+            }
+            None if failed => self.end(Ending::Failed, reason),
+            None => self.end(Ending::Completed, reason),
+        }
+    }
+
+    /// Applies the restart policy if the replica has run before. Otherwise retries a few times, then gives up.
+    fn retry_or_reject(&mut self, failure: Failure, policy: &ContainerPolicy, now: Timestamp) {
+        if policy.role == Role::Standalone {
+            return self.end(Ending::Rejected, failure.reason);
+        }
+        if !self.is_wanted() || self.has_run || matches!(policy.role, Role::Dependent(_)) {
+            return self.restart_or_end(Err(failure.reason), DurationMs::ZERO, policy, now);
+        }
+        self.failures += 1;
+        if !failure.retryable || self.failures >= PREPARE_ATTEMPTS_MAX {
+            return self.end(Ending::Rejected, failure.reason);
+        }
+        let delay = DurationMs(PREPARE_RETRY.0 << (self.failures - 1));
+        self.message = format!("{}; retrying in {delay}", failure.reason);
+        self.stage = Stage::Preparing {
+            retry_at: Some(now.after(delay)),
+        };
+    }
+
+    pub(super) fn end(&mut self, ending: Ending, message: String) {
+        (self.stage, self.message) = (Stage::Ended(ending), message);
+    }
+}
+
+/// Describes an exit, e.g. `exit code 3`, `killed by signal 9` or `OOM killed`.
+pub(crate) fn describe(exit: Exit) -> String {
+    match exit.code {
+        _ if exit.oom_killed && exit.code != 0 => "OOM killed: raise the memory limit".to_string(),
+        code @ 129..=192 => format!("killed by signal {}", code - 128),
+        code => format!("exit code {code}"),
+    }
+}

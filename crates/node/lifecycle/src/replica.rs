@@ -1,0 +1,456 @@
+//! The state machine of a replica on its node, which combines the machines of its containers.
+//!
+//! | state | waits for | leads to |
+//! |---|---|---|
+//! | assigned | the first `Desired` | active, releasing |
+//! | active | a stop, a failed container, or the end of all main containers | stopping, releasing |
+//! | stopping | the main containers, then the auxiliary ones | releasing |
+//! | releasing | `Released` | ended, removing |
+//! | ended | `Desired(Remove)` | removing |
+//! | removing | `Removed`, a retry | gone |
+//! | gone | nothing | – |
+//!
+//! Init containers and sidecars start in order, then all main containers, then those that depend on them. The order
+//! applies to the first start and after a reboot; otherwise each container restarts on its own.
+
+mod event;
+mod status;
+mod traffic;
+
+use std::mem::{Discriminant, discriminant};
+
+use gantry_model::phase::{Desired, Observed, Phase};
+use gantry_model::{DurationMs, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::container::{ContainerEvent, ContainerMachine, Ending, RecoveredContainer, Stage, StopCause, StopOptions};
+use crate::policy::{Policy, Role};
+use traffic::{Drain, Listening};
+
+pub use event::{Action, Event, ListenPhase};
+pub use traffic::{LISTEN_TIMEOUT, list_ports};
+
+/// Delay before a failed removal is retried.
+pub const REMOVE_RETRY: DurationMs = DurationMs::secs(5);
+
+/// The state of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum State {
+    /// No action has been taken yet.
+    Assigned,
+    /// The containers are started, run and restarted.
+    Active,
+    /// The containers are being stopped.
+    Stopping {
+        /// The outcome to report afterwards, unless the stop was requested.
+        end: Option<Termination>,
+    },
+    /// All containers have ended, and the network and rootfs are being released.
+    Releasing {
+        /// The outcome to report afterwards.
+        end: Termination,
+    },
+    /// Terminated. Logs are retained.
+    Ended,
+    /// The replica is being removed from the node.
+    Removing {
+        /// Time of the next attempt, or `None` while one is in progress.
+        retry_at: Option<Timestamp>,
+    },
+    /// The replica has been removed.
+    Gone,
+}
+
+/// The final outcome of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Termination {
+    /// A terminal phase.
+    pub phase: Phase,
+    /// The reason.
+    pub message: String,
+}
+
+/// The state machine of one replica on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    policy: Policy,
+    desired: Desired,
+    state: State,
+    /// One for each member of the policy.
+    containers: Vec<ContainerMachine>,
+    /// For each container, whether those that precede it in the start order have let it start.
+    unblocked: Vec<bool>,
+    /// Whether the replica is stopping because its node lost its lease.
+    is_fenced: bool,
+    /// Set while a stop is delayed for connections.
+    drain: Option<Drain>,
+    #[serde(skip)]
+    listening: Listening,
+    /// When all containers were first ready.
+    ready_since: Option<Timestamp>,
+    observed: Observed,
+}
+
+/// The fields whose change requires the machine to be persisted.
+#[derive(PartialEq)]
+struct Checkpoint {
+    state: Discriminant<State>,
+    desired: (Desired, Option<Desired>),
+    containers: Vec<ContainerCheckpoint>,
+}
+
+#[derive(PartialEq)]
+struct ContainerCheckpoint {
+    stage: Discriminant<Stage>,
+    cause: Option<StopCause>,
+    in_hooks: bool,
+    has_started: bool,
+    is_ready: bool,
+}
+
+impl Machine {
+    /// Creates the machine for a newly assigned replica. It is idle until the first [`Event::Desired`].
+    #[must_use]
+    pub fn new(policy: Policy) -> Self {
+        let count = policy.members.len();
+        Self {
+            policy,
+            desired: Desired::Run,
+            state: State::Assigned,
+            containers: vec![ContainerMachine::default(); count],
+            unblocked: vec![false; count],
+            is_fenced: false,
+            drain: None,
+            listening: Listening::default(),
+            ready_since: None,
+            observed: Observed {
+                phase: Phase::Assigned,
+                ..Observed::default()
+            },
+        }
+    }
+
+    /// Resumes a persisted machine after an agent restart, and returns the report to repeat. Must be called first.
+    ///
+    /// The previous agent's last report may be newer than the persisted state and must not supersede new reports. The
+    /// sequence therefore jumps to the current time, which advances faster than reports are sent.
+    pub fn resume(&mut self, now: Timestamp) -> Option<Observed> {
+        self.observed.sequence = (self.observed.sequence + 1).max(now.0);
+        self.resume_listening(now);
+        self.observe(now);
+        (!self.withholds_reports()).then(|| self.observed.clone())
+    }
+
+    /// Returns the current state.
+    #[must_use]
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Returns the policy.
+    #[must_use]
+    pub fn policy(&self) -> &Policy {
+        &self.policy
+    }
+
+    /// Returns the machines of the containers, in the order of [`Policy::members`].
+    #[must_use]
+    pub fn containers(&self) -> &[ContainerMachine] {
+        &self.containers
+    }
+
+    /// Returns the desired state in effect, which is `Drain` while a stop waits for connections.
+    #[must_use]
+    pub fn desired(&self) -> Desired {
+        self.desired
+    }
+
+    /// Returns the current status.
+    #[must_use]
+    pub fn observed(&self) -> &Observed {
+        &self.observed
+    }
+
+    /// Returns when the next [`Event::Tick`] is due.
+    #[must_use]
+    pub fn wake_at(&self) -> Option<Timestamp> {
+        match &self.state {
+            State::Active | State::Stopping { .. } => self.indexes().filter_map(|index| self.timer(index)).min(),
+            State::Removing { retry_at } => *retry_at,
+            State::Assigned | State::Releasing { .. } | State::Ended | State::Gone => None,
+        }
+    }
+
+    /// Handles an event and returns the actions to execute, in order.
+    pub fn step(&mut self, event: Event, now: Timestamp) -> Vec<Action> {
+        let (mark, before, was_withheld) = (self.checkpoint(), self.observed.clone(), self.withholds_reports());
+        // An exit is persisted only once its status is known. Traffic must be diverted before that, without waiting for
+        // the disk.
+        let should_persist = !matches!(event, Event::Container(_, ContainerEvent::Exiting { .. }));
+        let mut actions = self.transition(event, now);
+        actions.extend(self.advance(now));
+        self.observe(now);
+        if should_persist && self.checkpoint() != mark {
+            actions.insert(0, Action::Save);
+        }
+        if !self.withholds_reports() && (was_withheld || self.observed != before) {
+            self.observed.sequence += 1;
+            self.observed.at = now;
+            actions.push(Action::Report(self.observed.clone()));
+        }
+        actions
+    }
+
+    fn transition(&mut self, event: Event, now: Timestamp) -> Vec<Action> {
+        match event {
+            Event::Desired(desired) if desired >= Desired::Stop && self.should_drain() => {
+                return self.begin_drain(desired, now);
+            }
+            Event::Desired(desired) => self.desire(desired),
+            Event::Unassigned => self.end_drain(Desired::Remove),
+            Event::LeaseLost => {
+                self.is_fenced |= self.desired < Desired::Stop;
+                self.end_drain(Desired::Stop);
+            }
+            Event::Container(index, event) if self.is_supervising() && index < self.containers.len() => {
+                return self.step_container(index, event, now);
+            }
+            Event::Container(..) => {}
+            Event::Listening { attempt, warning } => return self.on_listening(attempt, warning),
+            Event::Draining(message) => self.on_draining(message),
+            Event::Drained if self.drain.is_some() => self.end_drain(Desired::Stop),
+            Event::Drained => {}
+            Event::Released => self.on_released(),
+            Event::Removed if matches!(self.state, State::Removing { .. }) => {
+                self.state = State::Gone;
+                return vec![Action::Forget];
+            }
+            Event::Removed => {}
+            Event::RemoveFailed { reason } => self.on_remove_failed(&reason, now),
+            Event::Recovered(found) => return self.on_recovered(&found, now),
+            Event::Tick => return self.on_tick(now),
+        }
+        vec![]
+    }
+
+    fn desire(&mut self, desired: Desired) {
+        self.desired = self.desired.max(desired);
+        if self.state == State::Assigned {
+            self.state = State::Active;
+        }
+    }
+
+    fn on_released(&mut self) {
+        if let State::Releasing { end } = &self.state {
+            self.observed.phase = self.observed.phase.max(end.phase);
+            self.observed.message = end.message.as_str().into();
+            self.state = State::Ended;
+        }
+    }
+
+    fn on_remove_failed(&mut self, reason: &str, now: Timestamp) {
+        if let State::Removing { retry_at } = &mut self.state {
+            *retry_at = Some(now.after(REMOVE_RETRY));
+            self.observed.message = format!("failed to remove, retrying: {reason}").into();
+        }
+    }
+
+    fn on_recovered(&mut self, found: &[RecoveredContainer], now: Timestamp) -> Vec<Action> {
+        let is_running = |one: &RecoveredContainer| matches!(one, RecoveredContainer::Running { .. });
+        let has_survivors = found.iter().any(is_running);
+        match self.state {
+            State::Assigned => self.state = State::Active,
+            State::Active | State::Stopping { .. } => {}
+            State::Ended if !has_survivors => return vec![],
+            State::Releasing { .. } | State::Ended => return vec![Action::Release],
+            State::Removing { .. } => return self.remove(),
+            State::Gone => return vec![Action::Forget],
+        }
+        let mut actions = Vec::new();
+        for (index, found) in self.indexes().zip(found) {
+            actions.extend(self.step_container(index, ContainerEvent::Recovered(*found), now));
+            // After a reboot, the replica is initialized again.
+            self.unblocked[index] &= has_survivors;
+            let is_lost = !has_survivors && *found == RecoveredContainer::Missing;
+            if is_lost && self.role(index) == Role::Init && self.has_completed(index) {
+                self.containers[index].reset();
+            }
+        }
+        actions.extend(self.resume_drain(now));
+        actions
+    }
+
+    fn on_tick(&mut self, now: Timestamp) -> Vec<Action> {
+        if self.wake_at().is_none_or(|at| at > now) {
+            return vec![];
+        }
+        if let State::Removing { .. } = self.state {
+            return self.remove();
+        }
+        let mut actions = Vec::new();
+        for index in self.indexes() {
+            if self.timer(index).is_some() {
+                actions.extend(self.step_container(index, ContainerEvent::Tick, now));
+            }
+        }
+        actions
+    }
+
+    fn step_container(&mut self, index: usize, event: ContainerEvent, now: Timestamp) -> Vec<Action> {
+        let (container, policy) = (&mut self.containers[index], &self.policy.members[index].policy);
+        let (was_running, is_recovery) = (container.is_running(), matches!(event, ContainerEvent::Recovered(_)));
+        let actions = container.step(event, policy, now).into_iter();
+        let mut actions: Vec<Action> = actions.map(|action| Action::Container(index, action)).collect();
+        if container.is_running() && (is_recovery || !was_running) && self.first_main() == Some(index) {
+            actions.extend(self.watch_ports(was_running));
+        }
+        actions
+    }
+
+    /// Takes the steps that the current state of the containers allows.
+    fn advance(&mut self, now: Timestamp) -> Vec<Action> {
+        let mut actions = Vec::new();
+        if self.drain.is_some() && !self.mains().any(ContainerMachine::is_running) {
+            self.end_drain(Desired::Stop);
+        }
+        if self.state == State::Active {
+            if self.desired > Desired::Run {
+                actions.extend(self.step_all(Role::is_main, &ContainerEvent::Finish, now));
+            }
+            let end = self.failure().or_else(|| self.completion());
+            if end.is_some() || self.desired >= Desired::Stop || self.have_ended(Role::is_main) {
+                self.state = State::Stopping { end };
+            } else {
+                if self.first_main().is_some_and(|first| self.has_completed(first)) {
+                    // The other main containers serve without it.
+                    self.listening = Listening::Yes;
+                }
+                actions.extend(self.start_unblocked(now));
+            }
+        }
+        if let State::Stopping { end } = &self.state {
+            let end = end.clone();
+            actions.extend(self.stop_in_order(end, now));
+        }
+        if self.state == State::Ended && self.desired == Desired::Remove {
+            actions.extend(self.remove());
+        }
+        actions
+    }
+
+    fn start_unblocked(&mut self, now: Timestamp) -> Vec<Action> {
+        let mut actions = Vec::new();
+        // Whether the init containers and sidecars so far let the next container start.
+        let mut is_initialized = true;
+        for index in self.indexes() {
+            let role = self.role(index);
+            let is_satisfied = |other: usize| self.containers[other].is_ready() || self.has_completed(other);
+            let has_dependency = !matches!(role, Role::Dependent(other) if !is_satisfied(other));
+            self.unblocked[index] |= is_initialized && has_dependency;
+            if self.unblocked[index] && self.containers[index].stage() == Stage::Idle {
+                actions.extend(self.step_container(index, ContainerEvent::Start, now));
+            }
+            is_initialized = match role {
+                Role::Init => self.unblocked[index] && self.has_completed(index),
+                // Once it has let the next container start, a sidecar that is down blocks nothing.
+                Role::Sidecar => self.containers[index].has_started() || self.unblocked.get(index + 1) == Some(&true),
+                Role::Service | Role::Job | Role::Dependent(_) | Role::Standalone => is_initialized,
+            };
+        }
+        actions
+    }
+
+    /// Stops auxiliary containers last, since the others may use them until they exit.
+    fn stop_in_order(&mut self, end: Option<Termination>, now: Timestamp) -> Vec<Action> {
+        let stop = ContainerEvent::Stop(StopOptions::default());
+        let is_supported = |role: Role| !role.is_auxiliary();
+        let mut actions = self.step_all(is_supported, &stop, now);
+        let is_their_turn = self.have_ended(is_supported);
+        let event = if is_their_turn { stop } else { ContainerEvent::Finish };
+        actions.extend(self.step_all(Role::is_auxiliary, &event, now));
+        if self.have_ended(|_| true) {
+            let end = end.unwrap_or_else(|| self.stopped());
+            self.state = State::Releasing { end };
+            actions.push(Action::Release);
+        }
+        actions
+    }
+
+    fn step_all(&mut self, select: fn(Role) -> bool, event: &ContainerEvent, now: Timestamp) -> Vec<Action> {
+        let mut actions = Vec::new();
+        for index in self.indexes() {
+            if select(self.role(index)) {
+                actions.extend(self.step_container(index, event.clone(), now));
+            }
+        }
+        actions
+    }
+
+    fn remove(&mut self) -> Vec<Action> {
+        self.state = State::Removing { retry_at: None };
+        vec![Action::Remove]
+    }
+
+    /// Returns a container's timer. A restart waits until the container is unblocked.
+    fn timer(&self, index: usize) -> Option<Timestamp> {
+        let container = &self.containers[index];
+        container
+            .wake_at()
+            .filter(|_| self.unblocked[index] || container.has_process())
+    }
+
+    fn is_supervising(&self) -> bool {
+        matches!(self.state, State::Active | State::Stopping { .. })
+    }
+
+    fn indexes(&self) -> std::ops::Range<usize> {
+        0..self.containers.len()
+    }
+
+    fn role(&self, index: usize) -> Role {
+        self.policy.members[index].policy.role
+    }
+
+    fn first_main(&self) -> Option<usize> {
+        self.indexes().find(|index| self.role(*index).is_main())
+    }
+
+    fn select(&self, select: fn(Role) -> bool) -> impl Iterator<Item = &ContainerMachine> {
+        let all = self.containers.iter().zip(&self.policy.members);
+        all.filter_map(move |(container, member)| select(member.policy.role).then_some(container))
+    }
+
+    fn mains(&self) -> impl Iterator<Item = &ContainerMachine> {
+        self.select(Role::is_main)
+    }
+
+    fn have_ended(&self, select: fn(Role) -> bool) -> bool {
+        self.select(select).all(|one| matches!(one.stage(), Stage::Ended(_)))
+    }
+
+    fn has_completed(&self, index: usize) -> bool {
+        self.containers[index].stage() == Stage::Ended(Ending::Completed)
+    }
+
+    fn checkpoint(&self) -> Checkpoint {
+        let container = |one: &ContainerMachine| {
+            let (cause, in_hooks) = match one.stage() {
+                Stage::Stopping { cause, in_hooks, .. } => (Some(cause), in_hooks),
+                stage => (None, stage == Stage::Running { in_hooks: true }),
+            };
+            ContainerCheckpoint {
+                stage: discriminant(&one.stage()),
+                cause,
+                in_hooks,
+                has_started: one.has_started(),
+                is_ready: one.is_ready(),
+            }
+        };
+        Checkpoint {
+            state: discriminant(&self.state),
+            desired: (self.desired, self.drain.as_ref().map(|drain| drain.then)),
+            containers: self.containers.iter().map(container).collect(),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Input events and output actions of a replica's state machine.
+
+use gantry_model::Timestamp;
+use gantry_model::phase::{Desired, Observed};
+
+use crate::container::{Attempt, ContainerAction, ContainerEvent, RecoveredContainer};
+
+/// An input to a replica's state machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// The leader's desired state for the replica. Only the first value and higher ones have an effect. A stop waits for
+    /// active connections.
+    Desired(Desired),
+    /// The replica is no longer assigned to the node. It is removed without draining.
+    Unassigned,
+    /// The node lost the lease that the replica runs under. The replica stops without draining and is replaced.
+    LeaseLost,
+    /// The result of an [`Action::Container`].
+    Container(usize, ContainerEvent),
+    /// The result of [`Action::WatchPorts`].
+    Listening {
+        /// The attempt in the action.
+        attempt: Attempt,
+        /// `None` if the replica listens on its ports, or the warning with which it is assumed ready.
+        warning: Option<String>,
+    },
+    /// A status message about the connections that [`Action::Drain`] still waits for.
+    Draining(String),
+    /// [`Action::Drain`] completed.
+    Drained,
+    /// [`Action::Release`] completed.
+    Released,
+    /// [`Action::Remove`] completed.
+    Removed,
+    /// Part of the replica could not be removed.
+    RemoveFailed {
+        /// The cause.
+        reason: String,
+    },
+    /// The agent restarted and looked up the last attempt of every container, in order.
+    Recovered(Vec<RecoveredContainer>),
+    /// The time returned by [`crate::Machine::wake_at`] has been reached.
+    Tick,
+}
+
+/// An action for the worker. Actions must be begun in order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Persist the machine. Subsequent actions must wait until it is on disk.
+    Save,
+    /// Act on the container with this index in [`crate::Policy::members`].
+    Container(usize, ContainerAction),
+    /// Wait until the replica listens on its ports or there is a new warning. Cancels the previous such action.
+    WatchPorts(Attempt, ListenPhase),
+    /// Wait until no connections are active, at most until this time.
+    Drain(Timestamp),
+    /// Cancel all operations in progress, kill remaining processes, and release the network and rootfs. Logs are kept.
+    Release,
+    /// Remove the replica from the node, including logs and anonymous volumes.
+    Remove,
+    /// Report the removal to the leader and drop the machine.
+    Forget,
+    /// Report the status to the leader.
+    Report(Observed),
+}
+
+/// The phase of waiting for a program to listen on its published ports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ListenPhase {
+    /// The program has just started. There is no warning before [`crate::LISTEN_TIMEOUT`].
+    Starting,
+    /// The wait timed out and the program is assumed ready. Holds the last reported warning, if any.
+    AssumedReady(Option<String>),
+}

@@ -1,0 +1,225 @@
+//! Derives a replica's status and outcome from its containers.
+//!
+//! PID, start time and health are those of the first main container. Restarts of auxiliary containers appear only in
+//! their own status, so they do not fail a rollout or a job.
+
+use std::num::NonZeroU32;
+
+use gantry_model::Timestamp;
+use gantry_model::phase::{Desired, Exit, Health, ObservedContainer, Phase, RunState};
+
+use super::traffic::Listening;
+use super::{Machine, State, Termination};
+use crate::container::{ContainerMachine, Ending, Stage, describe};
+use crate::policy::Role;
+
+impl Machine {
+    /// Updates the status, except for its sequence and time.
+    pub(super) fn observe(&mut self, now: Timestamp) {
+        if self.state == State::Assigned {
+            return;
+        }
+        let is_ready = self.state == State::Active && self.indexes().all(|index| self.allows_traffic(index));
+        if is_ready {
+            self.ready_since.get_or_insert(now);
+        }
+        let is_listening = self.listening != Listening::NotYet;
+        let mut observed = self.observed.clone();
+        observed.ready = is_ready && is_listening;
+        observed.ready_since = self.ready_since.filter(|_| is_listening).into();
+        observed.phase = observed.phase.max(self.phase());
+        if let Some(message) = self.message() {
+            observed.message = message.into();
+        }
+        if let Some(first) = self.mains().next() {
+            observed.pid = first.pid().and_then(NonZeroU32::new);
+            observed.started_at = first.started_at().into();
+            observed.health = first.health();
+        }
+        if self.mains().any(|one| one.health() == Health::Unhealthy) {
+            observed.health = Health::Unhealthy;
+        }
+        observed.last_exit = self.last_exit().into();
+        let counted = self.select(|role| !role.is_auxiliary());
+        observed.restarts = counted.map(ContainerMachine::restarts).fold(0, u32::saturating_add);
+        if self.containers.len() > 1 {
+            let statuses: Vec<_> = self.indexes().map(|index| self.container_status(index)).collect();
+            observed.containers = statuses.into();
+        }
+        self.observed = observed;
+    }
+
+    /// A container that has completed is not needed to serve.
+    fn allows_traffic(&self, index: usize) -> bool {
+        self.has_completed(index) || (self.role(index) != Role::Init && self.containers[index].is_ready())
+    }
+
+    fn phase(&self) -> Phase {
+        if self.mains().any(ContainerMachine::has_run) {
+            Phase::Running
+        } else if self.mains().any(|one| one.stage() == Stage::Starting) {
+            Phase::Starting
+        } else if self.state == State::Active {
+            Phase::Preparing
+        } else {
+            Phase::Assigned
+        }
+    }
+
+    /// Returns the last exit of a main container, preferring one that has failed the replica.
+    fn last_exit(&self) -> Option<Exit> {
+        let failed = self.mains().find(|one| one.stage() == Stage::Ended(Ending::Failed));
+        let latest = || {
+            self.mains()
+                .filter_map(ContainerMachine::last_exit)
+                .max_by_key(|exit| exit.at)
+        };
+        failed.and_then(ContainerMachine::last_exit).or_else(latest)
+    }
+
+    /// Returns the status message, or `None` to keep the current one.
+    fn message(&self) -> Option<String> {
+        match &self.state {
+            State::Active => Some(self.active_message().unwrap_or_default()),
+            State::Stopping { end: None } if self.desired >= Desired::Stop => {
+                let reason = if self.is_fenced {
+                    ": the node lost its lease"
+                } else {
+                    ""
+                };
+                Some(format!("stopping{reason}"))
+            }
+            State::Assigned
+            | State::Stopping { .. }
+            | State::Releasing { .. }
+            | State::Ended
+            | State::Removing { .. }
+            | State::Gone => None,
+        }
+    }
+
+    /// Returns the most relevant of the reasons why the replica does not simply run.
+    fn active_message(&self) -> Option<String> {
+        if let Some(drain) = self.drain.as_ref().filter(|drain| !drain.message.is_empty()) {
+            return Some(drain.message.clone());
+        }
+        let unready = || self.indexes().filter(|index| !self.allows_traffic(*index));
+        let is_main = |index: &usize| self.role(*index).is_main();
+        let is_down = |index: &usize| self.unblocked[*index] && !self.containers[*index].is_running();
+        let is_init = |index: &usize| self.role(*index) == Role::Init;
+        let mut down = unready().filter(is_main).filter(is_down);
+        down.find_map(|index| self.failure_message(index))
+            .or_else(|| unready().filter(is_init).find_map(|index| self.waiting_message(index)))
+            .or_else(|| {
+                unready()
+                    .filter(|index| !is_main(index))
+                    .find_map(|index| self.waiting_message(index))
+            })
+            .or_else(|| self.listening_message())
+            .or_else(|| unready().filter(is_main).find_map(|index| self.waiting_message(index)))
+    }
+
+    fn failure_message(&self, index: usize) -> Option<String> {
+        let message = self.containers[index].message();
+        (!message.is_empty()).then(|| match self.label(index) {
+            Some(label) => format!("{label}: {message}"),
+            None => message.to_string(),
+        })
+    }
+
+    /// Returns what a container that is not ready waits for.
+    fn waiting_message(&self, index: usize) -> Option<String> {
+        let (container, role) = (&self.containers[index], self.role(index));
+        let label = self.label(index);
+        let subject = label.as_deref().unwrap_or_default();
+        if !self.unblocked[index] {
+            let Role::Dependent(other) = role else { return None };
+            let is_up = self.containers[other].is_running();
+            let other = self.label(other).unwrap_or_else(|| "the main container".to_string());
+            return is_up.then(|| format!("{subject} starts when {other} is ready"));
+        }
+        if container.stage() == (Stage::Running { in_hooks: true }) {
+            return Some(match label {
+                Some(label) => format!("{label} is running its post-start hooks"),
+                None => "running post-start hooks".to_string(),
+            });
+        }
+        if label.is_some() && container.is_running() && container.health() == Health::Starting {
+            let waiting = format!("{subject} is waiting for its first health check");
+            return Some(match container.message() {
+                "" => waiting,
+                failure => format!("{waiting} ({failure})"),
+            });
+        }
+        let running = || (role == Role::Init).then(|| format!("running {subject}"));
+        self.failure_message(index).or_else(running)
+    }
+
+    /// Names a container for messages, e.g. `init container migrate`. The only main container needs no name.
+    fn label(&self, index: usize) -> Option<String> {
+        let noun = match self.role(index) {
+            Role::Init => "init container",
+            Role::Sidecar => "sidecar",
+            Role::Service | Role::Job if self.mains().count() == 1 => return None,
+            Role::Service | Role::Job | Role::Dependent(_) | Role::Standalone => "container",
+        };
+        Some(format!("{noun} {}", self.policy.members[index].name))
+    }
+
+    fn container_status(&self, index: usize) -> ObservedContainer {
+        let container = &self.containers[index];
+        ObservedContainer {
+            name: self.policy.members[index].name.clone(),
+            state: match container.stage() {
+                Stage::Idle | Stage::Preparing { .. } | Stage::Starting | Stage::Backoff { .. } => RunState::Waiting,
+                Stage::Running { .. } | Stage::Stopping { .. } => RunState::Running,
+                Stage::Ended(_) => RunState::Terminated,
+            },
+            ready: self.role(index) != Role::Init && container.is_ready(),
+            restarts: container.restarts(),
+            started_at: container.started_at(),
+            last_exit: container.last_exit(),
+            health: container.health(),
+            message: container.message().into(),
+        }
+    }
+
+    /// Returns the outcome if a container has failed for good. The others are then stopped, so that the leader can replace
+    /// the replica. Only a replica that has never run is rejected.
+    pub(super) fn failure(&self) -> Option<Termination> {
+        self.indexes().find_map(|index| {
+            let phase = match self.containers[index].stage() {
+                Stage::Ended(Ending::Rejected) if self.phase() < Phase::Running => Phase::Rejected,
+                Stage::Ended(Ending::Rejected | Ending::Failed) => Phase::Failed,
+                _ => return None,
+            };
+            let message = self.failure_message(index).unwrap_or_default();
+            Some(Termination { phase, message })
+        })
+    }
+
+    /// Returns the outcome if all main containers have completed.
+    pub(super) fn completion(&self) -> Option<Termination> {
+        let first = self.mains().next()?;
+        let is_complete = self.mains().all(|one| one.stage() == Stage::Ended(Ending::Completed));
+        is_complete.then(|| Termination {
+            phase: Phase::Completed,
+            message: first.message().to_string(),
+        })
+    }
+
+    /// Returns the outcome of a requested stop.
+    pub(super) fn stopped(&self) -> Termination {
+        let mut message = match self.last_exit() {
+            Some(exit) => format!("stopped: {}", describe(exit)),
+            None => "stopped before it started".to_string(),
+        };
+        if self.is_fenced {
+            message.push_str(", because the node lost its lease");
+        }
+        Termination {
+            phase: Phase::Stopped,
+            message,
+        }
+    }
+}

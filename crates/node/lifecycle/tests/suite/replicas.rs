@@ -1,0 +1,361 @@
+//! Scenarios with several containers, probes, hooks, ports and draining.
+
+use std::collections::BTreeSet;
+
+use gantry_lifecycle::{
+    Action, CheckKind, ContainerEvent, ContainerPolicy, Event, HookKind, Machine, Policy, RecoveredContainer, Role,
+};
+use gantry_model::phase::{Desired, Exit, Health, Observed, Phase, RunState};
+use gantry_model::spec::{Hook, Probe, ProbeAction, RestartCondition};
+use gantry_model::{DurationMs, Timestamp};
+
+use crate::fixture::{checked, letter, policy_for, replica};
+
+/// A machine and its clock. Methods return the resulting actions without saves, e.g. `G1 G2` for two signals.
+struct Fixture {
+    machine: Machine,
+    now: Timestamp,
+}
+
+impl Fixture {
+    fn new(policy: Policy) -> Self {
+        let (mut machine, now) = (Machine::new(policy), Timestamp(1_000));
+        machine.step(Event::Desired(Desired::Run), now);
+        Self { machine, now }
+    }
+
+    fn of(roles: &[Role]) -> Self {
+        Self::new(replica(roles.iter().copied().map(policy_for).collect()))
+    }
+
+    fn step(&mut self, event: Event) -> String {
+        let word = |action: &Action| match action {
+            Action::Save => None,
+            Action::Container(index, _) => letter(action).map(|letter| format!("{letter}{index}")),
+            _ => letter(action).map(String::from),
+        };
+        let words: Vec<String> = self.machine.step(event, self.now).iter().filter_map(word).collect();
+        words.join(" ")
+    }
+
+    fn start(&mut self, index: usize) -> String {
+        let prepared = ContainerEvent::Prepared { image_health: None };
+        assert_eq!(self.step(Event::Container(index, prepared)), format!("S{index}"));
+        let (attempt, at) = (self.machine.containers()[index].attempt(), self.now);
+        self.step(Event::Container(index, ContainerEvent::Started { attempt, pid: 7, at }))
+    }
+
+    fn exit(&mut self, index: usize, code: i32) -> String {
+        let (attempt, oom_killed, at) = (self.machine.containers()[index].attempt(), false, self.now);
+        let exit = Exit { code, oom_killed, at };
+        self.step(Event::Container(index, ContainerEvent::Exited { attempt, exit }))
+    }
+
+    fn check(&mut self, index: usize, kind: CheckKind, is_success: bool) -> String {
+        let attempt = self.machine.containers()[index].attempt();
+        self.step(checked(index, attempt, kind, is_success, "refused"))
+    }
+
+    fn hooks(&mut self, kind: HookKind, error: Option<&str>) -> String {
+        let (attempt, error) = (self.machine.containers()[0].attempt(), error.map(String::from));
+        self.step(Event::Container(
+            0,
+            ContainerEvent::HooksFinished { attempt, kind, error },
+        ))
+    }
+
+    fn wake(&mut self) -> String {
+        self.now = self.now.max(self.machine.wake_at().expect("a timer is pending"));
+        self.step(Event::Tick)
+    }
+
+    fn observed(&self) -> &Observed {
+        self.machine.observed()
+    }
+
+    fn status(&self) -> (bool, &str) {
+        (self.observed().ready, self.observed().message.as_str())
+    }
+
+    fn outcome(&mut self) -> (Phase, &str) {
+        self.step(Event::Released);
+        (self.observed().phase, self.observed().message.as_str())
+    }
+}
+
+fn probe(failure_threshold: u32) -> Probe {
+    Probe {
+        failure_threshold,
+        ..Probe::with_defaults(ProbeAction::Tcp { port: 80 })
+    }
+}
+
+fn with_hooks() -> Fixture {
+    let mut policy = policy_for(Role::Service);
+    policy.hooks.post_start = vec![Hook::Sleep(DurationMs(1))];
+    policy.hooks.pre_stop = vec![Hook::Sleep(DurationMs(2))];
+    Fixture::new(replica(vec![policy]))
+}
+
+const STOP: Event = Event::Desired(Desired::Stop);
+
+#[test]
+fn containers_start_in_order_and_auxiliary_ones_stop_last() {
+    let mut fixture = Fixture::of(&[
+        Role::Sidecar,
+        Role::Init,
+        Role::Service,
+        Role::Service,
+        Role::Dependent(3),
+    ]);
+    assert_eq!(fixture.start(0), "P1");
+    assert_eq!(fixture.start(1), "");
+    assert_eq!(fixture.status(), (false, "running init container c1"));
+    assert_eq!(fixture.observed().phase, Phase::Preparing);
+    assert_eq!(fixture.exit(1, 0), "P2 P3");
+    assert_eq!(fixture.start(2), "");
+    assert_eq!(fixture.start(3), "P4");
+    assert!(!fixture.observed().ready);
+    fixture.start(4);
+    assert_eq!(fixture.status(), (true, ""));
+    let states: Vec<RunState> = fixture.observed().containers.iter().map(|one| one.state).collect();
+    assert_eq!(
+        states[..3],
+        [RunState::Running, RunState::Terminated, RunState::Running]
+    );
+
+    assert_eq!(fixture.step(STOP), "G2 G3");
+    assert_eq!(fixture.exit(2, 0), "");
+    assert_eq!(fixture.exit(3, 0), "G0 G4");
+    assert_eq!(fixture.exit(4, 143), "");
+    assert_eq!(fixture.exit(0, 143), "L");
+    assert_eq!(fixture.outcome(), (Phase::Stopped, "stopped: exit code 0"));
+}
+
+#[test]
+fn containers_restart_on_their_own() {
+    let mut fixture = Fixture::of(&[Role::Sidecar, Role::Service, Role::Service]);
+    for index in 0..3 {
+        fixture.start(index);
+    }
+    fixture.exit(2, 1);
+    assert_eq!(
+        fixture.status(),
+        (false, "container c2: exit code 1; restarting in 100ms")
+    );
+    fixture.exit(0, 1);
+    assert_eq!(fixture.wake(), "P0 P2", "a sidecar that is down delays no restart");
+    fixture.start(2);
+    assert_eq!(
+        fixture.status(),
+        (false, "sidecar c0: exit code 1; restarting in 100ms")
+    );
+    fixture.start(0);
+    assert_eq!(fixture.status(), (true, ""));
+    let restarts: Vec<u32> = fixture.observed().containers.iter().map(|one| one.restarts).collect();
+    assert_eq!((restarts, fixture.observed().restarts), (vec![1, 0, 1], 1));
+}
+
+#[test]
+fn job_completes_with_its_last_main_container() {
+    let mut fixture = Fixture::of(&[Role::Sidecar, Role::Job, Role::Job]);
+    for index in 0..3 {
+        fixture.start(index);
+    }
+    assert_eq!(fixture.exit(1, 0), "");
+    assert_eq!(fixture.exit(2, 0), "G0");
+    assert_eq!(fixture.step(STOP), "", "the outcome is already decided");
+    assert_eq!(fixture.exit(0, 143), "L");
+    assert_eq!(fixture.outcome(), (Phase::Completed, "exit code 0"));
+}
+
+#[test]
+fn container_that_is_not_restarted_fails_the_replica() {
+    let mut policy = policy_for(Role::Service);
+    policy.restart.condition = RestartCondition::None;
+    let mut fixture = Fixture::new(replica(vec![policy.clone(), policy]));
+    fixture.start(0);
+    fixture.start(1);
+    assert_eq!(fixture.exit(1, 3), "G0");
+    fixture.now = fixture.now.after(DurationMs(5));
+    assert_eq!(fixture.exit(0, 143), "L");
+    assert_eq!(fixture.outcome(), (Phase::Failed, "container c1: exit code 3"));
+    assert_eq!(fixture.observed().last_exit.map(|exit| exit.code), Some(3));
+}
+
+#[test]
+fn failing_init_container_is_retried_and_then_rejects_the_replica() {
+    let mut fixture = Fixture::of(&[Role::Init, Role::Service]);
+    for delay in ["500ms", "1s", "2s", "4s"] {
+        fixture.start(0);
+        fixture.exit(0, 3);
+        assert_eq!(
+            fixture.status().1,
+            format!("init container c0: exit code 3; retrying in {delay}")
+        );
+        assert_eq!(fixture.wake(), "P0");
+    }
+    fixture.start(0);
+    assert_eq!(fixture.exit(0, 3), "L");
+    assert_eq!(fixture.outcome(), (Phase::Rejected, "init container c0: exit code 3"));
+}
+
+#[test]
+fn replica_is_initialized_again_after_a_reboot() {
+    let mut fixture = Fixture::of(&[Role::Init, Role::Sidecar, Role::Service]);
+    fixture.start(0);
+    fixture.exit(0, 0);
+    fixture.start(1);
+    fixture.start(2);
+    assert_eq!(
+        fixture.step(Event::Recovered(vec![RecoveredContainer::Missing; 3])),
+        "P0"
+    );
+    assert_eq!(fixture.machine.wake_at(), None, "the others wait for it");
+    fixture.start(0);
+    fixture.exit(0, 0);
+    assert_eq!(fixture.wake(), "P1");
+    fixture.start(1);
+    assert_eq!(fixture.wake(), "P2");
+}
+
+#[test]
+fn startup_probe_delays_the_other_probes_and_the_next_container() {
+    let mut sidecar = policy_for(Role::Sidecar);
+    sidecar.probes.startup = Some(Probe {
+        initial_delay: DurationMs(300),
+        ..probe(2)
+    });
+    sidecar.probes.liveness = Some(probe(1));
+    let mut fixture = Fixture::new(replica(vec![sidecar, policy_for(Role::Service)]));
+    assert_eq!(fixture.start(0), "");
+    assert_eq!((fixture.wake().as_str(), fixture.now), ("B0", Timestamp(1_300)));
+    assert_eq!(fixture.check(0, CheckKind::Liveness, false), "", "it has not begun");
+    assert_eq!(fixture.check(0, CheckKind::Startup, false), "");
+    assert_eq!((fixture.wake().as_str(), fixture.now), ("B0", Timestamp(11_300)));
+    assert_eq!(fixture.check(0, CheckKind::Startup, true), "P1");
+    assert_eq!(fixture.wake(), "B0");
+    assert_eq!(fixture.check(0, CheckKind::Liveness, false), "G0");
+    assert_eq!(fixture.status().1, "sidecar c0: liveness probe failed 1 time: refused");
+}
+
+#[test]
+fn failed_startup_probe_restarts_the_container() {
+    let mut policy = policy_for(Role::Service);
+    policy.probes.startup = Some(probe(2));
+    let mut fixture = Fixture::new(replica(vec![policy]));
+    fixture.start(0);
+    fixture.wake();
+    fixture.check(0, CheckKind::Startup, false);
+    assert_eq!(fixture.status(), (false, "startup probe is failing: refused"));
+    fixture.wake();
+    assert_eq!(fixture.check(0, CheckKind::Startup, false), "G0");
+    assert_eq!(fixture.observed().health, Health::Unhealthy);
+    fixture.exit(0, 0);
+    assert_eq!(fixture.wake(), "P0");
+}
+
+#[test]
+fn readiness_follows_the_thresholds_and_restarts_nothing() {
+    let mut policy = policy_for(Role::Service);
+    policy.probes.readiness = Some(Probe {
+        success_threshold: 2,
+        ..probe(2)
+    });
+    let mut fixture = Fixture::new(replica(vec![policy]));
+    fixture.start(0);
+    for (is_success, health) in [
+        (false, Health::Starting),
+        (false, Health::Starting),
+        (true, Health::Starting),
+        (true, Health::Healthy),
+        (false, Health::Healthy),
+        (true, Health::Healthy),
+        (false, Health::Healthy),
+        (false, Health::Unhealthy),
+        (true, Health::Unhealthy),
+        (true, Health::Healthy),
+    ] {
+        assert_eq!(fixture.wake(), "B0");
+        assert_eq!(fixture.check(0, CheckKind::Readiness, is_success), "");
+        let is_ready = health == Health::Healthy;
+        let message = if is_ready {
+            ""
+        } else {
+            "readiness probe is failing: refused"
+        };
+        assert_eq!(
+            (fixture.observed().health, fixture.status()),
+            (health, (is_ready, message))
+        );
+    }
+}
+
+#[test]
+fn hooks_precede_readiness_and_the_stop_signal() {
+    let mut fixture = with_hooks();
+    assert_eq!(fixture.start(0), "H0");
+    assert_eq!(fixture.status(), (false, "running post-start hooks"));
+    let (pid, started_at) = (7, fixture.now);
+    let found = Event::Recovered(vec![RecoveredContainer::Running { pid, started_at }]);
+    assert_eq!(fixture.step(found), "H0", "an interrupted hook runs again");
+    fixture.hooks(HookKind::PostStart, None);
+    assert_eq!(fixture.status(), (true, ""));
+    assert_eq!(fixture.step(STOP), "H0");
+    fixture.now = fixture.now.after(DurationMs::secs(4));
+    assert_eq!(fixture.hooks(HookKind::PreStop, Some("broken")), "G0");
+    assert_eq!((fixture.wake().as_str(), fixture.now), ("K0", Timestamp(11_000)));
+}
+
+#[test]
+fn failed_post_start_hook_restarts_the_container_and_a_slow_pre_stop_hook_is_killed() {
+    let mut fixture = with_hooks();
+    fixture.start(0);
+    assert_eq!(fixture.hooks(HookKind::PostStart, Some("broken")), "H0");
+    assert_eq!((fixture.wake().as_str(), fixture.now), ("K0", Timestamp(11_000)));
+    assert_eq!(fixture.hooks(HookKind::PreStop, None), "");
+    fixture.exit(0, 137);
+    let message = "post-start hook failed: broken (killed by signal 9); restarting in 100ms";
+    assert_eq!(fixture.status(), (false, message));
+}
+
+#[test]
+fn stop_waits_for_connections_unless_the_lease_is_lost() {
+    for end in [Event::Drained, Event::LeaseLost, Event::Unassigned] {
+        let mut fixture = Fixture::new(Policy {
+            drain_timeout: DurationMs::secs(5),
+            ..replica(vec![policy_for(Role::Service)])
+        });
+        fixture.start(0);
+        assert_eq!(fixture.step(STOP), "D");
+        assert_eq!(fixture.step(Event::Desired(Desired::Remove)), "");
+        fixture.step(Event::Draining("1 connection".into()));
+        assert_eq!(fixture.status(), (true, "1 connection"));
+        assert_eq!(fixture.step(end), "G0");
+        assert_eq!(fixture.machine.desired(), Desired::Remove);
+    }
+}
+
+#[test]
+fn ports_decide_readiness_without_a_readiness_check() {
+    let with_ports = |policy: ContainerPolicy| Policy {
+        ports: BTreeSet::from([80]),
+        ..replica(vec![policy])
+    };
+    let mut policy = policy_for(Role::Service);
+    policy.probes.liveness = Some(probe(1));
+    let mut fixture = Fixture::new(with_ports(policy.clone()));
+    assert_eq!(fixture.start(0), "O");
+    assert_eq!(fixture.status(), (false, "not listening on port 80 yet"));
+    assert_eq!(
+        fixture.machine.clone().resume(fixture.now),
+        None,
+        "a new agent checks before it reports"
+    );
+    let (attempt, warning) = (fixture.machine.containers()[0].attempt(), Some("closed".to_string()));
+    assert_eq!(fixture.step(Event::Listening { attempt, warning }), "O");
+    assert_eq!(fixture.status(), (true, "closed"));
+
+    policy.probes.readiness = Some(probe(1));
+    assert_eq!(Fixture::new(with_ports(policy)).start(0), "");
+}

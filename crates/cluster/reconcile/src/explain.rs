@@ -339,8 +339,6 @@ fn health(replica: &Replica) -> Option<String> {
 
 /// Describes the containers of a replica with several that are not ready, except completed ones.
 fn unready_containers(replica: &Replica) -> impl Iterator<Item = String> {
-    let has_completed =
-        |one: &ObservedContainer| one.state == RunState::Terminated && one.last_exit.is_some_and(|exit| exit.code == 0);
     let containers = replica.observed.containers.iter();
     let unready = containers.filter(move |one| replica.is_active() && one.is_awaited());
     unready.map(|one| {

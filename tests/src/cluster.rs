@@ -32,6 +32,8 @@ pub struct Cluster {
     /// Its size and lease.
     pub shape: ClusterSpec,
     dir: TempDir,
+    /// The binary that commands and new servers and agents run.
+    binary: RefCell<String>,
     processes: RefCell<BTreeMap<String, Process>>,
     tokens: RefCell<BTreeMap<&'static str, String>>,
 }
@@ -70,7 +72,26 @@ impl Cluster {
     /// Panics if it does not become ready.
     #[must_use]
     pub fn start_with(lab: Lab, shape: ClusterSpec, options: &[&str]) -> Self {
+        Self::launch(lab, shape, options, binary())
+    }
+
+    /// Starts a cluster that runs another binary.
+    ///
+    /// # Panics
+    /// Panics if it does not become ready.
+    #[must_use]
+    pub fn start_from(binary: &str, shape: ClusterSpec) -> Self {
+        Self::launch(Lab::up(shape.servers + shape.agents), shape, &[], binary.to_string())
+    }
+
+    /// Selects the binary for later commands, servers and agents.
+    pub fn use_binary(&self, binary: &str) {
+        self.binary.replace(binary.to_string());
+    }
+
+    fn launch(lab: Lab, shape: ClusterSpec, options: &[&str], binary: String) -> Self {
         let cluster = Self {
+            binary: RefCell::new(binary),
             lab,
             shape,
             dir: TempDir::new().expect("temporary directory"),
@@ -156,7 +177,7 @@ impl Cluster {
     pub fn start_server_with(&self, host: &str, variables: &[&str]) {
         let address = format!("{}:7600", Lab::address(host));
         let token = self.token("server");
-        let binary = binary();
+        let binary = self.binary.borrow();
         let mut command = [&["env"], variables].concat();
         command.extend([
             binary.as_str(),
@@ -175,7 +196,7 @@ impl Cluster {
 
     /// Starts or restarts the agent on a host.
     pub fn start_agent(&self, host: &str) {
-        self.start_agent_from(host, &binary());
+        self.start_agent_from(host, &self.binary.borrow());
     }
 
     /// Starts the agent on a host from a different binary.
@@ -245,7 +266,7 @@ impl Cluster {
                 "GANTRY_SERVER",
                 &context,
             ])
-            .arg(binary())
+            .arg(&*self.binary.borrow())
             .args(arguments);
         command
     }

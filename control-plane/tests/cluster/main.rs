@@ -9,4 +9,5 @@ mod resources;
 mod servers;
 mod services;
 mod users;
+mod versions;
 mod watch;

@@ -50,7 +50,7 @@ fn unique_address() -> SocketAddr {
 }
 
 impl Server {
-    fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             address: unique_address(),
             versions: VersionRange::CURRENT,

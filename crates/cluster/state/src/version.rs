@@ -87,6 +87,7 @@ impl Object {
         match self {
             Self::Service(service) => service.spec.features().collect(),
             Self::Revision(revision) => revision.spec.features().collect(),
+            Self::Resource(resource) => resource.kind().feature().into_iter().collect(),
             Self::Cluster(_)
             | Self::Node(_)
             | Self::Status(_)
@@ -97,8 +98,7 @@ impl Object {
             | Self::Tag(_)
             | Self::Token(_)
             | Self::Registry(_)
-            | Self::Identity(_)
-            | Self::Resource(_) => Vec::new(),
+            | Self::Identity(_) => Vec::new(),
         }
     }
 }

@@ -57,6 +57,8 @@ pub enum Feature {
     Hooks,
     /// Volumes that the containers of a replica share.
     SharedVolumes,
+    /// Resources of kinds that are only stored.
+    GenericResources,
 }
 
 impl Feature {
@@ -68,6 +70,7 @@ impl Feature {
             Self::Probes => (2, "a probe"),
             Self::Hooks => (2, "a lifecycle hook"),
             Self::SharedVolumes => (2, "a shared volume"),
+            Self::GenericResources => (2, "a generic resource"),
         }
     }
 

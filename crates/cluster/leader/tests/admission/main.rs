@@ -6,6 +6,7 @@ mod migrations;
 mod policy;
 mod pulls;
 mod updates;
+mod versions;
 
 use std::collections::BTreeMap;
 

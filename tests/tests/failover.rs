@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Container, Stopwatch, until, within};
+use gantry_tests::{Cluster, ClusterSpec, Container, Lab, Stopwatch, until, within};
 use serde_json::Value;
 
 /// Time for an election with default settings, plus one poll.
@@ -202,6 +202,53 @@ fn unreachable_leader_loses_no_replicas() {
 fn hung_leader_loses_no_replicas() {
     let cluster = Cluster::start(SHAPE);
     assert_replicas_survive(&cluster, |leader| cluster.process("server", leader).signal("STOP"));
+}
+
+#[test]
+fn agent_cut_off_from_the_leader_stays_ready_even_if_its_relay_hangs() {
+    let cluster = Cluster::start(ClusterSpec {
+        servers: 3,
+        agents: 1,
+        lease_s: 5,
+    });
+    cluster.import_busybox(&["app:v1"]);
+    let manifest = cluster.manifest("still.yaml", STILL);
+    let _ = cluster.gantry(&["apply", "-f", &manifest]).ok();
+    let _ = cluster.until_ready("still", 4);
+    let leader = cluster.leader();
+    let status = || {
+        let node = cluster.json_via(&leader, &["node", "inspect", "h4"]);
+        let node = node.expect("the node is known");
+        (node["status"].clone(), node["status_since"].clone())
+    };
+    let before = status();
+    let assert_served = |replicas: usize| {
+        let (watch, scale) = (Stopwatch::start(), format!("still={replicas}"));
+        until("a whole lease passes", || {
+            assert_eq!(status(), before, "the node was marked down");
+            let has_passed = watch.elapsed() > Duration::from_secs(6);
+            has_passed.then_some(()).ok_or_else(String::new)
+        });
+        let _ = cluster.gantry_via(&leader, &["service", "scale", &scale]).ok();
+        until("the new replica runs", || match cluster.containers("h4").len() {
+            count if count == replicas => Ok(()),
+            count => Err(format!("{count} containers")),
+        });
+    };
+
+    let pair = format!("{{ {}, {} }}", Lab::address(&leader), Lab::address("h4"));
+    cluster
+        .lab
+        .set_packet_loss(100, &format!("ip saddr {pair} ip daddr {pair}"));
+    assert_served(5);
+
+    let log = std::fs::read_to_string(cluster.lab.dir("h4").join("agent.log")).expect("the agent's log");
+    let opened = log.lines().rfind(|line| line.contains("session opened"));
+    let is_relay = |host: &String| opened.is_some_and(|line| line.contains(&format!("{}:", Lab::address(host))));
+    let relay = cluster.servers().into_iter().find(is_relay).expect("a session");
+    assert_ne!(relay, leader);
+    cluster.process("server", &relay).signal("STOP");
+    assert_served(6);
 }
 
 fn assert_replicas_survive(cluster: &Cluster, fail_leader: impl FnOnce(&str)) {

@@ -101,6 +101,8 @@ pub(crate) struct State {
     pub(crate) received: Vec<(u32, agent_message::Message)>,
     /// If set, sessions are redirected to this leader.
     pub(crate) leader: Option<String>,
+    /// If set, sessions are declared to be relayed to this leader.
+    pub(crate) relays_to: Option<String>,
     /// The agents returned as holders of any image.
     pub(crate) holders: Vec<Holder>,
     /// Whether image name reports are rejected.
@@ -224,10 +226,13 @@ impl Session for Server {
             return Err(status::not_leader(Some(leader)));
         }
         let (sender, stream) = mpsc::channel(256);
+        let relays_to = self.state().relays_to.clone();
         let welcome = Welcome {
             session: "0000000000000".into(),
             heartbeat_ms: 50,
             lease_ms: LEASE_MS,
+            is_relayed: relays_to.is_some(),
+            leader: relays_to.unwrap_or_default(),
             ..Welcome::default()
         };
         let welcome = ServerMessage {

@@ -139,6 +139,32 @@ async fn leader_redirect_is_followed() {
 }
 
 #[tokio::test]
+async fn relayed_session_moves_to_a_reachable_leader() {
+    let cluster = Cluster::new();
+    let (follower, leader) = (cluster.server().await, cluster.server().await);
+    follower.state().relays_to = Some(leader.address.to_string());
+    let fixture = Fixture::new();
+    let agent = fixture.start_in(&cluster, vec![follower.address.to_string()]);
+    until("a session with the leader", || leader.state().sessions == 1).await;
+    assert!(follower.state().sessions > 0);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn silent_relay_is_replaced_by_another_server() {
+    let cluster = Cluster::new();
+    let (silent, other) = (cluster.server().await, cluster.server().await);
+    // Nothing listens on this port.
+    silent.state().relays_to = Some("127.0.0.1:1".to_string());
+    silent.state().is_silent = true;
+    let fixture = Fixture::new();
+    let agent = fixture.start_in(&cluster, vec![silent.address.to_string(), other.address.to_string()]);
+    until("a session with the other server", || other.state().sessions == 1).await;
+    assert_eq!(silent.state().sessions, 1);
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn server_of_another_cluster_is_not_trusted() {
     let (cluster, other_cluster) = (Cluster::new(), Cluster::new());
     let (impostor, server) = (other_cluster.server().await, cluster.server().await);

@@ -35,6 +35,8 @@ pub struct Received {
     pub services: BTreeMap<String, ServiceAssignment>,
     /// Replicas that were stopped while still in this node's endpoints. Must stay empty.
     pub stopped_while_routed: Vec<String>,
+    /// The number of complete sets, one for each session.
+    pub complete_sets: usize,
     seen: BTreeSet<AssignmentKey>,
     applied: u64,
 }
@@ -160,6 +162,7 @@ impl Session {
         if set.applies_to == 0 {
             *received = Received {
                 stopped_while_routed: std::mem::take(&mut received.stopped_while_routed),
+                complete_sets: received.complete_sets + 1,
                 ..Received::default()
             };
         } else if set.applies_to != received.applied {

@@ -5,6 +5,7 @@ mod audit;
 mod client;
 mod membership;
 mod permissions;
+mod relay;
 mod resources;
 mod servers;
 mod services;

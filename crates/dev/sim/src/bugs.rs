@@ -38,11 +38,13 @@ pub enum InjectedBug {
     AllAtOnce,
     /// A successor is created as soon as its predecessor starts draining.
     EarlySuccessor,
+    /// An agent starts the containers of a replica without waiting for its init containers.
+    Unordered,
 }
 
 impl InjectedBug {
     /// All bugs with their command-line names.
-    pub const ALL: [(&'static str, Self); 15] = [
+    pub const ALL: [(&'static str, Self); 16] = [
         ("ack-early", Self::AckEarly),
         ("skip-drain", Self::SkipDrain),
         ("overbook", Self::Overbook),
@@ -58,6 +60,7 @@ impl InjectedBug {
         ("lose-volumes", Self::LoseVolumes),
         ("all-at-once", Self::AllAtOnce),
         ("early-successor", Self::EarlySuccessor),
+        ("unordered", Self::Unordered),
     ];
 
     /// Looks up a bug by name.
@@ -106,6 +109,7 @@ pub(crate) fn corrupt(bug: Option<InjectedBug>, write: &mut Transaction, state: 
             InjectedBug::AckEarly
             | InjectedBug::Diverge
             | InjectedBug::Unsaved
+            | InjectedBug::Unordered
             | InjectedBug::EarlyResponse
             | InjectedBug::OldRoutes
             | InjectedBug::NoLease

@@ -1,6 +1,7 @@
 //! A simulated machine: its containers, disk, data path and agent. The agent's workers drive the production lifecycle
 //! state machines.
 
+mod containers;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,6 +43,9 @@ const LOAD_MAX: u64 = 700;
 /// The endpoints of each service.
 pub type Routes = BTreeMap<ServiceId, BTreeSet<ReplicaId>>;
 
+/// A replica and the index of one of its containers, init containers first.
+pub type ContainerKey = (ReplicaId, usize);
+
 /// A simulated machine.
 pub struct Node {
     /// The node ID from its certificate.
@@ -57,7 +61,7 @@ pub struct Node {
     /// The agent, while it is running.
     pub agent: Option<Agent>,
     /// Running and exited containers.
-    pub containers: BTreeMap<ReplicaId, Container>,
+    pub containers: BTreeMap<ContainerKey, Container>,
     /// The on-disk record of each replica.
     pub records: BTreeMap<ReplicaId, (ReplicaAssignment, Machine)>,
     /// The volumes on disk, each with the replicas that have written to it.
@@ -77,17 +81,34 @@ pub struct Node {
 /// A container.
 #[derive(Debug, Clone)]
 pub struct Container {
-    /// The start attempt of its replica.
+    /// The start attempt.
     pub attempt: Attempt,
     /// Start time.
     pub started_at: Timestamp,
     /// The exit status, if it has exited.
     pub exit: Option<Exit>,
+    /// The steps of this attempt that have happened.
+    pub progress: Progress,
+    /// Whether any attempt since the last boot has completed its post-start hooks and startup probe.
+    pub has_started: bool,
+    /// Whether it is neither an init container nor auxiliary.
+    pub is_main: bool,
     behavior: Behavior,
     /// The service and slot of its replica.
     position: (ServiceId, Slot),
     /// How long it may outlive the node's lease, or `None` if it does not depend on the lease.
     fence_delay: Option<u64>,
+}
+
+/// The steps in the life of a container whose order is checked. One that the container does not have counts as done.
+#[derive(Debug, Clone, Copy)]
+pub struct Progress {
+    /// The post-start hooks have succeeded.
+    pub post_start: bool,
+    /// The startup probe has succeeded.
+    pub startup: bool,
+    /// The pre-stop hooks have begun.
+    pub pre_stop: bool,
 }
 
 /// The in-memory state of an agent.
@@ -119,6 +140,10 @@ struct Worker {
     queue: VecDeque<Action>,
     current: Option<u64>,
     background: BTreeSet<u64>,
+    /// The containers whose exit it waits for.
+    waits: BTreeSet<(usize, Attempt)>,
+    /// Events that wait until the containers have been inspected after an agent restart.
+    deferred: Option<Vec<LifecycleEvent>>,
     unwanted: bool,
 }
 
@@ -129,15 +154,15 @@ pub enum WorkerEvent {
     Done,
     /// The operation produced a lifecycle event.
     Lifecycle(LifecycleEvent),
-    /// The container's process was created.
-    Launched(Attempt),
+    /// The process of the container with this index was created, during this boot.
+    Launched(usize, Attempt, u32),
     /// The replica's record was written to disk.
     Saved,
     /// The replica's record was deleted.
     RecordDeleted,
-    /// The container was inspected after an agent restart.
+    /// The containers were inspected after an agent restart.
     Inspected,
-    /// The container's network and root filesystem were released, and it is dead.
+    /// The replica's network and root filesystems were released, and its containers are dead.
     Released(bool),
 }
 
@@ -172,16 +197,18 @@ impl Node {
         ms.saturating_add_signed(ms as i64 * self.drift / 1_000)
     }
 
-    fn runs(&self, id: ReplicaId) -> bool {
-        self.containers.get(&id).is_some_and(|one| one.exit.is_none())
+    /// Returns whether a main container of the replica is running.
+    pub(crate) fn runs(&self, id: ReplicaId) -> bool {
+        let mut own = self.containers.range((id, 0)..=(id, usize::MAX));
+        own.any(|(_, one)| one.is_main && one.exit.is_none())
     }
 
-    /// Returns the replicas whose container is running.
+    /// Returns the replica of each running container.
     pub fn running(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.containers
             .iter()
             .filter(|(_, one)| one.exit.is_none())
-            .map(|(id, _)| *id)
+            .map(|(key, _)| key.0)
     }
 }
 
@@ -382,9 +409,9 @@ impl World {
     }
 
     /// Models the shim killing a container after the lease expires, the last resort if the agent is down.
-    pub(crate) fn enforce_lease(&mut self, node: usize, boot: u32, id: ReplicaId, attempt: Attempt) {
+    pub(crate) fn enforce_lease(&mut self, node: usize, boot: u32, key: ContainerKey, attempt: Attempt) {
         let one = &self.nodes[node];
-        let container = one.containers.get(&id).filter(|one| one.attempt == attempt);
+        let container = one.containers.get(&key).filter(|one| one.attempt == attempt);
         let Some(fence_delay) = container
             .filter(|one| one.exit.is_none())
             .and_then(|one| one.fence_delay)
@@ -396,9 +423,9 @@ impl World {
             return;
         }
         if due > self.now {
-            return self.schedule(due - self.now, Event::LeaseCheck(node, boot, id, attempt));
+            return self.schedule(due - self.now, Event::LeaseCheck(node, boot, key, attempt));
         }
-        self.exit_container(node, boot, id, attempt, 137);
+        self.exit_container(node, boot, key, attempt, 137);
     }
 
     /// Handles a rejected session by retrying soon with the next server.
@@ -527,7 +554,7 @@ impl World {
         let one = &mut self.nodes[node];
         let Some(agent) = &one.agent else { return };
         let workers = &agent.workers;
-        one.containers.retain(|id, _| workers.contains_key(id));
+        one.containers.retain(|(id, _), _| workers.contains_key(id));
         one.records.retain(|id, _| workers.contains_key(id));
     }
 
@@ -607,6 +634,8 @@ impl Worker {
             queue: VecDeque::new(),
             current: None,
             background: BTreeSet::new(),
+            waits: BTreeSet::new(),
+            deferred: None,
             unwanted: false,
         }
     }

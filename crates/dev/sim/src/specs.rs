@@ -1,11 +1,11 @@
 //! Generators of service specs, and the behavior of their containers.
 
 use gantry_model::spec::{
-    Affinity, Amount, Autoscale, CanaryStep, Concurrency, ConstraintKey, CronSpec, Dependency, DependencyCondition,
-    FailureAction, GenericResource, HealthCheck, HealthTest, JobSpec, Mode, Mount, MountKind, NetworkAttachment,
-    Placement, PortMode, PortSpec, Preference, Protocol, Resources, RestartCondition, RolloutStrategy, ScaleTarget,
-    ServiceAffinity, ServiceAffinityRule, ServiceSpec, StartOrder, Stateful, Toleration, UpdateConfig, UpdateOrder,
-    VOLUME_SLOT, VolumeRule,
+    Affinity, Amount, Autoscale, CanaryStep, Concurrency, ConstraintKey, Container, CronSpec, Dependency,
+    DependencyCondition, FailureAction, GenericResource, HealthCheck, HealthTest, Hook, JobSpec, Mode, Mount,
+    MountKind, NetworkAttachment, Placement, PortMode, PortSpec, Preference, Probe, ProbeAction, Protocol, Resources,
+    RestartCondition, RolloutStrategy, ScaleTarget, ServiceAffinity, ServiceAffinityRule, ServiceSpec, StartOrder,
+    Stateful, Toleration, UpdateConfig, UpdateOrder, VOLUME_SLOT, VolumeRule,
 };
 use gantry_model::{ByteSize, DurationMs, MilliCpu, Name};
 
@@ -111,7 +111,54 @@ pub fn random(name: &str, rng: &mut Rng) -> ServiceSpec {
             exclusive: rng.one_in(2),
         });
     }
+    // Use a separate RNG so that the seed's other random streams are unaffected.
+    let own = &mut Rng::new(rng.clone().next_u64() ^ 0x7E3A);
+    if own.one_in(3) {
+        add_containers(&mut spec, own);
+    }
     spec
+}
+
+/// Iterates over the containers of a replica in the order of their indexes.
+pub fn members(spec: &ServiceSpec) -> impl Iterator<Item = &Container> {
+    spec.template.init_containers.iter().chain(&spec.template.containers)
+}
+
+/// Adds init containers, sidecars, further containers, probes and hooks.
+fn add_containers(spec: &mut ServiceSpec, rng: &mut Rng) {
+    let named = |name: String| Container {
+        name: Name::new(name).expect("a valid name"),
+        ..plain(Mode::Global).template.first().clone()
+    };
+    let template = &mut spec.template;
+    for index in 0..rng.below(4) {
+        let mut container = named(format!("init{index}"));
+        container.sidecar = rng.one_in(2);
+        template.init_containers.push(container);
+    }
+    for index in 0..rng.below(3) {
+        let mut container = named(format!("other{index}"));
+        container.start_after = rng.one_in(2).then(|| template.first().name.clone());
+        template.containers.push(container);
+    }
+    let probe = |failure_threshold| Probe {
+        period: DurationMs(500),
+        failure_threshold,
+        ..Probe::with_defaults(ProbeAction::Tcp { port: 80 })
+    };
+    let sidecars = template.init_containers.iter_mut().filter(|one| one.sidecar);
+    for container in sidecars.chain(&mut template.containers) {
+        if rng.one_in(2) {
+            container.spec.healthcheck = None;
+            // A simulated startup probe fails at random, and must not reach its threshold.
+            container.probes.startup = rng.one_in(2).then(|| probe(1_000));
+            container.probes.readiness = rng.one_in(2).then(|| probe(1));
+            container.probes.liveness = Some(probe(3));
+        }
+        let mut hooks = || Vec::from_iter(rng.one_in(2).then_some(Hook::Sleep(DurationMs(100))));
+        container.hooks.post_start = hooks();
+        container.hooks.pre_stop = hooks();
+    }
 }
 
 fn add_behavior(spec: &mut ServiceSpec, rng: &mut Rng) {

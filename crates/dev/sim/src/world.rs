@@ -13,7 +13,7 @@ use crate::bugs::InjectedBug;
 use crate::check::Checker;
 use crate::client::{Task, TaskId};
 use crate::net::{Connection, ConnectionId};
-use crate::node::{Node, WorkerEvent};
+use crate::node::{ContainerKey, Node, WorkerEvent};
 use crate::raft::{Log, Message, Proposal, ProposalId};
 use crate::rng::Rng;
 use crate::script::{Host, NODES, SERVERS, SPARE_NODES, Script, ScriptAction};
@@ -60,9 +60,9 @@ pub enum Event {
     /// An operation that a worker waited for completes.
     Worker(usize, u32, ReplicaId, u64, WorkerEvent),
     /// A container exits.
-    ContainerExits(usize, u32, ReplicaId, Attempt, i32),
+    ContainerExits(usize, u32, ContainerKey, Attempt, i32),
     /// A shim checks whether its container has outlived the node's lease.
-    LeaseCheck(usize, u32, ReplicaId, Attempt),
+    LeaseCheck(usize, u32, ContainerKey, Attempt),
     /// A node's data path update completes.
     DatapathDone(usize, u32),
     /// An agent collects orphaned containers and records.
@@ -208,10 +208,10 @@ impl World {
             Event::Worker(node, incarnation, replica, token, result) => {
                 self.on_worker_event(node, incarnation, replica, token, result)
             }
-            Event::ContainerExits(node, boot, replica, attempt, code) => {
-                self.exit_container(node, boot, replica, attempt, code);
+            Event::ContainerExits(node, boot, key, attempt, code) => {
+                self.exit_container(node, boot, key, attempt, code);
             }
-            Event::LeaseCheck(node, boot, replica, attempt) => self.enforce_lease(node, boot, replica, attempt),
+            Event::LeaseCheck(node, boot, key, attempt) => self.enforce_lease(node, boot, key, attempt),
             Event::DatapathDone(node, incarnation) => self.datapath_done(node, incarnation),
             Event::CollectGarbage(node, incarnation) => self.collect_garbage(node, incarnation),
             Event::Task(id) => self.run_task(id),

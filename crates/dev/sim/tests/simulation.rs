@@ -65,6 +65,7 @@ fn injected_bugs_are_detected() {
         (InjectedBug::StaleNode, "linearizable", 639),
         (InjectedBug::AllAtOnce, "budget", 0),
         (InjectedBug::EarlySuccessor, "exclusive", 6),
+        (InjectedBug::Unordered, "order", 0),
     ];
     for (bug, invariant, first) in expected {
         let violates = |seed| {

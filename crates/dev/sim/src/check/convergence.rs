@@ -55,7 +55,7 @@ impl Checker {
             let running = replica.observed.phase == Phase::Running;
             let node = nodes.iter().find(|node| Some(node.id) == replica.node);
             // Containers on a removed node are ignored.
-            let runs = node.is_some_and(|node| !node.removed && node.running().any(|id| id == replica.id));
+            let runs = node.is_some_and(|node| !node.removed && node.runs(replica.id));
             if replica.desired == Desired::Run && running != runs {
                 return Some(format!(
                     "{} ({}) is wrongly reported as {}",

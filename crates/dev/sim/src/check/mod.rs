@@ -13,6 +13,7 @@ mod deleted;
 mod drain;
 mod exclusive;
 mod once;
+mod order;
 mod placement;
 mod rate_limit;
 mod scale;

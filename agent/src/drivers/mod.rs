@@ -351,6 +351,9 @@ pub trait Volumes: Send + Sync + 'static {
     /// Creates a volume that the containers of a replica share unless it exists, and returns its directory.
     fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>>;
 
+    /// Frees the shared volumes in memory of a replica that has ended.
+    fn release_shared(&self, replica: ReplicaId) -> BoxFuture<'_, ()>;
+
     /// Removes the replica's anonymous and shared volumes.
     fn remove(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
 

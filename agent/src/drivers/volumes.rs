@@ -474,6 +474,11 @@ impl Volumes for LocalVolumes {
         blocking(move || ephemeral::ensure(&dir, &mounts, replica, &volume)).boxed()
     }
 
+    fn release_shared(&self, replica: ReplicaId) -> BoxFuture<'_, ()> {
+        let (dir, mounts) = (self.owned(replica).with_file_name(SHARED), Arc::clone(&self.mounts));
+        blocking(move || ephemeral::unmount_all(&dir, &mounts, replica)).boxed()
+    }
+
     fn remove(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         let (anonymous, mounts) = (self.owned(replica), Arc::clone(&self.mounts));
         blocking(move || {

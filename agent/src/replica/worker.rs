@@ -498,6 +498,9 @@ async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiErr
     for id in container_ids(item) {
         shared.drivers.runtime.release(id).await?;
     }
+    if !item.spec.template.volumes.is_empty() {
+        shared.drivers.volumes.release_shared(item.id).await;
+    }
     traffic::linger(shared, item.id).await;
     shared.drivers.network.detach(item.id).await
 }

@@ -472,6 +472,10 @@ impl Volumes for FakeHost {
         async move { Ok(PathBuf::from(format!("/shared/{replica}/{}", volume.name))) }.boxed()
     }
 
+    fn release_shared(&self, _replica: ReplicaId) -> BoxFuture<'_, ()> {
+        async {}.boxed()
+    }
+
     fn retain_anonymous(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             self.state().volumes_kept.insert(replica);

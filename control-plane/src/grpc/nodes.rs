@@ -50,7 +50,16 @@ pub async fn update(context: &Context, request: &UpdateNodeRequest) -> Result<No
 fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
     let object = format!("node {}", node.name);
     if let Some(availability) = request.availability {
-        node.availability = Availability::from_proto(availability).map_err(|error| error.within("availability"))?;
+        let requested = Availability::from_proto(availability).map_err(|error| error.within("availability"))?;
+        if std::mem::replace(&mut node.availability, requested) != requested {
+            node.metadata.spec_changes += 1;
+        }
+    }
+    if !request.annotations.is_empty() {
+        node.metadata.annotations.extend(request.annotations.clone());
+        node.metadata.annotations.retain(|_, value| !value.is_empty());
+        let valid = node.object_meta().validate();
+        valid.map_err(|violations| violations.into_error(object.clone()))?;
     }
     for label in &request.labels {
         match label.split_once('=') {

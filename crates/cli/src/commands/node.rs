@@ -210,6 +210,7 @@ async fn update(client: &Client, node: &str, availability: Option<Availability>,
         node: node.to_string(),
         availability: availability.as_ref().map(Convert::to_proto),
         labels,
+        annotations: Default::default(),
     };
     // Retrying a label change could overwrite a concurrent update.
     let repeat = if request.labels.is_empty() {

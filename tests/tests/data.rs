@@ -192,3 +192,30 @@ fn prune_on_a_drained_node_keeps_the_volumes_of_a_global_service() {
     let _ = cluster.gantry(&["node", "activate", "h2"]).ok();
     until_starts(&cluster, &id(), 2);
 }
+
+#[test]
+fn a_volume_deleted_while_its_node_is_down_is_removed_when_the_node_returns() {
+    let cluster = start(SHAPE);
+    let _ = apply(&cluster, "  db: {<<: *base, volumes: ['data:/data']}\n");
+    let home = host(&cluster, "db");
+    until_output(&cluster, &["node", "inspect", &home], "shop_data");
+    let _ = cluster.gantry(&["delete", "-n", "shop", "--all", "--wait"]).ok();
+
+    cluster.process("agent", &home).kill();
+    let deleted = submit(
+        &cluster,
+        &["delete", "--volumes"],
+        "  db: {<<: *base, volumes: ['data:/data']}\n",
+    );
+    assert!(
+        deleted.code == 0 && deleted.err.contains("volume shop_data is removed when it returns"),
+        "{deleted:?}"
+    );
+    cluster.start_agent(&home);
+    until("the node has removed the volume", || {
+        match cluster.gantry_on(&home, &["volume", "ls", "-q"]) {
+            listed if listed.code == 0 && !listed.out.contains("shop_data") => Ok(()),
+            listed => Err(format!("{listed:?}")),
+        }
+    });
+}

@@ -215,6 +215,11 @@ fn volumes_guide_runs() {
 }
 
 #[test]
+fn configs_guide_runs() {
+    follow("configs.md", 1, &[("shop/web:v1", IDLE)]);
+}
+
+#[test]
 fn images_guide_runs() {
     follow("images.md", 2, &[("busybox", IDLE)]);
 }

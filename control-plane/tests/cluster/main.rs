@@ -4,6 +4,7 @@ mod agent;
 mod audit;
 mod client;
 mod membership;
+mod objects;
 mod permissions;
 mod relay;
 mod resources;

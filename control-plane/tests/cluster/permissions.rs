@@ -178,6 +178,13 @@ fn resources(table: &mut Table) {
         (Kind::User, "", CLUSTER_ADMINS, CLUSTER_ADMINS),
         (Kind::AccessToken, "", CLUSTER_ADMINS, CLUSTER_ADMINS),
         (Kind::Namespace, "", CLUSTER_VIEWERS, CLUSTER_ADMINS),
+        (Kind::Config, SHOP, VIEWERS, EDITORS),
+        (Kind::Config, "", CLUSTER_VIEWERS, CLUSTER_EDITORS),
+        (Kind::Secret, SHOP, EDITORS, EDITORS),
+        (Kind::Secret, "", CLUSTER_EDITORS, CLUSTER_EDITORS),
+        (Kind::Volume, SHOP, VIEWERS, CLUSTER_ADMINS),
+        // A namespace in the request does not make a cluster-scoped kind namespaced.
+        (Kind::Network, SHOP, CLUSTER_VIEWERS, CLUSTER_ADMINS),
     ] {
         table.add(
             "Get",
@@ -221,6 +228,9 @@ fn resources(table: &mut Table) {
         (role("", MISSING, &["get"], &["services"]), CLUSTER_ADMINS),
         (binding("", MISSING, "view", &["view"]), CLUSTER_ADMINS),
         (user(MISSING), CLUSTER_ADMINS),
+        (resource(SHOP, MISSING, Spec::Config(Default::default())), EDITORS),
+        (resource(SHOP, MISSING, Spec::Secret(Default::default())), EDITORS),
+        (resource("", MISSING, Spec::Network(Default::default())), CLUSTER_ADMINS),
         (
             resource("", SHOP, Spec::Namespace(api::Namespace::default())),
             CLUSTER_ADMINS,
@@ -291,6 +301,15 @@ fn workloads(table: &mut Table) {
         message!(api::DeleteServicesRequest {
             namespace: SHOP,
             services: strings(&[MISSING])
+        }),
+    );
+    table.add(
+        "Delete",
+        CLUSTER_ADMINS,
+        message!(api::DeleteServicesRequest {
+            namespace: SHOP,
+            services: strings(&[MISSING]),
+            volumes: true
         }),
     );
     table.add("Plan", EDITORS, plan);

@@ -3,6 +3,7 @@
 mod claims;
 mod limits;
 mod migrations;
+mod objects;
 mod policy;
 mod pulls;
 mod updates;

@@ -1,0 +1,185 @@
+//! Secrets, networks and generic objects through `Resources`, and the garbage collector.
+
+use std::time::Duration;
+
+use gantry_proto::api::resource::Spec;
+use gantry_proto::api::{self, Kind, Resource, TokenType};
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
+
+use crate::client::{Client, code, resource, strings, user};
+use crate::resources::{edited, metadata};
+use crate::servers::{Cluster, DEADLINE};
+
+fn secret(name: &str) -> Resource {
+    let secret = api::Secret {
+        data: [("password".to_string(), "hush".into())].into(),
+        ..api::Secret::default()
+    };
+    resource("shop", name, Spec::Secret(secret))
+}
+
+fn generic_type(kind: &str) -> Option<api::GenericType> {
+    Some(api::GenericType {
+        group: "example.com".into(),
+        kind: kind.into(),
+    })
+}
+
+fn generic(kind: &str, name: &str) -> Resource {
+    let generic = api::GenericObject {
+        generic_type: generic_type(kind),
+        body: "{}".into(),
+    };
+    resource("shop", name, Spec::Generic(generic))
+}
+
+fn has_value(resource: &Resource) -> bool {
+    matches!(&resource.spec, Some(Spec::Secret(secret)) if !secret.data["password"].is_empty())
+}
+
+/// Returns a client of a new user who has one rule in the namespace `shop`.
+async fn user_with(cluster: &Cluster, (group, kind): (&str, &str), verbs: &[&str]) -> Client {
+    let rule = api::Rule {
+        api_groups: strings(&[group]),
+        resources: strings(&[kind]),
+        verbs: strings(verbs),
+        resource_names: Vec::new(),
+    };
+    let binding = api::RoleBinding {
+        role_ref: Some(api::role_binding::RoleRef::Role("own".into())),
+        users: strings(&["alice"]),
+        groups: Vec::new(),
+    };
+    let admin = cluster.admin();
+    for written in [
+        user("alice"),
+        resource("shop", "own", Spec::Role(api::Role { rules: vec![rule] })),
+        resource("shop", "own", Spec::RoleBinding(binding)),
+    ] {
+        admin.create(written).await.expect("created");
+    }
+    let token = admin.create_token("alice", TokenType::Bearer, 0).await;
+    cluster.bearer(&token.expect("a token").token)
+}
+
+async fn list(client: &Client, kind: Kind, edit: impl FnOnce(&mut api::ListRequest)) -> Result<Vec<Resource>, Status> {
+    let mut request = api::ListRequest {
+        kind: kind.into(),
+        namespace: "shop".into(),
+        ..api::ListRequest::default()
+    };
+    edit(&mut request);
+    Ok(client
+        .resources()
+        .list(client.request(request))
+        .await?
+        .into_inner()
+        .resources)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_values_of_a_secret_need_the_permission_to_get_it() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let alice = user_with(&cluster, ("gantry", "secrets"), &["list", "delete"]).await;
+    assert!(!has_value(&admin.create(secret("a")).await.expect("created")));
+    assert!(has_value(&admin.get(Kind::Secret, "shop", "a").await.expect("stored")));
+    let with_values = |request: &mut api::ListRequest| request.include_secret_values = true;
+    assert!(has_value(
+        &list(&admin, Kind::Secret, with_values).await.expect("allowed")[0]
+    ));
+
+    assert_eq!(
+        code(list(&alice, Kind::Secret, with_values).await),
+        Code::PermissionDenied
+    );
+    let listed = list(&alice, Kind::Secret, |_| ()).await.expect("allowed").remove(0);
+    assert!(!has_value(&listed));
+    assert_eq!(code(admin.update(listed).await), Code::InvalidArgument);
+    assert!(!has_value(
+        &alice.delete(Kind::Secret, "shop", "a").await.expect("allowed")
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn generic_objects_are_keyed_and_authorized_by_their_type() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let alice = user_with(&cluster, ("example.com", "widgets"), &["create", "list"]).await;
+    let name = "a".repeat(253);
+    alice.create(generic("widgets", &name)).await.expect("allowed");
+    assert_eq!(code(alice.create(generic("widgets", &name)).await), Code::AlreadyExists);
+    assert_eq!(
+        code(alice.create(generic("gadgets", &name)).await),
+        Code::PermissionDenied
+    );
+    for kind in ["gadgets", "zones"] {
+        admin.create(generic(kind, &name)).await.expect("another type");
+    }
+
+    let widgets = list(&alice, Kind::Generic, |request| {
+        request.generic_type = generic_type("widgets")
+    })
+    .await;
+    let specs: Vec<_> = widgets.expect("allowed").into_iter().map(|one| one.spec).collect();
+    assert_eq!(specs, [generic("widgets", &name).spec]);
+    let gadgets = list(&alice, Kind::Generic, |request| {
+        request.generic_type = generic_type("gadgets")
+    })
+    .await;
+    assert_eq!(code(gadgets), Code::PermissionDenied);
+    assert_eq!(code(list(&admin, Kind::Generic, |_| ()).await), Code::InvalidArgument);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn owners_are_set_only_by_a_user_who_may_delete_the_object() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let alice = user_with(&cluster, ("gantry", "secrets"), &["update"]).await;
+    let owner = admin
+        .create(resource("", "yard", Spec::Network(Default::default())))
+        .await;
+    let reference = api::OwnerReference {
+        kind: Kind::Network.into(),
+        name: "yard".into(),
+        uid: metadata(&owner.expect("created")).uid.clone(),
+        generic_type: None,
+    };
+    admin.create(secret("a")).await.expect("created");
+    let owned = edited(secret("a"), |metadata| metadata.owners.push(reference));
+    assert_eq!(code(alice.update(owned.clone()).await), Code::PermissionDenied);
+    admin.update(owned).await.expect("allowed");
+
+    admin.delete(Kind::Network, "", "yard").await.expect("unused");
+    let collected = async {
+        while admin.get(Kind::Secret, "shop", "a").await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, collected)
+        .await
+        .expect("it is collected");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_fields_are_reported_as_violations() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let fields = |status: Status| -> Vec<String> {
+        let violations = status
+            .get_details_bad_request()
+            .expect("it has details")
+            .field_violations;
+        violations.into_iter().map(|violation| violation.field).collect()
+    };
+    let refused = admin
+        .create(resource("shop", "host", Spec::Network(Default::default())))
+        .await;
+    assert_eq!(
+        fields(refused.expect_err("invalid")),
+        ["metadata.namespace", "metadata.name"]
+    );
+    let refused = list(&admin, Kind::Config, |request| request.namespace = "a b".into()).await;
+    assert_eq!(fields(refused.expect_err("invalid")), ["namespace"]);
+}

@@ -1,0 +1,260 @@
+//! Configs and secrets as resources, finalizers, the garbage collector and the deletion of volumes.
+
+use std::sync::Arc;
+
+use gantry_leader::admission::volume_deletion::{self, Disposition, Selection, Step};
+use gantry_leader::admission::{owners, resources};
+use gantry_model::object::VolumeRecord;
+use gantry_model::resource::{DataObject, OwnerKind, OwnerReference, Resource, Spec};
+use gantry_model::spec::DataItems;
+
+use super::*;
+
+fn token(entries: &[(&str, &str)]) -> Resource {
+    let entry = |(key, value): &(&str, &str)| (key.to_string(), Bytes64(value.as_bytes().to_vec()));
+    let object = DataObject {
+        data: Arc::new(entries.iter().map(entry).collect()),
+        ..DataObject::default()
+    };
+    Resource::new(Some(name("shop")), name("token"), Spec::Secret(object))
+}
+
+fn config(text: &str, owners: &[OwnerReference]) -> Resource {
+    let mut config = Resource::new(Some(name("shop")), name(text), Spec::Config(DataObject::default()));
+    config.metadata.owners = owners.to_vec();
+    config
+}
+
+fn reference(owner: &Resource) -> OwnerReference {
+    OwnerReference {
+        kind: OwnerKind::Resource(owner.kind()),
+        name: owner.metadata.name.clone(),
+        uid: owner.metadata.uid,
+    }
+}
+
+/// Returns an application whose service mounts the external secret `token`.
+fn mounting(items: DataItems) -> Application {
+    let mut web = token_user();
+    web.template.containers[0].spec.secrets[0].items = items;
+    let mut application = application(&[("web", web)]);
+    let mut external = secret("");
+    external.content = None;
+    application.secrets.insert(name("token"), external);
+    application
+}
+
+impl Cluster {
+    fn create(&mut self, resource: &Resource) -> Resource {
+        let admitted = resources::create(&self.state, &self.env, resource).expect("it is valid");
+        self.commit(&admitted.transaction);
+        admitted.resource
+    }
+
+    fn update(&mut self, resource: &Resource) -> Result<(), ApiError> {
+        let admitted = resources::update(&self.state, &self.env, resource, 0)?;
+        self.commit(&admitted.transaction);
+        Ok(())
+    }
+
+    fn remove(&mut self, resource: &Resource) -> Result<(), ApiError> {
+        let admitted = resources::delete(&self.state, &self.env, &resource.key(), 0)?;
+        self.commit(&admitted.transaction);
+        Ok(())
+    }
+
+    fn remove_services(&mut self, scope: &DeleteScope) {
+        let decision = admission::delete(&self.state, &self.env, &name("shop"), scope).expect("they exist");
+        self.commit(&decision.transaction);
+    }
+
+    fn has(&self, resource: &Resource) -> bool {
+        self.state.resource(&resource.key()).is_some()
+    }
+
+    fn collect_garbage(&mut self) {
+        for _ in 0..4 {
+            let transaction = owners::collect_garbage(&self.state, &self.env);
+            self.commit(&transaction);
+        }
+        assert_eq!(owners::collect_garbage(&self.state, &self.env).ops, []);
+    }
+}
+
+#[test]
+fn updating_a_secret_rolls_out_and_keeps_the_earlier_version() {
+    let mut cluster = Cluster::new();
+    cluster.create(&token(&[("a", "1"), ("b", "2")]));
+    let refused = admission::apply(&cluster.state, &cluster.env, &mounting(DataItems::Single), false);
+    assert!(refused.expect_err("it is ambiguous").reason.contains("has 2 keys"));
+    cluster.apply(&mounting(DataItems::Key("b".to_string())));
+
+    cluster.update(&token(&[("b", "3")])).expect("the key remains");
+    let web = cluster.service("web");
+    let mounted = |number: u32| {
+        let spec = &cluster.state.revision_of(web.id, number).expect("it is kept").spec;
+        let id = spec.mounted_data().next().expect("it has a mount");
+        cluster.state.data(id).expect("it is stored").data.clone()
+    };
+    assert_eq!(
+        (mounted(1)["b"].0.as_slice(), mounted(2)["b"].0.as_slice()),
+        (&b"2"[..], &b"3"[..])
+    );
+    let current = cluster.state.resource(&token(&[]).key()).and_then(Resource::data);
+    assert!(
+        Arc::ptr_eq(&current.expect("it exists").1.data, &mounted(2)),
+        "it is held once"
+    );
+
+    let refused = cluster.update(&token(&[("a", "1")])).expect_err("the key is mounted");
+    assert!(refused.reason.contains("has no key 'b'"), "{refused}");
+}
+
+#[test]
+fn a_secret_is_deleted_only_when_unused_and_not_with_a_manifest() {
+    let mut cluster = Cluster::new();
+    let token = cluster.create(&token(&[("a", "1")]));
+    let early = resources::delete(&cluster.state, &cluster.env, &token.key(), 0).expect("it is unused");
+    cluster.apply(&mounting(DataItems::Single));
+    let (outcome, _) = cluster.state.apply(cluster.state.revision() + 1, 1, &early.transaction);
+    assert!(
+        matches!(outcome, Outcome::Rejected(_)),
+        "it was mounted after the decision"
+    );
+    let refused = cluster.remove(&token).expect_err("it is mounted");
+    assert_eq!(refused.reason, "is in use by service shop/web");
+
+    cluster.remove_services(&DeleteScope::OfManifest(vec![name("web")]));
+    assert!(cluster.has(&token));
+    cluster.remove(&token).expect("it is unused");
+    assert_eq!(cluster.state.all_data().count(), 0);
+}
+
+#[test]
+fn a_deleted_resource_remains_until_its_last_finalizer_is_removed() {
+    let mut cluster = Cluster::new();
+    let held = |finalizers: &[&str]| {
+        let mut held = config("held", &[]);
+        held.metadata.finalizers = finalizers.iter().map(ToString::to_string).collect();
+        held
+    };
+    let stored = cluster.create(&held(&["a", "b"]));
+    let dependent = cluster.create(&config("dependent", &[reference(&stored)]));
+    cluster.remove(&stored).expect("it exists");
+    let refused = cluster.update(&held(&["a", "c"])).expect_err("it is being deleted");
+    assert_eq!(refused.code, ErrorCode::Invalid);
+    cluster.update(&held(&["a"])).expect("a finalizer is removed");
+    cluster.collect_garbage();
+    let remaining = cluster.state.resource(&stored.key()).expect("it has a finalizer");
+    assert!(remaining.metadata.deleted_at.is_some() && cluster.has(&dependent));
+    cluster.update(&held(&[])).expect("the last finalizer is removed");
+    cluster.collect_garbage();
+    assert!(!cluster.has(&stored) && !cluster.has(&dependent));
+}
+
+#[test]
+fn an_object_is_collected_when_all_of_its_owners_are_gone() {
+    let mut cluster = Cluster::new();
+    let [first, second] = ["first", "second"].map(|text| cluster.create(&config(text, &[])));
+    cluster.apply(&application(&[("web", spec())]));
+    cluster.edit("web", |web| {
+        web.metadata.owners = vec![reference(&first), reference(&second)]
+    });
+    let web = cluster.service("web");
+    let owned = cluster.create(&config("owned", &[web.owner_reference()]));
+
+    cluster.remove(&first).expect("it exists");
+    cluster.collect_garbage();
+    assert_eq!(cluster.service("web").metadata.owners, [reference(&second)]);
+    cluster.remove(&second).expect("it exists");
+    cluster.create(&config("second", &[]));
+    cluster.collect_garbage();
+    assert!(cluster.service("web").deleting, "the new object has another uid");
+    assert!(cluster.has(&owned));
+
+    let ops = vec![Op::Delete(Key::Revision(web.id, 1)), Op::Delete(Key::Service(web.id))];
+    cluster.commit(&Transaction::new(Timestamp(1), ops));
+    cluster.collect_garbage();
+    assert!(!cluster.has(&owned));
+    assert_eq!(cluster.state.missing_owners().count(), 0);
+}
+
+#[test]
+fn an_owner_in_another_namespace_is_rejected_and_an_orphan_is_kept() {
+    let mut cluster = Cluster::new();
+    let owner = cluster.create(&config("owner", &[]));
+    let mut foreign = config("dependent", &[reference(&owner)]);
+    let dependent = cluster.create(&foreign);
+    foreign.metadata.namespace = Some(name("blog"));
+    assert!(resources::create(&cluster.state, &cluster.env, &foreign).is_err());
+
+    let mut deletion = resources::delete(&cluster.state, &cluster.env, &owner.key(), 0).expect("it exists");
+    owners::orphan_dependents(&cluster.state, owner.metadata.uid, &mut deletion.transaction);
+    cluster.commit(&deletion.transaction);
+    cluster.collect_garbage();
+    assert!(cluster.has(&dependent) && !cluster.has(&owner));
+}
+
+fn with_volumes(keys: &[&str]) -> ServiceSpec {
+    let mount = |key: &&str| Mount {
+        target: format!("/{key}"),
+        read_only: false,
+        kind: MountKind::Volume {
+            name: Some(name(key)),
+            node_name: Some(format!("shop_{key}")),
+            no_copy: false,
+            subpath: None,
+            device: None,
+        },
+    };
+    let mut spec = spec();
+    spec.template.containers[0].spec.mounts = keys.iter().map(mount).collect();
+    spec
+}
+
+#[test]
+fn a_deleted_volume_waits_for_its_node_and_is_kept_if_it_is_mounted_again() {
+    let mut cluster = Cluster::new();
+    let volumes = ["shop_own", "shop_lent", "shop_gold", "shop_other"].map(|name| (name.to_string(), Timestamp(1)));
+    cluster.add_node(NodeFacts {
+        volumes: volumes.into(),
+        ..NodeFacts::default()
+    });
+    let services = [
+        ("db", with_volumes(&["own", "lent", "gold"])),
+        ("copy", with_volumes(&["lent"])),
+    ];
+    cluster.apply(&application(&services));
+    let (shop, scope) = (name("shop"), DeleteScope::Named(vec![name("db")]));
+    let external = ["shop_gold".to_string()];
+    let selection = Selection::new(&cluster.state, &shop, &scope, (&external[..0], &external[..]));
+    let mut decision = admission::delete(&cluster.state, &cluster.env, &shop, &scope).expect("it exists");
+    let found = selection.delete(&cluster.state, &BTreeMap::new(), &mut decision.transaction);
+    let found: Vec<_> = found
+        .iter()
+        .map(|((_, name), disposition)| (name.as_str(), *disposition))
+        .collect();
+    assert_eq!(
+        found,
+        [("shop_lent", Disposition::Kept), ("shop_own", Disposition::Deferred)]
+    );
+    cluster.commit(&decision.transaction);
+
+    let deleted: Vec<VolumeRecord> = cluster.state.deleted_volumes().cloned().collect();
+    let [record] = deleted.as_slice() else {
+        panic!("{deleted:?}")
+    };
+    assert_eq!(volume_deletion::next_step(&cluster.state, record), Step::Remove);
+    let down = Op::MarkNodeDown {
+        node: NodeId(1),
+        ready_since: Timestamp(1),
+    };
+    cluster.commit(&Transaction::new(Timestamp(2), vec![down]));
+    assert_eq!(volume_deletion::next_step(&cluster.state, record), Step::Wait);
+
+    cluster.apply(&application(&[("restored", with_volumes(&["own"]))]));
+    assert_eq!(volume_deletion::next_step(&cluster.state, record), Step::Cancel);
+    let cancellation = volume_deletion::cancel(&cluster.state, Timestamp(3), record);
+    cluster.commit(&cancellation);
+    assert_eq!(cluster.state.deleted_volumes().count(), 0);
+}

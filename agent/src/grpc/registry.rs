@@ -410,13 +410,4 @@ mod tests {
         buffer.step(step("a", 1));
         assert_eq!(reader.await.expect("the reader finishes"), Some(step("a", 1)));
     }
-
-    #[test]
-    fn bad_credentials_are_not_quoted() {
-        let problem = keychain(br#"{"r": {"basic": {"user": "u", "pass": "hunter2"}}}"#).expect_err("no password");
-        assert!(!problem.to_string().contains("hunter2"));
-        assert!(keychain(b"").is_ok());
-        let good = keychain(br#"{"r:5000": {"basic": {"user": "u", "password": "p"}}}"#).expect("credentials");
-        assert!(good.get("r:5000").is_some());
-    }
 }

@@ -3,7 +3,6 @@
 use gantry_model::object::{ConditionReason, Replica, Rollout, RolloutState, Service};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::plural;
-use gantry_model::spec::Mode;
 use gantry_state::State;
 
 use crate::blocker::{Blocker, blocked};
@@ -52,9 +51,7 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
         return Verdict::Failed(ConditionReason::JobFailed, format!("the job failed: {failure}"));
     }
     let is_rolling = rollout.is_some_and(Rollout::is_running);
-    // The slots of an ended job no longer count once it is being deleted, or if they are nodes that joined later.
-    let has_ended = service.job.ended.is_some() && service.job.revision == service.revision;
-    let has_succeeded = has_ended && (service.deleting || service.spec.mode == Mode::GlobalJob);
+    let has_succeeded = service.deleting && service.job.revision == service.revision;
     if has_succeeded || (!is_rolling && tally.is_settled(service) && !is_migrating(state, service, tally)) {
         return Verdict::Converged(ConditionReason::ReplicasReady, String::new());
     }

@@ -144,6 +144,7 @@ impl Pull {
         let failed = match error.code {
             ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::Denied => true,
             ErrorCode::Conflict
+            | ErrorCode::AlreadyExists
             | ErrorCode::Exhausted
             | ErrorCode::Unavailable
             | ErrorCode::Timeout

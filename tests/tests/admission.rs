@@ -1,6 +1,8 @@
 //! Input that the server must reject or survive: raw API requests, large image manifests, Gantry's own ports, tags from a worker.
 
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use gantry_tests::{Cluster, ClusterSpec, Lab, binary};
 use serde_json::{Value, json};
@@ -32,28 +34,20 @@ fn curl(cluster: &Cluster, arguments: &[&str], body: &[u8], path: &str) -> Strin
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
-/// Encodes a length-delimited protobuf field.
-fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
-    let (mut encoded, mut length) = (vec![number << 3 | 2], bytes.len());
-    while length >= 0x80 {
-        encoded.push(length as u8 | 0x80);
-        length >>= 7;
-    }
-    encoded.push(length as u8);
-    [&encoded, bytes].concat()
-}
-
-/// Calls `Apply` without the CLI, with one service: a valid spec, overridden by `fields`.
-fn apply_raw(cluster: &Cluster, fields: &Value) -> String {
-    let mut spec = json!({ "mode": { "replicated": { "replicas": 0 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "busybox:v1" } }] } });
-    for (key, value) in fields.as_object().expect("fields") {
-        spec[key] = value.clone();
-    }
-    let application = json!({ "namespace": "raw", "services": { "web": spec } }).to_string();
-    let request = field(
-        1,
-        &[field(1, b"application"), field(2, application.as_bytes())].concat(),
-    );
+/// Calls `Apply` without the CLI, with one service whose spec is given in the protobuf text format.
+fn apply_raw(cluster: &Cluster, spec: &str) -> String {
+    let text = cluster.dir().join("request.txt");
+    let application = format!("application {{ namespace: 'raw' services {{ key: 'web' value {{ {spec} }} }} }}");
+    fs::write(&text, application).expect("the request can be written");
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
+    let encoded = Command::new("protoc")
+        .current_dir(Path::new(&package).join("../proto"))
+        .args(["--encode=gantry.api.v1.ApplyRequest", "gantry/api/v1/cluster.proto"])
+        .stdin(fs::File::open(&text).expect("the request can be read"))
+        .output()
+        .expect("protoc runs");
+    assert!(encoded.status.success(), "{encoded:?}");
+    let request = encoded.stdout;
     let frame = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
     let headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"];
     curl(cluster, &headers, &frame, "/gantry.api.v1.Cluster/Apply")
@@ -63,28 +57,28 @@ fn apply_raw(cluster: &Cluster, fields: &Value) -> String {
 fn the_server_rejects_invalid_specs_from_any_client() {
     let cluster = cluster(1);
     cluster.import_busybox(&["busybox:v1"]);
-    let port = |target: u16, published: u16| json!({ "ports": [{ "target": target, "published": published, "protocol": "tcp", "mode": "ingress" }] });
-    let depends_on =
-        |name: &str| json!({ "depends_on": { name: { "condition": "service_started", "required": true } } });
-    let limited = |key: &str| {
-        let container = json!({ "name": "main", "spec": { "image": "busybox:v1" }, "resources": { key: 1 } });
-        json!({ "template": { "containers": [container] } })
+    let spec = |replicas: u32, resources: &str| {
+        let container = format!("containers {{ spec {{ image: 'busybox:v1' }} resources {{ {resources} }} }}");
+        format!("mode {{ replicated {{ replicas: {replicas} }} }} template {{ {container} }} ")
     };
+    let port =
+        |target: u32, published: u32| spec(0, "") + &format!("ports {{ target: {target} published: {published} }}");
+    let depends_on = |name: &str| spec(0, "") + &format!("depends_on {{ key: '{name}' value {{}} }}");
     for (fields, path) in [
-        (limited("memory_limit"), "template.containers[0].resources.memory_limit"),
-        (limited("memory_limt"), "template.containers[0].resources.memory_limt"),
-        (port(0, 8080), "ports[0].target"),
-        (port(80, 7600), "ports[0].published"),
-        (depends_on("web"), "depends_on.web"),
-        (depends_on("missing"), "depends_on.missing"),
         (
-            json!({ "mode": { "replicated": { "replicas": 100_001 } } }),
-            "mode.replicated.replicas",
+            spec(0, "memory_limit_bytes: 1"),
+            ".web.template.containers[0].resources.memory_limit",
         ),
+        (port(0, 8080), ".web.ports[0].target"),
+        (port(80, 7600), ".web.ports[0].published"),
+        (port(65_616, 8080), "[web].ports[0].target"),
+        (depends_on("web"), ".web.depends_on.web"),
+        (depends_on("missing"), ".web.depends_on.missing"),
+        (spec(100_001, ""), ".web.mode.replicated.replicas"),
     ] {
         let response = apply_raw(&cluster, &fields);
         assert!(response.contains("grpc-status: 3"), "{fields}: {response}");
-        assert!(response.contains(&format!("services.web.{path}")), "{response}");
+        assert!(response.contains(&format!("services{path}")), "{response}");
     }
     assert_eq!(cluster.json(&["service", "ls"]), Ok(json!([])));
     let response = apply_raw(&cluster, &port(80, 8080));

@@ -439,13 +439,13 @@ fn grpcurl_discovers_and_calls_the_api() {
 }
 
 #[test]
-fn python_example_onboards_a_team() {
-    let cluster = start(0);
+fn python_examples_onboard_a_team_and_deploy_its_service() {
+    let cluster = start(1);
     add_user(&cluster, "ops", "--role admin");
     let variables = token_variables(&cluster, &bearer_token(&cluster, "ops"));
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
     let example = Path::new(&package).join("../deploy/examples/api/run");
-    let output = run_without_context(&cluster, &variables, &example.to_string_lossy(), "team bob").ok();
+    let output = run_without_context(&cluster, &variables, &example.to_string_lossy(), "onboard.py team bob").ok();
     for line in [
         "watch: EVENT_TYPE_ADDED editors",
         "bob can create services in team: True",
@@ -456,4 +456,20 @@ fn python_example_onboards_a_team() {
     }
     let namespace = parse(admin(&cluster, "namespace inspect team -o json"));
     assert_eq!(namespace["quota"]["replicas"], 20);
+
+    let variables = token_variables(&cluster, &bearer_token(&cluster, "bob"));
+    let output = run_without_context(
+        &cluster,
+        &variables,
+        &example.to_string_lossy(),
+        "deploy.py team busybox:1",
+    )
+    .ok();
+    for line in ["web: 1/1 ready", "web: 3/3 ready", "replica 3 has the address 10."] {
+        assert!(output.lines().any(|printed| printed.starts_with(line)), "{output}");
+    }
+    assert_eq!(
+        column(&parse(admin(&cluster, "ps -n team -o json")), "service_name"),
+        ["web"; 3]
+    );
 }

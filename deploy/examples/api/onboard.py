@@ -1,24 +1,10 @@
 """Onboards a team through the API: a namespace with a quota, a user, and a role binding, which it observes with a watch.
 
-Usage: onboard.py NAMESPACE USER. Reads GANTRY_SERVER, GANTRY_CA and an admin's GANTRY_ACCESS_TOKEN. Run it with ./run.
+Usage: ./run onboard.py NAMESPACE USER, with the token of an admin.
 """
 
-import os
-import sys
-from pathlib import Path
-
-import grpc
+from connection import TIMEOUT_SECONDS, main
 from gantry.api.v1 import access_pb2, access_pb2_grpc, resources_pb2, resources_pb2_grpc
-
-TIMEOUT_SECONDS = 30
-
-
-def connect():
-    tls = grpc.ssl_channel_credentials(Path(os.environ["GANTRY_CA"]).read_bytes())
-    token = grpc.access_token_call_credentials(os.environ["GANTRY_ACCESS_TOKEN"])
-    # Every server's certificate has this name.
-    options = [("grpc.ssl_target_name_override", "server.gantry")]
-    return grpc.secure_channel(os.environ["GANTRY_SERVER"], grpc.composite_channel_credentials(tls, token), options)
 
 
 def onboard(channel, namespace, user):
@@ -52,10 +38,4 @@ def onboard(channel, namespace, user):
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3:
-        sys.exit(__doc__)
-    try:
-        with connect() as channel:
-            onboard(channel, *sys.argv[1:])
-    except grpc.RpcError as error:
-        sys.exit(f"{error.code().name}: {error.details()}")
+    main(onboard, __doc__)

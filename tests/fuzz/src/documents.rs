@@ -5,6 +5,7 @@ use std::path::Path;
 use gantry_compose::{LoadResult, MemoryFiles, Options, Source};
 use gantry_dockerfile::{IgnoreRules, PlanOptions};
 use gantry_model::spec::Application;
+use gantry_proto::{Convert, api};
 
 /// Loads a project. NUL separates `compose.yaml`, an override file, and the content of `other.yaml` and `app.env`.
 pub(crate) fn load(text: &str) -> LoadResult {
@@ -35,8 +36,8 @@ pub(crate) fn compose(input: &[u8]) -> bool {
     let Some(application) = loaded.application else {
         return false;
     };
-    let encoded = serde_json::to_vec(&application).expect("an application can be encoded");
-    let decoded: Application = serde_json::from_slice(&encoded).expect("the server can decode what the loader accepts");
+    let message: api::Application = application.to_proto();
+    let decoded = Application::from_proto(message).expect("the server can decode what the loader accepts");
     assert_eq!(decoded, application);
     true
 }

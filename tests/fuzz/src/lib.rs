@@ -24,6 +24,7 @@ pub fn target(name: &str) -> Option<Target> {
         "registry" => requests::registry,
         "dns" => requests::dns,
         "http1" => http1::response,
+        "apply-request" => specs::apply_request,
         "specs" => specs::apply_and_schedule,
         _ => return None,
     })

@@ -37,5 +37,6 @@ replays! {
     registry: "registry",
     dns: "dns",
     http1: "http1",
+    apply_request: "apply-request",
     specs: "specs",
 }

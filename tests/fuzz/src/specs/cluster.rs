@@ -7,6 +7,7 @@ use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts,
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, NodeId, Timestamp};
+use gantry_proto::{Convert, api};
 use gantry_state::{Object, Op, Outcome, State, Transaction};
 use serde_json::{Value, json};
 
@@ -56,6 +57,14 @@ impl Cluster {
     /// Returns whether the document was admitted.
     pub(super) fn apply(&mut self, document: &Value) -> bool {
         let Ok(application) = serde_json::from_value::<Application>(document.clone()) else {
+            return false;
+        };
+        self.apply_message(application.to_proto())
+    }
+
+    /// Returns whether the message was admitted.
+    pub(super) fn apply_message(&mut self, message: api::Application) -> bool {
+        let Ok(application) = Application::from_proto(message) else {
             return false;
         };
         self.submit(admission::apply_request(

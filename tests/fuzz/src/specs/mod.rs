@@ -1,6 +1,6 @@
 //! Specs through admission, the state machine, reconcile and the scheduler.
 //!
-//! The input is a program of four-byte instructions that edit the JSON form of `compose.yaml`, as a raw gRPC client could, apply it
+//! The input is a program of four-byte instructions that edit the fields of `compose.yaml`, as a raw gRPC client could, apply it
 //! and disturb the cluster. Whatever admission accepts must commit and be processed without a panic, a violated invariant (debug
 //! builds check them after every entry) or more memory than libFuzzer allows.
 
@@ -9,6 +9,8 @@ mod cluster;
 use std::sync::LazyLock;
 
 use gantry_model::DurationMs;
+use gantry_proto::api;
+use prost::Message;
 use serde_json::{Value, json};
 
 use cluster::Cluster;
@@ -42,6 +44,17 @@ pub(crate) fn apply_and_schedule(input: &[u8]) -> bool {
         }
     }
     cluster.apply(&application) || accepted
+}
+
+/// Applies an encoded `ApplyRequest`, and lets the cluster process it. Returns whether it was accepted.
+pub(crate) fn apply_request(input: &[u8]) -> bool {
+    let Some(message) = api::ApplyRequest::decode(input)
+        .ok()
+        .and_then(|request| request.application)
+    else {
+        return false;
+    };
+    Cluster::new().apply_message(message)
 }
 
 /// Returns a boundary value: a small number, or one at or next to a power of two.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use gantry_tests::{Cluster, ClusterSpec, Lab, binary};
-use serde_json::{Value, json};
+use serde_json::json;
 use sha2::{Digest, Sha256};
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";

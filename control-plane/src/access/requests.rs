@@ -12,9 +12,11 @@ use gantry_auth::resource::{
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Scope};
+use gantry_leader::admission::data_references;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
 use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, WILDCARD, image_namespace};
+use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ErrorCode, ImageReference, ServiceId};
 use gantry_proto::Convert;
 use gantry_proto::{api, kind};
@@ -445,12 +447,15 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
         Some(api::resource::Spec::AccessToken(_)) => Kind::AccessToken,
         Some(api::resource::Spec::Role(_)) => Kind::Role,
         Some(api::resource::Spec::RoleBinding(_)) => Kind::RoleBinding,
-        Some(
-            api::resource::Spec::Service(_)
-            | api::resource::Spec::Replica(_)
-            | api::resource::Spec::Revision(_)
-            | api::resource::Spec::Node(_),
-        ) => return Err(ApiError::new(ErrorCode::Invalid, "resource", "is read-only")),
+        Some(api::resource::Spec::Service(service)) => {
+            return Ok(Requirement {
+                is_dry_run: request.dry_run,
+                ..write_service(verb, &metadata, service)?
+            });
+        }
+        Some(api::resource::Spec::Replica(_) | api::resource::Spec::Revision(_) | api::resource::Spec::Node(_)) => {
+            return Err(ApiError::new(ErrorCode::Invalid, "resource", "is read-only"));
+        }
         Some(api::resource::Spec::Config(_)) => Kind::Config,
         Some(api::resource::Spec::Secret(_)) => Kind::Secret,
         Some(api::resource::Spec::Network(_)) => Kind::Network,
@@ -469,11 +474,21 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
     })
 }
 
+/// Whoever writes a service can read what it mounts.
+fn write_service(verb: &str, metadata: &api::ObjectMeta, service: api::Service) -> Derived {
+    let spec = ServiceSpec::from_proto(service.spec).map_err(|error| error.within("service.spec"))?;
+    let mut requirement = on_service(verb, SERVICES, (&metadata.namespace, &metadata.name));
+    for (kind, _, _) in data_references(&spec) {
+        requirement.add(GET, Kind::from(kind).plural(), Scope::of(&metadata.namespace));
+    }
+    Ok(requirement)
+}
+
 pub fn delete_resource(message: Bytes, _: &Identity) -> Derived {
     let request: api::DeleteRequest = decode(message)?;
     let mut requirement = match request.kind() {
         api::Kind::Generic => on_generic(DELETE, request.generic_type.as_ref(), &request.namespace, &request.name)?,
-        kind => on_resource(DELETE, kind.try_into()?, &request.namespace, &request.name),
+        kind => on_kind(DELETE, kind, &request.namespace, (&request.name, ""))?,
     };
     // The name of a volume on its node is not confined to a namespace.
     if request.kind() == api::Kind::Volume {

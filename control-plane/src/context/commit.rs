@@ -53,7 +53,7 @@ impl Context {
         Ok(committed)
     }
 
-    /// Like [`Self::commit`], but with `is_dry_run` it only runs the checks.
+    /// Like [`Self::commit`], but with `is_dry_run` it only runs the checks, and returns the decision that it would commit.
     ///
     /// # Errors
     /// See [`Self::commit`].
@@ -71,7 +71,6 @@ impl Context {
         });
         let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
         policy::check_write(&state, &mut decision.transaction, has_host_access)?;
-        decision.transaction.ops.clear();
         let revision = state.revision();
         Ok(Committed { decision, revision })
     }

@@ -3,6 +3,7 @@
 
 mod access;
 mod actions;
+mod applications;
 mod conditions;
 mod deletion;
 mod discovery;
@@ -23,6 +24,7 @@ mod resource_watch;
 mod resources;
 mod selection;
 mod service;
+mod service_writes;
 mod settings;
 mod tags;
 mod tokens;

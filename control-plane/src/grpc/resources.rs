@@ -15,6 +15,7 @@ use gantry_state::{Key, State};
 use tonic::{Request, Response, Status};
 
 use super::proxy::ResponseStream;
+use super::service_writes::{self, Verb};
 use super::wire::{caller, respond};
 use super::{resource_list, resource_watch};
 use crate::context::Context;
@@ -59,6 +60,17 @@ impl ResourcesService {
 
     async fn delete_resource(&self, request: api::DeleteRequest) -> Result<api::Resource, ApiError> {
         caller()?;
+        match request.kind() {
+            api::Kind::Service => return service_writes::delete(&self.context, &request).await,
+            api::Kind::Replica | api::Kind::Revision | api::Kind::Node => {
+                return Err(ApiError::new(
+                    ErrorCode::Invalid,
+                    "kind",
+                    "resources of this kind are read-only",
+                ));
+            }
+            _ => {}
+        }
         let key = ResourceKey::new(Kind::try_from(request.kind())?, &request.namespace, &request.name);
         let key = key.with_type(request.kind().generic_type(request.generic_type.as_ref())?);
         let decide = |state: &State| -> Result<Admitted, ApiError> {
@@ -116,11 +128,19 @@ impl Resources for ResourcesService {
     }
 
     async fn create(&self, request: Request<api::WriteRequest>) -> Result<Response<api::Resource>, Status> {
-        respond(self.write(request.into_inner(), create).await)
+        let request = request.into_inner();
+        respond(match service_writes::is_service(&request) {
+            true => service_writes::write(&self.context, Verb::Create, request).await,
+            false => self.write(request, create).await,
+        })
     }
 
     async fn update(&self, request: Request<api::WriteRequest>) -> Result<Response<api::Resource>, Status> {
-        respond(self.write(request.into_inner(), resources::update).await)
+        let request = request.into_inner();
+        respond(match service_writes::is_service(&request) {
+            true => service_writes::write(&self.context, Verb::Update, request).await,
+            false => self.write(request, resources::update).await,
+        })
     }
 
     async fn delete(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::Resource>, Status> {

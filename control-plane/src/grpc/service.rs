@@ -1,11 +1,10 @@
 //! The `gantry.api.v1.Cluster` service. Each method only translates between gRPC and the internal calls.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use gantry_model::object::Role;
-use gantry_model::spec::{Application, ServiceSpec, UpdateConfig};
-use gantry_model::{ApiError, ErrorCode, NodeId, system_ports};
+use gantry_model::spec::UpdateConfig;
+use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_pki::Peer;
 use gantry_proto::Convert;
 use gantry_proto::api::cluster_server::Cluster;
@@ -25,8 +24,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::ResponseStream;
 use super::{
-    actions, deletion, events, explain, find, lists, logs, members, nodes, plan, proxy, read, removal, settings, tags,
-    tokens, watch, wire,
+    actions, applications, deletion, events, explain, find, lists, logs, members, nodes, plan, proxy, read, removal,
+    settings, tags, tokens, watch, wire,
 };
 use crate::access::qualify;
 use crate::call::Call;
@@ -34,10 +33,6 @@ use crate::context::Context;
 use crate::identities;
 use crate::registry::resolve_cluster_reference;
 use gantry_leader::admission::{self, Decision, ServiceEdit};
-
-/// Number of retries, and their interval, when an external volume is unknown. Nodes report new volumes immediately.
-const VOLUME_RETRIES_MAX: u32 = 10;
-const VOLUME_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cluster API of one server.
 #[derive(Clone)]
@@ -54,33 +49,6 @@ impl ClusterService {
         Self { context }
     }
 
-    /// Decodes the application, resolving references to the cluster's own registry to cluster images.
-    fn application(&self, message: Option<api::Application>) -> Result<Application, ApiError> {
-        let missing = || ApiError::new(ErrorCode::Invalid, "application", "is missing from the request");
-        let mut application = Application::from_proto(message.ok_or_else(missing)?)?;
-        for container in application.services.values_mut().flat_map(ServiceSpec::containers_mut) {
-            if let Some(resolved) = resolve_cluster_reference(&self.context, &container.image) {
-                container.image = resolved;
-            }
-        }
-        Ok(application)
-    }
-
-    /// Runs admission for an application.
-    fn admit(&self, state: &State, application: &Application, prune: bool) -> Result<Decision, ApiError> {
-        let members = self.context.raft.members();
-        let addresses = members.servers.iter().map(|server| server.address.as_str());
-        let server_ports: Vec<u16> = addresses
-            .filter_map(system_ports::port_of)
-            .chain([self.context.listen_port])
-            .collect();
-        let admitted = admission::apply_request(state, self.context.env.as_ref(), application, prune, &server_ports);
-        admitted.map_err(|problem| {
-            let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
-            admission::policy::foreign_volume_denial(state, application, has_host_access).unwrap_or(problem)
-        })
-    }
-
     /// Runs the dry run for a plan request: an apply, headroom, and node removal.
     fn dry_run(&self, state: &State, request: PlanRequest) -> Result<PlanReply, ApiError> {
         let env = self.context.env.as_ref();
@@ -88,8 +56,8 @@ impl ClusterService {
         let without: Vec<NodeId> = without.map(|node| Ok(node?.id)).collect::<Result<_, ApiError>>()?;
         let mut dry_run = plan::DryRun::new(state, env.now());
         if request.application.is_some() {
-            let application = self.application(request.application)?;
-            let mut decision = self.admit(state, &application, request.prune)?;
+            let application = applications::decode(&self.context, request.application)?;
+            let mut decision = applications::admit(&self.context, state, &application, request.prune)?;
             let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
             admission::policy::check_write(state, &mut decision.transaction, has_host_access)?;
             dry_run.apply(env, &decision, &application.namespace);
@@ -283,31 +251,7 @@ impl Cluster for ClusterService {
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyReply> {
-        let request = request.into_inner();
-        let application = self.application(request.application).map_err(to_status)?;
-        let mut retries = 0;
-        let committed = loop {
-            let mut missing_volume = None;
-            let decide = |state: &State| {
-                admission::require_project_files(state, &application)?;
-                self.admit(state, &application, request.prune).inspect_err(|problem| {
-                    missing_volume = admission::lacks_volume(state, &application, problem).then(|| problem.clone());
-                })
-            };
-            let outcome = self.context.commit_unless(request.dry_run, decide).await;
-            match outcome {
-                Err(problem) if missing_volume.as_ref() == Some(&problem) && retries < VOLUME_RETRIES_MAX => {
-                    retries += 1
-                }
-                committed => break committed.map_err(to_status)?,
-            }
-            tokio::time::sleep(VOLUME_RETRY_INTERVAL).await;
-        };
-        let changes = wire::changes(&committed.decision.changes);
-        Ok(Response::new(ApplyReply {
-            changes,
-            revision: committed.revision,
-        }))
+        wire::respond(applications::apply(&self.context, request.into_inner()).await)
     }
 
     async fn plan(&self, request: Request<PlanRequest>) -> RpcResult<PlanReply> {

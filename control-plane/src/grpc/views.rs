@@ -76,12 +76,21 @@ impl View {
                 &problem.hint("list again, and use the version of that list"),
             ));
         }
-        Ok(Self {
-            version: if version == 0 { state.revision() } else { version },
+        let mut view = Self::of(raft, state);
+        if version != 0 {
+            view.version = version;
+        }
+        Ok(view)
+    }
+
+    /// Returns the current caller's view of a state, at the version of that state.
+    pub fn of(raft: &Replicated, state: State) -> Self {
+        Self {
+            version: state.revision(),
             state,
             history: raft.resource_history(),
             is_shared_only: Call::current().is_none_or(|call| call.is_shared_only),
-        })
+        }
     }
 
     /// Returns the position of an object; `None` if it is not served.

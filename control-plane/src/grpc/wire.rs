@@ -48,12 +48,16 @@ pub fn changes(changes: &[Change]) -> Vec<api::Change> {
         .iter()
         .map(|change| api::Change {
             action: action(change.action).into(),
-            kind: change.kind.to_string(),
+            kind: kind(change.kind).into(),
             name: change.name.clone(),
             details: change.details.clone(),
             rollout: change.rollout,
         })
         .collect()
+}
+
+fn kind(name: &str) -> api::Kind {
+    api::Kind::from_str_name(&format!("KIND_{}", name.to_uppercase())).unwrap_or_default()
 }
 
 const fn action(action: Action) -> WireAction {

@@ -219,7 +219,7 @@ pub(super) fn changes_json(changes: &[Change]) -> Vec<Value> {
         .iter()
         .map(|change| {
             json!({
-                "action": action_name(change.action()), "kind": change.kind, "name": change.name,
+                "action": action_name(change.action()), "kind": kind_name(change), "name": change.name,
                 "details": change.details, "rollout": change.rollout,
             })
         })
@@ -260,7 +260,7 @@ pub(super) fn changes_text(namespace: &str, changes: &[Change], if_empty: &str) 
         } else {
             ""
         };
-        let (sign, kind, name) = (sign(change.action()), &change.kind, &change.name);
+        let (sign, kind, name) = (sign(change.action()), kind_name(change), &change.name);
         text.push_str(&format!("{sign} {kind} {namespace}/{name}{rollout}{unchanged}\n"));
         for detail in &change.details {
             text.push_str(&format!("    {detail}\n"));
@@ -292,6 +292,10 @@ fn orphans_text(namespace: &str, kept: &[&Change]) -> String {
     format!("orphaned services in {namespace} (not in the manifest): {named}{more} (use --prune to delete them)\n")
 }
 
+fn kind_name(change: &Change) -> String {
+    change.kind().as_str_name().trim_start_matches("KIND_").to_lowercase()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -300,7 +304,7 @@ mod tests {
     fn orphans_are_listed_on_one_line() {
         let change = |action: Action, name: String| Change {
             action: action.into(),
-            kind: "service".to_string(),
+            kind: gantry_proto::api::Kind::Service.into(),
             name,
             ..Change::default()
         };

@@ -256,7 +256,7 @@ mod tests {
     fn plan_shows_changes_and_placements() {
         let change = |action: Action, name: &str, details: &[&str], rollout| Change {
             action: action.into(),
-            kind: "service".to_string(),
+            kind: gantry_proto::api::Kind::Service.into(),
             name: name.to_string(),
             details: details.iter().map(ToString::to_string).collect(),
             rollout,

@@ -17,6 +17,7 @@ pub mod policy;
 pub mod pulls;
 pub mod resources;
 mod rollout;
+mod single;
 mod update_cause;
 mod validate;
 pub mod volume_deletion;
@@ -34,6 +35,7 @@ pub use external::lacks_volume;
 pub use images::require_project_files;
 pub use operate::{ServiceEdit, edit_service, rollback, scale};
 pub use rollout::{RolloutAction, rollout_action};
+pub use single::{application_of, data_references};
 
 /// The change to one service, config or secret.
 #[derive(Debug, Clone, PartialEq, Eq)]

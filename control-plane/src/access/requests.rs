@@ -7,19 +7,19 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NODES, NODES_PROXY, REPLICAS, REPLICAS_EXEC,
-    REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
+    AUDIT, BUILDS, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NODES, NODES_PROXY, REPLICAS, REPLICAS_EXEC, REPLICAS_LOG,
+    SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Scope};
 use gantry_leader::admission::data_references;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
-use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, WILDCARD, image_namespace};
+use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, image_namespace};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ErrorCode, ImageReference, ServiceId};
 use gantry_proto::Convert;
-use gantry_proto::{api, kind};
+use gantry_proto::api;
 use prost::Message;
 
 use super::identity::Identity;
@@ -82,49 +82,6 @@ fn missing_start(object: &str) -> ApiError {
 fn on_service(verb: &str, resource: &str, (namespace, name): (&str, &str)) -> Requirement {
     let exact = if name.parse::<ServiceId>().is_ok() { "" } else { name };
     Requirement::of(Attributes::new(verb, resource, Scope::of(namespace)).named(exact)).targeting(name)
-}
-
-/// Returns the resource and scope of a document kind.
-fn document_resource(document_kind: &str, namespace: &str) -> (&'static str, Scope) {
-    match document_kind {
-        kind::SERVICE | kind::REVISION | kind::PROJECT_DIRECTORY => (SERVICES, Scope::of(namespace)),
-        kind::REPLICA => (REPLICAS, Scope::of(namespace)),
-        kind::CONFIG => (CONFIGS, Scope::of(namespace)),
-        kind::SECRET => (SECRETS, Scope::of(namespace)),
-        kind::NODE => (NODES, Scope::Shared),
-        "cluster" => (CLUSTER, Scope::Shared),
-        _ => (WILDCARD, Scope::Cluster),
-    }
-}
-
-pub fn read(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ReadRequest = decode(message)?;
-    let verb = if request.name.is_empty() { LIST } else { GET };
-    let qualified = qualify(&request.namespace, &request.name);
-    let (resource, scope) = document_resource(&request.kind, &request.namespace);
-    let requirement = match request.kind.as_str() {
-        kind::SERVICE | kind::REVISION => return Ok(on_service(verb, resource, qualified)),
-        kind::REPLICA => Requirement::new(verb, resource, Scope::of(qualified.0)),
-        kind::CONFIG | kind::SECRET => Requirement::of(Attributes::new(verb, resource, scope).named(&request.name)),
-        kind::NODE => Requirement::new(verb, resource, scope),
-        // The handler ignores the name for the other kinds.
-        _ => Requirement::new(LIST, resource, scope),
-    };
-    Ok(requirement.targeting(&request.name))
-}
-
-pub fn watch(message: Bytes, _: &Identity) -> Derived {
-    let request: api::WatchDocumentsRequest = decode(message)?;
-    let mut kinds: BTreeSet<&str> = request.kinds.iter().map(String::as_str).collect();
-    if kinds.is_empty() {
-        kinds.insert("cluster");
-    }
-    let mut requirement = Requirement::default();
-    for watched in kinds {
-        let (resource, scope) = document_resource(watched, &request.namespace);
-        requirement.add(WATCH, resource, scope);
-    }
-    Ok(requirement)
 }
 
 pub fn list_namespaces(message: Bytes, _: &Identity) -> Derived {
@@ -520,18 +477,18 @@ mod tests {
     #[test]
     fn a_qualified_name_decides_the_namespace_only_where_the_handler_honors_it() {
         for (kind, name, expected) in [
-            ("service", "b/web", "get services 'web' in namespace b"),
-            ("replica", "b/web", "get replicas in namespace b"),
-            ("replica", "/web", "get replicas cluster-wide"),
-            ("other", "", "list * cluster-wide"),
+            (api::Kind::Service, "b/web", "get services 'web' in namespace b"),
+            (api::Kind::Service, "/web", "get services 'web' cluster-wide"),
+            (api::Kind::Replica, "b/web", "get replicas in namespace a"),
+            (api::Kind::Revision, "b/web", "get services in namespace a"),
         ] {
-            let request = api::ReadRequest {
-                kind: kind.to_string(),
+            let request = api::GetRequest {
+                kind: kind.into(),
                 namespace: "a".to_string(),
                 name: name.to_string(),
-                stale: false,
+                ..api::GetRequest::default()
             };
-            assert_eq!(needs(read, &request).expect("valid"), expected);
+            assert_eq!(needs(get_resource, &request).expect("valid"), expected);
         }
     }
 

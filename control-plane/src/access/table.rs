@@ -104,8 +104,6 @@ fn cluster(name: &str) -> Option<Method> {
     let cluster_list = |resource| unary(Rule::Fixed(LIST, resource, Scope::Cluster), Audit::Read);
     let cluster_write = |verb, resource| unary(Rule::Fixed(verb, resource, Scope::Cluster), Audit::Write);
     Some(match name {
-        "Read" => read(requests::read),
-        "Watch" => stream(Rule::ByRequest(requests::watch), Audit::Read),
         "ListNamespaces" => read(requests::list_namespaces),
         "FindReplicas" => read(requests::find_replicas),
         "ListProjectDirectories" => read(requests::list_project_directories),
@@ -201,7 +199,7 @@ mod tests {
             "",
             "/",
             "/gantry.api.v1.Cluster/Other",
-            "/gantry.api.v1.Cluster/Read/",
+            "/gantry.api.v1.Cluster/Apply/",
             "/gantry.api.v1.Engine/Other",
             "/gantry.api.v1.Engine/PullImage/../CreateContainer",
             "//gantry.api.v1.Enrollment/Enroll",

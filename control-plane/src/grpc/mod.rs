@@ -16,7 +16,6 @@ mod members;
 mod nodes;
 mod plan;
 mod proxy;
-mod read;
 mod relay;
 mod removal;
 mod resource_list;
@@ -30,7 +29,6 @@ mod tags;
 mod tokens;
 mod version;
 mod views;
-mod watch;
 mod wire;
 
 pub use access::AccessService;

@@ -11,11 +11,10 @@ use gantry_proto::api::cluster_server::Cluster;
 use gantry_proto::api::{
     self, ApplyReply, ApplyRequest, ChangeServerRequest, Chunk, ClusterStatusReply, ControlCronJobRequest,
     ControlRolloutRequest, CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, DeleteServicesRequest,
-    Documents, Empty, ExecInput, ExecOutput, ExplainReply, ExplainRequest, ExportImageRequest, ImportImageChunk,
-    ImportImageReply, LogRecord, LogsRequest, PlanReply, PlanRequest, ReadRequest, RemoveImageReply,
-    RemoveImageRequest, RemoveNodeRequest, RevokeIdentityRequest, RevokeTokensReply, RevokeTokensRequest,
-    RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest, SetTagsRequest, UpdateClusterRequest,
-    UpdateNodeRequest, UpdateServiceRequest, WatchDocumentsRequest, WatchReply,
+    Empty, ExecInput, ExecOutput, ExplainReply, ExplainRequest, ExportImageRequest, ImportImageChunk, ImportImageReply,
+    LogRecord, LogsRequest, PlanReply, PlanRequest, RemoveImageReply, RemoveImageRequest, RemoveNodeRequest,
+    RevokeIdentityRequest, RevokeTokensReply, RevokeTokensRequest, RollbackServiceRequest, ScaleServiceRequest,
+    ServiceReply, ServiceRequest, SetTagsRequest, UpdateClusterRequest, UpdateNodeRequest, UpdateServiceRequest,
 };
 use gantry_rpc::Caller;
 use gantry_rpc::status::from_error;
@@ -24,8 +23,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::ResponseStream;
 use super::{
-    actions, applications, deletion, events, explain, find, lists, logs, members, nodes, plan, proxy, read, removal,
-    settings, tags, tokens, watch, wire,
+    actions, applications, deletion, events, explain, find, lists, logs, members, nodes, plan, proxy, removal,
+    settings, tags, tokens, wire,
 };
 use crate::access::qualify;
 use crate::call::Call;
@@ -156,41 +155,10 @@ fn edit(request: &UpdateServiceRequest) -> Result<ServiceEdit, ApiError> {
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    type WatchStream = ResponseStream<WatchReply>;
     type WatchEventsStream = ResponseStream<api::EventBatch>;
     type LogsStream = ResponseStream<LogRecord>;
     type ExecStream = ResponseStream<ExecOutput>;
     type ExportImageStream = ResponseStream<Chunk>;
-
-    async fn read(&self, request: Request<ReadRequest>) -> RpcResult<Documents> {
-        let request = request.into_inner();
-        let state = if request.stale {
-            self.context.raft.state()
-        } else {
-            self.context
-                .raft
-                .linearizable()
-                .await
-                .map_err(|error| to_status(error.into()))?
-        };
-        let filter = read::Filter {
-            kind: &request.kind,
-            namespace: &request.namespace,
-            name: &request.name,
-            is_shared_only: current_call()?.is_shared_only,
-        };
-        let items = read::documents(&state, &filter).map_err(to_status)?;
-        Ok(Response::new(Documents {
-            items,
-            revision: state.revision(),
-        }))
-    }
-
-    async fn watch(&self, request: Request<WatchDocumentsRequest>) -> RpcResult<Self::WatchStream> {
-        watch::watch(&self.context, request.into_inner(), current_call()?.is_shared_only)
-            .map(Response::new)
-            .map_err(to_status)
-    }
 
     async fn list_namespaces(
         &self,

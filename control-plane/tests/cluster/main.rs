@@ -9,6 +9,7 @@ mod permissions;
 mod relay;
 mod resources;
 mod servers;
+mod service_resources;
 mod services;
 mod users;
 mod versions;

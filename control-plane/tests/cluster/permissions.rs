@@ -14,6 +14,7 @@ use tonic::Code;
 use crate::agent::{IMAGE, IMAGE_DIGEST};
 use crate::client::{binding, deletion, dry_run, is_denial, resource, role, strings, user};
 use crate::servers::Cluster;
+use crate::service_resources::service;
 use crate::services::{application, request, with_agents};
 
 /// The namespace of all namespaced requests.
@@ -185,6 +186,8 @@ fn resources(table: &mut Table) {
         (Kind::Volume, SHOP, VIEWERS, CLUSTER_ADMINS),
         // A namespace in the request does not make a cluster-scoped kind namespaced.
         (Kind::Network, SHOP, CLUSTER_VIEWERS, CLUSTER_ADMINS),
+        (Kind::Service, SHOP, VIEWERS, EDITORS),
+        (Kind::Service, "", CLUSTER_VIEWERS, CLUSTER_EDITORS),
     ] {
         table.add(
             "Get",
@@ -221,6 +224,20 @@ fn resources(table: &mut Table) {
             name: SHOP
         }),
     );
+    for (kind, namespace, readers) in [
+        (Kind::Replica, SHOP, VIEWERS),
+        (Kind::Replica, "", CLUSTER_VIEWERS),
+        (Kind::Revision, SHOP, VIEWERS),
+        (Kind::Revision, "", CLUSTER_VIEWERS),
+        (Kind::Node, "", ANY_VIEWER),
+    ] {
+        // The requests of these methods start with the same two fields.
+        let request = message!(api::ListRequest {
+            kind: kind,
+            namespace: namespace
+        });
+        table.add("Get List Watch", readers, request);
+    }
     table.add("Delete", CLUSTER_ADMINS, deletion(Kind::Namespace, "", SHOP));
     for (written, admitted) in [
         (role(SHOP, MISSING, &["get"], &["services"]), ADMINS),
@@ -231,6 +248,7 @@ fn resources(table: &mut Table) {
         (resource(SHOP, MISSING, Spec::Config(Default::default())), EDITORS),
         (resource(SHOP, MISSING, Spec::Secret(Default::default())), EDITORS),
         (resource("", MISSING, Spec::Network(Default::default())), CLUSTER_ADMINS),
+        (service(SHOP, MISSING, 0), EDITORS),
         (
             resource("", SHOP, Spec::Namespace(api::Namespace::default())),
             CLUSTER_ADMINS,
@@ -242,40 +260,6 @@ fn resources(table: &mut Table) {
 
 fn reads(table: &mut Table) {
     table.service = "gantry.api.v1.Cluster";
-    for (kinds, namespace, admitted) in [
-        ("service revision replica config", SHOP, VIEWERS),
-        ("service revision replica config", "", CLUSTER_VIEWERS),
-        ("secret", SHOP, EDITORS),
-        ("secret", "", CLUSTER_EDITORS),
-        ("node", "", ANY_VIEWER),
-        ("unknown", "", CLUSTER_ADMINS),
-        // A namespace in the request does not make a cluster-scoped kind namespaced.
-        ("unknown", SHOP, CLUSTER_ADMINS),
-    ] {
-        for kind in kinds.split(' ') {
-            table.add(
-                "Read",
-                admitted,
-                message!(api::ReadRequest {
-                    kind: kind,
-                    namespace: namespace
-                }),
-            );
-            table.add(
-                "Watch",
-                admitted,
-                message!(api::WatchDocumentsRequest {
-                    kinds: strings(&[kind]),
-                    namespace: namespace
-                }),
-            );
-        }
-    }
-    let mixed = message!(api::WatchDocumentsRequest {
-        kinds: strings(&["service", "token"]),
-        namespace: SHOP
-    });
-    table.add("Watch", CLUSTER_ADMINS, mixed);
     table.add_empty("ClusterStatus GetClusterConfig ListImages", ANY_VIEWER);
     table.add_empty("ListTokens ListRegistryTokens ListIdentities", CLUSTER_ADMINS);
     // The first field of each of these requests is the namespace.
@@ -328,17 +312,11 @@ fn workloads(table: &mut Table) {
         // A qualified name overrides the namespace field.
         ("other", "shop/missing", VIEWERS, EDITORS),
     ] {
-        for kind in ["service", "revision", "replica"] {
-            table.add(
-                "Read",
-                viewers,
-                message!(api::ReadRequest {
-                    kind: kind,
-                    namespace: namespace,
-                    name: name
-                }),
-            );
-        }
+        let find = message!(api::FindReplicasRequest {
+            namespace: namespace,
+            name: name
+        });
+        table.add("FindReplicas", viewers, find);
         // The requests of these methods start with the same two fields.
         let methods = "ScaleService UpdateService RollbackService RestartService ControlRollout ControlCronJob";
         table.add(
@@ -539,14 +517,8 @@ async fn unknown_methods_and_malformed_requests_are_rejected() {
         assert_eq!(client.call(path, &[]).await.code(), Code::PermissionDenied, "{path}");
     }
     // The last value of a repeated scalar field wins, in the layer as in the handler.
-    let read = |namespace: &str| {
-        message!(api::ReadRequest {
-            kind: "service",
-            namespace: namespace
-        })
-        .encode_to_vec()
-    };
-    let path = "/gantry.api.v1.Cluster/Read";
+    let read = |namespace: &str| message!(api::ListNamespacesRequest { namespace: namespace }).encode_to_vec();
+    let path = "/gantry.api.v1.Cluster/ListNamespaces";
     let status = client.call(path, &[read(SHOP), read("other")].concat()).await;
     assert_eq!(status.code(), Code::PermissionDenied);
     assert_ne!(client.call(path, &[0xff; 16]).await.code(), Code::Ok);

@@ -3,7 +3,8 @@
 use gantry_model::ErrorCode;
 use gantry_proto::api::resource::Spec;
 use gantry_proto::api::{
-    ExecInput, ExecStart, ExplainRequest, LogsRequest, ReadRequest, WatchDocumentsRequest, WatchReply, exec_input,
+    EventsRequest, ExecInput, ExecStart, ExplainRequest, FindReplicasRequest, LogsRequest, WatchEvent, WatchRequest,
+    exec_input,
 };
 use gantry_proto::api::{Kind, TokenType};
 use tonic::{Code, Status, Streaming};
@@ -13,25 +14,27 @@ use crate::servers::{Cluster, DEADLINE};
 use crate::services::{application, with_agents};
 
 /// Opens a watch and returns it with the number of objects in its initial state.
-async fn watch(client: &Client, namespace: &str, kinds: &[&str]) -> Result<(Streaming<WatchReply>, usize), Status> {
-    let request = client.request(WatchDocumentsRequest {
-        kinds: strings(kinds),
+async fn watch(client: &Client, namespace: &str, kind: Kind) -> Result<(Streaming<WatchEvent>, usize), Status> {
+    let request = client.request(WatchRequest {
+        kind: kind.into(),
         namespace: namespace.into(),
-        only_changes: false,
+        send_initial_state: true,
+        bookmark_interval_ms: 60_000,
+        ..WatchRequest::default()
     });
-    let mut stream = client.cluster().watch(request).await?.into_inner();
+    let mut stream = client.resources().watch(request).await?.into_inner();
     let mut count = 0;
-    while !stream.message().await?.expect("the watch is open").synced {
+    while stream.message().await?.expect("the watch is open").resource.is_some() {
         count += 1;
     }
     Ok((stream, count))
 }
 
-async fn watch_services(client: &Client) -> Streaming<WatchReply> {
-    watch(client, "shop", &["service"]).await.expect("the watch opens").0
+async fn watch_services(client: &Client) -> Streaming<WatchEvent> {
+    watch(client, "shop", Kind::Service).await.expect("the watch opens").0
 }
 
-async fn assert_aborted(mut stream: Streaming<WatchReply>) {
+async fn assert_aborted(mut stream: Streaming<WatchEvent>) {
     let next = tokio::time::timeout(DEADLINE, stream.message()).await;
     next.expect("the watch ends").expect_err("the watch ends with an error");
 }
@@ -77,7 +80,7 @@ async fn expired_token_is_rejected_and_ends_its_watch() {
             .await
             .expect("a token");
         let client = cluster.bearer(&token.token);
-        match watch(&client, "shop", &["service"]).await {
+        match watch(&client, "shop", Kind::Service).await {
             Ok((stream, _)) => break (client, stream),
             Err(status) => assert!(ttl_ms < 16_000, "{status}"),
         }
@@ -143,7 +146,7 @@ async fn deleting_a_token_or_binding_ends_only_the_calls_that_need_it() {
 
     admin.delete(Kind::RoleBinding, "shop", "alice").await.expect("deleted");
     assert_aborted(of_alice).await;
-    assert!(is_denial(code(watch(&alice, "shop", &["service"]).await)));
+    assert!(is_denial(code(watch(&alice, "shop", Kind::Service).await)));
     admin.delete(Kind::AccessToken, "", &token.id).await.expect("deleted");
     assert_aborted(of_token).await;
 
@@ -156,16 +159,25 @@ async fn deleting_a_token_or_binding_ends_only_the_calls_that_need_it() {
 async fn objects_of_another_namespace_are_not_found_by_id() {
     // A prefix of `shop`, to catch filters that compare text.
     const OWN: &str = "sho";
-    const KINDS: [&str; 3] = ["service", "revision", "replica"];
+    const KINDS: [Kind; 3] = [Kind::Service, Kind::Revision, Kind::Replica];
     let (cluster, _agents) = with_agents(1, 1).await;
     cluster.apply(&application(1, "app:v1")).await.expect("applied");
     let replica = cluster.ready(1).await.remove(0);
     let outsider = cluster.add_user("outsider", "admin", OWN).await;
     let mut api = outsider.cluster();
 
-    let (_, count) = watch(&cluster.admin(), "shop", &KINDS).await.expect("the watch opens");
-    assert!(count >= 2, "the objects exist");
-    assert_eq!(watch(&outsider, OWN, &KINDS).await.expect("the watch opens").1, 0);
+    for kind in KINDS {
+        assert_eq!(
+            watch(&cluster.admin(), "shop", kind).await.expect("the watch opens").1,
+            1
+        );
+        assert_eq!(watch(&outsider, OWN, kind).await.expect("the watch opens").1, 0);
+    }
+    let request = EventsRequest {
+        namespace: OWN.into(),
+        after_sequence: 0,
+    };
+    assert_eq!(api.list_events(request).await.expect("listed").into_inner().events, []);
 
     let id = replica.id.to_string();
     let names = [
@@ -182,19 +194,19 @@ async fn objects_of_another_namespace_are_not_found_by_id() {
         true => Code::PermissionDenied,
         false => Code::NotFound,
     };
-    for name in names.iter().cloned().chain([String::new()]) {
+    for name in names.iter().cloned().chain([format!("web.1.{id}")]) {
         for kind in KINDS {
-            let request = ReadRequest {
-                kind: kind.into(),
-                namespace: OWN.into(),
-                name: name.clone(),
-                stale: false,
-            };
-            match api.read(request).await {
-                Ok(documents) => assert!(documents.get_ref().items.is_empty(), "{kind} '{name}': {documents:?}"),
-                Err(status) => assert_eq!(status.code(), expected(&name), "{kind} '{name}': {status}"),
-            }
+            assert_eq!(
+                code(outsider.get(kind, OWN, &name).await),
+                Code::NotFound,
+                "{kind:?} '{name}'"
+            );
         }
+        let request = FindReplicasRequest {
+            namespace: OWN.into(),
+            name,
+        };
+        assert_eq!(code(api.find_replicas(request).await), Code::NotFound);
     }
     // The fake agent has no API, so a lookup that finds the replica fails with `Unavailable` instead.
     for name in names {

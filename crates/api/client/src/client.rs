@@ -1,4 +1,4 @@
-//! The cluster API client. It selects a server automatically and decodes documents into model types.
+//! The cluster API client. It selects a server automatically and decodes messages into model types.
 
 mod access;
 mod cluster;
@@ -12,12 +12,10 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_pki::{AccessSecret, CaDigest, KeyRequest, Peer, certificate_der};
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::enrollment_client::EnrollmentClient;
-use gantry_proto::api::{Document, Empty, ReadRequest, RenewRequest};
+use gantry_proto::api::{Empty, RenewRequest};
 use gantry_rpc::{
     Bearer, BearerChannel, Channels, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, status,
 };
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 use std::time::Duration;
 use tonic::{Response, Status, Streaming};
 
@@ -55,14 +53,6 @@ pub struct Client {
     bearer: Bearer,
     /// Whether roles limit what the credentials allow.
     is_user: bool,
-}
-
-/// An object and its raw JSON from the server, which may contain fields unknown to this version.
-pub struct Fetched<T> {
-    /// The decoded object.
-    pub object: T,
-    /// The document as the server sent it.
-    pub json: Value,
 }
 
 impl Client {
@@ -137,40 +127,6 @@ impl Client {
     pub async fn channel(&self) -> Result<BearerChannel, ApiError> {
         Ok(self.bearer.attach(self.pool.connect_any().await?))
     }
-
-    /// Returns the raw documents of a kind and the revision at which they were read.
-    ///
-    /// # Errors
-    /// See [`Client::call`]. Also fails if a name is given and no object matches it.
-    pub async fn documents(&self, kind: &str, namespace: &str, name: &str) -> Result<(Vec<Document>, u64), ApiError> {
-        let request = ReadRequest {
-            kind: kind.to_string(),
-            namespace: namespace.to_string(),
-            name: name.to_string(),
-            stale: false,
-        };
-        let documents = self
-            .call(Idempotency::Idempotent, |mut cluster| {
-                let request = request.clone();
-                async move { cluster.read(request).await }
-            })
-            .await?;
-        Ok((documents.items, documents.revision))
-    }
-
-    /// Returns the decoded objects of a kind.
-    ///
-    /// # Errors
-    /// See [`Client::documents`]. Also fails if an object cannot be decoded.
-    pub async fn read<T: DeserializeOwned>(
-        &self,
-        kind: &str,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Vec<Fetched<T>>, ApiError> {
-        let (documents, _) = self.documents(kind, namespace, name).await?;
-        documents.iter().map(|document| parse(document, kind)).collect()
-    }
 }
 
 /// Returns whether the certificate is past half its lifetime but still valid for renewal.
@@ -209,22 +165,6 @@ async fn refresh_servers(config: &Config, pool: &ServerPool) -> Result<(), ApiEr
     let reply = pool.call(Idempotency::Idempotent, status).await?;
     Context::from_status(&reply).update_servers(config);
     Ok(())
-}
-
-/// Decodes a document.
-///
-/// # Errors
-/// Fails if the document is not of the expected type.
-pub fn parse<T: DeserializeOwned>(document: &Document, kind: &str) -> Result<Fetched<T>, ApiError> {
-    Ok(Fetched {
-        object: gantry_proto::decode(document, kind)?,
-        json: json(document),
-    })
-}
-
-/// Returns a document's JSON.
-pub fn json(document: &Document) -> Value {
-    serde_json::from_slice(&document.json).unwrap_or(Value::Null)
 }
 
 /// Returns whether an error concerns the server rather than the request.

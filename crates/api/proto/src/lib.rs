@@ -1,20 +1,15 @@
-//! The wire format: code generated from `proto/`, and the documents embedded in its messages.
+//! The wire format: code generated from `proto/`, and its conversions to and from model types.
 //!
-//! **Invariant:** this is the only crate that uses protobuf. A document is the JSON form of a model type, identified by
-//! its kind.
+//! **Invariant:** no message contains the serde form of a model type, which is the stored format.
 //! Out of scope: connections, certificates and the mapping of errors to status codes (`rpc`).
 
 mod convert;
-mod document;
 mod frames;
-pub mod kind;
 mod parts;
 mod schema;
 pub mod session;
-mod strict;
 
-pub use convert::{Convert, DecodeError};
-pub use document::{decode, decode_strict, encode, parse_id};
+pub use convert::{Convert, DecodeError, parse_id};
 pub use frames::{FrameDecoder, decode_frame, encode_frames};
 pub use parts::Reassembler;
 pub use schema::RequestType;

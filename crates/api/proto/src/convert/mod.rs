@@ -94,6 +94,14 @@ impl From<DecodeError> for ApiError {
     }
 }
 
+/// Parses an id; `what` names it in the error, such as `node id`.
+///
+/// # Errors
+/// [`ErrorCode::Invalid`] if the text is not a valid id.
+pub fn parse_id<T: Convert<String>>(what: &str, text: &str) -> Result<T, ApiError> {
+    Ok(field(what, text.to_string())?)
+}
+
 /// Decodes the field `name` of a message.
 pub(crate) fn field<M: Convert<P>, P>(name: &str, proto: P) -> Result<M, DecodeError> {
     M::from_proto(proto).map_err(|error| error.within(name))

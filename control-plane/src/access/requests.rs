@@ -417,6 +417,8 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
         Some(api::resource::Spec::Secret(_)) => Kind::Secret,
         Some(api::resource::Spec::Network(_)) => Kind::Network,
         Some(api::resource::Spec::Volume(_)) => Kind::Volume,
+        Some(api::resource::Spec::Frontend(_)) => Kind::Frontend,
+        Some(api::resource::Spec::Route(_)) => Kind::Route,
         Some(api::resource::Spec::Generic(generic)) => {
             return Ok(Requirement {
                 is_dry_run: request.dry_run,

@@ -69,6 +69,14 @@ impl Timing {
 }
 
 impl Context {
+    /// Returns the ports of the servers, which nothing may publish.
+    pub(crate) fn server_ports(&self) -> Vec<u16> {
+        let members = self.raft.members();
+        let addresses = members.servers.iter().map(|server| server.address.as_str());
+        let advertised = addresses.filter_map(gantry_model::system_ports::port_of);
+        advertised.chain([self.listen_port]).collect()
+    }
+
     /// Returns the configured timing, or the defaults before the cluster is initialized.
     #[must_use]
     pub fn timing(&self) -> Timing {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gantry_leader::admission::{self, Decision};
 use gantry_model::spec::{Application, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, system_ports};
+use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::{Convert, api};
 use gantry_state::State;
 
@@ -63,12 +63,7 @@ pub fn resolve_images(context: &Context, spec: &mut ServiceSpec) {
 
 /// Runs admission for an application.
 pub fn admit(context: &Context, state: &State, application: &Application, prune: bool) -> Result<Decision, ApiError> {
-    let members = context.raft.members();
-    let addresses = members.servers.iter().map(|server| server.address.as_str());
-    let server_ports: Vec<u16> = addresses
-        .filter_map(system_ports::port_of)
-        .chain([context.listen_port])
-        .collect();
+    let server_ports = context.server_ports();
     let admitted = admission::apply_request(state, context.env.as_ref(), application, prune, &server_ports);
     admitted.map_err(|problem| {
         let has_host_access = Call::current().is_some_and(|call| call.has_host_access);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gantry_auth::Authorizer;
 use gantry_env::Env;
 use gantry_leader::admission::resources::{self, Admitted};
-use gantry_leader::admission::{Decision, owners};
+use gantry_leader::admission::{Decision, frontends, owners};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{self, resources_server::Resources};
@@ -44,6 +44,7 @@ impl ResourcesService {
         let requested = Resource::try_from(message)?;
         let decide = |state: &State| -> Result<Admitted, ApiError> {
             let admitted = admit(state, self.context.env.as_ref(), &requested, version)?;
+            frontends::check_server_ports(state, &admitted.resource, &self.context.server_ports())?;
             let authorizer = Authorizer::new(state.rbac());
             authorizer.check_escalation(&call.principal, &admitted.resource)?;
             if let Some(stored) = state.resource(&requested.key()) {

@@ -192,6 +192,7 @@ impl Selection {
     fn group(&self, source: Topic) -> &str {
         match source {
             Topic::Resources(_) | Topic::Table(Table::Node) => &self.name,
+            Topic::Table(Table::Service) if self.service.is_empty() => &self.name,
             Topic::Table(_) => &self.service,
         }
     }

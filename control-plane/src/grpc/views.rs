@@ -42,7 +42,7 @@ pub struct Place {
 /// Returns where the resources of a kind come from. It is empty for an unknown kind.
 pub fn sources(kind: api::Kind) -> Vec<Topic> {
     let table = match kind {
-        api::Kind::Service => Some(Table::Service),
+        api::Kind::Service | api::Kind::Frontend | api::Kind::Route => Some(Table::Service),
         api::Kind::Replica => Some(Table::Replica),
         api::Kind::Revision => Some(Table::Revision),
         api::Kind::Node => Some(Table::Node),
@@ -132,6 +132,14 @@ impl View {
             }
             (_, Object::Resource(resource)) => vec![api::Resource::new(resource, 0)],
             (api::Kind::Service, Object::Service(service)) => vec![self.service(service)],
+            (api::Kind::Frontend, Object::Service(service)) => {
+                let frontend = service.frontend_resource();
+                frontend.iter().map(|one| api::Resource::new(one, 0)).collect()
+            }
+            (api::Kind::Route, Object::Service(service)) => {
+                let route = service.route_resource();
+                route.iter().map(|one| api::Resource::new(one, 0)).collect()
+            }
             (api::Kind::Replica, Object::Replica(replica)) => vec![self.replica(replica)],
             (api::Kind::Revision, Object::Revision(revision)) => self.revision(revision).into_iter().collect(),
             (api::Kind::Node, Object::Node(node)) => vec![self.node(node)],

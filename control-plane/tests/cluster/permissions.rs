@@ -174,6 +174,9 @@ fn resources(table: &mut Table) {
     for (kind, namespace, readers, writers) in [
         (Kind::Role, SHOP, ADMINS, ADMINS),
         (Kind::RoleBinding, SHOP, ADMINS, ADMINS),
+        (Kind::Frontend, SHOP, VIEWERS, EDITORS),
+        (Kind::Route, SHOP, VIEWERS, EDITORS),
+        (Kind::Frontend, "", CLUSTER_VIEWERS, CLUSTER_EDITORS),
         (Kind::Role, "", CLUSTER_ADMINS, CLUSTER_ADMINS),
         (Kind::RoleBinding, "", CLUSTER_ADMINS, CLUSTER_ADMINS),
         (Kind::User, "", CLUSTER_ADMINS, CLUSTER_ADMINS),
@@ -249,6 +252,11 @@ fn resources(table: &mut Table) {
         (resource(SHOP, MISSING, Spec::Secret(Default::default())), EDITORS),
         (resource("", MISSING, Spec::Network(Default::default())), CLUSTER_ADMINS),
         (service(SHOP, MISSING, 0), EDITORS),
+        (
+            resource(SHOP, MISSING, Spec::Frontend(api::Frontend::default())),
+            EDITORS,
+        ),
+        (resource(SHOP, MISSING, Spec::Route(api::Route::default())), EDITORS),
         (
             resource("", SHOP, Spec::Namespace(api::Namespace::default())),
             CLUSTER_ADMINS,

@@ -161,6 +161,12 @@ pub enum Command {
     Plan(commands::plan::PlanArgs),
     /// Delete the resources of a manifest
     Delete(commands::apply::DeleteArgs),
+    /// Manage frontends, which select replicas by label
+    #[command(subcommand)]
+    Frontend(commands::frontend::Command),
+    /// Manage routes of the HTTP ingress
+    #[command(subcommand)]
+    Route(commands::route::Command),
     /// Inspect the HTTP ingress
     #[command(subcommand)]
     Ingress(commands::ingress::Command),
@@ -259,6 +265,8 @@ impl Command {
         matches!(
             self,
             Self::Ingress(_)
+                | Self::Frontend(_)
+                | Self::Route(_)
                 | Self::Namespace(commands::namespace::Command::Ls)
                 | Self::Service(_)
                 | Self::Cron(_)

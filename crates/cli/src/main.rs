@@ -139,6 +139,8 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::User(command) => commands::user::run(global, command).await,
         Command::Config(command) => commands::data::run(global, DataKind::Config, &command).await,
         Command::Secret(command) => commands::data::run(global, DataKind::Secret, &command).await,
+        Command::Frontend(command) => commands::frontend::run(global, command).await,
+        Command::Route(command) => commands::route::run(global, command).await,
         Command::Role(command) => commands::role::run(global, command).await,
         Command::Auth(command) => commands::auth::run(global, command).await,
         Command::Audit(args) => commands::audit::run(global, &args).await,

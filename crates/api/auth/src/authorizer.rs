@@ -6,7 +6,7 @@ use gantry_model::{ApiError, ErrorCode, Name};
 use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, resource};
 
 /// The resources whose commands take a namespace.
-const NAMESPACED: [&str; 8] = [
+const NAMESPACED: [&str; 10] = [
     resource::SERVICES,
     resource::REPLICAS,
     resource::CONFIGS,
@@ -15,6 +15,8 @@ const NAMESPACED: [&str; 8] = [
     resource::AUDIT,
     Kind::Role.plural(),
     Kind::RoleBinding.plural(),
+    Kind::Frontend.plural(),
+    Kind::Route.plural(),
 ];
 
 /// A view of the roles and bindings. Creating one takes time linear in their number.

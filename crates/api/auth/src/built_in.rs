@@ -19,6 +19,8 @@ static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {
         EVENTS,
         Kind::Namespace.plural(),
         Kind::Volume.plural(),
+        Kind::Frontend.plural(),
+        Kind::Route.plural(),
     ];
     let rules = vec![
         Rule::new(&[GET, LIST, WATCH], &namespaced),
@@ -31,6 +33,10 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
     let mut rules = VIEW.rules.clone();
     rules.extend([
         Rule::new(&[CREATE, UPDATE, DELETE], &[SERVICES, CONFIGS, SECRETS, IMAGES]),
+        Rule::new(
+            &[CREATE, UPDATE, DELETE],
+            &[Kind::Frontend.plural(), Kind::Route.plural()],
+        ),
         Rule::new(&[GET, LIST, WATCH], &[SECRETS]),
         Rule::new(&[GET], &[IMAGES_CONTENT]),
         Rule::new(&[UPDATE], &[SERVICES_SCALE]),

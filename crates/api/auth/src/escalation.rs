@@ -40,7 +40,9 @@ impl Authorizer<'_> {
             | Spec::Secret(_)
             | Spec::Network(_)
             | Spec::Volume(_)
-            | Spec::Generic(_) => Ok(()),
+            | Spec::Generic(_)
+            | Spec::Frontend(_)
+            | Spec::Route(_) => Ok(()),
         }
     }
 

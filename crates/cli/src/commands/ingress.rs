@@ -97,7 +97,8 @@ fn certificate(tls: &IngressTls) -> String {
     tls.secret.source.to_string()
 }
 
-fn target(rule: &IngressRule) -> String {
+/// Describes where a rule sends its requests.
+pub(super) fn target(rule: &IngressRule) -> String {
     let port = rule.port.map(|port| format!("port {port}"));
     match (&rule.redirect, port) {
         (Some(IngressRedirect::To(origin)), _) => format!("redirect to {origin}"),

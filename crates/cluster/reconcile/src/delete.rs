@@ -3,10 +3,11 @@
 use gantry_model::DurationMs;
 use gantry_model::object::{NodeStatus, Replica, Service, StopCause, StopReason};
 use gantry_model::phase::Desired;
+use gantry_model::resource::Kind;
 use gantry_state::{Key, Op, State};
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::{cron, depends, reap};
+use crate::{cron, depends, drain, reap};
 
 /// Interval between checks of a rollout that a deletion waits for.
 const ROLLOUT_POLL: DurationMs = DurationMs::secs(1);
@@ -30,13 +31,19 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
         }
         return;
     }
+    // A stored frontend outlives the service. It may select these replicas, or have done so in a state that a node still has.
+    let must_drain = !state.stored_claimants(Kind::Frontend, &service.namespace).is_empty();
     for replica in builder.replicas() {
         if on_absent_node(builder, replica) && replica.desired == Desired::Remove && !is_unfenced(state, replica) {
             // A node that reconnects stops every replica the leader does not list, so there is no need to wait for it.
             builder.delete_replica(replica);
         } else {
             let reason = StopReason::new(StopCause::ServiceDeleted, "service deleted");
-            builder.terminate(replica, reason, Disposition::Remove);
+            if !must_drain {
+                builder.terminate(replica, reason, Disposition::Remove);
+            } else if replica.desired != Desired::Drain || drain::is_drained(builder, replica) {
+                builder.retire(replica, reason, Disposition::Remove);
+            }
         }
     }
     reap::reap_orphans(builder);

@@ -23,6 +23,6 @@ pub(crate) fn finish_drained(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlot
 /// Neither a not-ready report nor the loss of its node is enough: nodes that have not seen that change still route to
 /// it, its connections must be drained, and a node that reconnects immediately receives the decisions made in its
 /// absence.
-fn is_drained(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
+pub(crate) fn is_drained(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     replica.observed.phase.is_terminal() || builder.view.acks.drained(replica)
 }

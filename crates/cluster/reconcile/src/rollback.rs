@@ -5,9 +5,9 @@ use std::sync::Arc;
 use gantry_model::object::{RevisionRecord, Rollout, RolloutKind, Service};
 use gantry_model::spec::{DataKind, IngressRule, Mode, ServiceSpec};
 use gantry_model::{ApiError, Timestamp};
-use gantry_state::State;
+use gantry_state::{Claimant, State};
 
-use crate::claims::{AddressAllocator, RouteAllocator, check_ingress};
+use crate::claims::{AddressAllocator, RouteAllocator, check_conflicts};
 use crate::depends::is_migration;
 use crate::exposure::retain_exposure;
 use crate::volumes::check_volumes;
@@ -52,7 +52,7 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
         ..service.clone()
     };
     back.set_spec(Arc::new(spec));
-    check_ingress(state, [&back])?;
+    check_conflicts(state, [Claimant::from(&back)])?;
     // A conflict that exists already must not keep the service on a failed revision.
     if check_volumes(state, service).is_ok() {
         check_volumes(state, &back)?;

@@ -457,7 +457,7 @@ fn roll_back(builder: &mut PlanBuilder<'_>, mut back: Service, message: String) 
     if let Some(warning) = rollback_warning(builder.view.state, builder.service, back.revision) {
         builder.record("warning", warning);
     }
-    unclaimed(builder.view.state, &back).for_each(|condition| builder.require(condition));
+    unclaimed(builder.view.state, (&back).into()).for_each(|condition| builder.require(condition));
     if let Some(rollout) = &mut back.rollout {
         rollout.message = message;
     }

@@ -1,4 +1,4 @@
-//! The index of resources that only one service can hold: virtual IPs, published ports, and ingress hosts and paths.
+//! The index of what only one service, frontend or route can hold: virtual IPs, published ports, and ingress hosts and paths.
 //!
 //! Admission queries this index, at a cost that does not depend on the number of services.
 
@@ -6,31 +6,40 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use gantry_model::ServiceId;
-use gantry_model::object::Service;
-use gantry_model::spec::{HostPattern, PathPattern, Protocol};
+use gantry_model::resource::Kind;
+use gantry_model::spec::{EndpointMode, HostPattern, PathPattern, Protocol};
+use gantry_model::{Name, ServiceId};
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
 use crate::State;
+use crate::frontends::{Claimant, Frontend, Source, set};
 
-/// A resource that services claim exclusively.
+/// Something that is claimed exclusively.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Claim {
     /// A virtual IP.
     Address(IpAddr),
-    /// A port on all nodes; services that bind it to different addresses share it.
+    /// A port on all nodes; frontends that bind it to different addresses share it.
     Port(Protocol, u16),
     /// A host and path of the ingress.
     Route(HostPattern, PathPattern),
+    /// The namespace and name of a frontend or route, whether it is stored or owned by a service.
+    Name(Kind, Name, Name),
 }
 
 impl Claim {
-    /// Returns all claims of a service.
-    pub fn of(service: &Service) -> impl Iterator<Item = Self> + '_ {
-        let ports = ports(service).map(|(protocol, port, ..)| Self::Port(protocol, port));
-        let routes = routes(service).map(|(host, path, _)| Self::Route(host, path));
-        vips(service).map(Self::Address).chain(ports).chain(routes)
+    /// Returns all claims of a claimant.
+    pub fn of(claimant: Claimant<'_>) -> impl Iterator<Item = Self> + '_ {
+        let ports = ports(claimant).map(|(protocol, port, ..)| Self::Port(protocol, port));
+        let routes = routes(claimant).map(|(host, path, _)| Self::Route(host, path));
+        let names =
+            kinds(claimant).map(move |kind| Self::Name(kind, claimant.namespace.clone(), claimant.name.clone()));
+        vips(claimant)
+            .map(Self::Address)
+            .chain(ports)
+            .chain(routes)
+            .chain(names)
     }
 }
 
@@ -40,107 +49,116 @@ impl fmt::Display for Claim {
             Self::Address(address) => write!(formatter, "virtual address {address}"),
             Self::Port(protocol, port) => write!(formatter, "port {port}/{protocol}"),
             Self::Route(host, path) => write!(formatter, "host {host} with path {path}"),
+            Self::Name(kind, namespace, name) => write!(formatter, "the {kind} name {namespace}/{name}"),
         }
     }
 }
 
-/// The allocated claims. Updated together with the service table, like [`crate::index::Indexes`].
+/// The allocated claims. Updated together with the tables, like [`crate::index::Indexes`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AllocationIndex {
     vips: OrdSet<(IpAddr, ServiceId)>,
-    /// See [`Service::exclusive_ports`].
+    /// See [`Frontend::exclusive_ports`].
     ports: OrdSet<(Protocol, u16, ServiceId, Option<IpAddr>)>,
     routes: OrdSet<(HostPattern, PathPattern, ServiceId)>,
 }
 
 impl AllocationIndex {
-    pub(crate) fn insert(&mut self, service: &Service) {
-        for vip in vips(service) {
-            self.vips.insert((vip, service.id));
+    /// Inserts the entries of a claimant, or removes them.
+    pub(crate) fn set(&mut self, claimant: Claimant<'_>, is_present: bool) {
+        for vip in vips(claimant) {
+            set(&mut self.vips, (vip, claimant.id), is_present);
         }
-        for port in ports(service) {
-            self.ports.insert(port);
+        for port in ports(claimant) {
+            set(&mut self.ports, port, is_present);
         }
-        for route in routes(service) {
-            self.routes.insert(route);
-        }
-    }
-
-    pub(crate) fn remove(&mut self, service: &Service) {
-        for vip in vips(service) {
-            self.vips.remove(&(vip, service.id));
-        }
-        for port in ports(service) {
-            self.ports.remove(&port);
-        }
-        for route in routes(service) {
-            self.routes.remove(&route);
+        for route in routes(claimant) {
+            set(&mut self.routes, route, is_present);
         }
     }
 }
 
-fn vips(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
-    let networks = service.networks.values();
+fn vips(claimant: Claimant<'_>) -> impl Iterator<Item = IpAddr> + '_ {
+    let networks = claimant.frontend().into_iter().flat_map(|one| one.networks.values());
     networks
         .flat_map(|one| [one.vip.map(IpAddr::V4), one.vip_ipv6.map(IpAddr::V6)])
         .flatten()
 }
 
-fn ports(service: &Service) -> impl Iterator<Item = (Protocol, u16, ServiceId, Option<IpAddr>)> + '_ {
-    let published = service.exclusive_ports();
-    published.filter_map(|port| Some((port.protocol, port.published?, service.id, port.host_ip)))
+fn ports(claimant: Claimant<'_>) -> impl Iterator<Item = (Protocol, u16, ServiceId, Option<IpAddr>)> + '_ {
+    let published = claimant.frontend().into_iter().flat_map(Frontend::exclusive_ports);
+    published.filter_map(move |port| Some((port.protocol, port.published?, claimant.id, port.host_ip)))
 }
 
-fn routes(service: &Service) -> impl Iterator<Item = (HostPattern, PathPattern, ServiceId)> + '_ {
-    let rules = service.spec.ingress.iter();
-    rules.map(|rule| (rule.host.clone(), rule.path.clone(), service.id))
+fn routes(claimant: Claimant<'_>) -> impl Iterator<Item = (HostPattern, PathPattern, ServiceId)> + '_ {
+    let rules = claimant.rules();
+    rules.map(move |rule| (rule.host.clone(), rule.path.clone(), claimant.id))
+}
+
+/// Returns the kinds under which the claimant's name is listed.
+fn kinds(claimant: Claimant<'_>) -> impl Iterator<Item = Kind> + use<> {
+    let (has_frontend, has_route) = match claimant.source {
+        Source::Service(service) => (
+            service.spec.endpoint_mode != EndpointMode::None,
+            !service.spec.ingress.is_empty(),
+        ),
+        Source::Frontend(_) => (true, false),
+        Source::Route(_) => (false, true),
+    };
+    let frontend = has_frontend.then_some(Kind::Frontend);
+    frontend.into_iter().chain(has_route.then_some(Kind::Route))
 }
 
 impl State {
-    /// The services that hold the claim.
+    /// The holders of the claim.
     #[must_use]
-    pub fn claimants(&self, claim: &Claim) -> Vec<&Service> {
+    pub fn claimants(&self, claim: &Claim) -> Vec<Claimant<'_>> {
         match claim {
-            Claim::Address(vip) => self.services_with_vip(*vip).collect(),
+            Claim::Address(vip) => self.claimants_of_vip(*vip).collect(),
             Claim::Port(protocol, port) => self.publishers(*protocol, *port).map(|(one, _)| one).collect(),
-            Claim::Route(host, path) => self.services_with_route(host, path).collect(),
+            Claim::Route(host, path) => self.claimants_of_route(host, path).collect(),
+            Claim::Name(kind, namespace, name) => {
+                let service = self.service_named(namespace, name).map(Claimant::from);
+                let owner = service.filter(|one| kinds(*one).any(|owned| owned == *kind));
+                owner
+                    .into_iter()
+                    .chain(self.stored_claimant(*kind, namespace, name))
+                    .collect()
+            }
         }
     }
 
-    /// The services that have this virtual IP.
-    pub fn services_with_vip(&self, vip: IpAddr) -> impl Iterator<Item = &Service> {
+    /// The holders of this virtual IP.
+    pub fn claimants_of_vip(&self, vip: IpAddr) -> impl Iterator<Item = Claimant<'_>> {
         let range = (vip, ServiceId(0))..=(vip, ServiceId(u64::MAX));
-        self.indexes
-            .allocations
-            .vips
-            .range(range)
-            .filter_map(|(_, id)| self.service(*id))
+        let holders = self.indexes.allocations.vips.range(range);
+        holders.filter_map(|(_, id)| self.claimant(*id))
     }
 
-    /// The services that publish a port cluster-wide, each with its bind address, if any.
-    pub fn publishers(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = (&Service, Option<IpAddr>)> {
+    /// The claimants that publish a port cluster-wide, each with its bind address, if any.
+    pub fn publishers(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = (Claimant<'_>, Option<IpAddr>)> {
         let first = (protocol, port, ServiceId(0), None);
         let published = self.indexes.allocations.ports.range(first..);
         published
             .take_while(move |(other, number, ..)| (*other, *number) == (protocol, port))
-            .filter_map(|(_, _, id, address)| Some((self.service(*id)?, *address)))
+            .filter_map(|(_, _, id, address)| Some((self.claimant(*id)?, *address)))
     }
 
-    /// The services that have ingress rules, in order of id.
-    pub fn services_with_routes(&self) -> impl Iterator<Item = &Service> {
+    /// The claimants that have ingress rules, in order of id.
+    pub fn claimants_with_routes(&self) -> impl Iterator<Item = Claimant<'_>> {
         let owners: BTreeSet<ServiceId> = self.indexes.allocations.routes.iter().map(|(_, _, id)| *id).collect();
-        owners.into_iter().filter_map(|id| self.service(id))
+        owners.into_iter().filter_map(|id| self.claimant(id))
     }
 
-    /// The services that have an ingress rule for a host and path.
-    pub fn services_with_route<'a>(
+    /// The claimants that have an ingress rule for a host and path.
+    pub fn claimants_of_route<'a>(
         &'a self,
         host: &HostPattern,
         path: &PathPattern,
-    ) -> impl Iterator<Item = &'a Service> + use<'a> {
+    ) -> impl Iterator<Item = Claimant<'a>> + use<'a> {
         let key = |id| (host.clone(), path.clone(), id);
         let range = key(ServiceId(0))..=key(ServiceId(u64::MAX));
         let owners = self.indexes.allocations.routes.range(range);
-        owners.filter_map(|(_, _, id)| self.service(*id))
+        owners.filter_map(|(_, _, id)| self.claimant(*id))
     }
 }

@@ -116,7 +116,7 @@ impl State {
                 .then(|| PreconditionFailure::Changed(Key::Resource(key.clone()))),
             Precondition::Unclaimed { claim, since } => {
                 let mut claimants = self.claimants(claim).into_iter();
-                let is_taken = claimants.any(|one| self.modified(&Key::Service(one.id)) > *since);
+                let is_taken = claimants.any(|one| self.modified(&one.key()) > *since);
                 is_taken.then(|| PreconditionFailure::Claimed(claim.clone()))
             }
         }

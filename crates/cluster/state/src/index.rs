@@ -9,6 +9,7 @@ use gantry_model::{DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, Servi
 use imbl::{OrdMap, OrdSet};
 
 use crate::allocation_index::AllocationIndex;
+use crate::frontends::{Claimant, FrontendIndex};
 use crate::image_quota::ImageUsage;
 use crate::owner_index::OwnerIndex;
 use crate::trie::reserve_size_class;
@@ -42,6 +43,7 @@ pub(crate) struct Indexes {
     pub(crate) owners: OwnerIndex,
     pub(crate) nodes_ready: Trie<()>,
     pub(crate) allocations: AllocationIndex,
+    pub(crate) frontends: FrontendIndex,
     pub(crate) counts: ClusterCounts,
     pub(crate) in_transition: OrdSet<ReplicaId>,
     /// Number of service containers that reference each image digest.
@@ -73,6 +75,7 @@ impl Indexes {
 
     fn insert_entries(&mut self, object: &Object) {
         self.counts.insert(object);
+        self.set_claims(object, true);
         match object {
             Object::Service(service) => {
                 self.service_by_name.insert((name_of(service), service.id));
@@ -82,7 +85,6 @@ impl Indexes {
                 for volume in service.spec.local_volumes(&service.namespace) {
                     self.volume_users.insert((volume, service.id));
                 }
-                self.allocations.insert(service);
                 count_images(&mut self.service_images, &service.spec, 1);
             }
             Object::Revision(revision) => count_images(&mut self.revision_images, &revision.spec, 1),
@@ -122,6 +124,7 @@ impl Indexes {
 
     fn remove_entries(&mut self, object: &Object) {
         self.counts.remove(object);
+        self.set_claims(object, false);
         match object {
             Object::Service(service) => {
                 self.service_by_name.remove(&(name_of(service), service.id));
@@ -131,7 +134,6 @@ impl Indexes {
                 for volume in service.spec.local_volumes(&service.namespace) {
                     self.volume_users.remove(&(volume, service.id));
                 }
-                self.allocations.remove(service);
                 count_images(&mut self.service_images, &service.spec, -1);
             }
             Object::Revision(revision) => count_images(&mut self.revision_images, &revision.spec, -1),
@@ -158,6 +160,13 @@ impl Indexes {
             | Object::Resource(_)
             | Object::Token(_)
             | Object::Registry(_) => {}
+        }
+    }
+
+    fn set_claims(&mut self, object: &Object, is_present: bool) {
+        self.frontends.set(object, is_present);
+        if let Some(claimant) = Claimant::of(object) {
+            self.allocations.set(claimant, is_present);
         }
     }
 

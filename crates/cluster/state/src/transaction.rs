@@ -39,7 +39,7 @@ pub enum Precondition {
     Term(u64),
     /// No service of that name exists in the namespace.
     ServiceNameFree(gantry_model::QualifiedName),
-    /// No service that holds the claim was written after the given revision, so the proposer has seen all holders.
+    /// No holder of the claim was written after the given revision, so the proposer has seen all holders.
     Unclaimed {
         /// The claim that the proposer is allocating.
         claim: Claim,

@@ -59,6 +59,8 @@ pub enum Feature {
     SharedVolumes,
     /// Resources of kinds that are only stored.
     GenericResources,
+    /// Stored frontends and routes, and services without a frontend.
+    Frontends,
 }
 
 impl Feature {
@@ -71,6 +73,7 @@ impl Feature {
             Self::Hooks => (2, "a lifecycle hook"),
             Self::SharedVolumes => (2, "a shared volume"),
             Self::GenericResources => (2, "a generic resource"),
+            Self::Frontends => (2, "a separate frontend or route"),
         }
     }
 

@@ -12,6 +12,7 @@ mod macros;
 mod assignment;
 mod build;
 mod container;
+mod frontend;
 mod node;
 mod objects;
 mod records;

@@ -59,6 +59,8 @@ impl From<Kind> for api::Kind {
             Kind::Network => Self::Network,
             Kind::Volume => Self::Volume,
             Kind::Generic => Self::Generic,
+            Kind::Frontend => Self::Frontend,
+            Kind::Route => Self::Route,
         }
     }
 }
@@ -227,6 +229,8 @@ fn encode_spec(spec: &Spec) -> api::resource::Spec {
         Spec::Network(network) => api::resource::Spec::Network(Convert::to_proto(network)),
         Spec::Volume(volume) => api::resource::Spec::Volume(Convert::to_proto(volume)),
         Spec::Generic(generic) => api::resource::Spec::Generic(Convert::to_proto(generic)),
+        Spec::Frontend(frontend) => api::resource::Spec::Frontend(Convert::to_proto(frontend.as_ref())),
+        Spec::Route(route) => api::resource::Spec::Route(Convert::to_proto(route.as_ref())),
     }
 }
 
@@ -265,6 +269,8 @@ fn decode_spec(message: api::resource::Spec) -> Result<Spec, ApiError> {
         api::resource::Spec::Network(network) => Spec::Network(field("network", network)?),
         api::resource::Spec::Volume(volume) => Spec::Volume(field("volume", volume)?),
         api::resource::Spec::Generic(generic) => Spec::Generic(field("generic", generic)?),
+        api::resource::Spec::Frontend(frontend) => Spec::Frontend(Box::new(field("frontend", frontend)?)),
+        api::resource::Spec::Route(route) => Spec::Route(Box::new(field("route", route)?)),
     })
 }
 

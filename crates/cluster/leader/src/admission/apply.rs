@@ -86,7 +86,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
             });
         }
     }
-    gantry_reconcile::claims::check_ingress(state, builder.services())?;
+    gantry_reconcile::claims::check_conflicts(state, builder.services().map(Into::into))?;
     volumes::check(&mut builder)?;
     Ok(builder.finish())
 }

@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 
 use gantry_env::Env;
 use gantry_model::object::{CertificateStatus, Service};
-use gantry_model::resource::{DEFAULT_DATA_KEY, single_entry};
+use gantry_model::resource::{DEFAULT_DATA_KEY, Spec, single_entry};
 use gantry_model::spec::{Acme, DataKind, HostPattern, IngressTls, ServiceSpec};
 use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
-use gantry_state::{Key, Op, Precondition, State};
+use gantry_state::{Claimant, Key, Op, Source, State};
 
 use super::apply::update_service;
 use super::update_cause::UpdateCause;
-use super::{Decision, TransactionBuilder, data};
+use super::{Decision, TransactionBuilder, data, unchanged};
 
 /// Label on a certificate's secret: its renewal time in Unix milliseconds.
 const RENEW_AT: &str = "gantry.renew-at";
@@ -34,8 +34,8 @@ const RETRY_MAX: DurationMs = DurationMs::secs(3600);
 /// A certificate that is missing or due for renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueCertificate {
-    /// The service whose ingress rule needs it.
-    pub service: ServiceId,
+    /// The service or route whose ingress rule needs it.
+    pub claimant: ServiceId,
     /// Its namespace.
     pub namespace: Name,
     /// The host.
@@ -50,24 +50,24 @@ pub struct DueCertificate {
 #[must_use]
 pub fn due(state: &State, now: Timestamp) -> Vec<DueCertificate> {
     let mut all: BTreeMap<(Name, Name), DueCertificate> = BTreeMap::new();
-    let waits = |service: &Service| service.certificates.retry_at.is_some_and(|at| at > now);
-    for service in state
-        .services_with_routes()
-        .filter(|service| !service.deleting && !waits(service))
+    let waits = |status: &CertificateStatus| status.retry_at.is_some_and(|at| at > now);
+    for claimant in state
+        .claimants_with_routes()
+        .filter(|one| !one.is_deleting() && !one.certificates().is_some_and(waits))
     {
-        for rule in &service.spec.ingress {
+        for rule in claimant.rules() {
             let (HostPattern::Exact(host), Some(tls)) = (&rule.host, &rule.tls) else {
                 continue;
             };
             let Some(acme) = &tls.acme else { continue };
-            if is_fresh(state, tls, now) {
+            if is_fresh(state, claimant, tls, now) {
                 continue;
             }
             let secret = tls.secret.source.clone();
-            all.entry((service.namespace.clone(), secret.clone()))
+            all.entry((claimant.namespace.clone(), secret.clone()))
                 .or_insert_with(|| DueCertificate {
-                    service: service.id,
-                    namespace: service.namespace.clone(),
+                    claimant: claimant.id,
+                    namespace: claimant.namespace.clone(),
                     host: host.clone(),
                     acme: acme.clone(),
                     secret,
@@ -77,8 +77,13 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueCertificate> {
     all.into_values().collect()
 }
 
-fn is_fresh(state: &State, tls: &IngressTls, now: Timestamp) -> bool {
-    let record = tls.secret.id.and_then(|id| state.data(id));
+fn is_fresh(state: &State, claimant: Claimant<'_>, tls: &IngressTls, now: Timestamp) -> bool {
+    let record = match claimant.source {
+        Source::Service(_) => tls.secret.id.and_then(|id| state.data(id)),
+        Source::Frontend(_) | Source::Route(_) => {
+            state.data_named(DataKind::Secret, claimant.namespace, &tls.secret.source)
+        }
+    };
     let renew_at = record.and_then(|record| record.labels.get(RENEW_AT)?.parse().ok());
     renew_at.is_some_and(|at| now < Timestamp(at))
 }
@@ -112,7 +117,7 @@ pub fn store_account(
 /// Publishes a challenge response on every ingress.
 ///
 /// # Errors
-/// Fails if the service was deleted.
+/// Fails if the service or route was deleted.
 pub fn publish_challenge(
     state: &State,
     env: &dyn Env,
@@ -120,17 +125,18 @@ pub fn publish_challenge(
     (token, response): (&str, &str),
 ) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
-    let mut service = service(state, due)?;
+    let claimant = claimant(state, due)?;
+    let mut status = claimant.certificates().cloned().unwrap_or_default();
     // Drop the challenges of orders that a previous leader did not finish.
-    service.certificates.challenges = [(token.to_string(), response.to_string())].into();
-    put(&mut builder, service);
+    status.challenges = [(token.to_string(), response.to_string())].into();
+    set_status(&mut builder, claimant, status);
     Ok(builder.finish())
 }
 
 /// Stores an issued certificate: chain and key in PEM.
 ///
 /// # Errors
-/// Fails if the service was deleted.
+/// Fails if the service or route was deleted.
 pub fn store_issued(
     state: &State,
     env: &dyn Env,
@@ -139,7 +145,10 @@ pub fn store_issued(
     renew_at: Timestamp,
 ) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
-    let requester = service(state, due)?;
+    let requester = claimant(state, due)?;
+    if matches!(requester.source, Source::Route(_)) {
+        set_status(&mut builder, requester, CertificateStatus::default());
+    }
     let label = (RENEW_AT.to_string(), renew_at.millis().to_string());
     let id = store(&mut builder, &due.namespace, due.secret.clone(), pem, label);
     let users: Vec<Service> = state.services_in(&due.namespace).cloned().collect();
@@ -167,43 +176,45 @@ pub fn store_issued(
 /// Records a failed order and schedules a retry.
 ///
 /// # Errors
-/// Fails if the service was deleted.
+/// Fails if the service or route was deleted.
 pub fn record_failure(state: &State, env: &dyn Env, due: &DueCertificate, reason: &str) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
-    let mut service = service(state, due)?;
-    let failures = service.certificates.failures;
+    let claimant = claimant(state, due)?;
+    let failures = claimant.certificates().map_or(0, |status| status.failures);
     let factor = 4_u64.saturating_pow(failures);
     let wait = DurationMs(RETRY_FIRST.0.saturating_mul(factor)).min(RETRY_MAX);
     let reason = format!("no certificate for {}: {reason}", due.host);
-    builder.record(service.object(), "certificate_refused", reason.clone());
-    *service.certificates = CertificateStatus {
+    builder.record(claimant.object(), "certificate_refused", reason.clone());
+    let status = CertificateStatus {
         challenges: Default::default(),
         failures: failures.saturating_add(1),
         reason: reason.into(),
         retry_at: Some(env.now().after(wait)),
     };
-    put(&mut builder, service);
+    set_status(&mut builder, claimant, status);
     Ok(builder.finish())
 }
 
-fn service(state: &State, due: &DueCertificate) -> Result<Service, ApiError> {
-    let service = state.service(due.service).filter(|service| !service.deleting);
-    service.cloned().ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotFound,
-            format!("service {}", due.service),
-            "no longer exists",
-        )
-    })
+fn claimant<'a>(state: &'a State, due: &DueCertificate) -> Result<Claimant<'a>, ApiError> {
+    let claimant = state.claimant(due.claimant).filter(|one| !one.is_deleting());
+    let object = || format!("ingress rule for {}", due.host);
+    claimant.ok_or_else(|| ApiError::new(ErrorCode::NotFound, object(), "no longer exists"))
 }
 
-fn put(builder: &mut TransactionBuilder<'_>, service: Service) {
-    let key = Key::Service(service.id);
-    builder.require.push(Precondition::Unchanged {
-        modified: builder.state.modified(&key),
-        key,
-    });
-    builder.ops.push(Op::put(service));
+fn set_status(builder: &mut TransactionBuilder<'_>, claimant: Claimant<'_>, status: CertificateStatus) {
+    let key = claimant.key();
+    if let Source::Service(service) = claimant.source {
+        let mut service = service.clone();
+        *service.certificates = status;
+        builder.ops.push(Op::put(service));
+    } else if let Key::Resource(key) = &key
+        && let Some(mut resource) = builder.state.resource(key).cloned()
+        && let Spec::Route(route) = &mut resource.spec
+    {
+        route.certificates = status;
+        builder.ops.push(Op::put(resource));
+    }
+    builder.require.push(unchanged(builder.state, key));
 }
 
 fn store(

@@ -8,7 +8,7 @@ use gantry_model::object::{DataRecord, Service};
 use gantry_model::resource::{DataEntries, DataObject, Resource, ResourceKey, Spec, single_entry};
 use gantry_model::spec::{Application, DataKind, DataSpec, ServiceSpec};
 use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, Timestamp};
-use gantry_state::{Key, Object, Op, State};
+use gantry_state::{Claimant, Key, Object, Op, State};
 
 use super::apply::update_service;
 use super::update_cause::UpdateCause;
@@ -220,10 +220,16 @@ pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
                 .into_iter()
                 .any(|spec| referred_to(spec).any(|id| ids.contains(&id)))
     };
+    let is_served = |route: &Claimant<'_>| {
+        let mut secrets = route.rules().flat_map(|rule| rule.secrets());
+        kind == DataKind::Secret && secrets.any(|secret| secret.source == resource.metadata.name)
+    };
+    let routes = state.stored_claimants(Kind::Route, namespace).into_iter();
     state
         .services_in(namespace)
         .filter(is_user)
         .map(Service::object)
+        .chain(routes.filter(is_served).map(Claimant::object))
         .collect()
 }
 

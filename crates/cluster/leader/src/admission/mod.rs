@@ -9,6 +9,7 @@ mod cron;
 mod data;
 mod diff;
 mod external;
+pub mod frontends;
 mod images;
 pub mod networks;
 mod operate;
@@ -169,7 +170,10 @@ impl<'a> TransactionBuilder<'a> {
 
     pub(crate) fn finish(mut self) -> Decision {
         self.advance_generations();
-        let claims: Vec<Precondition> = self.services().flat_map(|one| unclaimed(self.state, one)).collect();
+        let claims: Vec<Precondition> = self
+            .services()
+            .flat_map(|one| unclaimed(self.state, one.into()))
+            .collect();
         self.require.extend(claims);
         Decision {
             transaction: Transaction {

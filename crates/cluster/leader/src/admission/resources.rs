@@ -9,9 +9,10 @@ use gantry_model::resource::{
     AccessTokenSpec, BUILT_IN_ROLES, Kind, Resource, ResourceKey, Spec, Subject, UserRef, entries_size,
 };
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, Timestamp, TokenId, Uid};
-use gantry_state::{Key, Object, Op, Precondition, State, Transaction};
+use gantry_reconcile::claims::unclaimed;
+use gantry_state::{Claimant, Key, Object, Op, Precondition, State, Transaction};
 
-use super::{TransactionBuilder, data, networks, owners, unchanged, volume_deletion};
+use super::{TransactionBuilder, data, frontends, networks, owners, unchanged, volume_deletion};
 
 /// Maximum number of cluster-scoped resources of one kind.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;
@@ -56,7 +57,8 @@ pub fn create(state: &State, env: &dyn Env, requested: &Resource) -> Result<Admi
         ));
     }
     owners::check(state, &key.to_string(), None, &requested.metadata)?;
-    write(state, env, succeeding(None, requested.clone(), env))
+    let resource = frontends::allocate(state, succeeding(None, requested.clone(), env))?;
+    write(state, env, resource)
 }
 
 /// Replaces a resource, or removes a deleted one that has no finalizers left. A `version` or uid of 0 matches any.
@@ -65,6 +67,7 @@ pub fn create(state: &State, env: &dyn Env, requested: &Resource) -> Result<Admi
 /// Fails if the resource is invalid, does not exist, has another version or uid, or exceeds a limit.
 pub fn update(state: &State, env: &dyn Env, requested: &Resource, version: u64) -> Result<Admitted, ApiError> {
     let key = requested.key();
+    frontends::reject_owned(state, &key)?;
     validate(requested)?;
     let stored = find_version(state, &key, version)?;
     if ![Uid(0), stored.metadata.uid].contains(&requested.metadata.uid) {
@@ -73,7 +76,7 @@ pub fn update(state: &State, env: &dyn Env, requested: &Resource, version: u64) 
     let valid = requested.validate_update(stored);
     valid.map_err(|violations| violations.into_error(key.to_string()))?;
     owners::check(state, &key.to_string(), Some(&stored.metadata), &requested.metadata)?;
-    let resource = succeeding(Some(stored), requested.clone(), env);
+    let resource = frontends::allocate(state, succeeding(Some(stored), requested.clone(), env))?;
     if resource == *stored {
         let transaction = Transaction::new(env.now(), Vec::new());
         return Ok(Admitted { resource, transaction });
@@ -101,6 +104,7 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
     if key.kind == Kind::Network && state.resource(key).is_none() {
         return Err(networks::not_deletable(state, &key.name));
     }
+    frontends::reject_owned(state, key)?;
     let mut admitted = remove_unused(state, env, find_version(state, key, version)?.clone())?;
     if key.kind == Kind::User {
         revoke_credentials(state, &user_ref(&admitted.resource), &mut admitted.transaction);
@@ -118,6 +122,8 @@ fn write(state: &State, env: &dyn Env, resource: Resource) -> Result<Admitted, A
         data::check_mounts(&builder)?;
     } else {
         builder.require.push(unchanged(state, Key::Resource(resource.key())));
+        let claimant = Claimant::of_resource(&resource).into_iter();
+        builder.require.extend(claimant.flat_map(|one| unclaimed(state, one)));
         builder.ops.push(Op::put(resource.clone()));
     }
     let transaction = builder.finish().transaction;

@@ -1,37 +1,63 @@
-//! Computes a service's HTTP ingress configuration and the secrets it needs.
+//! Computes a frontend's HTTP ingress configuration and the secrets it needs.
 
 use gantry_model::assignment::{PreviousRoute, ServiceIngress, TrafficSplit};
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service};
-use gantry_model::spec::{IngressRule, RolloutStrategy, UpstreamProtocol};
+use gantry_model::spec::{DataKind, IngressRule, Protocol, RolloutStrategy, UpstreamProtocol};
 use gantry_model::{DataId, NodeId, ServiceId};
-use gantry_state::State;
+use gantry_state::{Claimant, Frontend, State};
 
-/// Returns a service's ingress configuration, or `None` if it has no rules.
-pub fn of(state: &State, service: &Service) -> Option<ServiceIngress> {
-    all_rules(service).next()?;
-    let (rules, earlier) = routes(state, service);
-    (!rules.is_empty()).then(|| ServiceIngress {
-        rules,
-        split: split(state, service),
-        is_counted: service
-            .spec
-            .autoscale
-            .as_ref()
-            .is_some_and(|autoscale| autoscale.requests_per_second.is_some()),
-        challenges: service
-            .certificates
-            .challenges
-            .iter()
-            .map(|(token, response)| (token.clone(), response.clone()))
-            .collect(),
-        earlier,
+/// Returns a frontend's ingress configuration, or `None` if no rule leads to it.
+pub fn of(state: &State, frontend: Frontend<'_>) -> Option<ServiceIngress> {
+    let owner = frontend.owner();
+    let routed = owner.filter(|service| own_rules(service).next().is_some());
+    let (mut rules, earlier) = routed.map(|service| routes(state, service)).unwrap_or_default();
+    rules.extend(stored_rules(state, frontend));
+    (!rules.is_empty()).then(|| {
+        let claimants = state.routes_to(frontend).into_iter().chain(owner.map(Claimant::from));
+        let orders = claimants.filter_map(Claimant::certificates);
+        let autoscale = owner.and_then(|service| service.spec.autoscale.as_deref());
+        ServiceIngress {
+            rules,
+            split: owner.and_then(|service| split(state, service)),
+            is_counted: autoscale.is_some_and(|autoscale| autoscale.requests_per_second.is_some()),
+            challenges: orders
+                .flat_map(|status| status.challenges.iter())
+                .map(|(token, response)| (token.clone(), response.clone()))
+                .collect(),
+            earlier,
+        }
     })
 }
 
+/// Whether any rule leads to the frontend.
+pub fn has_rules(state: &State, frontend: Frontend<'_>) -> bool {
+    frontend.owner().into_iter().flat_map(own_rules).next().is_some() || !state.routes_to(frontend).is_empty()
+}
+
 /// The rules of a service, followed by those that its rollout retains for outgoing revisions.
-pub fn all_rules(service: &Service) -> impl Iterator<Item = &IngressRule> {
+fn own_rules(service: &Service) -> impl Iterator<Item = &IngressRule> {
     let retained = service.retained().iter().flat_map(|one| &one.ingress);
     service.spec.ingress.iter().chain(retained)
+}
+
+/// The rules of stored routes for the frontend, with container ports and the newest versions of their secrets. A rule for a port that
+/// the frontend does not have gets no backends.
+fn stored_rules(state: &State, frontend: Frontend<'_>) -> Vec<IngressRule> {
+    let resolve = |(_, rule): (_, &IngressRule)| {
+        let mut rule = rule.clone();
+        if !frontend.vip_ports.is_empty() {
+            let mut mappings = frontend.vip_ports.iter();
+            let mapping = mappings.find(|one| one.protocol == Protocol::Tcp && Some(one.port) == rule.port);
+            rule.port = mapping.map(|one| one.target);
+        }
+        for secret in rule.secrets_mut() {
+            let newest = state.data_named(DataKind::Secret, frontend.namespace, &secret.source);
+            secret.id = newest.map(|record| record.id);
+        }
+        rule
+    };
+    let all = state.routes_to(frontend).into_iter().flat_map(Claimant::routed);
+    all.filter(|(name, _)| *name == frontend.name).map(resolve).collect()
 }
 
 fn is_same_route(one: &IngressRule, other: &IngressRule) -> bool {
@@ -50,8 +76,8 @@ fn routes(state: &State, service: &Service) -> (Vec<IngressRule>, Vec<PreviousRo
     let serving = retained.filter(|one| endpoints.iter().any(|replica| replica.revision == one.revision));
     for rule in serving.flat_map(|one| &one.ingress) {
         let is_taken = state
-            .services_with_route(&rule.host, &rule.path)
-            .any(|one| !one.deleting);
+            .claimants_of_route(&rule.host, &rule.path)
+            .any(|one| !one.is_deleting());
         if !is_taken && !rules.iter().any(|one| is_same_route(one, rule)) {
             rules.push(rule.clone());
         }
@@ -122,15 +148,15 @@ pub fn runs_on(state: &State, node: NodeId) -> bool {
     node.is_some_and(|node| selection.unwrap_or_default().includes(node))
 }
 
-/// Certificates and keys of a service's rules.
-pub fn secrets(service: &Service) -> impl Iterator<Item = DataId> + '_ {
-    all_rules(service)
-        .flat_map(|rule| rule.secrets())
-        .filter_map(|secret| secret.id)
-}
-
-/// Whether the ingress of any of the services uses the secret.
-pub fn uses(state: &State, mut services: impl Iterator<Item = ServiceId>, id: DataId) -> bool {
-    let is_used = |service: &Service| secrets(service).any(|secret| secret == id);
-    services.any(|service| state.service(service).is_some_and(is_used))
+/// Certificates and keys of the rules that lead to a frontend.
+pub fn secrets(state: &State, frontend: ServiceId) -> Vec<DataId> {
+    let Some(frontend) = state.frontend(frontend) else {
+        return Vec::new();
+    };
+    let stored = stored_rules(state, frontend);
+    let mut ids: Vec<DataId> = Vec::new();
+    let mut add = |rule: &IngressRule| ids.extend(rule.secrets().filter_map(|secret| secret.id));
+    frontend.owner().into_iter().flat_map(own_rules).for_each(&mut add);
+    stored.iter().for_each(add);
+    ids
 }

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::id_map::IdMap;
-use gantry_model::object::{Node, Replica, Service};
+use gantry_model::object::{Node, Replica};
 use gantry_model::{NodeId, ServiceId, SmallMap, Text};
-use gantry_state::State;
+use gantry_state::{Claimant, Frontend, State};
 
 /// An interned network name, valid while the network has members. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,8 +70,8 @@ impl Members {
     /// Builds the index from a state.
     pub fn of(state: &State) -> Self {
         let mut members = Self::default();
-        for service in state.services() {
-            members.join(service.id, Some(service));
+        for frontend in state.all_claimants().filter_map(Claimant::frontend) {
+            members.join(frontend.id, Some(frontend));
         }
         for replica in state.replicas() {
             members.replace(None, Some(replica));
@@ -82,9 +82,8 @@ impl Members {
         members
     }
 
-    /// Sets a service's networks from its record, or clears them if it was deleted. Returns the nodes that run the
-    /// service.
-    pub fn join(&mut self, id: ServiceId, record: Option<&Service>) -> Vec<NodeId> {
+    /// Sets a frontend's networks, or clears them if it was deleted. Returns the nodes that run the service that owns it.
+    pub fn join(&mut self, id: ServiceId, record: Option<Frontend<'_>>) -> Vec<NodeId> {
         let (presence, index) = (self.services.entry(id).or_default(), &mut self.index);
         let nodes: Vec<NodeId> = presence.nodes.0.keys().copied().collect();
         let names = record.iter().flat_map(|one| one.networks.keys());

@@ -5,6 +5,7 @@
 mod acks;
 mod assignments;
 mod cache;
+mod frontends;
 mod ingress;
 mod members;
 mod peers;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, ReplicaAssignment, ServiceAssignment};
 use gantry_model::id_map::{IdHasher, mix};
-use gantry_model::{ServiceId, SmallMap};
+use gantry_model::{ReplicaId, ServiceId, SmallMap};
 
 /// An assignment with its content hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -153,6 +153,16 @@ impl SentHashes {
             AssignmentKey::Service(id) => self.services.remove(id).is_some(),
             AssignmentKey::Node | AssignmentKey::Data(_) => self.others.remove(key).is_some(),
         }
+    }
+
+    /// The keys of all recorded assignments.
+    pub fn keys(&self) -> impl Iterator<Item = AssignmentKey> + '_ {
+        let replicas = self.replicas.keys().map(|id| ReplicaId(u64::from_be_bytes(*id)));
+        let services = self.services().map(AssignmentKey::Service);
+        replicas
+            .map(AssignmentKey::Replica)
+            .chain(services)
+            .chain(self.others.keys().copied())
     }
 
     /// The services that the node routes to.

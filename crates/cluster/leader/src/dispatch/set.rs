@@ -5,9 +5,9 @@ use std::sync::Arc;
 use gantry_model::NodeId;
 use gantry_model::assignment::{AssignmentKey, ServiceDelta};
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
-use gantry_state::{Change, State};
+use gantry_state::{Change, Key, State};
 
-use super::assignments::{affected, all_keys, assignment, ingress_keys, may_alter_networks};
+use super::assignments::{all_keys, assignment, changes_peer, ingress_keys};
 use super::ingress;
 use super::members::{NetworkId, Networks};
 use super::peers::Page;
@@ -113,17 +113,21 @@ impl NodeSet {
         self.number
     }
 
-    /// Returns the delta for `changes`, or `None` if the node's set is unchanged.
+    /// Returns the delta for `changes`, or `None` if the node's set is unchanged. Recomputes every assignment.
     pub fn advance(&mut self, state: &State, changes: &[Change]) -> Option<AssignmentDelta> {
-        let mut pending = Pending::default();
-        for change in changes {
-            affected(state, self.node, change, &mut pending.keys);
-            pending.networks |= may_alter_networks(self.node, change);
-        }
-        pending.left = pending.networks;
         let mut shared = SharedAssignments::of(state);
         // The new index renumbers the networks.
         self.networks = shared.members.networks_of(self.node).cloned().unwrap_or_default();
+        let mut pending = Pending {
+            keys: all_keys(state, &shared, self.node, &self.networks),
+            ..Pending::default()
+        };
+        pending.keys.extend(self.sent.keys());
+        for change in changes.iter().filter(|change| changes_peer(change)) {
+            if let Key::Node(id) = change.key {
+                pending.keys.insert(AssignmentKey::Peer(id));
+            }
+        }
         self.refresh(state, &mut shared, pending)
     }
 
@@ -203,7 +207,7 @@ mod tests {
     use gantry_model::object::{Node, Replica, Service};
     use gantry_model::phase::{Desired, Observed, Phase};
     use gantry_model::{ReplicaId, ServiceId, Timestamp};
-    use gantry_state::{Key, Object, Op, Transaction};
+    use gantry_state::{Object, Op, Transaction};
     use serde_json::{Value, from_value, json};
 
     const HERE: NodeId = NodeId(1);

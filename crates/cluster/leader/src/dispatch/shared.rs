@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, AssignmentKey, ServiceDelta};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::Service;
 use gantry_model::panic::contain;
 use gantry_model::{NodeId, ServiceId};
-use gantry_state::{Change, Key, NewEvent, Object, State};
+use gantry_state::{Change, Claimant, Key, NewEvent, State};
 
-use super::assignments::{changes_peer, common_assignment, is_routed_everywhere};
+use super::assignments::{changes_peer, common_assignment};
 use super::cache::Cache;
+use super::frontends::is_routed_everywhere;
 use super::members::{Members, Networks};
 use super::peers::Peers;
 use super::sent::HashedAssignment;
@@ -52,7 +52,9 @@ impl SharedAssignments {
             members: Members::of(state),
             ..Self::default()
         };
-        state.services().for_each(|service| shared.insert(service));
+        let frontends = state.all_claimants().filter_map(Claimant::frontend);
+        let everywhere = frontends.filter(|frontend| is_routed_everywhere(state, *frontend));
+        shared.everywhere = everywhere.map(|frontend| frontend.id).collect();
         state.nodes().for_each(|node| shared.update_peer(state, node.id));
         shared
     }
@@ -127,12 +129,6 @@ impl SharedAssignments {
     /// Processes a change. `state` includes it and possibly later ones. The caller must invalidate the affected
     /// services.
     pub fn changed(&mut self, state: &State, change: &Change) {
-        if let Some(Object::Service(before)) = change.before.as_deref() {
-            self.everywhere.remove(&before.id);
-        }
-        if let Some(Object::Service(after)) = change.after.as_deref() {
-            self.insert(after);
-        }
         if let Key::Node(id) = change.key
             && changes_peer(change)
         {
@@ -156,7 +152,7 @@ impl SharedAssignments {
     pub fn ensure_base_version(&mut self, state: &State, service: ServiceId) {
         if self.previous.get(&service).is_none()
             && self.assignments.get(&AssignmentKey::Service(service)).is_none()
-            && state.replicas_of(service).nth(DELTA_REPLICAS_MIN - 1).is_some()
+            && (state.service(service).is_none() || state.replicas_of(service).nth(DELTA_REPLICAS_MIN - 1).is_some())
         {
             self.assignment(state, &AssignmentKey::Service(service));
         }
@@ -198,9 +194,12 @@ impl SharedAssignments {
         change
     }
 
-    fn insert(&mut self, service: &Service) {
-        if is_routed_everywhere(service) {
-            self.everywhere.insert(service.id);
+    /// Updates whether every node routes to a frontend. Returns whether they did before.
+    pub fn update_scope(&mut self, state: &State, id: ServiceId) -> bool {
+        if state.frontend(id).is_some_and(|one| is_routed_everywhere(state, one)) {
+            !self.everywhere.insert(id)
+        } else {
+            self.everywhere.remove(&id)
         }
     }
 }
@@ -208,7 +207,7 @@ impl SharedAssignments {
 /// Returns the object name under which events about an assignment are recorded.
 fn object(state: &State, key: &AssignmentKey) -> String {
     let named = match key {
-        AssignmentKey::Service(id) => state.service(*id).map(Service::object),
+        AssignmentKey::Service(id) => state.claimant(*id).map(Claimant::object),
         AssignmentKey::Peer(id) => state.node(*id).map(|node| format!("node {}", node.name)),
         AssignmentKey::Node | AssignmentKey::Replica(_) | AssignmentKey::Data(_) => None,
     };

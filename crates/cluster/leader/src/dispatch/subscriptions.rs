@@ -12,12 +12,14 @@ use std::sync::Arc;
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::id_map::IdMap;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::{Node, Replica, Service};
+use gantry_model::object::{DataRecord, Node, Replica, Service};
 use gantry_model::panic::contain;
+use gantry_model::resource::Kind;
+use gantry_model::spec::DataKind;
 use gantry_model::{NodeId, ReplicaId, ServiceId};
-use gantry_state::{Change, NewEvent, Object, Op, State};
+use gantry_state::{Change, Claimant, NewEvent, Object, Op, State};
 
-use super::assignments::{changes_peer, changes_set, changes_status, data_keys, is_routed_everywhere};
+use super::assignments::{changes_peer, changes_set, changes_status, data_keys};
 use super::ingress;
 use super::shared::SharedAssignments;
 use crate::{EVENT_QUARANTINED, record_once};
@@ -200,7 +202,17 @@ impl Subscriptions {
             self.note(&state, change, &mut fanout);
         }
         let before = std::mem::replace(&mut self.state, state);
-        for service in std::mem::take(&mut fanout.services) {
+        self.reconfigure(&before, &mut fanout);
+        let mut frontends = std::mem::take(&mut fanout.services);
+        let selecting = |id: &ServiceId| [&before, &self.state].map(|state| state.frontends_selecting(*id));
+        let selecting: Vec<ServiceId> = frontends
+            .iter()
+            .flat_map(selecting)
+            .flatten()
+            .map(|one| one.id)
+            .collect();
+        frontends.extend(selecting);
+        for service in frontends {
             self.shared.ensure_base_version(&before, service);
             self.shared.invalidate(&AssignmentKey::Service(service));
             self.notify_routing_nodes(service, &mut fanout);
@@ -208,12 +220,39 @@ impl Subscriptions {
         self.deliver(fanout)
     }
 
+    /// Updates the scope and the secrets of the frontends whose configuration may have changed.
+    fn reconfigure(&mut self, before: &State, fanout: &mut ChangeFanout) {
+        let mut ids = std::mem::take(&mut fanout.reconfigured);
+        let mut policed = Vec::new();
+        for state in [before, &self.state] {
+            for id in &ids {
+                let secrets = ingress::secrets(state, *id).into_iter();
+                fanout.all_nodes.extend(secrets.map(AssignmentKey::Data));
+                if let Some(frontend) = state.frontend(*id).filter(|one| one.owner().is_none()) {
+                    let behind = state.services_behind(frontend).into_iter();
+                    policed.extend(behind.filter(|one| one.spec.policy.is_some()).map(|one| one.id));
+                }
+            }
+        }
+        ids.extend(policed);
+        for id in ids {
+            if self.shared.update_scope(&self.state, id) {
+                fanout.all_nodes.insert(AssignmentKey::Service(id));
+            }
+            fanout.services.insert(id);
+        }
+    }
+
     fn note(&mut self, state: &State, change: &Change, fanout: &mut ChangeFanout) {
         let objects = (change.before.as_deref(), change.after.as_deref());
         match objects {
             (Some(Object::Replica(_)), _) | (_, Some(Object::Replica(_))) => self.note_replica(state, change, fanout),
             (Some(Object::Service(one)), _) | (_, Some(Object::Service(one))) => {
-                self.note_service(state, one.id, change, fanout)
+                note_metrics(state, one.id, change, fanout);
+                self.note_claimant(state, change, fanout);
+            }
+            (Some(Object::Resource(_)), _) | (_, Some(Object::Resource(_))) => {
+                self.note_claimant(state, change, fanout)
             }
             (Some(Object::Node(node)), _) | (_, Some(Object::Node(node))) => {
                 let pending = fanout.of(node.id);
@@ -238,9 +277,10 @@ impl Subscriptions {
             (Some(Object::Cluster(_)), _) | (_, Some(Object::Cluster(_))) => {
                 fanout.all_nodes.insert(AssignmentKey::Node);
             }
-            // A new config or secret has no users yet.
-            (None, Some(Object::Data(_))) => {}
+            // No replica uses a new config or secret yet.
+            (None, Some(Object::Data(data))) => note_secret(state, data, fanout),
             (Some(Object::Data(data)), _) => {
+                note_secret(state, data, fanout);
                 fanout.all_nodes.insert(AssignmentKey::Data(data.id));
             }
             _ => {}
@@ -270,31 +310,26 @@ impl Subscriptions {
         }
     }
 
-    fn note_service(&mut self, state: &State, id: ServiceId, change: &Change, fanout: &mut ChangeFanout) {
-        let (before, after) = (service_in(&change.before), service_in(&change.after));
-        fanout.services.insert(id);
-        if before.map_or(&[][..], |one| &one.spec.ingress) != after.map_or(&[][..], |one| &one.spec.ingress) {
-            // It may take over a route that another service retains for an outgoing revision.
+    /// Notes the change of a service, frontend or route.
+    fn note_claimant(&mut self, state: &State, change: &Change, fanout: &mut ChangeFanout) {
+        let [before, after] = [&change.before, &change.after].map(|object| Claimant::of(object.as_deref()?));
+        let Some(claimant) = after.or(before) else { return };
+        let [old_rules, new_rules] = [before, after].map(|one| one.into_iter().flat_map(Claimant::rules));
+        if old_rules.ne(new_rules) {
+            // It may take over a route that a service retains for an outgoing revision.
             let routed = self.shared.everywhere().filter_map(|one| state.service(one));
             let retaining = routed.filter(|one| !one.retained().is_empty());
             fanout.services.extend(retaining.map(|one| one.id));
         }
-        for service in [before, after].into_iter().flatten() {
-            fanout
-                .all_nodes
-                .extend(ingress::secrets(service).map(AssignmentKey::Data));
-            if is_routed_everywhere(service) {
-                fanout.all_nodes.insert(AssignmentKey::Service(id));
+        if claimant.frontend().is_none() {
+            for (name, _) in [before, after].into_iter().flatten().flat_map(Claimant::routed) {
+                let frontend = state.frontend_named(claimant.namespace, name);
+                fanout.reconfigured.extend(frontend.map(|one| one.id));
             }
+            return;
         }
-        if before
-            .zip(after)
-            .is_some_and(|(before, after)| before.spec.needs_replica_metrics() != after.spec.needs_replica_metrics())
-        {
-            for (replica, node) in state.replicas_of(id).filter_map(|one| Some((one.id, one.node?))) {
-                fanout.of(node).keys.insert(AssignmentKey::Replica(replica));
-            }
-        }
+        fanout.reconfigured.insert(claimant.id);
+        let [before, after] = [before, after].map(|one| one?.frontend());
         if before
             .zip(after)
             .is_some_and(|(before, after)| before.networks.keys().eq(after.networks.keys()))
@@ -302,8 +337,8 @@ impl Subscriptions {
             return;
         }
         // Notify the members of the networks that it leaves.
-        self.notify_routing_nodes(id, fanout);
-        for node in self.shared.members.join(id, after) {
+        self.notify_routing_nodes(claimant.id, fanout);
+        for node in self.shared.members.join(claimant.id, after) {
             let pending = fanout.of(node);
             (pending.networks, pending.left) = (true, true);
         }
@@ -348,6 +383,32 @@ impl Subscriptions {
     }
 }
 
+/// Resends the replicas of a service whose agents must start or stop measuring them.
+fn note_metrics(state: &State, id: ServiceId, change: &Change, fanout: &mut ChangeFanout) {
+    if service_in(&change.before)
+        .zip(service_in(&change.after))
+        .is_some_and(|(before, after)| before.spec.needs_replica_metrics() != after.spec.needs_replica_metrics())
+    {
+        for (replica, node) in state.replicas_of(id).filter_map(|one| Some((one.id, one.node?))) {
+            fanout.of(node).keys.insert(AssignmentKey::Replica(replica));
+        }
+    }
+}
+
+/// Stored routes use the newest version of their secrets.
+fn note_secret(state: &State, data: &DataRecord, fanout: &mut ChangeFanout) {
+    if data.kind != DataKind::Secret {
+        return;
+    }
+    let routes = state.stored_claimants(Kind::Route, &data.namespace).into_iter();
+    for (name, rule) in routes.flat_map(Claimant::routed) {
+        if rule.secrets().any(|secret| secret.source == data.name) {
+            let frontend = state.frontend_named(&data.namespace, name);
+            fanout.reconfigured.extend(frontend.map(|one| one.id));
+        }
+    }
+}
+
 fn node_in(object: &Option<Arc<Object>>) -> Option<&Node> {
     match object.as_deref() {
         Some(Object::Node(node)) => Some(node),
@@ -374,8 +435,10 @@ fn replica_in(object: &Option<Arc<Object>>) -> Option<&Replica> {
 struct ChangeFanout {
     nodes: IdMap<NodeId, Pending>,
     all_nodes: BTreeSet<AssignmentKey>,
-    /// Services to update on all nodes that route to them.
+    /// Frontends to update on all nodes that route to them. That of a service implies those that select it.
     services: BTreeSet<ServiceId>,
+    /// Frontends of which more than the replicas may have changed.
+    reconfigured: BTreeSet<ServiceId>,
 }
 
 impl ChangeFanout {

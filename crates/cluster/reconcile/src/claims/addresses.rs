@@ -1,4 +1,4 @@
-//! Allocates virtual IPs and published ports to services.
+//! Allocates virtual IPs and published ports to frontends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -6,11 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Node, Service, ServiceNetwork};
+use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus};
 use gantry_model::spec::{
     EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PortSpec, Protocol, ServiceSpec,
 };
 use gantry_model::{ApiError, ErrorCode, Name, ServiceId, SmallMap};
-use gantry_state::State;
+use gantry_state::{Claimant, Frontend, State};
 
 use super::reserved::ReservedPorts;
 
@@ -55,10 +56,7 @@ impl<'a> AddressAllocator<'a> {
     /// Fails if another service or Gantry itself uses a port, or if the automatic range is exhausted.
     pub fn ports(&mut self, object: &str, id: ServiceId, ports: &[PortSpec]) -> Result<Vec<PortSpec>, ApiError> {
         let mut own = self.release_ports(id);
-        let stored = self
-            .state
-            .service(id)
-            .map_or(&[][..], |service| &service.spec.ports[..]);
+        let stored = self.state.frontend(id).map_or(&[][..], |frontend| frontend.requested);
         for port in ports {
             // A node that joined later with this port must not block changes of the service.
             if let Err(problem) = self.reserved.check(object, port)
@@ -67,7 +65,7 @@ impl<'a> AddressAllocator<'a> {
                 return Err(problem);
             }
         }
-        let stored = self.state.service(id).into_iter().flat_map(Service::exclusive_ports);
+        let stored = self.state.frontend(id).into_iter().flat_map(Frontend::exclusive_ports);
         let stored: BTreeMap<_, _> = stored.map(|one| ((one.target, one.protocol), key(one))).collect();
         let former = |port: &PortSpec| stored.get(&(port.target, port.protocol)).copied().flatten();
         let mut numbered = ports.to_vec();
@@ -96,7 +94,7 @@ impl<'a> AddressAllocator<'a> {
         let mut own: Vec<PortKey> = pending.map(|(key, _)| *key).collect();
         self.ports.retain(|_, owner| owner.0 != id);
         if self.decided.insert(id) {
-            let stored = self.state.service(id).into_iter().flat_map(Service::exclusive_ports);
+            let stored = self.state.frontend(id).into_iter().flat_map(Frontend::exclusive_ports);
             own.extend(stored.filter_map(key));
         }
         own.sort_unstable();
@@ -164,17 +162,46 @@ impl<'a> AddressAllocator<'a> {
         spec: &ServiceSpec,
         existing: Option<&Service>,
     ) -> Result<SmallMap<String, ServiceNetwork>, ApiError> {
+        let existing = existing.and_then(|service| Claimant::from(service).frontend());
+        self.attach_all(object, (name, spec.endpoint_mode), spec.networks.values(), existing)
+    }
+
+    /// Assigns the names, VIPs and published ports of a stored frontend, like [`Self::attach`] and [`Self::ports`].
+    ///
+    /// # Errors
+    /// As those methods.
+    pub fn frontend(&mut self, claimant: Claimant<'_>, spec: &FrontendSpec) -> Result<FrontendStatus, ApiError> {
+        let (object, existing) = (claimant.object(), self.state.frontend(claimant.id));
+        let attachments: Vec<NetworkAttachment> = spec.networks.iter().map(FrontendNetwork::attachment).collect();
+        Ok(FrontendStatus {
+            published: self.ports(&object, claimant.id, &spec.published)?,
+            networks: self.attach_all(
+                &object,
+                (claimant.name, spec.endpoint_mode),
+                attachments.iter(),
+                existing,
+            )?,
+        })
+    }
+
+    fn attach_all<'b>(
+        &mut self,
+        object: &str,
+        (name, mode): (&Name, EndpointMode),
+        attachments: impl Iterator<Item = &'b NetworkAttachment>,
+        existing: Option<Frontend<'_>>,
+    ) -> Result<SmallMap<String, ServiceNetwork>, ApiError> {
         let mut networks = SmallMap::new();
-        for attachment in spec.networks.values() {
+        for attachment in attachments {
             let mut names = vec![name.to_string()];
             names.extend(attachment.aliases.iter().cloned());
             names.dedup();
-            self.claim_static_addresses(object, existing, attachment)?;
+            self.claim_static_addresses(object, existing.map(|frontend| frontend.id), attachment)?;
             let kept = existing
-                .and_then(|service| service.networks.get(&attachment.network))
+                .and_then(|frontend| frontend.networks.get(&attachment.network))
                 .and_then(|one| one.vip)
                 .filter(|vip| self.pool.is_some_and(|pool| pool.contains(*vip)));
-            let vip = match spec.endpoint_mode {
+            let vip = match mode {
                 // Clients may have cached the address from before the mode changed.
                 EndpointMode::Dnsrr => kept,
                 EndpointMode::None => None,
@@ -201,7 +228,7 @@ impl<'a> AddressAllocator<'a> {
     fn claim_static_addresses(
         &mut self,
         object: &str,
-        existing: Option<&Service>,
+        own: Option<ServiceId>,
         attachment: &NetworkAttachment,
     ) -> Result<(), ApiError> {
         let refused = |address: IpAddr, reason: String| {
@@ -230,13 +257,12 @@ impl<'a> AddressAllocator<'a> {
         }
         let ipv4 = attachment.ipv4_address.map(IpAddr::V4);
         for address in ipv4.into_iter().chain(attachment.ipv6_address.map(IpAddr::V6)) {
-            let own = existing.map(|service| service.id);
-            let is_other = |service: &&Service| Some(service.id) != own && !self.decided.contains(&service.id);
+            let is_other = |holder: &Claimant<'_>| Some(holder.id) != own && !self.decided.contains(&holder.id);
             let stored = || {
                 self.state
-                    .services_with_vip(address)
+                    .claimants_of_vip(address)
                     .find(is_other)
-                    .map(Service::object)
+                    .map(Claimant::object)
             };
             if let Some(owner) = self.static_addresses.get(&address).cloned().or_else(stored) {
                 return refused(address, format!("already used by {owner}"));
@@ -262,7 +288,7 @@ impl<'a> AddressAllocator<'a> {
         let vip = (start..pool.size())
             .chain(1..start)
             .filter_map(|index| pool.address(index))
-            .find(|one| !self.vips.contains(one) && self.state.services_with_vip((*one).into()).next().is_none())
+            .find(|one| !self.vips.contains(one) && self.state.claimants_of_vip((*one).into()).next().is_none())
             .ok_or_else(|| {
                 ApiError::new(
                     ErrorCode::Exhausted,

@@ -2,49 +2,57 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::Service;
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
 use gantry_model::{ApiError, ErrorCode, ServiceId};
-use gantry_state::State;
+use gantry_state::{Claimant, State};
 
 /// Checks that requests can reach the ingress. A service that publishes an ingress port receives all of its traffic,
 /// including requests meant for other services' rules. Existing conflicts are tolerated.
 ///
 /// # Errors
 /// Fails if storing the `decided` services would create such a conflict.
-pub fn check_ingress<'a>(state: &State, decided: impl IntoIterator<Item = &'a Service>) -> Result<(), ApiError> {
-    let decided: BTreeMap<ServiceId, &Service> = decided.into_iter().map(|one| (one.id, one)).collect();
-    if decided.values().all(|one| one.ports.is_empty() && !has_rules(one)) {
+pub(super) fn check_ingress<'a>(
+    state: &'a State,
+    decided: impl IntoIterator<Item = Claimant<'a>>,
+) -> Result<(), ApiError> {
+    let decided: BTreeMap<ServiceId, Claimant<'_>> = decided.into_iter().map(|one| (one.id, one)).collect();
+    if decided
+        .values()
+        .all(|one| published_ports(*one).is_empty() && !has_rules(*one))
+    {
         return Ok(());
     }
     let ports: BTreeSet<u16> = state.nodes().flat_map(|node| &node.facts.ingress).copied().collect();
-    let published = |one: &Service| -> BTreeSet<u16> {
+    let published = |one: Claimant<'_>| -> BTreeSet<u16> {
         // A port bound to loopback takes no ingress traffic.
         let is_open = |port: &&PortSpec| {
             let is_local = port.host_ip.is_some_and(|address| address.is_loopback());
             port.mode == PortMode::Ingress && port.protocol == Protocol::Tcp && !is_local
         };
-        let open = one.ports.iter().filter(is_open).filter_map(|port| port.published);
+        let open = published_ports(one)
+            .iter()
+            .filter(is_open)
+            .filter_map(|port| port.published);
         open.filter(|port| ports.contains(port)).collect()
     };
-    let is_relevant = |one: &&Service| !one.deleting && (has_rules(one) || !published(one).is_empty());
+    let is_relevant = |one: &Claimant<'_>| !one.is_deleting() && (has_rules(*one) || !published(*one).is_empty());
     if !decided.values().any(is_relevant) {
         return Ok(());
     }
-    let others = state.services().filter(|one| !decided.contains_key(&one.id));
-    let services: Vec<&Service> = decided.values().copied().chain(others).filter(is_relevant).collect();
-    for publisher in &services {
-        let (now, before) = (published(publisher), state.service(publisher.id).map(published));
+    let others = state.all_claimants().filter(|one| !decided.contains_key(&one.id));
+    let relevant: Vec<Claimant<'_>> = decided.values().copied().chain(others).filter(is_relevant).collect();
+    for publisher in &relevant {
+        let (now, before) = (published(*publisher), state.claimant(publisher.id).map(published));
         let Some(first) = now.first() else { continue };
         let new = now.difference(&before.unwrap_or_default()).next().copied();
-        for routed in services.iter().filter(|one| has_rules(one) && one.id != publisher.id) {
+        for routed in relevant.iter().filter(|one| has_rules(**one) && one.id != publisher.id) {
             if let Some(port) = new {
                 let owner = routed.object();
                 let reason = format!("port {port}/tcp is the ingress port that serves the rules of {owner}");
                 return Err(ApiError::new(ErrorCode::Conflict, publisher.object(), reason)
                     .hint("give it an ingress rule as well (x-gantry.ingress), or publish another port"));
             }
-            if !state.service(routed.id).is_some_and(has_rules) {
+            if !state.claimant(routed.id).is_some_and(has_rules) {
                 let owner = publisher.object();
                 let reason = format!("its ingress rules would receive no requests: {owner} publishes port {first}");
                 return Err(ApiError::new(ErrorCode::Conflict, routed.object(), reason)
@@ -55,6 +63,10 @@ pub fn check_ingress<'a>(state: &State, decided: impl IntoIterator<Item = &'a Se
     Ok(())
 }
 
-fn has_rules(service: &Service) -> bool {
-    !service.spec.ingress.is_empty()
+fn published_ports(claimant: Claimant<'_>) -> &[PortSpec] {
+    claimant.frontend().map_or(&[], |frontend| frontend.published)
+}
+
+fn has_rules(claimant: Claimant<'_>) -> bool {
+    claimant.rules().next().is_some()
 }

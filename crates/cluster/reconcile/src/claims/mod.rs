@@ -1,23 +1,43 @@
-//! Allocates resources that only one service can own: virtual IPs, published ports, and ingress hosts and paths. Used
-//! by API writes and by automatic rollbacks.
+//! Allocates what only one service, frontend or route can own: names, virtual IPs, published ports, and ingress hosts and paths.
+//! Used by API writes and by automatic rollbacks.
 
 mod addresses;
 mod ingress;
 mod reserved;
 mod routes;
 
-use gantry_model::object::Service;
-use gantry_state::{Claim, Precondition, State};
+use gantry_model::{ApiError, ErrorCode};
+use gantry_state::{Claim, Claimant, Precondition, State};
 
 pub use addresses::AddressAllocator;
-pub use ingress::check_ingress;
 pub use routes::RouteAllocator;
 
-/// Returns the preconditions for storing the service: its claims must still be free, since a concurrent writer may have
+/// Checks the conflicts that the allocators do not: names, and published ports that would take the ingress's traffic.
+///
+/// # Errors
+/// Fails if storing the `decided` claimants would create such a conflict.
+pub fn check_conflicts<'a>(state: &'a State, decided: impl IntoIterator<Item = Claimant<'a>>) -> Result<(), ApiError> {
+    let decided: Vec<Claimant<'_>> = decided.into_iter().collect();
+    for claimant in decided.iter().filter(|one| !one.is_deleting()) {
+        for claim in Claim::of(*claimant).filter(|claim| matches!(claim, Claim::Name(..))) {
+            if let Some(holder) = state.claimants(&claim).iter().find(|one| one.id != claimant.id) {
+                let reason = format!("{claim} belongs to {}", holder.object());
+                return Err(ApiError::new(ErrorCode::Conflict, claimant.object(), reason)
+                    .hint("choose another name, or give the service `endpoint_mode: none` and no ingress rules"));
+            }
+        }
+    }
+    ingress::check_ingress(state, decided)
+}
+
+/// Returns the preconditions for storing the claimant: its claims must still be free, since a concurrent writer may have
 /// chosen the same ones.
-pub fn unclaimed<'a>(state: &State, service: &'a Service) -> impl Iterator<Item = Precondition> + use<'a> {
-    let is_alike = |stored: &Service| stored.ports == service.ports && Claim::of(stored).eq(Claim::of(service));
-    let (is_new, since) = (!state.service(service.id).is_some_and(is_alike), state.revision());
-    let claims = Claim::of(service).filter(move |_| is_new);
+pub fn unclaimed<'a>(state: &State, claimant: Claimant<'a>) -> impl Iterator<Item = Precondition> + use<'a> {
+    let is_alike = |stored: Claimant<'_>| {
+        stored.frontend().map(|one| one.published) == claimant.frontend().map(|one| one.published)
+            && Claim::of(stored).eq(Claim::of(claimant))
+    };
+    let (is_new, since) = (!state.claimant(claimant.id).is_some_and(is_alike), state.revision());
+    let claims = Claim::of(claimant).filter(move |_| is_new);
     claims.map(move |claim| Precondition::Unclaimed { claim, since })
 }

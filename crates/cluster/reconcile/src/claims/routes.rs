@@ -1,11 +1,10 @@
-//! Hosts and paths of the HTTP ingress: each belongs to one service of the cluster.
+//! Hosts and paths of the HTTP ingress: each belongs to one service or route of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::Service;
 use gantry_model::spec::{HostPattern, IngressRule, PathPattern};
 use gantry_model::{ApiError, ErrorCode, ServiceId};
-use gantry_state::State;
+use gantry_state::{Claimant, State};
 
 /// Tracks the ingress routes of stored services and of services being admitted.
 pub struct RouteAllocator<'a> {
@@ -36,7 +35,12 @@ impl<'a> RouteAllocator<'a> {
     ///
     /// # Errors
     /// Fails if another service has the same host and path.
-    pub fn claim(&mut self, object: &str, id: ServiceId, rules: &[IngressRule]) -> Result<(), ApiError> {
+    pub fn claim<'b>(
+        &mut self,
+        object: &str,
+        id: ServiceId,
+        rules: impl IntoIterator<Item = &'b IngressRule>,
+    ) -> Result<(), ApiError> {
         self.rules.retain(|_, owner| owner.0 != id);
         self.released.insert(id);
         for rule in rules {
@@ -57,10 +61,10 @@ impl<'a> RouteAllocator<'a> {
 
     fn owner(&self, rule: &IngressRule) -> Option<String> {
         let pending = self.rules.get(&(rule.host.clone(), rule.path.clone()));
-        let holds = |service: &&Service| !service.deleting && !self.released.contains(&service.id);
+        let holds = |holder: &Claimant<'_>| !holder.is_deleting() && !self.released.contains(&holder.id);
         pending.map(|(_, owner)| owner.clone()).or_else(|| {
-            let mut stored = self.state.services_with_route(&rule.host, &rule.path);
-            stored.find(holds).map(Service::object)
+            let mut stored = self.state.claimants_of_route(&rule.host, &rule.path);
+            stored.find(holds).map(Claimant::object)
         })
     }
 }

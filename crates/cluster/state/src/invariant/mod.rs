@@ -1,7 +1,7 @@
 //! Invariants that must hold after every transaction, checked in debug builds, in tests and in the simulator.
 //!
 //! There is one invariant per file. [`State::violations_of`] checks a transaction's changes, [`State::violations`] the
-//! whole state, [`State::node_violations`] one node, and [`State::claim_violations`] one service.
+//! whole state, [`State::node_violations`] one node, and [`State::claim_violations`] one claimant.
 
 mod address;
 mod capacity;
@@ -14,9 +14,9 @@ mod revision;
 use std::fmt;
 
 use gantry_model::NodeId;
-use gantry_model::object::{Replica, Service};
+use gantry_model::object::Replica;
 
-use crate::{Change, Object, State};
+use crate::{Change, Claimant, Object, State};
 
 /// An invariant violation, which indicates a bug in Gantry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,12 +72,12 @@ impl State {
         findings.0
     }
 
-    /// Returns the service's claims that conflict with another service's. Admitted services have none; states built by
+    /// Returns the claims that conflict with another claimant's. Admitted objects have none; states built by
     /// tests may.
     #[must_use]
-    pub fn claim_violations(&self, service: &Service) -> Vec<Violation> {
+    pub fn claim_violations<'a>(&self, claimant: impl Into<Claimant<'a>>) -> Vec<Violation> {
         let mut findings = Findings::default();
-        claim::check(self, service, &mut findings);
+        claim::check(self, claimant.into(), &mut findings);
         findings.0
     }
 

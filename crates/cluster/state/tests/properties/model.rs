@@ -7,7 +7,7 @@ use gantry_model::object::{ImageRecord, NodeStatus, Service};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{DataKind, Mode, PathPattern, Protocol};
 use gantry_model::{Digest, Name, NodeId, ServiceId};
-use gantry_state::{Key, Object, State, Table};
+use gantry_state::{Claimant, Key, Object, State, Table};
 use proptest::prelude::*;
 
 use crate::generate::{IDS, NAMES, content, host, port, vip};
@@ -104,9 +104,10 @@ fn check_counts(state: &State) -> Result<(), TestCaseError> {
         .filter(|one| one.desired == Desired::Drain || one.relocation.is_some());
     prop_assert!(state.replicas_in_transition().eq(in_transition));
     prop_assert!(
-        state
-            .services_with_routes()
-            .eq(state.services().filter(|one| !one.spec.ingress.is_empty()))
+        state.claimants_with_routes().eq(state
+            .services()
+            .filter(|one| !one.spec.ingress.is_empty())
+            .map(Claimant::from))
     );
     let run: BTreeSet<_> = state
         .services()
@@ -142,7 +143,7 @@ fn check_allocations(state: &State) -> Result<(), TestCaseError> {
         .collect();
     for number in 0..5 {
         prop_assert_eq!(
-            state.services_with_vip(vip(number).into()).next().is_some(),
+            state.claimants_of_vip(vip(number).into()).next().is_some(),
             vips.contains(&vip(number))
         );
         let publishers: Vec<_> = state.publishers(Protocol::Tcp, port(number)).collect();
@@ -150,11 +151,16 @@ fn check_allocations(state: &State) -> Result<(), TestCaseError> {
             .services()
             .flat_map(|service| service.ports.iter().map(move |one| (service, one)));
         let assert_equivalent = all.filter(|(_, one)| one.published == Some(port(number)));
-        let assert_equivalent: Vec<_> = assert_equivalent.map(|(service, one)| (service, one.host_ip)).collect();
+        let assert_equivalent: Vec<_> = assert_equivalent
+            .map(|(service, one)| (Claimant::from(service), one.host_ip))
+            .collect();
         prop_assert_eq!(publishers, assert_equivalent);
-        let routed: Vec<_> = state.services_with_route(&host(number), &PathPattern::all()).collect();
+        let routed: Vec<_> = state.claimants_of_route(&host(number), &PathPattern::all()).collect();
         let ruled = |service: &&Service| service.spec.ingress.iter().any(|rule| rule.host == host(number));
-        prop_assert_eq!(routed, state.services().filter(ruled).collect::<Vec<_>>());
+        prop_assert_eq!(
+            routed,
+            state.services().filter(ruled).map(Claimant::from).collect::<Vec<_>>()
+        );
     }
     Ok(())
 }

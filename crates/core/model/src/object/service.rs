@@ -75,14 +75,6 @@ impl Service {
     pub fn retained(&self) -> &[Exposure] {
         self.rollout.as_deref().map_or(&[], |rollout| &rollout.retained)
     }
-
-    /// Returns the ports that no other service may publish; see [`PortSpec::is_exclusive`].
-    pub fn exclusive_ports(&self) -> impl Iterator<Item = &PortSpec> {
-        self.ports.iter().enumerate().filter_map(|(index, numbered)| {
-            let requested = self.spec.ports.get(index).unwrap_or(numbered);
-            requested.is_exclusive().then_some(numbered)
-        })
-    }
 }
 
 /// The status of a service's automatic (ACME) certificates.

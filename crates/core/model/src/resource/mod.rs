@@ -3,6 +3,7 @@
 //! See `docs/design/api.md`. Out of scope: evaluating roles and bindings (`gantry-auth`).
 
 mod data;
+mod frontend;
 mod generic;
 mod meta;
 mod namespace;
@@ -18,6 +19,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use data::{DEFAULT_DATA_KEY, DataEntries, DataObject, entries_size, single_entry};
+pub use frontend::{FrontendNetwork, FrontendSpec, FrontendStatus, LABEL_SERVICE, RouteRule, RouteSpec, selects};
 pub use generic::{GenericObject, GenericType};
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota, image_namespace};
@@ -64,6 +66,10 @@ pub enum Spec {
     Volume(ClusterVolume),
     /// A resource that is only stored.
     Generic(GenericObject),
+    /// A frontend.
+    Frontend(Box<FrontendSpec>),
+    /// A route.
+    Route(Box<RouteSpec>),
 }
 
 /// The kind of a resource.
@@ -90,6 +96,10 @@ pub enum Kind {
     Volume,
     /// [`Spec::Generic`].
     Generic,
+    /// [`Spec::Frontend`].
+    Frontend,
+    /// [`Spec::Route`].
+    Route,
 }
 
 /// The key of a resource. Keys sort by kind, namespace, generic type and name.
@@ -130,6 +140,8 @@ impl Resource {
             Spec::Network(_) => Kind::Network,
             Spec::Volume(_) => Kind::Volume,
             Spec::Generic(_) => Kind::Generic,
+            Spec::Frontend(_) => Kind::Frontend,
+            Spec::Route(_) => Kind::Route,
         }
     }
 
@@ -189,6 +201,7 @@ impl Kind {
     pub const fn feature(self) -> Option<Feature> {
         match self {
             Self::Generic => Some(Feature::GenericResources),
+            Self::Frontend | Self::Route => Some(Feature::Frontends),
             Self::Namespace
             | Self::User
             | Self::AccessToken
@@ -202,7 +215,7 @@ impl Kind {
     }
 
     /// All kinds in key order.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Namespace,
         Self::User,
         Self::AccessToken,
@@ -213,6 +226,8 @@ impl Kind {
         Self::Network,
         Self::Volume,
         Self::Generic,
+        Self::Frontend,
+        Self::Route,
     ];
 
     /// Returns whether a resource of this kind may have a namespace.
@@ -241,6 +256,8 @@ impl Kind {
             Self::Network => "networks",
             Self::Volume => "volumes",
             Self::Generic => "generics",
+            Self::Frontend => "frontends",
+            Self::Route => "routes",
         }
     }
 }
@@ -258,6 +275,8 @@ impl fmt::Display for Kind {
             Self::Network => "network",
             Self::Volume => "volume",
             Self::Generic => "generic resource",
+            Self::Frontend => "frontend",
+            Self::Route => "route",
         })
     }
 }

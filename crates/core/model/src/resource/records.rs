@@ -82,9 +82,10 @@ impl RevisionRecord {
 }
 
 impl Replica {
-    /// Returns the common metadata, with the name `SERVICE.SLOT.ID` and the given labels, which come from its revision.
+    /// Returns the common metadata, with the name `SERVICE.SLOT.ID` and the labels of its revision besides the built-in one.
     #[must_use]
-    pub fn object_meta(&self, labels: BTreeMap<String, String>) -> ObjectMeta {
+    pub fn object_meta(&self, mut labels: BTreeMap<String, String>) -> ObjectMeta {
+        labels.insert(super::LABEL_SERVICE.to_string(), self.service_name.to_string());
         let name = Name::long(format!("{}.{}", self.name(), self.id)).unwrap_or_else(|_| self.id.into());
         let owner = OwnerReference {
             kind: OwnerKind::Service,

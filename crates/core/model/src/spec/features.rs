@@ -1,6 +1,6 @@
 //! The features of later cluster versions that a spec uses.
 
-use super::ServiceSpec;
+use super::{EndpointMode, ServiceSpec};
 use crate::version::{ClusterVersion, Feature};
 
 impl ServiceSpec {
@@ -11,6 +11,7 @@ impl ServiceSpec {
             (Feature::Probes, template.all().any(|one| !one.probes.is_default())),
             (Feature::Hooks, template.all().any(|one| !one.hooks.is_default())),
             (Feature::SharedVolumes, !template.volumes.is_empty()),
+            (Feature::Frontends, self.endpoint_mode == EndpointMode::None),
         ];
         uses.into_iter()
             .filter_map(|(feature, is_used)| is_used.then_some(feature))

@@ -7,6 +7,7 @@
 mod application;
 mod container;
 mod field;
+mod frontend;
 mod object;
 mod resource;
 mod resources;

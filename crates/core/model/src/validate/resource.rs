@@ -2,6 +2,7 @@
 
 use super::Violations;
 use super::field::{Field, collect};
+use super::frontend::{check_frontend, check_route};
 use super::object::check_labels;
 use crate::limits::{CPU_MAX, IDENTIFIER_BYTES_MAX, RULES_MAX};
 use crate::resource::{
@@ -95,6 +96,8 @@ impl Resource {
                         .reject_with("is a reserved name for --network", "choose another name");
                 }
             }
+            Spec::Frontend(frontend) => check_frontend(root.key("frontend"), frontend),
+            Spec::Route(route) => check_route(root.key("route"), route),
             Spec::Volume(_) => {
                 let hint = "declare the volume in a service; it is created when a replica is placed";
                 root.key("volume").reject_with("cannot be written directly", hint);

@@ -193,7 +193,7 @@ fn networks(at: Field<'_>, spec: &ServiceSpec) {
     }
 }
 
-fn attachment(at: Field<'_>, attachment: &NetworkAttachment) {
+pub(super) fn attachment(at: Field<'_>, attachment: &NetworkAttachment) {
     let name = &attachment.network;
     at.key("network").length(name.len(), IDENTIFIER_BYTES_MAX);
     if !is_token(name) {
@@ -285,31 +285,33 @@ impl IngressRoutes {
 
 fn ingress(at: Field<'_>, rules: &[IngressRule]) {
     let mut routes = IngressRoutes::default();
-    at.list(rules, ITEMS_MAX, |at, rule| {
-        at.key("path").length(rule.to_string().len(), PATH_BYTES_MAX);
-        routes.check(at, rule);
-        at.key("port").port(rule.port);
-        match &rule.redirect {
-            Some(IngressRedirect::To(origin)) if !is_origin(origin) => {
-                let reason = format!("invalid redirect '{origin}': expected an origin such as https://example.com");
-                at.key("redirect").reject(reason);
-            }
-            Some(IngressRedirect::Https) | None if rule.port.is_none() => {
-                at.key("port").reject("is required unless the rule redirects elsewhere");
-            }
-            Some(IngressRedirect::To(_) | IngressRedirect::Https) | None => {}
+    at.list(rules, ITEMS_MAX, |at, rule| ingress_rule(at, rule, &mut routes));
+}
+
+pub(super) fn ingress_rule(at: Field<'_>, rule: &IngressRule, routes: &mut IngressRoutes) {
+    at.key("path").length(rule.to_string().len(), PATH_BYTES_MAX);
+    routes.check(at, rule);
+    at.key("port").port(rule.port);
+    match &rule.redirect {
+        Some(IngressRedirect::To(origin)) if !is_origin(origin) => {
+            let reason = format!("invalid redirect '{origin}': expected an origin such as https://example.com");
+            at.key("redirect").reject(reason);
         }
-        at.key("timeout").duration(rule.timeout);
-        at.key("retries").at_most(rule.retries, INGRESS_RETRIES_MAX);
-        at.key("body_max").size(rule.body_max);
-        if let Some(cookie) = &rule.sticky
-            && (cookie.is_empty() || cookie.len() > COOKIE_BYTES_MAX || !is_token(cookie))
-        {
-            at.key("sticky").reject(format_args!(
+        Some(IngressRedirect::Https) | None if rule.port.is_none() => {
+            at.key("port").reject("is required unless the rule redirects elsewhere");
+        }
+        Some(IngressRedirect::To(_) | IngressRedirect::Https) | None => {}
+    }
+    at.key("timeout").duration(rule.timeout);
+    at.key("retries").at_most(rule.retries, INGRESS_RETRIES_MAX);
+    at.key("body_max").size(rule.body_max);
+    if let Some(cookie) = &rule.sticky
+        && (cookie.is_empty() || cookie.len() > COOKIE_BYTES_MAX || !is_token(cookie))
+    {
+        at.key("sticky").reject(format_args!(
                 "invalid cookie name '{cookie}': expected 1 to {COOKIE_BYTES_MAX} characters of a-z, A-Z, 0-9, '_', '.', '-'"
             ));
-        }
-    });
+    }
 }
 
 fn is_origin(text: &str) -> bool {

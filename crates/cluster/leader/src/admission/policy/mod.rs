@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** the checks read the transaction, not the request, so they cover every method that writes a service.
 
+mod exposure;
 mod ownership;
 mod pod_security;
 mod protected;
@@ -13,10 +14,10 @@ use gantry_model::object::{Replica, Service};
 use gantry_model::resource::{Kind, PodSecurityLevel, Resource, ResourceKey, image_namespace};
 use gantry_model::spec::{Application, ContainerSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name};
-use gantry_state::{Key, Object, Op, State, Transaction};
+use gantry_state::{Claimant, Key, Object, Op, State, Transaction};
 
 use super::unchanged;
-use pod_security::violations;
+use pod_security::{exposure_violations, violations};
 pub(super) use protected::live_specs;
 
 /// Maximum number of violations that an error lists.
@@ -37,6 +38,8 @@ struct Writes<'a> {
     services: Vec<&'a Service>,
     /// Configs and secrets.
     data: Vec<&'a Resource>,
+    /// Stored frontends and routes whose spec is new.
+    exposed: Vec<Claimant<'a>>,
 }
 
 /// Checks the services, configs and secrets that a transaction stores, and makes it conflict with concurrent writes that would
@@ -48,11 +51,26 @@ struct Writes<'a> {
 pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access: bool) -> Result<(), ApiError> {
     state.check_features(transaction)?;
     let mut rewritten = Vec::new();
-    for (namespace, writes) in writes_by_namespace(&transaction.ops) {
+    for (namespace, writes) in writes_by_namespace(state, &transaction.ops) {
         let settings = state.namespace(namespace);
         let level = enforced_level(state, namespace, has_host_access);
         for service in writes.services.iter().filter(|service| !service.deleting) {
             check_service(state, service, level, has_host_access)?;
+            if !has_host_access {
+                exposure::check_service(state, service, level)?;
+            }
+        }
+        for claimant in &writes.exposed {
+            let found = exposure_violations(state, *claimant, level);
+            if !found.is_empty() {
+                return Err(denied(claimant.object(), level, &found));
+            }
+            if !has_host_access {
+                exposure::check_claimant(state, *claimant, level)?;
+            }
+            if let Some(settings) = settings {
+                quota::check_frontends(state, *claimant, &settings.quota)?;
+            }
         }
         if !has_host_access {
             protected::check_deletions(state, level, &writes)?;
@@ -120,12 +138,12 @@ pub fn check_exec(
     // The process can write to the volumes of its service.
     let writes = Writes {
         services: vec![service],
-        data: Vec::new(),
+        ..Writes::default()
     };
     protected::check_dependencies(state, &replica.namespace, level, &writes)
 }
 
-fn writes_by_namespace(ops: &[Op]) -> BTreeMap<&Name, Writes<'_>> {
+fn writes_by_namespace<'a>(state: &State, ops: &'a [Op]) -> BTreeMap<&'a Name, Writes<'a>> {
     let mut all: BTreeMap<&Name, Writes<'_>> = BTreeMap::new();
     for op in ops {
         let Op::Put(object) = op else { continue };
@@ -135,6 +153,10 @@ fn writes_by_namespace(ops: &[Op]) -> BTreeMap<&Name, Writes<'_>> {
             && let (Some(_), Some(namespace)) = (resource.data(), &resource.metadata.namespace)
         {
             all.entry(namespace).or_default().data.push(resource);
+        } else if let Some(claimant) = Claimant::of(object)
+            && state.claimant(claimant.id) != Some(claimant)
+        {
+            all.entry(claimant.namespace).or_default().exposed.push(claimant);
         }
     }
     all

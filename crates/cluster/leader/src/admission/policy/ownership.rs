@@ -1,8 +1,9 @@
 //! Decides which namespace a cluster-wide volume name, network name or ingress host belongs to.
 
 use gantry_model::Name;
+use gantry_model::resource::Kind;
 use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec};
-use gantry_state::State;
+use gantry_state::{Claimant, Source, State};
 
 /// Returns a volume's name on the node; `None` for an anonymous volume.
 pub(super) fn volume_name(namespace: &Name, key: Option<&Name>, node_name: Option<&str>) -> Option<String> {
@@ -50,7 +51,10 @@ pub(super) fn owns_volume(state: &State, namespace: &Name, volume: &str) -> bool
 pub(super) fn owns_network(state: &State, namespace: &Name, network: &str) -> bool {
     state.network(network).is_none()
         && owns(state, namespace, network, |other| {
+            let stored = state.stored_claimants(Kind::Frontend, other).into_iter();
+            let mut frontends = stored.filter_map(Claimant::frontend);
             state.network_users(network).any(|service| service.namespace == *other)
+                || frontends.any(|one| one.networks.contains_key(network))
         })
 }
 
@@ -77,10 +81,15 @@ fn exists(state: &State, namespace: &Name) -> bool {
 
 /// Returns whether another namespace routes `host`, if only for the outgoing revisions of a rollout. A rule without a host is a fallback and claims none.
 pub(super) fn is_routed_elsewhere(state: &State, namespace: &Name, host: &str) -> bool {
-    let others = state.services().filter(|service| service.namespace != *namespace);
-    let mut rules = others.flat_map(|service| {
-        let retained = service.retained().iter().flat_map(|exposure| &exposure.ingress);
-        service.spec.ingress.iter().chain(retained)
+    let others = state.all_claimants().filter(|other| other.namespace != namespace);
+    let mut rules = others.flat_map(|other| {
+        let retained = match other.source {
+            Source::Service(service) => service.retained(),
+            Source::Frontend(_) | Source::Route(_) => &[],
+        };
+        other
+            .rules()
+            .chain(retained.iter().flat_map(|exposure| &exposure.ingress))
     });
     rules.any(|rule| rule.host != HostPattern::Any && rule.host.matches(host))
 }

@@ -4,14 +4,14 @@
 //! not compile until it is handled here. Bind a field to `_` only if no value of it gives access to the host or to another namespace.
 
 use gantry_model::Name;
-use gantry_model::resource::PodSecurityLevel;
+use gantry_model::resource::{FrontendSpec, PodSecurityLevel};
 use gantry_model::spec::{
     Acme, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks, HostPattern,
     HttpGet, IngressRule, IngressTls, LogLimits, Mount, MountKind, NamespaceMode, NetworkAttachment, Placement,
     PortMode, PortSpec, Probe, ProbeAction, ProjectMount, ReplicaTemplate, Resources, SecretRef, ServiceSpec,
     SharedMount, SharedVolume, Ulimit, User, UserNamespace, VOLUME_SLOT,
 };
-use gantry_state::State;
+use gantry_state::{Claimant, Source, State};
 
 use super::ownership;
 
@@ -66,6 +66,39 @@ pub(super) fn violations(state: &State, namespace: &Name, spec: &ServiceSpec, le
         found: Vec::new(),
     };
     checker.service(spec);
+    checker.found
+}
+
+/// Describes each setting of a stored frontend or route that `level` forbids.
+pub(super) fn exposure_violations(state: &State, claimant: Claimant<'_>, level: PodSecurityLevel) -> Vec<String> {
+    if level == PodSecurityLevel::Privileged {
+        return Vec::new();
+    }
+    let mut checker = Checker {
+        state,
+        namespace: claimant.namespace,
+        is_restricted: false,
+        container: None,
+        found: Vec::new(),
+    };
+    if let Source::Frontend(FrontendSpec {
+        networks,
+        published,
+        // These affect only connections to replicas of the namespace.
+        selector: _,
+        endpoint_mode: _,
+        balance: _,
+        ports: _,
+        // Derived from the other fields.
+        status: _,
+    }) = claimant.source
+    {
+        published.iter().for_each(|port| checker.port(port));
+        for network in networks {
+            checker.network(claimant.name, &network.attachment());
+        }
+    }
+    claimant.rules().for_each(|rule| checker.ingress(rule));
     checker.found
 }
 

@@ -13,7 +13,7 @@ use super::pod_security::violations;
 use super::{Writes, ownership};
 use crate::admission::data::kind_name;
 
-const HINT: &str = "this requires the permission 'use hostaccess'; ask an administrator";
+pub(super) const HINT: &str = "this requires the permission 'use hostaccess'; ask an administrator";
 
 /// Fails if the service is protected, or the given revision of it violates the level.
 pub(super) fn check(
@@ -69,7 +69,8 @@ pub(super) fn check_dependencies(
         replaced.extend(new.map(|(kind, _)| (kind, &resource.metadata.name)));
     }
     // The leader stores an ACME certificate in the secret that its rule names.
-    let rules = written().flat_map(|service| &service.spec.ingress);
+    let routed = writes.exposed.iter().flat_map(|route| route.rules());
+    let rules = written().flat_map(|service| &service.spec.ingress).chain(routed);
     let issued = rules
         .filter_map(|rule| rule.tls.as_ref())
         .filter(|tls| tls.acme.is_some());

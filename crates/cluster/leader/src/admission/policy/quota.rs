@@ -7,7 +7,7 @@ use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, Quota, Resource, entries_size};
 use gantry_model::spec::{Mode, Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, DataId, ErrorCode, MilliCpu, Name, ServiceId};
-use gantry_state::{Key, Op, State};
+use gantry_state::{Claimant, Key, Op, State};
 
 use crate::admission::{data, resources};
 
@@ -93,6 +93,22 @@ fn check_stopping(
     Err(
         ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
             .hint("wait until they have stopped, or ask an administrator to raise the quota"),
+    )
+}
+
+/// Limits the stored frontends of a namespace, each of which takes virtual IPs and ports like a service, to its number of services.
+pub(super) fn check_frontends(state: &State, written: Claimant<'_>, quota: &Quota) -> Result<(), ApiError> {
+    let (namespace, is_new) = (written.namespace, state.claimant(written.id).is_none());
+    let Some(limit) = quota.services.filter(|_| is_new && written.frontend().is_some()) else {
+        return Ok(());
+    };
+    if (state.stored_claimants(Kind::Frontend, namespace).len() as u64) < limit {
+        return Ok(());
+    }
+    let reason = format!("exceeded quota for frontends: limited to {limit}, like services");
+    Err(
+        ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
+            .hint("delete frontends, or ask an administrator to raise the quota"),
     )
 }
 

@@ -1,0 +1,11 @@
+//! Conversions of frontends and routes.
+
+use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus, RouteRule, RouteSpec};
+
+use crate::api;
+
+message! { FrontendSpec => api::Frontend { selector, networks, endpoint_mode, balance, ports, published, status } }
+message! { FrontendNetwork => api::FrontendNetwork { name, aliases } }
+message! { FrontendStatus => api::FrontendStatus { networks, published } }
+message! { RouteSpec => api::Route { rules, certificates } }
+message! { RouteRule => api::RouteRule { frontend, rule } }

@@ -1,0 +1,270 @@
+//! `gantry frontend`: manages frontends, which give a name and ports to the replicas that have certain labels.
+
+use clap::{Args, Subcommand};
+use gantry_client::Client;
+use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, OwnerKind, Resource, Spec};
+use gantry_model::spec::{Balance, EndpointMode, PortMapping, PortMode, PortSpec, Protocol};
+use gantry_model::{ApiError, ErrorCode, Name};
+use serde_json::{Value, json};
+
+use super::role::{namespace_of, parse_name};
+use crate::args::Global;
+use crate::failure::Outcome;
+use crate::output::{self, Column, InspectedObject, Table};
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum Command {
+    /// Create a frontend
+    Create(CreateArgs),
+    /// Send a frontend's new connections to other replicas
+    Update {
+        /// Frontend name
+        name: String,
+        /// Labels that the replicas must have
+        #[arg(long, required = true, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse_label)]
+        selector: Vec<(String, String)>,
+    },
+    /// List frontends, including those of services
+    Ls,
+    /// Display detailed information on frontends
+    Inspect {
+        /// Frontend names
+        #[arg(required = true, value_name = "FRONTEND")]
+        names: Vec<String>,
+    },
+    /// Remove frontends
+    Rm {
+        /// Frontend names
+        #[arg(required = true, value_name = "FRONTEND")]
+        names: Vec<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// Frontend name, which is also its DNS name
+    name: String,
+    /// Labels that the replicas must have; gantry.service=NAME selects a service
+    #[arg(long, required = true, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse_label)]
+    selector: Vec<(String, String)>,
+    /// Network on which the name resolves [default: NAMESPACE_default]
+    #[arg(long = "network", value_name = "NETWORK")]
+    networks: Vec<String>,
+    /// Port of the virtual IP [default: forward all ports unchanged]
+    #[arg(long = "port", value_name = "PORT[:TARGET][/udp]", value_parser = parse_port)]
+    ports: Vec<PortMapping>,
+    /// Port to publish on every node; 0 allocates one
+    #[arg(short, long = "publish", value_name = "PORT[:TARGET][/udp]", value_parser = parse_port)]
+    published: Vec<PortMapping>,
+    /// Resolve the name to the addresses of the replicas instead of a virtual IP
+    #[arg(long)]
+    dnsrr: bool,
+    /// Send all connections of a client address to the same replica
+    #[arg(long)]
+    sticky: bool,
+}
+
+/// Runs a `gantry frontend` subcommand.
+pub async fn run(global: &Global, command: Command) -> Outcome {
+    let client = Client::open(global).await?;
+    match command {
+        Command::Create(args) => {
+            let (namespace, name) = qualified(global, Kind::Frontend, &args.name)?;
+            let spec = Spec::Frontend(Box::new(args.into_spec(&namespace)));
+            create(global, &client, Resource::new(Some(namespace), name, spec)).await
+        }
+        Command::Update { name, selector } => {
+            let (mut resource, version) = get(global, &client, Kind::Frontend, &name).await?;
+            if let Spec::Frontend(spec) = &mut resource.spec {
+                spec.selector = selector.into_iter().collect();
+            }
+            client.update_resource(&resource, version).await?;
+            show(global, &resource, "updated")
+        }
+        Command::Ls => list(global, &client).await,
+        Command::Inspect { names } => inspect(global, &client, Kind::Frontend, &names).await,
+        Command::Rm { names } => remove(global, &client, Kind::Frontend, &names).await,
+    }
+}
+
+impl CreateArgs {
+    fn into_spec(mut self, namespace: &Name) -> FrontendSpec {
+        if self.networks.is_empty() {
+            self.networks.push(format!("{namespace}_default"));
+        }
+        let networks = self.networks.into_iter().map(|name| FrontendNetwork {
+            name,
+            aliases: Vec::new(),
+        });
+        let published = self.published.into_iter().map(|mapping| PortSpec {
+            target: mapping.target,
+            published: Some(mapping.port).filter(|port| *port != 0),
+            published_last: None,
+            protocol: mapping.protocol,
+            mode: PortMode::Ingress,
+            host_ip: None,
+            interface: None,
+            name: None,
+        });
+        FrontendSpec {
+            selector: self.selector.into_iter().collect(),
+            networks: networks.collect(),
+            endpoint_mode: if self.dnsrr {
+                EndpointMode::Dnsrr
+            } else {
+                EndpointMode::Vip
+            },
+            balance: Balance {
+                sticky: self.sticky,
+                ..Balance::default()
+            },
+            ports: self.ports,
+            published: published.collect(),
+            ..FrontendSpec::default()
+        }
+    }
+}
+
+fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+    Ok((key.to_string(), value.to_string()))
+}
+
+fn parse_port(text: &str) -> Result<PortMapping, &'static str> {
+    const EXPECTED: &str = "expected PORT or PORT:TARGET, with the suffix /udp for UDP";
+    let (numbers, protocol) = match text.split_once('/') {
+        None => (text, Protocol::Tcp),
+        Some((numbers, "tcp")) => (numbers, Protocol::Tcp),
+        Some((numbers, "udp")) => (numbers, Protocol::Udp),
+        Some(_) => return Err(EXPECTED),
+    };
+    let (port, target) = numbers.split_once(':').unwrap_or((numbers, numbers));
+    Ok(PortMapping {
+        name: None,
+        protocol,
+        port: port.parse().map_err(|_| EXPECTED)?,
+        target: target.parse().map_err(|_| EXPECTED)?,
+    })
+}
+
+async fn list(global: &Global, client: &Client) -> Outcome {
+    let columns = [
+        "NAME",
+        "NAMESPACE",
+        "SELECTOR",
+        "VIRTUAL IP",
+        "PORTS",
+        "PUBLISHED",
+        "OWNER",
+    ];
+    let mut table = Table::new(columns.map(Column::new).into());
+    for resource in client.list_resources(Kind::Frontend, &global.namespace()).await? {
+        let Spec::Frontend(spec) = &resource.spec else { continue };
+        let vips = spec.status.networks.values().filter_map(|network| network.vip);
+        let ports = spec.ports.iter();
+        let cells = [
+            resource.metadata.name.to_string(),
+            namespace_of(&resource).to_string(),
+            cell(spec.selector.iter().map(|(key, value)| format!("{key}={value}"))),
+            cell(vips.map(|vip| vip.to_string())),
+            cell(ports.map(|one| format!("{}->{}/{}", one.port, one.target, one.protocol))),
+            cell(spec.status.published.iter().map(PortSpec::to_string)),
+            owner(&resource),
+        ];
+        table.push(resource.metadata.name.as_str(), cells, to_json(&resource));
+    }
+    output::list(global.output, &table, "no frontends found")?;
+    Ok(())
+}
+
+fn cell(parts: impl Iterator<Item = String>) -> String {
+    let text = parts.collect::<Vec<_>>().join(",");
+    if text.is_empty() { "-".to_string() } else { text }
+}
+
+/// Returns the services that own a frontend or route, as a table cell.
+pub(super) fn owner(resource: &Resource) -> String {
+    let services = resource
+        .metadata
+        .owners
+        .iter()
+        .filter(|one| one.kind == OwnerKind::Service);
+    cell(services.map(|one| format!("service {}", one.name)))
+}
+
+/// Returns the fields of a frontend or route, with its metadata.
+pub(super) fn to_json(resource: &Resource) -> Value {
+    let mut json = match &resource.spec {
+        Spec::Frontend(spec) => json!(spec),
+        Spec::Route(spec) => json!(spec),
+        _ => json!({}),
+    };
+    json["metadata"] = json!(resource.metadata);
+    json
+}
+
+/// Parses `NAME` or `NAMESPACE/NAME`.
+pub(super) fn qualified(global: &Global, kind: Kind, text: &str) -> Result<(Name, Name), ApiError> {
+    let (namespace, name) = global.qualified(text);
+    if namespace.is_empty() {
+        let problem = ApiError::new(ErrorCode::Invalid, format!("{kind} {name}"), "needs a namespace");
+        return Err(problem.hint("use -n NAMESPACE or NAMESPACE/NAME"));
+    }
+    Ok((
+        parse_name("namespace", &namespace)?,
+        parse_name(&kind.to_string(), &name)?,
+    ))
+}
+
+async fn get(global: &Global, client: &Client, kind: Kind, text: &str) -> Result<(Resource, u64), ApiError> {
+    let (namespace, name) = qualified(global, kind, text)?;
+    let found = client.get_resource(kind, namespace.as_str(), name.as_str()).await?;
+    found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found"))
+}
+
+/// Creates a frontend or route and prints it as stored.
+pub(super) async fn create(global: &Global, client: &Client, resource: Resource) -> Outcome {
+    client.create_resource(&resource).await?;
+    let name = resource.metadata.name.as_str();
+    let stored = client
+        .get_resource(resource.kind(), namespace_of(&resource), name)
+        .await?;
+    show(global, &stored.map_or(resource, |(stored, _)| stored), "created")
+}
+
+fn show(global: &Global, resource: &Resource, action: &str) -> Outcome {
+    let human = || format!("{} {action}\n", resource.key());
+    output::object(
+        global.output,
+        resource.metadata.name.as_str(),
+        &to_json(resource),
+        human,
+    )?;
+    Ok(())
+}
+
+/// Prints frontends or routes in full.
+pub(super) async fn inspect(global: &Global, client: &Client, kind: Kind, names: &[String]) -> Outcome {
+    let mut objects = Vec::new();
+    for name in names {
+        let (resource, _) = get(global, client, kind, name).await?;
+        objects.push(InspectedObject {
+            name: resource.metadata.name.to_string(),
+            json: to_json(&resource),
+            docker: Value::Null,
+        });
+    }
+    output::inspect(global.output, &objects)?;
+    Ok(())
+}
+
+/// Deletes frontends or routes and prints their names.
+pub(super) async fn remove(global: &Global, client: &Client, kind: Kind, names: &[String]) -> Outcome {
+    for text in names {
+        let (namespace, name) = qualified(global, kind, text)?;
+        client.delete_resource(kind, namespace.as_str(), name.as_str()).await?;
+        output::emit(&format!("{text}\n"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,93 @@
+//! Admission of stored frontends and routes, with the allocators that services use.
+
+use gantry_model::resource::{Kind, Resource, ResourceKey, RouteSpec, Spec};
+use gantry_model::spec::Protocol;
+use gantry_model::system_ports::{self, SERVER_USE};
+use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, check_conflicts};
+use gantry_state::{Claim, Claimant, Source, State};
+
+/// Sets the status of a frontend or route that has its uid. Other kinds are returned unchanged.
+pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource, ApiError> {
+    let Some(requested) = Claimant::of_resource(&resource) else {
+        return Ok(resource);
+    };
+    let mut spec = resource.spec.clone();
+    if let Spec::Frontend(frontend) = &mut spec {
+        frontend.status = AddressAllocator::of(state).frontend(requested, frontend)?;
+    } else if let Spec::Route(route) = &mut spec {
+        RouteAllocator::of(state).claim(&requested.object(), requested.id, requested.rules())?;
+        let stored = state.claimant(requested.id);
+        // A rule that the frontend no longer matches must not block changes of the metadata.
+        if !stored.is_some_and(|stored| stored.routed().eq(requested.routed())) {
+            check_ports(state, requested)?;
+        }
+        let RouteSpec { rules, certificates } = route.as_mut();
+        *certificates = stored.and_then(Claimant::certificates).cloned().unwrap_or_default();
+        for secret in rules.iter_mut().flat_map(|one| one.rule.secrets_mut()) {
+            secret.id = None;
+        }
+    }
+    // The status in the request does not count as a change.
+    if let Some(stored) = state.resource(&resource.key()) {
+        resource.metadata.generation = stored.metadata.generation + u64::from(stored.spec != spec);
+    }
+    resource.spec = spec;
+    check_conflicts(state, Claimant::of_resource(&resource))?;
+    Ok(resource)
+}
+
+/// Checks that the frontends that exist have the ports that the route names.
+fn check_ports(state: &State, route: Claimant<'_>) -> Result<(), ApiError> {
+    for (name, rule) in route.routed() {
+        let frontend = state.frontend_named(route.namespace, name);
+        let mappings = frontend.map_or(&[][..], |frontend| frontend.vip_ports);
+        if let Some(port) = rule.port
+            && !mappings.is_empty()
+            && !mappings
+                .iter()
+                .any(|one| (one.protocol, one.port) == (Protocol::Tcp, port))
+        {
+            let reason = format!("frontend {}/{name} has no TCP port {port}", route.namespace);
+            return Err(ApiError::new(ErrorCode::Invalid, route.object(), reason)
+                .hint("name a port of the frontend, not its target port"));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `key` names the frontend or route of a service.
+pub(super) fn reject_owned(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
+    let (Kind::Frontend | Kind::Route, Ok(namespace), Ok(name)) =
+        (key.kind, Name::new(&key.namespace), Name::new(&key.name))
+    else {
+        return Ok(());
+    };
+    match state.claimants(&Claim::Name(key.kind, namespace, name))[..] {
+        [owner] if matches!(owner.source, Source::Service(_)) => {
+            let reason = format!("is owned by {}", owner.object());
+            Err(ApiError::new(ErrorCode::Conflict, key.to_string(), reason)
+                .hint("change the service's manifest and apply it"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that an admitted frontend newly publishes none of the servers' ports, which are not in the state.
+///
+/// # Errors
+/// Fails if it does.
+pub fn check_server_ports(state: &State, resource: &Resource, server_ports: &[u16]) -> Result<(), ApiError> {
+    let Some(frontend) = Claimant::of_resource(resource).and_then(Claimant::frontend) else {
+        return Ok(());
+    };
+    let stored = state.frontend(frontend.id).map_or(&[][..], |one| one.published);
+    for port in frontend.published.iter().filter(|port| !stored.contains(port)) {
+        if let Some(number) = port.published.filter(|number| server_ports.contains(number)) {
+            let reason = system_ports::reason(number, port.protocol, SERVER_USE);
+            let problem = ApiError::new(ErrorCode::Invalid, resource.key().to_string(), reason);
+            return Err(problem.hint("publish another port"));
+        }
+    }
+    Ok(())
+}

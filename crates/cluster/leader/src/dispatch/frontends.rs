@@ -1,0 +1,150 @@
+//! Computes the assignment of a frontend, and whether every node needs it.
+//!
+//! **Invariant:** a replica is an endpoint of all its frontends or of none, in any one state. An acknowledged state revision therefore
+//! covers every frontend of a draining replica.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use gantry_model::assignment::{Endpoint, ServiceAssignment};
+use gantry_model::object::{Replica, Rollout, Service};
+use gantry_model::spec::{PortMode, PortSpec};
+use gantry_model::{Name, ServiceId};
+use gantry_state::{Backend, Frontend, State};
+
+use super::ingress;
+
+/// Returns what a node's data path needs to know of a frontend.
+pub fn assignment(state: &State, frontend: Frontend<'_>) -> ServiceAssignment {
+    let replicas: Vec<&Replica> = match frontend.backend {
+        Backend::Service(service) => state.replicas_of(service.id).collect(),
+        Backend::Selector(selector) => selected(state, frontend, selector),
+    };
+    let owner = frontend.owner();
+    // Allocate exactly: this is retained until the frontend changes, for all nodes that route to it.
+    let mut endpoints = Vec::with_capacity(replicas.iter().filter(|one| one.is_endpoint()).count());
+    endpoints.extend(replicas.iter().filter_map(|replica| endpoint(state, owner, replica)));
+    let mut members = members(state, frontend.namespace, &replicas);
+    let mut networks = frontend.networks.clone();
+    match owner {
+        Some(service) if service.rollout.as_deref().is_some_and(Rollout::is_open) => {
+            // On a network that the service has left, remove its names before its VIP, which clients may have cached.
+            let is_attached = |name: &String| service.spec.networks.values().any(|one| one.network == *name);
+            let left = networks
+                .iter_mut()
+                .filter(|(name, _)| !is_attached(name) && !members.contains_key(*name));
+            left.for_each(|(_, network)| network.names.clear());
+        }
+        Some(_) => {}
+        None => {
+            members.retain(|name, _| networks.contains_key(name));
+            for (name, network) in networks.iter_mut() {
+                let mut services = replicas.iter().filter_map(|replica| state.service(replica.service));
+                network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|one| one.ipv6));
+            }
+        }
+    }
+    ServiceAssignment {
+        id: frontend.id,
+        namespace: frontend.namespace.clone(),
+        name: frontend.name.clone(),
+        endpoint_mode: frontend.endpoint_mode,
+        balance: frontend.balance,
+        networks,
+        ports: frontend.published.to_vec(),
+        endpoints,
+        members,
+        policy: owner.and_then(|service| service.spec.policy.clone()),
+        ingress: ingress::of(state, frontend),
+        vip_ports: frontend.vip_ports.to_vec(),
+        has_selector: owner.is_none(),
+    }
+}
+
+/// Returns the ready replicas that have the selector's labels and are on one of the frontend's networks, in order of id.
+fn selected<'a>(state: &'a State, frontend: Frontend<'_>, selector: &BTreeMap<String, String>) -> Vec<&'a Replica> {
+    let mut revisions = state.selected_revisions(frontend.namespace, selector);
+    revisions.retain(|revision| {
+        let mut attachments = revision.spec.networks.iter();
+        attachments.any(|(key, one)| frontend.networks.contains_key(&one.name_in(frontend.namespace, key)))
+    });
+    let mut replicas: Vec<&Replica> = Vec::new();
+    for same_service in revisions.chunk_by(|one, other| one.service == other.service) {
+        let ready = state
+            .replicas_of(same_service[0].service)
+            .filter(|one| one.is_endpoint());
+        replicas.extend(ready.filter(|replica| same_service.iter().any(|one| one.number == replica.revision)));
+    }
+    replicas.sort_unstable_by_key(|replica| replica.id);
+    replicas
+}
+
+/// Returns the addresses of the non-terminated replicas, by the networks of their own revision.
+fn members(state: &State, namespace: &Name, replicas: &[&Replica]) -> BTreeMap<String, Vec<Ipv4Addr>> {
+    let mut by_revision: BTreeMap<(ServiceId, u32), Vec<Ipv4Addr>> = BTreeMap::new();
+    for replica in replicas.iter().filter(|replica| !replica.observed.phase.is_terminal()) {
+        by_revision
+            .entry((replica.service, replica.revision))
+            .or_insert_with(|| Vec::with_capacity(replicas.len()))
+            .extend(replica.address);
+    }
+    let mut members: BTreeMap<String, Vec<Ipv4Addr>> = BTreeMap::new();
+    for ((service, revision), addresses) in by_revision {
+        let record = state.revision_of(service, revision);
+        for (key, attachment) in record.iter().flat_map(|record| &record.spec.networks) {
+            let name = attachment.name_in(namespace, key);
+            members.entry(name).or_default().extend(&addresses);
+        }
+    }
+    members.retain(|_, addresses| !addresses.is_empty());
+    for addresses in members.values_mut() {
+        addresses.sort_unstable();
+        addresses.shrink_to_fit();
+    }
+    members
+}
+
+/// Whether every node needs the frontend's assignment: because it can receive traffic for it, or because it must apply the policy of
+/// the owning service to a port that another frontend publishes.
+pub fn is_routed_everywhere(state: &State, frontend: Frontend<'_>) -> bool {
+    let is_policed_everywhere = |service: &Service| {
+        service.spec.policy.is_some() && state.frontends_selecting(service.id).into_iter().any(publishes)
+    };
+    publishes(frontend) || ingress::has_rules(state, frontend) || frontend.owner().is_some_and(is_policed_everywhere)
+}
+
+fn publishes(frontend: Frontend<'_>) -> bool {
+    let retained = frontend.owner().into_iter().flat_map(Service::retained);
+    let mut ports = frontend.published.iter().chain(retained.flat_map(|one| &one.ports));
+    ports.any(|port| port.mode == PortMode::Ingress)
+}
+
+/// Returns the endpoint of a ready replica on a ready node. A node without a lease receives no traffic.
+fn endpoint(state: &State, owner: Option<&Service>, replica: &Replica) -> Option<Endpoint> {
+    Some(Endpoint {
+        replica: replica.id,
+        node: replica
+            .node
+            .filter(|node| replica.is_endpoint() && state.is_ready(*node))?,
+        address: replica.address?,
+        slot: replica.slot,
+        earlier_ports: owner.and_then(|service| earlier_ports(state, service, replica)),
+    })
+}
+
+/// The published ports of a replica of an earlier revision, if they differ from those of the service.
+fn earlier_ports(state: &State, service: &Service, replica: &Replica) -> Option<Box<[PortSpec]>> {
+    if service.revision == replica.revision {
+        return None;
+    }
+    let ports = match service.retained().iter().find(|one| one.revision == replica.revision) {
+        Some(retained) => retained.ports.clone(),
+        // Its node was down until the rollout completed: ports that were closed then stay closed.
+        None => {
+            let is_open = |port: &&PortSpec| service.ports.iter().any(|one| one.published == port.published);
+            let earlier = state.revision_of(service.id, replica.revision)?;
+            earlier.spec.ports.iter().filter(is_open).cloned().collect()
+        }
+    };
+    (ports != service.ports).then(|| ports.into())
+}

@@ -1,0 +1,161 @@
+//! Frontends and routes: how clients reach replicas.
+//!
+//! The frontend and route of a service follow its revisions, so they are stored in its record and only served as resources.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ObjectMeta, Resource, Spec};
+use crate::object::{CertificateStatus, Service, ServiceNetwork};
+use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortSpec};
+use crate::{Name, SmallMap, Uid};
+
+/// The label that every replica has. Its value is the name of the replica's service.
+pub const LABEL_SERVICE: &str = "gantry.service";
+
+/// A name, virtual IPs and published ports for the ready replicas that a selector matches.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FrontendSpec {
+    /// The labels that a replica of the same namespace must have.
+    pub selector: BTreeMap<String, String>,
+    /// The networks on which the name resolves. A replica must be attached to one of them.
+    pub networks: Vec<FrontendNetwork>,
+    /// How the name resolves.
+    #[serde(default)]
+    pub endpoint_mode: EndpointMode,
+    /// How connections are balanced across replicas.
+    #[serde(default, skip_serializing_if = "Balance::is_default")]
+    pub balance: Balance,
+    /// The ports of the virtual IPs, to which routes refer too. If there are none, every port is forwarded unchanged.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<PortMapping>,
+    /// The ports to publish on every node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published: Vec<PortSpec>,
+    /// Set by the server.
+    #[serde(default)]
+    pub status: FrontendStatus,
+}
+
+/// A network of a frontend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FrontendNetwork {
+    /// The network's name in the cluster, such as `shop_default`.
+    pub name: String,
+    /// Further DNS names of the frontend on this network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
+}
+
+/// What is allocated to a frontend.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FrontendStatus {
+    /// Virtual IPs and DNS names by network.
+    #[serde(default)]
+    pub networks: SmallMap<String, ServiceNetwork>,
+    /// The published ports, with automatically allocated numbers filled in.
+    #[serde(default)]
+    pub published: Vec<PortSpec>,
+}
+
+/// Rules that every node's HTTP ingress applies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RouteSpec {
+    /// The rules.
+    pub rules: Vec<RouteRule>,
+    /// The status of ACME orders for the hosts. Set by the server.
+    #[serde(default)]
+    pub certificates: CertificateStatus,
+}
+
+/// Sends the requests for a host and path to a frontend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RouteRule {
+    /// A frontend of the same namespace. The rule is served while it exists.
+    pub frontend: Name,
+    /// The host, path and options. Its port is one of the frontend, and its secrets resolve to their newest version.
+    pub rule: IngressRule,
+}
+
+impl FrontendNetwork {
+    /// Returns the equivalent attachment of a service.
+    #[must_use]
+    pub fn attachment(&self) -> NetworkAttachment {
+        NetworkAttachment {
+            network: self.name.clone(),
+            aliases: self.aliases.clone(),
+            ..NetworkAttachment::default()
+        }
+    }
+}
+
+/// Returns whether `selector` matches the replicas that the named service creates from a template with these labels. A template
+/// cannot override [`LABEL_SERVICE`].
+#[must_use]
+pub fn selects(selector: &BTreeMap<String, String>, service: &Name, labels: &BTreeMap<String, String>) -> bool {
+    selector.iter().all(|(key, value)| match key.as_str() {
+        LABEL_SERVICE => value == service.as_str(),
+        _ => labels.get(key) == Some(value),
+    })
+}
+
+impl Service {
+    /// Returns the frontend that the service owns, unless it has none.
+    #[must_use]
+    pub fn frontend_resource(&self) -> Option<Resource> {
+        let spec = &self.spec;
+        let networks = spec.networks.iter().map(|(key, attachment)| FrontendNetwork {
+            name: attachment.name_in(&self.namespace, key),
+            aliases: attachment.aliases.clone(),
+        });
+        (spec.endpoint_mode != EndpointMode::None).then(|| {
+            let frontend = FrontendSpec {
+                selector: [(LABEL_SERVICE.to_string(), self.name.to_string())].into(),
+                networks: networks.collect(),
+                endpoint_mode: spec.endpoint_mode,
+                balance: spec.balance,
+                ports: Vec::new(),
+                published: spec.ports.clone(),
+                status: FrontendStatus {
+                    networks: self.networks.clone(),
+                    published: self.ports.clone(),
+                },
+            };
+            self.owned(1, Spec::Frontend(Box::new(frontend)))
+        })
+    }
+
+    /// Returns the route that the service owns, if it has ingress rules.
+    #[must_use]
+    pub fn route_resource(&self) -> Option<Resource> {
+        let rules = self.spec.ingress.iter().map(|rule| RouteRule {
+            frontend: self.name.clone(),
+            rule: rule.clone(),
+        });
+        (!self.spec.ingress.is_empty()).then(|| {
+            let route = RouteSpec {
+                rules: rules.collect(),
+                certificates: CertificateStatus::clone(&self.certificates),
+            };
+            self.owned(2, Spec::Route(Box::new(route)))
+        })
+    }
+
+    /// Returns a resource with the service's name and labels. `ordinal` makes its uid differ from that of the service and its revisions.
+    fn owned(&self, ordinal: u64, spec: Spec) -> Resource {
+        let metadata = ObjectMeta {
+            uid: Uid(self.id.0.wrapping_sub(ordinal)),
+            annotations: BTreeMap::new(),
+            owners: vec![self.owner_reference()],
+            finalizers: Vec::new(),
+            ..self.object_meta()
+        };
+        Resource { metadata, spec }
+    }
+}

@@ -1,0 +1,60 @@
+//! Rules for frontends and routes.
+
+use std::collections::BTreeSet;
+
+use super::field::Field;
+use super::object::check_labels;
+use super::service::{IngressRoutes, attachment, ingress_rule, port};
+use crate::limits::{ITEMS_MAX, PORTS_PER_SERVICE_MAX, RULES_MAX};
+use crate::resource::{FrontendSpec, RouteSpec};
+use crate::spec::{EndpointMode, PortMode};
+
+pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
+    if spec.selector.is_empty() {
+        at.key("selector")
+            .reject_with("must not be empty", "select one service with gantry.service=NAME");
+    }
+    check_labels(at.key("selector"), &spec.selector);
+    if spec.endpoint_mode == EndpointMode::None {
+        at.key("endpoint_mode").reject("must be vip or dnsrr");
+    }
+    if spec.networks.is_empty() {
+        at.key("networks")
+            .reject_with("must not be empty", "name a network of the selected services");
+    }
+    let mut networks = BTreeSet::new();
+    at.key("networks").list(&spec.networks, RULES_MAX, |at, network| {
+        at.key("name").identifier(&network.name);
+        attachment(at, &network.attachment());
+        if !networks.insert(network.name.clone()) {
+            at.reject(format_args!("duplicate network '{}'", network.name));
+        }
+    });
+    let mut ports = BTreeSet::new();
+    at.key("ports").list(&spec.ports, PORTS_PER_SERVICE_MAX, |at, mapping| {
+        at.key("port").port(mapping.port);
+        at.key("target").port(mapping.target);
+        if !ports.insert((mapping.protocol, mapping.port)) {
+            at.reject(format_args!("duplicate port {}/{}", mapping.port, mapping.protocol));
+        }
+    });
+    at.key("published")
+        .list(&spec.published, PORTS_PER_SERVICE_MAX, |at, published| {
+            port(at, published);
+            if published.mode == PortMode::Host {
+                let hint = "publish it in the service, since it affects placement";
+                at.key("mode")
+                    .reject_with("a frontend cannot have a host-mode port", hint);
+            }
+        });
+}
+
+pub(super) fn check_route(at: Field<'_>, spec: &RouteSpec) {
+    if spec.rules.is_empty() {
+        at.key("rules").reject("must not be empty");
+    }
+    let mut routes = IngressRoutes::default();
+    at.key("rules").list(&spec.rules, ITEMS_MAX, |at, one| {
+        ingress_rule(at.key("rule"), &one.rule, &mut routes);
+    });
+}

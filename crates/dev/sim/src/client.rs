@@ -1,11 +1,14 @@
 //! Simulated clients and other writers that decide on a linearizable view. As in the production API, a decision is
 //! retried if its preconditions fail.
 
+use std::collections::BTreeMap;
+
 use gantry_env::Seeded;
 use gantry_leader::admission::{self, DeleteScope, RolloutAction, ServiceEdit};
 use gantry_leader::{NodeInfo, register};
 use gantry_linearizable::Call;
 use gantry_model::object::{Availability, Node as NodeRecord, NodeFacts, Service};
+use gantry_model::resource::Resource;
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name, Timestamp};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
@@ -317,9 +320,30 @@ fn apply(view: &State, env: &Seeded, name: &str, spec: ServiceSpec) -> Result<Tr
     admission::apply(view, env, &application, false).map(|decision| decision.transaction)
 }
 
+fn select(
+    view: &State,
+    env: &Seeded,
+    name: &str,
+    selector: &BTreeMap<String, String>,
+) -> Result<Transaction, ApiError> {
+    let document = serde_json::json!({ "frontend": {
+        "selector": selector,
+        "networks": [{ "name": "shop_default" }],
+        "published": [{ "target": 80, "protocol": "tcp", "mode": "ingress" }],
+    } });
+    let spec = serde_json::from_value(document).expect("a valid spec");
+    let frontend = Resource::new(Some(namespace()), Name::new(name).expect("a valid name"), spec);
+    let admitted = match view.resource(&frontend.key()) {
+        Some(_) => admission::resources::update(view, env, &frontend, 0),
+        None => admission::resources::create(view, env, &frontend),
+    };
+    admitted.map(|admitted| admitted.transaction)
+}
+
 fn client_transaction(action: &ScriptAction, view: &State, env: &Seeded) -> Result<Transaction, ApiError> {
     let decision = match action {
         ScriptAction::Apply { service, spec } => return apply(view, env, service, (**spec).clone()),
+        ScriptAction::Select { frontend, selector } => return select(view, env, frontend, selector),
         ScriptAction::Scale {
             service: name,
             replicas,

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::Timestamp;
+use gantry_model::resource::LABEL_SERVICE;
 use gantry_model::spec::{Mode, Rebalance, ServiceSpec};
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +87,13 @@ pub enum ScriptAction {
     Restart {
         /// The service name.
         service: String,
+    },
+    /// Creates or replaces a frontend, which also publishes a port.
+    Select {
+        /// The frontend name.
+        frontend: String,
+        /// The labels of its replicas.
+        selector: BTreeMap<String, String>,
     },
     /// Sets a node's availability.
     Availability {
@@ -198,6 +206,7 @@ impl Script {
         add_policies(&mut steps, seed);
         add_volumes_and_cron(&mut steps, seed);
         add_affinities(&mut steps, seed);
+        add_frontends(&mut steps, seed);
         steps.sort_by_key(|step| step.at);
         Self { seed, steps }
     }
@@ -310,6 +319,33 @@ fn add_volumes_and_cron(steps: &mut Vec<Step>, seed: u64) {
         let at = rng.between(20_000, FAULT_PHASE_MS);
         let action = ScriptAction::Delete { service: name() };
         steps.push(Step { at, action });
+    }
+}
+
+/// In an eighth of the runs, adds two frontends that select `web`, and changes the selector of one. Uses a separate RNG.
+fn add_frontends(steps: &mut Vec<Step>, seed: u64) {
+    if seed % 8 != 2 {
+        return;
+    }
+    let mut rng = Rng::new(seed ^ 0xF207);
+    let label = |key: &str, value: &str| BTreeMap::from([(key.to_string(), value.to_string())]);
+    for step in steps.iter_mut() {
+        if let ScriptAction::Apply { service, spec } = &mut step.action
+            && (service == "web" || service == "api")
+        {
+            spec.template.labels = label("tier", "front");
+        }
+    }
+    let mut select = |at: u64, frontend: &str, selector| {
+        let frontend = frontend.to_string();
+        let action = ScriptAction::Select { frontend, selector };
+        steps.push(Step { at, action });
+    };
+    select(2_000, "front", label("tier", "front"));
+    select(2_500, "live", label(LABEL_SERVICE, "web"));
+    for _ in 0..rng.below(4) {
+        let selector = label(LABEL_SERVICE, &name(&mut rng));
+        select(rng.between(3_000, FAULT_PHASE_MS), "live", selector);
     }
 }
 

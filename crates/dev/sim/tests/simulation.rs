@@ -128,3 +128,12 @@ fn shrunk_script_is_shorter_and_violates_the_same_invariant() {
     assert!(shrunk.steps.len() < original.steps.len());
     assert_eq!(violated_invariant(&shrunk, bug), Some("placement"));
 }
+
+#[test]
+fn drain_covers_two_frontends_of_one_service() {
+    let scripts = || (0..8).map(|run| Script::from_seed(run * 8 + 2));
+    for script in scripts() {
+        assert_eq!(violated_invariant(&script, None), None, "seed {}", script.seed);
+    }
+    assert!(scripts().any(|script| violated_invariant(&script, Some(InjectedBug::SkipDrain)) == Some("drain")));
+}

@@ -1,6 +1,7 @@
 //! Admission tests for rollouts, cron jobs, configs and secrets.
 
 mod claims;
+mod frontends;
 mod limits;
 mod migrations;
 mod objects;

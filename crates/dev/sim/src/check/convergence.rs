@@ -4,11 +4,28 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::Replica;
 use gantry_model::phase::{Desired, Phase};
+use gantry_model::resource::selects;
+use gantry_model::{ReplicaId, ServiceId};
+use gantry_state::Backend;
 
 use super::Checker;
 use crate::node::Node;
 
 impl Checker {
+    /// Returns the replicas that a frontend should route to, without using the state's label index.
+    fn endpoints_of(&self, frontend: ServiceId) -> BTreeSet<ReplicaId> {
+        let Some(Backend::Selector(selector)) = self.state.frontend(frontend).map(|one| one.backend) else {
+            let ready = self.state.replicas_of(frontend).filter(|one| one.is_endpoint());
+            return ready.map(|one| one.id).collect();
+        };
+        let is_selected = |replica: &&Replica| {
+            let revision = self.state.revision_of(replica.service, replica.revision);
+            replica.is_endpoint()
+                && revision.is_some_and(|one| selects(selector, &replica.service_name, &one.spec.template.labels))
+        };
+        self.state.replicas().filter(is_selected).map(|one| one.id).collect()
+    }
+
     /// Describes the first difference between the stored and the actual state.
     pub(crate) fn divergence(&self, nodes: &[Node]) -> Option<String> {
         for node in nodes.iter().filter(|node| !node.removed && node.incarnation > 0) {
@@ -26,14 +43,9 @@ impl Checker {
                 }
             }
             for (service, endpoints) in &node.routes {
-                let stored = self
-                    .state
-                    .replicas_of(*service)
-                    .filter(|one| one.is_endpoint())
-                    .map(|one| one.id);
-                if *endpoints != stored.collect::<BTreeSet<_>>() {
+                if *endpoints != self.endpoints_of(*service) {
                     return Some(format!(
-                        "node {} routes service {service} to {endpoints:?}",
+                        "node {} routes frontend {service} to {endpoints:?}",
                         node.number
                     ));
                 }

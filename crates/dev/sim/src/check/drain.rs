@@ -11,7 +11,7 @@ use crate::node::{Node, Routes};
 
 impl Checker {
     /// When a serving replica is stopped, checks that no node that has been ready since the drain started still routes
-    /// to it.
+    /// to it through any frontend.
     pub(super) fn check_stop(&mut self, now: u64, after: &Replica, nodes: &[Node]) {
         // Use the previous state, because a status reported by this same entry was never in effect.
         let Some(before) = self.before.replica(after.id) else {
@@ -36,10 +36,7 @@ impl Checker {
             return self.violation(now, "drain", message);
         };
         let routes = |node: &&Node| {
-            let routes = node
-                .routes
-                .get(&after.service)
-                .is_some_and(|endpoints| endpoints.contains(&after.id));
+            let routes = node.routes.values().any(|endpoints| endpoints.contains(&after.id));
             routes && self.was_ready_since(node.id, drained_at)
         };
         let router = nodes.iter().find(routes);

@@ -1,0 +1,275 @@
+//! Stored frontends and routes, from admission to node assignments.
+
+use std::collections::BTreeSet;
+
+use gantry_leader::admission::policy::check_write;
+use gantry_leader::admission::resources;
+use gantry_leader::dispatch::{Subscriptions, common_assignment};
+use gantry_model::assignment::{Assignment, AssignmentKey, ServiceAssignment};
+use gantry_model::object::{NodeFacts, Replica};
+use gantry_model::phase::{Desired, Observed, Phase};
+use gantry_model::resource::{Resource, Spec};
+use gantry_model::spec::{EndpointMode, ServiceSpec};
+use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_reconcile::{NoAcks, View, reconcile};
+use gantry_state::{Object, Op, Outcome, PreconditionFailure, Transaction};
+use serde_json::{Value, from_value, json};
+
+use super::{Cluster, DeleteScope, admission, application, name, spec};
+
+const ADMIN: bool = true;
+const EDITOR: bool = false;
+
+fn resource(qualified: &str, spec: Value) -> Resource {
+    let (namespace, own) = qualified.split_once('/').expect("a qualified name");
+    let spec: Spec = from_value(spec).expect("a valid spec");
+    Resource::new(Some(name(namespace)), name(own), spec)
+}
+
+/// Maps port 80 to 8080 on the namespace's default network.
+fn frontend(qualified: &str, (key, value): (&str, &str), published: Option<u16>) -> Resource {
+    let (namespace, _) = qualified.split_once('/').expect("a qualified name");
+    let port = |number: u16| json!({ "target": 8080, "published": number, "protocol": "tcp", "mode": "ingress" });
+    let spec = json!({
+        "selector": { key: value },
+        "networks": [{ "name": format!("{namespace}_default") }],
+        "ports": [{ "protocol": "tcp", "port": 80, "target": 8080 }],
+        "published": Vec::from_iter(published.map(port)),
+    });
+    resource(qualified, json!({ "frontend": spec }))
+}
+
+fn route(qualified: &str, host: &str, frontend: &str) -> Resource {
+    let rule = json!({ "frontend": frontend, "rule": { "host": host, "path": "/", "port": 80 } });
+    resource(qualified, json!({ "route": { "rules": [rule] } }))
+}
+
+/// A service without a frontend, with the labels `app=web` and `color`.
+fn workload(color: &str) -> ServiceSpec {
+    let mut spec = spec();
+    spec.endpoint_mode = EndpointMode::None;
+    spec.networks = [(name("default"), Default::default())].into();
+    spec.template.labels = from_value(json!({ "app": "web", "color": color })).expect("valid labels");
+    spec
+}
+
+impl Cluster {
+    fn store(&mut self, resource: &Resource, has_host_access: bool) -> Result<ServiceId, ApiError> {
+        let mut admitted = match self.state.resource(&resource.key()) {
+            Some(_) => resources::update(&self.state, &self.env, resource, 0)?,
+            None => resources::create(&self.state, &self.env, resource)?,
+        };
+        check_write(&self.state, &mut admitted.transaction, has_host_access)?;
+        self.commit(&admitted.transaction);
+        Ok(ServiceId(admitted.resource.metadata.uid.0))
+    }
+
+    #[track_caller]
+    fn assert_refused(&mut self, resource: &Resource, has_host_access: bool, text: &str) {
+        let error = self.store(resource, has_host_access).expect_err(text);
+        assert!(error.reason.contains(text), "{error}");
+    }
+
+    /// Runs replica 1 of `blue` and replica 2 of `green`.
+    fn with_two_colors() -> Self {
+        let mut cluster = Self::new();
+        cluster.add_node(NodeFacts::default());
+        cluster.apply(&application(&[
+            ("blue", workload("blue")),
+            ("green", workload("green")),
+        ]));
+        for (number, service) in [(1_u8, "blue"), (2, "green")] {
+            let id = ReplicaId(number.into());
+            let replica: Replica = from_value(json!({
+                "id": id, "service": cluster.service(service).id, "namespace": "shop", "service_name": service,
+                "slot": { "index": 1 }, "revision": 1, "created_at": 0,
+            }))
+            .expect("a valid replica");
+            let assign = Op::Assign {
+                replica: id,
+                node: NodeId(1),
+                address: [10, 128, 1, number + 1].into(),
+                explanation: None,
+            };
+            let observed = Observed {
+                phase: Phase::Running,
+                ready: true,
+                ..Observed::default()
+            };
+            let ops = vec![
+                Op::put(Object::Replica(replica)),
+                assign,
+                Op::Observe { replica: id, observed },
+            ];
+            cluster.commit(&Transaction::new(Timestamp(1), ops));
+        }
+        cluster
+    }
+
+    fn assigned(&self, id: ServiceId) -> ServiceAssignment {
+        match common_assignment(&self.state, &AssignmentKey::Service(id)) {
+            Some(Assignment::Service(assignment)) => ServiceAssignment::clone(&assignment),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn endpoints(&self, id: ServiceId) -> Vec<u64> {
+        self.assigned(id).endpoints.iter().map(|one| one.replica.0).collect()
+    }
+
+    /// Commits a transaction, and returns the assignments that it makes pending for a node.
+    fn pending_after(&mut self, transaction: &Transaction, node: NodeId) -> BTreeSet<AssignmentKey> {
+        let mut subscriptions = Subscriptions::of(self.state.clone());
+        subscriptions.open(node);
+        let (_, changes) = self.state.apply(self.state.revision() + 1, 1, transaction);
+        subscriptions.changed(self.state.clone(), &changes);
+        subscriptions.take(node).keys
+    }
+}
+
+#[test]
+fn selector_spans_services_and_can_change_without_changing_the_address() {
+    let mut cluster = Cluster::with_two_colors();
+    let all = frontend("shop/web", ("app", "web"), None);
+    let id = cluster.store(&all, EDITOR).expect("it is valid");
+    let before = cluster.assigned(id);
+    assert_eq!(cluster.endpoints(id), [1, 2]);
+    assert!(before.networks["shop_default"].vip.is_some());
+    let unchanged = resources::update(&cluster.state, &cluster.env, &all, 0).expect("it is valid");
+    assert_eq!(
+        (unchanged.transaction.ops.len(), unchanged.resource.metadata.generation),
+        (0, 1)
+    );
+
+    for (selector, expected) in [(("color", "green"), 2), (("gantry.service", "blue"), 1)] {
+        let changed = frontend("shop/web", selector, None);
+        assert_eq!(cluster.store(&changed, EDITOR), Ok(id));
+        assert_eq!(cluster.endpoints(id), [expected]);
+        assert_eq!(cluster.assigned(id).networks, before.networks);
+    }
+    let mut foreign = frontend("bank/web", ("app", "web"), None);
+    if let Spec::Frontend(spec) = &mut foreign.spec {
+        spec.networks[0].name = "shop_default".to_string();
+    }
+    cluster.assert_refused(&foreign, EDITOR, "network 'shop_default' outside the namespace");
+    let foreign = cluster.store(&foreign, ADMIN).expect("it is valid");
+    assert!(
+        cluster.endpoints(foreign).is_empty(),
+        "a selector stays in its namespace"
+    );
+}
+
+#[test]
+fn route_uses_the_target_port_of_a_frontend_that_is_created_later() {
+    let mut cluster = Cluster::with_two_colors();
+    assert!(cluster.store(&route("shop/site", "shop.test", "web"), EDITOR).is_ok());
+    let id = cluster.store(&frontend("shop/web", ("app", "web"), None), EDITOR);
+    let ingress = cluster.assigned(id.expect("it is valid")).ingress;
+    assert_eq!(ingress.expect("it is routed").rules[0].port, Some(8080));
+}
+
+#[test]
+fn deleting_a_service_drains_its_replicas_from_every_frontend() {
+    let mut cluster = Cluster::with_two_colors();
+    let ids = [("shop/all", ("app", "web")), ("shop/live", ("color", "blue"))].map(|(name, selector)| {
+        cluster
+            .store(&frontend(name, selector, None), EDITOR)
+            .expect("it is valid")
+    });
+    let blue = DeleteScope::Named(vec![name("blue")]);
+    let deletion = admission::delete(&cluster.state, &cluster.env, &name("shop"), &blue).expect("it exists");
+    cluster.commit(&deletion.transaction);
+    let step = |cluster: &Cluster| {
+        let (state, now, acks) = (&cluster.state, Timestamp(2), &NoAcks);
+        let plan = reconcile(&View { state, now, acks }, cluster.service("blue").id, &mut || {
+            ReplicaId(9)
+        });
+        Transaction::new(now, plan.ops)
+    };
+    let drain = step(&cluster);
+    let pending = cluster.pending_after(&drain, NodeId(1));
+    assert!(
+        ids.iter().all(|id| pending.contains(&AssignmentKey::Service(*id))),
+        "{pending:?}"
+    );
+    assert_eq!(ids.map(|id| cluster.endpoints(id)), [vec![2], vec![]]);
+    let unacknowledged = step(&cluster);
+    cluster.commit(&unacknowledged);
+    let desired = cluster.state.replica(ReplicaId(1)).map(|one| one.desired);
+    assert_eq!(desired, Some(Desired::Drain));
+}
+
+#[test]
+fn policy_of_a_selected_service_reaches_the_nodes_that_publish_the_port() {
+    let mut cluster = Cluster::with_two_colors();
+    let mut closed = workload("blue");
+    closed.policy = Some(Vec::new());
+    cluster.apply(&application(&[("blue", closed)]));
+    let published = frontend("shop/web", ("app", "web"), Some(8080));
+    let admitted = resources::create(&cluster.state, &cluster.env, &published).expect("it is valid");
+    let expected = [cluster.service("blue").id, ServiceId(admitted.resource.metadata.uid.0)];
+    let pending = cluster.pending_after(&admitted.transaction, NodeId(2));
+    assert_eq!(pending, BTreeSet::from(expected.map(AssignmentKey::Service)));
+}
+
+#[test]
+fn claims_are_exclusive_across_services_frontends_and_routes() {
+    let mut cluster = Cluster::new();
+    let mut web = spec();
+    web.ports = from_value(json!([{ "target": 80, "published": 8080, "protocol": "tcp", "mode": "ingress" }]))
+        .expect("valid ports");
+    web.ingress = from_value(json!([{ "host": "shop.test", "path": "/", "port": 80 }])).expect("valid rules");
+    let any = ("app", "web");
+    let concurrent = resources::create(&cluster.state, &cluster.env, &frontend("shop/web", any, None));
+    cluster.apply(&application(&[("web", web)]));
+    let late = concurrent.expect("the name was free").transaction;
+    let (outcome, _) = cluster.state.apply(cluster.state.revision() + 1, 1, &late);
+    assert!(
+        matches!(outcome, Outcome::Rejected(PreconditionFailure::Claimed(_))),
+        "{outcome:?}"
+    );
+    for refused in [
+        frontend("shop/web", any, None),
+        frontend("shop/other", any, Some(8080)),
+        route("shop/web", "other.test", "web"),
+        route("shop/other", "shop.test", "web"),
+    ] {
+        cluster.assert_refused(&refused, ADMIN, "service shop/web");
+    }
+    let owned = cluster.service("web").frontend_resource().expect("it has a frontend");
+    let error = resources::delete(&cluster.state, &cluster.env, &owned.key(), 0).expect_err("it is owned");
+    assert!(error.reason.contains("owned by service shop/web"), "{error}");
+
+    assert!(cluster.store(&frontend("shop/api", any, None), ADMIN).is_ok());
+    let apply = |spec| admission::apply(&cluster.state, &cluster.env, &application(&[("api", spec)]), false);
+    assert_eq!(apply(spec()).err().map(|error| error.code), Some(ErrorCode::Conflict));
+    assert!(
+        apply(workload("blue")).is_ok(),
+        "a service without a frontend may share its name"
+    );
+}
+
+#[test]
+fn editor_cannot_capture_hosts_low_ports_or_protected_frontends() {
+    let mut cluster = Cluster::with_two_colors();
+    let (blue, green) = (("color", "blue"), ("color", "green"));
+    let mut bank = route("bank/site", "bank.test", "teller");
+    if let Spec::Route(spec) = &mut bank.spec {
+        spec.rules[0].rule.path = "/login".parse().expect("a valid path");
+    }
+    assert!(cluster.store(&bank, EDITOR).is_ok());
+    cluster.assert_refused(&route("shop/a", "bank.test", "web"), EDITOR, "of another namespace");
+    cluster.assert_refused(&route("shop/a", "*", "web"), EDITOR, "without a host");
+    cluster.assert_refused(&frontend("shop/web", blue, Some(25)), EDITOR, "below 1024");
+
+    assert!(cluster.store(&frontend("shop/web", blue, Some(25)), ADMIN).is_ok());
+    cluster.assert_refused(&frontend("shop/web", green, None), EDITOR, "is protected");
+    let intruder = application(&[("intruder", workload("blue"))]);
+    let mut decision = admission::apply(&cluster.state, &cluster.env, &intruder, false).expect("it is valid");
+    assert!(check_write(&cluster.state, &mut decision.transaction, EDITOR).is_err());
+
+    let mut privileged = workload("red");
+    privileged.template.containers[0].spec.privileged = true;
+    cluster.apply(&application(&[("red", privileged)]));
+    cluster.assert_refused(&frontend("shop/red", ("color", "red"), None), EDITOR, "is protected");
+}

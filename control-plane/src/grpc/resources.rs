@@ -91,18 +91,15 @@ impl ResourcesService {
     {
         let mut response = api::Resource::default();
         let decide = |state: &State| -> Result<Decision, ApiError> {
-            let mut admitted = admit(state)?;
+            let admitted = admit(state)?;
             response = encode(state, &admitted.resource);
-            if dry_run {
-                admitted.transaction.ops.clear();
-            }
             Ok(Decision {
                 transaction: admitted.transaction,
                 changes: Vec::new(),
             })
         };
-        let committed = self.context.commit(decide).await?;
-        let is_written = !committed.decision.transaction.ops.is_empty();
+        let committed = self.context.commit_unless(dry_run, decide).await?;
+        let is_written = !dry_run && !committed.decision.transaction.ops.is_empty();
         Ok((response, is_written.then_some(committed.revision)))
     }
 }

@@ -2,17 +2,20 @@
 //!
 //! **Invariant:** a write goes through the admission, the policy checks and the audit of `Cluster.Apply` or `Cluster.Delete`.
 
-use gantry_leader::admission::{self, Decision, DeleteScope};
+use gantry_auth::resource::SERVICES;
+use gantry_auth::verb::DELETE;
+use gantry_auth::{Attributes, Authorizer, Scope};
+use gantry_leader::admission::{self, Decision, DeleteScope, owners};
 use gantry_model::object::Service;
 use gantry_model::resource::ObjectMeta;
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, ErrorCode, Name, Uid};
 use gantry_proto::{Convert, api};
 use gantry_raft::Topic;
-use gantry_state::{Key, Object, Op, State, Table};
+use gantry_state::{Key, Object, Op, State, Table, Transaction};
 
 use super::views::{View, versioned};
-use super::{applications, find};
+use super::{applications, find, wire};
 use crate::context::Context;
 
 /// Whether a write needs the service to exist.
@@ -42,10 +45,13 @@ pub async fn write(context: &Context, verb: Verb, request: api::WriteRequest) ->
     let Some(api::resource::Spec::Service(api::Service { spec: Some(spec), .. })) = resource.spec else {
         return Err(required("service.spec"));
     };
-    let mut spec = ServiceSpec::from_proto(spec).map_err(|error| error.within("service.spec"))?;
+    let requested = ServiceSpec::from_proto(spec).map_err(|error| error.within("service.spec"))?;
+    let mut spec = requested.clone();
     applications::resolve_images(context, &mut spec);
-    let decide = |view: &View| {
-        match (verb, view.state.service_named(namespace, name)) {
+    let call = wire::caller()?;
+    let decide = |view: &View| -> Result<Decision, ApiError> {
+        let existing = view.state.service_named(namespace, name);
+        match (verb, existing) {
             (Verb::Create, None) => {}
             (Verb::Create, Some(existing)) => {
                 return Err(ApiError::new(
@@ -56,21 +62,41 @@ pub async fn write(context: &Context, verb: Verb, request: api::WriteRequest) ->
             }
             (Verb::Update, _) => check_version(view, namespace, name, version)?,
         }
-        let application = admission::application_of(&view.state, namespace, name, &spec);
-        admission::require_project_files(&view.state, &application)?;
-        applications::admit(context, &view.state, &application, false)
+        // The garbage collector deletes a service with its owners.
+        if existing.is_some_and(|service| service.metadata.owners != metadata.owners) {
+            let delete = Attributes::new(DELETE, SERVICES, Scope::of(namespace.as_str())).named(name.as_str());
+            Authorizer::new(view.state.rbac()).authorize(&call.principal, &delete)?;
+        }
+        // The spec of a deleted service cannot change, but its finalizers can be removed.
+        let mut decision = if existing.is_some_and(|service| service.deleting && *service.spec == requested) {
+            Decision {
+                transaction: Transaction::new(context.env.now(), Vec::new()),
+                changes: Vec::new(),
+            }
+        } else {
+            let application = admission::application_of(&view.state, namespace, name, &spec);
+            admission::require_project_files(&view.state, &application)?;
+            applications::admit(context, &view.state, &application, false)?
+        };
+        owners::set_service_metadata(&view.state, &metadata, &mut decision.transaction)?;
+        Ok(decision)
     };
     commit(context, request.dry_run, (namespace, name), decide).await
 }
 
-/// Starts the deletion of a service. It disappears once its replicas have stopped.
+/// Starts the deletion of a service. It disappears once its replicas have stopped and it has no finalizers.
 pub async fn delete(context: &Context, request: &api::DeleteRequest) -> Result<api::Resource, ApiError> {
     let namespace = &find::name(&request.namespace, "namespace")?;
     let name = &find::name(&request.name, "service")?;
     let scope = DeleteScope::Named(vec![name.clone()]);
-    let decide = |view: &View| {
+    let decide = |view: &View| -> Result<Decision, ApiError> {
         check_version(view, namespace, name, request.resource_version)?;
-        admission::delete(&view.state, context.env.as_ref(), namespace, &scope)
+        let mut decision = admission::delete(&view.state, context.env.as_ref(), namespace, &scope)?;
+        if request.orphan {
+            let uid = Uid(named(&view.state, namespace, name)?.id.0);
+            owners::orphan_dependents(&view.state, uid, &mut decision.transaction);
+        }
+        Ok(decision)
     };
     commit(context, request.dry_run, (namespace, name), decide).await
 }

@@ -10,6 +10,8 @@ use tonic_types::StatusExt;
 use crate::client::{Client, code, resource, strings, user};
 use crate::resources::{edited, metadata};
 use crate::servers::{Cluster, DEADLINE};
+use crate::service_resources::service;
+use crate::services::with_agents;
 
 fn secret(name: &str) -> Resource {
     let secret = api::Secret {
@@ -152,14 +154,44 @@ async fn owners_are_set_only_by_a_user_who_may_delete_the_object() {
     admin.update(owned).await.expect("allowed");
 
     admin.delete(Kind::Network, "", "yard").await.expect("unused");
-    let collected = async {
-        while admin.get(Kind::Secret, "shop", "a").await.is_ok() {
+    until_gone(&admin, Kind::Secret, "a").await;
+}
+
+async fn until_gone(client: &Client, kind: Kind, name: &str) {
+    let gone = async {
+        while client.get(kind, "shop", name).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, collected)
+    tokio::time::timeout(DEADLINE, gone).await.expect("it disappears");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_service_and_what_it_owns_wait_for_its_finalizer() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    let held = edited(service("shop", "web", 0), |metadata| {
+        metadata.finalizers = strings(&["backup"])
+    });
+    let reference = api::OwnerReference {
+        kind: Kind::Service.into(),
+        name: "web".into(),
+        uid: metadata(&admin.create(held).await.expect("created")).uid.clone(),
+        generic_type: None,
+    };
+    let owned = edited(secret("a"), |metadata| metadata.owners.push(reference));
+    admin.create(owned).await.expect("created");
+    admin.delete(Kind::Service, "shop", "web").await.expect("deleted");
+
+    let deleted = admin
+        .get(Kind::Service, "shop", "web")
         .await
-        .expect("it is collected");
+        .expect("it has a finalizer");
+    assert!(metadata(&deleted).deleted_at_ms.is_some());
+    let released = edited(deleted, |metadata| metadata.finalizers.clear());
+    admin.update(released).await.expect("the finalizer is removed");
+    until_gone(&admin, Kind::Service, "web").await;
+    until_gone(&admin, Kind::Secret, "a").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -46,6 +46,56 @@ pub fn check(state: &State, object: &str, stored: Option<&ObjectMeta>, requested
     Ok(())
 }
 
+/// Gives the service that `requested` names its labels, annotations, owners and finalizers, in addition to what the transaction writes.
+///
+/// # Errors
+/// Fails if the metadata is invalid or has another uid.
+pub fn set_service_metadata(
+    state: &State,
+    requested: &ObjectMeta,
+    transaction: &mut Transaction,
+) -> Result<(), ApiError> {
+    let Some(namespace) = &requested.namespace else {
+        return Err(ApiError::new(ErrorCode::Invalid, "metadata.namespace", "is required"));
+    };
+    let object = format!("service {namespace}/{}", requested.name);
+    requested
+        .validate()
+        .map_err(|violations| violations.into_error(object.as_str()))?;
+    let stored = state.service_named(namespace, &requested.name);
+    check(state, &object, stored.map(Service::object_meta).as_ref(), requested)?;
+    let mut requested = requested.clone();
+    if let Some(stored) = stored {
+        if ![Uid(0), Uid(stored.id.0)].contains(&requested.uid) {
+            let problem = ApiError::new(ErrorCode::Conflict, object, "was modified since it was read");
+            return Err(problem.hint("read it again and retry"));
+        }
+        // Labels that the caller has read from the previous spec must not override those of the new one.
+        requested
+            .labels
+            .retain(|key, value| stored.spec.labels.get(key) != Some(&*value));
+    }
+    for op in transaction.ops.iter_mut().rev() {
+        if let Op::Put(written) = op
+            && let Object::Service(service) = written.as_mut()
+            && service.namespace == *namespace
+            && service.name == requested.name
+        {
+            service.set_object_meta(&requested);
+            return Ok(());
+        }
+    }
+    if let Some(stored) = stored {
+        let mut service = stored.clone();
+        service.set_object_meta(&requested);
+        if service.metadata != stored.metadata {
+            transaction.require.push(unchanged(state, Key::Service(stored.id)));
+            transaction.ops.push(Op::put(service));
+        }
+    }
+    Ok(())
+}
+
 /// Returns whether the owner exists, and is cluster-scoped or in `namespace`.
 fn is_visible(state: &State, namespace: Option<&Name>, owner: &OwnerReference) -> bool {
     let (kind, generic_type) = match &owner.kind {

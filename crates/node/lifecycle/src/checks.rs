@@ -225,7 +225,7 @@ impl Checks {
             Verdict::None
         } else if one.is_failing && kind != CheckKind::Readiness {
             failed(one.probe.failure_threshold)
-        } else if one.is_failing || (!one.has_passed && kind != CheckKind::Liveness) {
+        } else if one.is_reported() && (one.is_failing || (!one.has_passed && kind != CheckKind::Liveness)) {
             failing()
         } else {
             Verdict::None
@@ -238,6 +238,12 @@ impl ProbeState {
     fn due_at(&self, has_started: bool) -> Option<Timestamp> {
         let is_active = (self.kind == CheckKind::Startup) != has_started;
         (is_active && !self.is_in_progress).then_some(self.next_at)
+    }
+
+    /// Returns whether the last failure updates the status. A probe may fail forever with a different output each time,
+    /// and every new status is a write to the cluster's log.
+    fn is_reported(&self) -> bool {
+        self.failures_in_row == self.probe.failure_threshold || self.failures_in_row.is_power_of_two()
     }
 
     fn record(&mut self, is_success: bool) {

@@ -48,7 +48,11 @@ const PROBED: &str = r#"services:
       shared_volumes: { state: { memory: true, size: 1m } }
       shared_mounts: ["state:/state"]
       probes:
-        startup: { exec: [test, -e, /state/started], period: 100ms, timeout: 10s, failure_threshold: 10000 }
+        startup:
+          exec: [sh, -c, "test -e /state/started && nc 127.0.0.1 81"]
+          period: 100ms
+          timeout: 10s
+          failure_threshold: 10000
         readiness: { http: { port: 80, path: /ready }, period: 100ms, timeout: 10s, failure_threshold: 1 }
         liveness: { tcp: { port: 81 }, period: 100ms, timeout: 10s }
       init:

@@ -142,8 +142,6 @@ struct Worker {
     background: BTreeSet<u64>,
     /// The containers whose exit it waits for.
     waits: BTreeSet<(usize, Attempt)>,
-    /// Events that wait until the containers have been inspected after an agent restart.
-    deferred: Option<Vec<LifecycleEvent>>,
     unwanted: bool,
 }
 
@@ -635,7 +633,6 @@ impl Worker {
             current: None,
             background: BTreeSet::new(),
             waits: BTreeSet::new(),
-            deferred: None,
             unwanted: false,
         }
     }

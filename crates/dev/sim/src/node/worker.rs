@@ -31,9 +31,7 @@ impl World {
         machine.resume(self.node_wall(node));
         let (id, observed) = (item.id, machine.observed().clone());
         if let Some(agent) = self.agent(node) {
-            let mut worker = Worker::new(item, machine);
-            worker.deferred = Some(Vec::new());
-            agent.workers.insert(id, worker);
+            agent.workers.insert(id, Worker::new(item, machine));
             agent.observed.insert(id, observed);
             agent.unreported.insert(id);
         }
@@ -45,9 +43,6 @@ impl World {
     pub(super) fn worker_step(&mut self, node: usize, id: ReplicaId, event: LifecycleEvent) {
         let now = self.node_wall(node);
         let Some(worker) = self.worker(node, id) else { return };
-        if let Some(deferred) = &mut worker.deferred {
-            return deferred.push(event);
-        }
         let actions = worker.machine.step(event, now);
         worker.queue.extend(actions);
         self.proceed(node, id);
@@ -227,7 +222,6 @@ impl World {
 
     fn on_inspected(&mut self, node: usize, id: ReplicaId) {
         let Some(worker) = self.worker(node, id) else { return };
-        let deferred = worker.deferred.take().unwrap_or_default();
         let attempts: Vec<_> = worker
             .machine
             .containers()
@@ -239,8 +233,5 @@ impl World {
             .map(|(index, attempt)| self.inspect(node, (id, index), attempt))
             .collect();
         self.worker_step(node, id, LifecycleEvent::Recovered(found));
-        for event in deferred {
-            self.worker_step(node, id, event);
-        }
     }
 }

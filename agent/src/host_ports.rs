@@ -9,7 +9,7 @@ use std::sync::Arc;
 use gantry_datapath::{HostSocket, RecentListeners, local_addresses};
 use gantry_env::{Env, System};
 use gantry_model::ServiceId;
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::object::{NodeCondition, PortConflict};
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_netplan::{Host, HostListener, NodeNetwork};
@@ -29,7 +29,7 @@ pub(crate) struct HostPorts {
     /// The cluster's servers and the agent's own port.
     control: Option<(ServerPool, u16)>,
     /// The services at the last call of [`HostPorts::complete`].
-    services: Option<OrdMap<ServiceId, Arc<ServiceAssignment>>>,
+    services: Option<OrdMap<ServiceId, Arc<FrontendAssignment>>>,
     /// Owners of the sockets on published ports, by inode.
     owners: BTreeMap<u32, Owner>,
     recent: RecentListeners,
@@ -210,15 +210,15 @@ fn claims(shared: &Shared, network: &NodeNetwork) -> Vec<Claim> {
     claims
 }
 
-fn uses_tls(service: &ServiceAssignment) -> bool {
+fn uses_tls(service: &FrontendAssignment) -> bool {
     let mut rules = service.ingress.iter().flat_map(|ingress| &ingress.rules);
     rules.any(|rule| rule.tls.is_some())
 }
 
 /// Returns whether a service wants ports in `after` that it may not have wanted in `before`.
 fn ports_differ(
-    before: &OrdMap<ServiceId, Arc<ServiceAssignment>>,
-    after: &OrdMap<ServiceId, Arc<ServiceAssignment>>,
+    before: &OrdMap<ServiceId, Arc<FrontendAssignment>>,
+    after: &OrdMap<ServiceId, Arc<FrontendAssignment>>,
 ) -> bool {
     before.diff(after).any(|item| match item {
         DiffItem::Add(_, new) => !new.ports.is_empty() || new.ingress.is_some(),

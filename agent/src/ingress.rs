@@ -14,7 +14,7 @@ use std::sync::Arc;
 use gantry_ingress::process::{Handle, Identity, Launcher, ProcessError};
 use gantry_ingress::{IngressSnapshot, Report, with_source};
 use gantry_model::ServiceId;
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::object::LABEL_INGRESS;
 use tokio::sync::Mutex;
 
@@ -148,7 +148,7 @@ impl NodeIngress {
 }
 
 /// Returns the services to serve: none if the operator has excluded this node from the ingress.
-fn services(cluster_view: &ClusterView) -> impl Iterator<Item = &ServiceAssignment> {
+fn services(cluster_view: &ClusterView) -> impl Iterator<Item = &FrontendAssignment> {
     let label = cluster_view
         .node
         .as_ref()

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use gantry_model::assignment::{NodeAssignment, PeerAssignment, ServiceAssignment};
+use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment};
 use gantry_model::object::DataRecord;
 use gantry_model::{DataId, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
@@ -49,7 +49,7 @@ pub struct ClusterView {
     /// Configs and secrets.
     pub data: Arc<BTreeMap<DataId, DataRecord>>,
     /// Services that this node can route to.
-    pub services: OrdMap<ServiceId, Arc<ServiceAssignment>>,
+    pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// The other nodes.
     pub peers: OrdMap<NodeId, Arc<PeerAssignment>>,
     /// Replicas whose services autoscale on resource usage.
@@ -77,7 +77,7 @@ impl ClusterView {
     #[must_use]
     pub fn request_scaled(&self) -> BTreeMap<String, ServiceId> {
         let is_counted =
-            |service: &&Arc<ServiceAssignment>| service.ingress.as_ref().is_some_and(|ingress| ingress.is_counted);
+            |service: &&Arc<FrontendAssignment>| service.ingress.as_ref().is_some_and(|ingress| ingress.is_counted);
         let counted = self.services.values().filter(is_counted);
         let named = counted.map(|service| (format!("{}/{}", service.namespace, service.name), service.id));
         named.collect()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
 use gantry_model::{ApiError, ErrorCode, ReplicaId, system_ports};
 
@@ -153,7 +153,7 @@ fn specific(host_ip: Option<IpAddr>) -> Option<IpAddr> {
 
 /// Returns the cluster service that publishes the port on this node.
 pub(super) fn cluster_owner<'a>(
-    services: impl Iterator<Item = &'a ServiceAssignment>,
+    services: impl Iterator<Item = &'a FrontendAssignment>,
     protocol: Protocol,
     number: u16,
     host_ip: Option<IpAddr>,

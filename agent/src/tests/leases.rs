@@ -1,6 +1,6 @@
 //! Lease expiry, and behaviour after a reboot.
 
-use gantry_model::assignment::{Assignment, ServiceAssignment};
+use gantry_model::assignment::{Assignment, FrontendAssignment};
 use gantry_model::phase::Phase;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId};
 use gantry_runtime::since_boot_ms;
@@ -89,8 +89,8 @@ fn service() -> Assignment {
         "id": ServiceId(7), "namespace": "shop", "name": "db", "endpoint_mode": "vip",
         "endpoints": [{ "replica": ReplicaId(70), "node": NodeId(2), "slot": { "index": 1 }, "address": "10.128.9.2" }],
     });
-    Assignment::Service(std::sync::Arc::new(
-        serde_json::from_value::<ServiceAssignment>(service).expect("a service"),
+    Assignment::Frontend(std::sync::Arc::new(
+        serde_json::from_value::<FrontendAssignment>(service).expect("a service"),
     ))
 }
 

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use gantry_datapath::DnsSocketHolder;
-use gantry_model::assignment::{Assignment, NodeAssignment, PeerAssignment, ReplicaAssignment, ServiceAssignment};
+use gantry_model::assignment::{Assignment, FrontendAssignment, NodeAssignment, PeerAssignment, ReplicaAssignment};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{DataRecord, Role, ServiceNetwork};
 use gantry_model::phase::{Desired, Health, Observed, Phase};
@@ -377,7 +377,7 @@ fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         names: vec![name.to_string()],
         ..ServiceNetwork::default()
     };
-    Assignment::Service(Arc::new(ServiceAssignment {
+    Assignment::Frontend(Arc::new(FrontendAssignment {
         id: ServiceId(1),
         namespace: "shop".parse().expect("a name"),
         name: name.parse().expect("a name"),

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use gantry_leader::dispatch::{AssignmentDelta, Cache, HashedAssignment, Page};
 use gantry_model::ServiceId;
-use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment, ServiceDelta};
+use gantry_model::assignment::{Assignment, AssignmentKey, FrontendDelta, ReplicaAssignment};
 use gantry_model::spec::ServiceSpec;
 use gantry_proto::Convert;
 use gantry_proto::internal::{
-    AssignedReplica, Assignments, HashedPeers, HashedService, HashedServiceDelta, ReplicaGroup,
+    AssignedReplica, Assignments, HashedFrontend, HashedFrontendDelta, HashedPeers, ReplicaGroup,
 };
 use gantry_proto::session::{encode_delta, encode_peer, encode_revision, encode_service};
 
@@ -22,7 +22,7 @@ pub struct EncodingCache(Mutex<Caches>);
 struct Caches {
     items: Encodings<AssignmentKey, Assignment>,
     pages: Encodings<u64, Page>,
-    changes: Encodings<ServiceId, ServiceDelta>,
+    changes: Encodings<ServiceId, FrontendDelta>,
     revisions: Encodings<(ServiceId, u32), ServiceSpec>,
 }
 
@@ -46,9 +46,9 @@ impl EncodingCache {
             let (key, hash) = (assignment.key(), *hash);
             match assignment.as_ref() {
                 Assignment::Replica(replica) => replicas.push((replica, hash)),
-                Assignment::Service(service) => {
+                Assignment::Frontend(service) => {
                     let service = get_or_encode(&mut caches.items, key, assignment, || encode_service(service));
-                    message.services.push(HashedService { hash, service });
+                    message.services.push(HashedFrontend { hash, service });
                 }
                 Assignment::Peer(peer) => {
                     hashes.push(hash);
@@ -68,7 +68,7 @@ impl EncodingCache {
         message.replicas.extend(groups.map(|group| caches.replicas(group)));
         for (change, hash) in &delta.change {
             let delta = get_or_encode(&mut caches.changes, change.id, change, || encode_delta(change));
-            message.changes.push(HashedServiceDelta { hash: *hash, delta });
+            message.changes.push(HashedFrontendDelta { hash: *hash, delta });
         }
         message
     }
@@ -241,7 +241,8 @@ mod tests {
         let cache = EncodingCache::default();
         let encoded = |hashed: &HashedAssignment| sent(&cache, vec![hashed.clone()]).services.remove(0).service;
         let service = |name: &str| {
-            let item = json!({ "item": "service", "id": 9, "namespace": "shop", "name": name, "endpoint_mode": "vip" });
+            let item =
+                json!({ "item": "frontend", "id": 9, "namespace": "shop", "name": name, "endpoint_mode": "vip" });
             HashedAssignment::new(from_value(item).expect("an item"))
         };
         let (hashed, changed) = (service("web"), service("www"));

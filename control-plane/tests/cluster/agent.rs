@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment, ServiceAssignment};
+use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment, ReplicaAssignment};
 use gantry_model::object::NodeFacts;
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{ByteSize, MilliCpu, ReplicaId};
@@ -32,7 +32,7 @@ pub const IMAGE: &str = "docker.io/library/app:v1";
 #[derive(Debug, Default)]
 pub struct Received {
     pub replicas: BTreeMap<ReplicaId, ReplicaAssignment>,
-    pub services: BTreeMap<String, ServiceAssignment>,
+    pub services: BTreeMap<String, FrontendAssignment>,
     /// Replicas that were stopped while still in this node's endpoints. Must stay empty.
     pub stopped_while_routed: Vec<String>,
     /// The number of complete sets, one for each session.
@@ -178,7 +178,7 @@ impl Session {
                     changed.push(replica.id);
                     received.replicas.insert(replica.id, replica);
                 }
-                Assignment::Service(service) => {
+                Assignment::Frontend(service) => {
                     received
                         .services
                         .insert(service.name.to_string(), Arc::unwrap_or_clone(service));
@@ -197,7 +197,7 @@ impl Session {
                     received.replicas.remove(&id);
                     removed.push(id);
                 }
-                AssignmentKey::Service(id) => received.services.retain(|_, service| service.id != id),
+                AssignmentKey::Frontend(id) => received.services.retain(|_, service| service.id != id),
                 AssignmentKey::Node | AssignmentKey::Peer(_) | AssignmentKey::Data(_) => {}
             }
         }

@@ -25,7 +25,7 @@ use crate::peers::Peers;
 /// Maximum statuses per message, as in a real agent.
 const STATUSES_PER_MESSAGE: usize = 1000;
 
-/// The first fields of a `ServiceAssignment` or an `AssignedRevision`, which are all that a simulated agent needs.
+/// The first fields of a `FrontendAssignment` or an `AssignedRevision`, which are all that a simulated agent needs.
 #[derive(Message)]
 struct Header {
     #[prost(fixed64, tag = "1")]
@@ -36,7 +36,7 @@ struct Header {
     name: String,
 }
 
-/// The first field of a `ServiceDelta`.
+/// The first field of a `FrontendDelta`.
 #[derive(Message)]
 struct DeltaHeader {
     #[prost(fixed64, tag = "1")]
@@ -168,7 +168,7 @@ impl Node {
         if self.open == Some(id) {
             self.metrics.record_propagation(hash, micros());
         }
-        self.set_hash(AssignmentKey::Service(id), Some(hash));
+        self.set_hash(AssignmentKey::Frontend(id), Some(hash));
     }
 
     /// Starts a complete set, dropping all assignments outside the kept buckets. Returns the replicas that remain.

@@ -67,10 +67,10 @@ impl Reassembler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::internal::{Assignments, HashedService};
+    use crate::internal::{Assignments, HashedFrontend};
 
     fn set(bytes: usize) -> ServerMessage {
-        let service = |number: u8| HashedService {
+        let service = |number: u8| HashedFrontend {
             hash: number.into(),
             service: vec![number; bytes / 10].into(),
         };

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gantry_model::assignment::{Assignment, PeerAssignment, ReplicaAssignment, ServiceAssignment, ServiceDelta};
+use gantry_model::assignment::{Assignment, FrontendAssignment, FrontendDelta, PeerAssignment, ReplicaAssignment};
 use gantry_model::object::NodeFacts;
 use gantry_model::phase::Observed;
 use gantry_model::spec::ServiceSpec;
@@ -15,7 +15,7 @@ use prost::Message;
 
 use crate::convert::field;
 use crate::internal::{
-    AssignedReplica, AssignedRevision, Assignments, HashedData, HashedNode, HashedPeers, HashedService, Hello,
+    AssignedReplica, AssignedRevision, Assignments, HashedData, HashedFrontend, HashedNode, HashedPeers, Hello,
     ReplicaGroup, Status,
 };
 use crate::{Convert, DecodeError, api, internal};
@@ -45,16 +45,16 @@ pub fn encode_peer(peer: &PeerAssignment) -> Bytes {
     internal::PeerList { items }.encode_to_vec().into()
 }
 
-/// Encodes [`HashedService::service`].
+/// Encodes [`HashedFrontend::service`].
 #[must_use]
-pub fn encode_service(service: &ServiceAssignment) -> Bytes {
-    encode::<internal::ServiceAssignment, _>(service)
+pub fn encode_service(service: &FrontendAssignment) -> Bytes {
+    encode::<internal::FrontendAssignment, _>(service)
 }
 
-/// Encodes [`internal::HashedServiceDelta::delta`].
+/// Encodes [`internal::HashedFrontendDelta::delta`].
 #[must_use]
-pub fn encode_delta(delta: &ServiceDelta) -> Bytes {
-    encode::<internal::ServiceDelta, _>(delta)
+pub fn encode_delta(delta: &FrontendDelta) -> Bytes {
+    encode::<internal::FrontendDelta, _>(delta)
 }
 
 /// Encodes [`ReplicaGroup::revision`] for the group of a replica.
@@ -165,7 +165,7 @@ impl Assignments {
                 hashes: vec![hash],
                 peers: encode_peer(peer),
             }),
-            Assignment::Service(service) => self.services.push(HashedService {
+            Assignment::Frontend(service) => self.services.push(HashedFrontend {
                 hash,
                 service: encode_service(service),
             }),
@@ -196,9 +196,9 @@ impl Assignments {
             let peers = page.decode_peers()?.into_iter().map(Assignment::Peer);
             put.extend(peers.zip(page.hashes.iter().copied()));
         }
-        for HashedService { hash, service } in &self.services {
-            let service = decode::<internal::ServiceAssignment, ServiceAssignment>("service", service)?;
-            put.push((Assignment::Service(Arc::new(service)), *hash));
+        for HashedFrontend { hash, service } in &self.services {
+            let service = decode::<internal::FrontendAssignment, FrontendAssignment>("service", service)?;
+            put.push((Assignment::Frontend(Arc::new(service)), *hash));
         }
         for HashedData { hash, record } in &self.data {
             put.push((Assignment::Data(field("record", record.clone())?), *hash));
@@ -213,12 +213,12 @@ impl Assignments {
     ///
     /// # Errors
     /// Fails if one is malformed.
-    pub fn decode_changes(&self) -> Result<Vec<(ServiceDelta, u64)>, DecodeError> {
+    pub fn decode_changes(&self) -> Result<Vec<(FrontendDelta, u64)>, DecodeError> {
         let changes = self.changes.iter();
         changes
             .map(|change| {
                 Ok((
-                    decode::<internal::ServiceDelta, _>("delta", &change.delta)?,
+                    decode::<internal::FrontendDelta, _>("delta", &change.delta)?,
                     change.hash,
                 ))
             })
@@ -242,7 +242,7 @@ mod tests {
             json!({ "item": "peer", "id": 2, "name": "b", "subnet": "10.1.2.0/24", "address": "192.0.2.2", "port": 7601 }),
             json!({ "item": "peer", "id": 3, "name": "c", "subnet": "10.1.3.0/24", "address": "2001:db8::3", "port": 1 }),
             json!({
-                "item": "service", "id": 9, "namespace": "shop", "name": "web", "endpoint_mode": "vip",
+                "item": "frontend", "id": 9, "namespace": "shop", "name": "web", "endpoint_mode": "vip",
                 "members": { "front": ["10.1.2.3"] }, "policy": [],
                 "endpoints": [
                     { "replica": 1, "node": 2, "address": "10.1.2.3", "slot": { "index": 4 }, "earlier_ports": [] },

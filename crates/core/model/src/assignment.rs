@@ -25,8 +25,8 @@ pub enum Assignment {
     Node(NodeAssignment),
     /// A replica to run or stop on this node.
     Replica(ReplicaAssignment),
-    /// A service that this node can route to; shared by all sessions that need it.
-    Service(Arc<ServiceAssignment>),
+    /// A frontend that this node can route to; shared by all sessions that need it.
+    Frontend(Arc<FrontendAssignment>),
     /// A peer node and its subnet.
     Peer(PeerAssignment),
     /// A config or secret that this node uses.
@@ -41,8 +41,8 @@ pub enum AssignmentKey {
     Node,
     /// A replica.
     Replica(ReplicaId),
-    /// A service.
-    Service(ServiceId),
+    /// A frontend. That of a service has the service's id, and a stored one its uid.
+    Frontend(ServiceId),
     /// A peer node.
     Peer(NodeId),
     /// A config or secret.
@@ -56,7 +56,7 @@ impl Assignment {
         match self {
             Self::Node(_) => AssignmentKey::Node,
             Self::Replica(item) => AssignmentKey::Replica(item.id),
-            Self::Service(item) => AssignmentKey::Service(item.id),
+            Self::Frontend(item) => AssignmentKey::Frontend(item.id),
             Self::Peer(item) => AssignmentKey::Peer(item.id),
             Self::Data(item) => AssignmentKey::Data(item.id),
         }
@@ -128,14 +128,14 @@ impl ReplicaAssignment {
     }
 }
 
-/// A service as seen by a node's data path.
+/// A frontend as seen by a node's data path. That of a service also carries the service's network membership and policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceAssignment {
-    /// Service id.
+pub struct FrontendAssignment {
+    /// Frontend id.
     pub id: ServiceId,
     /// Namespace.
     pub namespace: Name,
-    /// Service name.
+    /// Frontend name.
     pub name: Name,
     /// How the service name resolves.
     pub endpoint_mode: EndpointMode,
@@ -160,7 +160,7 @@ pub struct ServiceAssignment {
     pub policy: Option<Vec<PolicyRule>>,
     /// The service's HTTP ingress configuration, served by every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ingress: Option<ServiceIngress>,
+    pub ingress: Option<FrontendIngress>,
     /// The ports of the virtual IPs. If there are none, every port is forwarded unchanged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vip_ports: Vec<PortMapping>,
@@ -170,11 +170,11 @@ pub struct ServiceAssignment {
     pub has_selector: bool,
 }
 
-/// A delta for a service whose only change is in its replicas. Replicas change one at a time, and a service may have
+/// A delta for a frontend whose only change is in its replicas. Replicas change one at a time, and a service may have
 /// many.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceDelta {
-    /// Service id.
+pub struct FrontendDelta {
+    /// Frontend id.
     pub id: ServiceId,
     /// Changes to the endpoints.
     #[serde(default, skip_serializing_if = "ListDelta::is_empty")]
@@ -237,11 +237,11 @@ impl<T: Clone + Ord> ListDelta<T> {
     }
 }
 
-impl ServiceAssignment {
+impl FrontendAssignment {
     /// Returns the delta from `self` to `after`, or `None` if more than the replicas changed or a delta would not be
     /// smaller.
     #[must_use]
-    pub fn delta_to(&self, after: &Self) -> Option<ServiceDelta> {
+    pub fn delta_to(&self, after: &Self) -> Option<FrontendDelta> {
         let endpoints = ListDelta::between(&self.endpoints, &after.endpoints)?;
         if endpoints.len() > after.endpoints.len() / 2 || !self.eq_ignoring_replicas(after) {
             return None;
@@ -259,7 +259,7 @@ impl ServiceAssignment {
             }
         }
         let id = self.id;
-        Some(ServiceDelta { id, endpoints, members })
+        Some(FrontendDelta { id, endpoints, members })
     }
 
     fn eq_ignoring_replicas(&self, other: &Self) -> bool {
@@ -285,7 +285,7 @@ impl ServiceAssignment {
     }
 
     /// Applies a delta.
-    pub fn apply_delta(&mut self, change: &ServiceDelta) {
+    pub fn apply_delta(&mut self, change: &FrontendDelta) {
         change.endpoints.apply(&mut self.endpoints);
         for (network, difference) in &change.members {
             difference.apply(self.members.entry(network.clone()).or_default());
@@ -310,7 +310,7 @@ pub struct Endpoint {
     pub earlier_ports: Option<Box<[PortSpec]>>,
 }
 
-impl ServiceAssignment {
+impl FrontendAssignment {
     /// Returns the published ports that only endpoints of earlier revisions have, sorted.
     #[must_use]
     pub fn retained_ports(&self) -> BTreeSet<&PortSpec> {
@@ -343,9 +343,9 @@ impl ServiceAssignment {
     }
 }
 
-/// A service as seen by a node's HTTP ingress.
+/// A frontend as seen by a node's HTTP ingress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceIngress {
+pub struct FrontendIngress {
     /// The rules that route requests to the service.
     pub rules: Vec<IngressRule>,
     /// The traffic split during a canary rollout.
@@ -415,7 +415,7 @@ mod tests {
     use crate::Timestamp;
     use crate::spec::DataKind;
 
-    fn service(endpoints: &[u64], members: &[u8]) -> ServiceAssignment {
+    fn service(endpoints: &[u64], members: &[u8]) -> FrontendAssignment {
         let addresses: Vec<String> = members.iter().map(|last| format!("10.1.0.{last}")).collect();
         let members = if members.is_empty() {
             serde_json::json!({})

@@ -104,7 +104,7 @@ fn bucket_and_term(key: &AssignmentKey, hash: u64) -> (usize, u64) {
     let (kind, id) = match key {
         AssignmentKey::Node => (1, 0),
         AssignmentKey::Replica(id) => (2, id.0),
-        AssignmentKey::Service(id) => (3, id.0),
+        AssignmentKey::Frontend(id) => (3, id.0),
         AssignmentKey::Peer(id) => (4, id.0),
         AssignmentKey::Data(id) => (5, id.0),
     };

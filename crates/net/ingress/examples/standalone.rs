@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use gantry_env::System;
 use gantry_ingress::{Certificates, Config, Ingress, Table};
-use gantry_model::assignment::{Endpoint, ServiceAssignment};
+use gantry_model::assignment::{Endpoint, FrontendAssignment};
 use gantry_model::object::Slot;
 use gantry_model::spec::IngressRule;
 use gantry_model::{NodeId, ReplicaId, ServiceId};
@@ -29,9 +29,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     std::future::pending().await
 }
 
-fn service(replica: SocketAddrV4) -> Result<ServiceAssignment, Box<dyn Error>> {
+fn service(replica: SocketAddrV4) -> Result<FrontendAssignment, Box<dyn Error>> {
     let rule = IngressRule::new("bench.test".parse()?, "/".parse()?, Some(replica.port()));
-    let mut service: ServiceAssignment = serde_json::from_value(serde_json::json!({
+    let mut service: FrontendAssignment = serde_json::from_value(serde_json::json!({
         "id": ServiceId(1), "namespace": "bench", "name": "web", "endpoint_mode": "vip", "ingress": { "rules": [rule] },
     }))?;
     service.endpoints = vec![Endpoint {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::object::DataRecord;
 use gantry_model::spec::{IngressRule, SecretRef};
 use gantry_model::{DataId, ServiceId};
@@ -14,7 +14,7 @@ use crate::table::Table;
 /// A snapshot of the ingress configuration.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct IngressSnapshot {
-    services: BTreeMap<ServiceId, ServiceAssignment>,
+    services: BTreeMap<ServiceId, FrontendAssignment>,
     secrets: BTreeMap<DataId, DataRecord>,
     /// Ports that belong to host programs. The ingress does not bind them, not even while the program restarts.
     pub host_ports: BTreeSet<u16>,
@@ -25,7 +25,7 @@ pub struct IngressSnapshot {
 pub struct SnapshotDelta {
     /// Whether this replaces the previous snapshot entirely.
     is_full: bool,
-    services: Vec<ServiceAssignment>,
+    services: Vec<FrontendAssignment>,
     removed_services: Vec<ServiceId>,
     secrets: Vec<DataRecord>,
     removed_secrets: Vec<DataId>,
@@ -33,14 +33,14 @@ pub struct SnapshotDelta {
     host_ports: BTreeSet<u16>,
 }
 
-fn rules(service: &ServiceAssignment) -> impl Iterator<Item = &IngressRule> {
+fn rules(service: &FrontendAssignment) -> impl Iterator<Item = &IngressRule> {
     service.ingress.iter().flat_map(|ingress| &ingress.rules)
 }
 
 impl IngressSnapshot {
     /// Builds the snapshot from a node's services and data.
     pub fn of<'a>(
-        services: impl IntoIterator<Item = &'a ServiceAssignment>,
+        services: impl IntoIterator<Item = &'a FrontendAssignment>,
         data: &BTreeMap<DataId, DataRecord>,
     ) -> Self {
         let served = services.into_iter().filter(|service| service.ingress.is_some());
@@ -157,7 +157,7 @@ fn removed<K: Ord + Copy, V>(before: &BTreeMap<K, V>, after: &BTreeMap<K, V>) ->
 mod tests {
     use super::*;
 
-    fn service(id: u64, host: &str) -> ServiceAssignment {
+    fn service(id: u64, host: &str) -> FrontendAssignment {
         serde_json::from_value(serde_json::json!({
             "id": ServiceId(id), "namespace": "shop", "name": "web", "endpoint_mode": "vip",
             "ingress": { "rules": [IngressRule::new(host.parse().expect("a host"), "/".parse().expect("a path"), Some(80))] },
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn delta_contains_only_differences_and_applies() {
-        let of = |services: &[ServiceAssignment]| IngressSnapshot::of(services, &BTreeMap::new());
+        let of = |services: &[FrontendAssignment]| IngressSnapshot::of(services, &BTreeMap::new());
         let before = of(&[service(1, "a.test"), service(2, "b.test"), service(3, "c.test")]);
         let after = of(&[service(1, "a.test"), service(2, "new.test"), service(4, "d.test")]);
         let delta = before.delta_to(&after);

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use gantry_model::ReplicaId;
-use gantry_model::assignment::{PreviousRoute, ServiceAssignment};
+use gantry_model::assignment::{FrontendAssignment, PreviousRoute};
 use gantry_model::spec::{HostPattern, IngressRule, PathPattern};
 
 /// A rule and its backends.
@@ -51,7 +51,7 @@ const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
 impl Table {
     /// Builds the table from the node's services.
-    pub fn of<'a>(services: impl IntoIterator<Item = &'a ServiceAssignment>) -> Self {
+    pub fn of<'a>(services: impl IntoIterator<Item = &'a FrontendAssignment>) -> Self {
         let mut table = Self::default();
         for service in services {
             table.routes.extend(routes(service));
@@ -126,7 +126,7 @@ fn precedence(route: &Route) -> (bool, std::cmp::Reverse<usize>) {
     }
 }
 
-fn routes(service: &ServiceAssignment) -> impl Iterator<Item = Route> + '_ {
+fn routes(service: &FrontendAssignment) -> impl Iterator<Item = Route> + '_ {
     let ingress = service.ingress.as_ref();
     let rules = ingress.into_iter().flat_map(|ingress| &ingress.rules);
     rules.enumerate().map(move |(index, rule)| {
@@ -158,11 +158,11 @@ fn routes(service: &ServiceAssignment) -> impl Iterator<Item = Route> + '_ {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::assignment::{Endpoint, ServiceIngress, TrafficSplit};
+    use gantry_model::assignment::{Endpoint, FrontendIngress, TrafficSplit};
     use gantry_model::object::Slot;
     use gantry_model::{NodeId, ServiceId};
 
-    fn service(id: u64, name: &str, rules: &[(&str, &str)]) -> ServiceAssignment {
+    fn service(id: u64, name: &str, rules: &[(&str, &str)]) -> FrontendAssignment {
         let rule = |(host, path): &(&str, &str)| {
             let (host, path) = (host.parse().expect("a host"), path.parse().expect("a path"));
             IngressRule::new(host, path, Some(80))
@@ -174,12 +174,12 @@ mod tests {
             address: [10, 0, 0, u8::try_from(replica).expect("small")].into(),
             slot: Slot::Index(1),
         };
-        let mut service: ServiceAssignment = serde_json::from_value(serde_json::json!({
+        let mut service: FrontendAssignment = serde_json::from_value(serde_json::json!({
             "id": ServiceId(id), "namespace": "shop", "name": name, "endpoint_mode": "vip",
         }))
         .expect("a service");
         service.endpoints = vec![endpoint(1), endpoint(2)];
-        service.ingress = Some(ServiceIngress {
+        service.ingress = Some(FrontendIngress {
             rules: rules.iter().map(rule).collect(),
             split: Some(TrafficSplit {
                 percent: 10,

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::spec::PortMode;
 use gantry_model::{ReplicaId, ServiceId};
@@ -28,14 +28,14 @@ const SERVICES_MAX: usize = 32;
 const REPLICAS_MAX: usize = 64;
 
 /// The old and new version of a service.
-type ServiceUpdate<'a> = (&'a Arc<ServiceAssignment>, &'a Arc<ServiceAssignment>);
+type ServiceUpdate<'a> = (&'a Arc<FrontendAssignment>, &'a Arc<FrontendAssignment>);
 
 /// The number of services that claim each address. A frontend with a selector claims none: its part has nothing keyed by them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AddressRefCounts(OrdMap<Ipv4Addr, u32>);
 
 impl AddressRefCounts {
-    pub(crate) fn of<'a>(services: impl IntoIterator<Item = &'a Arc<ServiceAssignment>>) -> Self {
+    pub(crate) fn of<'a>(services: impl IntoIterator<Item = &'a Arc<FrontendAssignment>>) -> Self {
         let mut counts = Self::default();
         let owners = services.into_iter().filter(|service| !service.has_selector);
         for address in owners.flat_map(|service| claimed_addresses(service)) {
@@ -86,7 +86,7 @@ impl NodeNetwork {
                 return None;
             }
             let networks = networks(new).collect();
-            let part = |service: &Arc<ServiceAssignment>| before.part(&networks, [Arc::clone(service)]).plan();
+            let part = |service: &Arc<FrontendAssignment>| before.part(&networks, [Arc::clone(service)]).plan();
             apply_diff(&mut plan, part(old), part(new))?;
         }
         let differing = differing_replicas(&before.replicas, &self.replicas)?;
@@ -146,8 +146,8 @@ impl NodeNetwork {
 
     /// Returns a network with only these services, plus everything that affects their targets and the membership of
     /// these networks.
-    fn part(&self, networks: &BTreeSet<&str>, services: impl IntoIterator<Item = Arc<ServiceAssignment>>) -> Self {
-        let services: OrdMap<ServiceId, Arc<ServiceAssignment>> =
+    fn part(&self, networks: &BTreeSet<&str>, services: impl IntoIterator<Item = Arc<FrontendAssignment>>) -> Self {
+        let services: OrdMap<ServiceId, Arc<FrontendAssignment>> =
             services.into_iter().map(|service| (service.id, service)).collect();
         let by_zone = services.values().any(|service| service.balance.near_zone);
         let peers = self.peers.iter();
@@ -172,7 +172,7 @@ impl NodeNetwork {
 }
 
 /// Returns the networks that a service is attached to or has members on.
-fn networks(service: &ServiceAssignment) -> impl Iterator<Item = &str> {
+fn networks(service: &FrontendAssignment) -> impl Iterator<Item = &str> {
     service
         .networks
         .keys()
@@ -180,7 +180,7 @@ fn networks(service: &ServiceAssignment) -> impl Iterator<Item = &str> {
         .map(String::as_str)
 }
 
-fn is_on(service: &ServiceAssignment, among: &BTreeSet<&str>) -> bool {
+fn is_on(service: &FrontendAssignment, among: &BTreeSet<&str>) -> bool {
     networks(service).any(|network| among.contains(network))
 }
 
@@ -198,8 +198,8 @@ fn differing_replicas<'a>(
 /// Returns the services whose endpoints changed. Returns `None` if there are too many, or a service was added, removed
 /// or otherwise changed.
 fn updated_services<'a>(
-    old: &'a OrdMap<ServiceId, Arc<ServiceAssignment>>,
-    new: &'a OrdMap<ServiceId, Arc<ServiceAssignment>>,
+    old: &'a OrdMap<ServiceId, Arc<FrontendAssignment>>,
+    new: &'a OrdMap<ServiceId, Arc<FrontendAssignment>>,
 ) -> Option<Vec<ServiceUpdate<'a>>> {
     let differing = old.diff(new).take(SERVICES_MAX + 1).map(|item| {
         let (old, new) = match item {
@@ -209,10 +209,10 @@ fn updated_services<'a>(
             } => (old, new),
             DiffItem::Add(..) | DiffItem::Remove(..) => return None,
         };
-        let expected = ServiceAssignment {
+        let expected = FrontendAssignment {
             endpoints: new.endpoints.clone(),
             members: new.members.clone(),
-            ..ServiceAssignment::clone(old)
+            ..FrontendAssignment::clone(old)
         };
         // A host-mode port belongs to whichever service has a local replica.
         let is_for_all = new.ports.iter().all(|port| port.mode == PortMode::Ingress);
@@ -225,14 +225,14 @@ fn updated_services<'a>(
 }
 
 /// Returns the addresses that a service claims.
-fn claimed_addresses(service: &ServiceAssignment) -> BTreeSet<Ipv4Addr> {
+fn claimed_addresses(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
     let endpoints = service.endpoints.iter().map(|endpoint| endpoint.address);
     endpoints.chain(service.members.values().flatten().copied()).collect()
 }
 
-fn changed_addresses(old: &ServiceAssignment, new: &ServiceAssignment) -> BTreeSet<Ipv4Addr> {
-    let endpoints = |service: &ServiceAssignment| service.endpoints.iter().cloned().collect::<BTreeSet<_>>();
-    let members = |service: &ServiceAssignment| service.members.values().flatten().copied().collect::<BTreeSet<_>>();
+fn changed_addresses(old: &FrontendAssignment, new: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
+    let endpoints = |service: &FrontendAssignment| service.endpoints.iter().cloned().collect::<BTreeSet<_>>();
+    let members = |service: &FrontendAssignment| service.members.values().flatten().copied().collect::<BTreeSet<_>>();
     let (before, after) = (endpoints(old), endpoints(new));
     let endpoints = before.symmetric_difference(&after).map(|endpoint| endpoint.address);
     let (before, after) = (members(old), members(new));
@@ -366,7 +366,7 @@ mod tests {
     use gantry_model::object::{ServiceNetwork, Slot};
     use gantry_model::spec::{EndpointMode, PortSpec, Protocol};
 
-    fn service(id: u64, hosts: &[u8]) -> ServiceAssignment {
+    fn service(id: u64, hosts: &[u8]) -> FrontendAssignment {
         let address = |host: &u8| Ipv4Addr::new(10, 128, 2, *host);
         let endpoint = |host: &u8| Endpoint {
             earlier_ports: Default::default(),
@@ -381,7 +381,7 @@ mod tests {
             ipv6: id == 1,
             ..ServiceNetwork::default()
         };
-        ServiceAssignment {
+        FrontendAssignment {
             id: ServiceId(id),
             namespace: "shop".parse().expect("a name"),
             name: format!("s{id}").parse().expect("a name"),
@@ -398,7 +398,7 @@ mod tests {
         }
     }
 
-    fn network(services: &[ServiceAssignment]) -> NodeNetwork {
+    fn network(services: &[FrontendAssignment]) -> NodeNetwork {
         let mut network = NodeNetwork::new(&NodeAssignment {
             id: NodeId(1),
             name: "one".to_string(),

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use gantry_model::NodeId;
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{PolicyPeer, PolicyRule};
 
@@ -83,7 +83,7 @@ impl NodeNetwork {
     }
 }
 
-fn of_ipv6(service: &ServiceAssignment) -> Option<ServiceAssignment> {
+fn of_ipv6(service: &FrontendAssignment) -> Option<FrontendAssignment> {
     if !service.networks.values().any(|network| network.ipv6) {
         return None;
     }

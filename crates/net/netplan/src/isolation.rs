@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule};
 use gantry_model::{Name, QualifiedName, ServiceId};
 
@@ -160,12 +160,12 @@ pub(crate) fn published(network: &NodeNetwork) -> String {
 }
 
 /// Returns the assignments that own their replicas. Selecting a replica never makes it a member of a network or a peer of a policy.
-fn workloads(network: &NodeNetwork) -> impl Iterator<Item = &ServiceAssignment> {
+fn workloads(network: &NodeNetwork) -> impl Iterator<Item = &FrontendAssignment> {
     let all = network.services.values().map(Arc::as_ref);
     all.filter(|service| !service.has_selector)
 }
 
-fn name_of(service: &ServiceAssignment) -> QualifiedName {
+fn name_of(service: &FrontendAssignment) -> QualifiedName {
     let (namespace, name) = (service.namespace.clone(), service.name.clone());
     QualifiedName { namespace, name }
 }
@@ -197,7 +197,7 @@ pub(crate) fn internal_networks(network: &NodeNetwork) -> BTreeSet<&str> {
 }
 
 /// Returns a service's addresses on a network. Falls back to its endpoints if the assignment lists no members.
-pub(crate) fn members<'a>(service: &'a ServiceAssignment, network: &str) -> impl Iterator<Item = Ipv4Addr> + 'a {
+pub(crate) fn members<'a>(service: &'a FrontendAssignment, network: &str) -> impl Iterator<Item = Ipv4Addr> + 'a {
     let declared = service.members.get(network).map_or(&[][..], Vec::as_slice);
     let endpoints = if service.members.is_empty() && service.networks.contains_key(network) {
         service.endpoints.as_slice()
@@ -210,7 +210,7 @@ pub(crate) fn members<'a>(service: &'a ServiceAssignment, network: &str) -> impl
         .chain(endpoints.iter().map(|endpoint| endpoint.address))
 }
 
-fn all_members(service: &ServiceAssignment) -> BTreeSet<Ipv4Addr> {
+fn all_members(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
     let networks: BTreeSet<&String> = service.networks.keys().chain(service.members.keys()).collect();
     networks
         .into_iter()
@@ -306,7 +306,7 @@ impl<'a, T: Table> Isolation<'a, T> {
         rules
     }
 
-    fn add_policy(&mut self, service: &ServiceAssignment) {
+    fn add_policy(&mut self, service: &FrontendAssignment) {
         let Some(policy) = &service.policy else {
             return;
         };
@@ -355,7 +355,7 @@ impl<'a, T: Table> Isolation<'a, T> {
     /// Returns an expression that matches a peer's packets, or `None` for a service that this node does not know.
     fn peer(&mut self, peer: &PolicyPeer) -> Option<String> {
         let network = self.network;
-        let (set, services): (String, Vec<&ServiceAssignment>) = match peer {
+        let (set, services): (String, Vec<&FrontendAssignment>) = match peer {
             PolicyPeer::Net(net) => return Some(format!("ip saddr {net} ")),
             PolicyPeer::Service(name) => {
                 let id = self.ids.get(name)?;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use gantry_model::assignment::{NodeAssignment, PeerAssignment, ReplicaAssignment, ServiceAssignment};
+use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment, ReplicaAssignment};
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::LABEL_ZONE;
@@ -40,7 +40,7 @@ pub struct NodeNetwork {
     /// The other nodes.
     pub peers: OrdMap<NodeId, Peer>,
     /// Services this node can route to.
-    pub services: OrdMap<ServiceId, Arc<ServiceAssignment>>,
+    pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// Local replicas and attached standalone containers.
     pub replicas: BTreeMap<ReplicaId, LocalReplica>,
     /// The attached standalone containers, with their names.
@@ -124,7 +124,7 @@ impl NodeNetwork {
     }
 
     /// Adds or replaces a service.
-    pub fn add_service(&mut self, service: impl Into<Arc<ServiceAssignment>>) {
+    pub fn add_service(&mut self, service: impl Into<Arc<FrontendAssignment>>) {
         let service = service.into();
         self.services.insert(service.id, service);
     }
@@ -161,7 +161,7 @@ impl NodeNetwork {
                 .values()
                 .filter(|service| service.networks.contains_key(name))
         };
-        let is_own = |service: &&Arc<ServiceAssignment>| {
+        let is_own = |service: &&Arc<FrontendAssignment>| {
             let rest = name.strip_prefix(service.namespace.as_str());
             rest.is_some_and(|rest| rest.starts_with('_'))
         };

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
@@ -96,7 +96,7 @@ impl Rules {
 
     /// Maps the service's virtual IP on each network to the replicas on that network, usually all of them. With port mappings,
     /// other ports have no entry and are rejected.
-    fn add_virtual_addresses(&mut self, service: &ServiceAssignment) {
+    fn add_virtual_addresses(&mut self, service: &FrontendAssignment) {
         let all = addresses(service);
         let sticky = service.balance.sticky;
         for (name, attached) in &service.networks {
@@ -144,7 +144,7 @@ impl Rules {
         vip.into_iter().chain(ipv6.map(Key::Ipv6)).collect()
     }
 
-    fn add_port(&mut self, network: &NodeNetwork, service: &ServiceAssignment, port: &PortSpec) {
+    fn add_port(&mut self, network: &NodeNetwork, service: &FrontendAssignment, port: &PortSpec) {
         let Some(published) = port.published else {
             return;
         };
@@ -185,7 +185,7 @@ impl Rules {
     }
 
     /// Narrows the targets to this node or its zone, if the service prefers that and such targets exist.
-    fn prefer_local(&self, service: &ServiceAssignment, to: Vec<Ipv4Addr>) -> Vec<Ipv4Addr> {
+    fn prefer_local(&self, service: &FrontendAssignment, to: Vec<Ipv4Addr>) -> Vec<Ipv4Addr> {
         let among = |is_near: &dyn Fn(Ipv4Addr) -> bool| -> Option<Vec<Ipv4Addr>> {
             let prefer_local: Vec<Ipv4Addr> = to.iter().copied().filter(|one| is_near(*one)).collect();
             (!prefer_local.is_empty()).then_some(prefer_local)
@@ -198,7 +198,7 @@ impl Rules {
     }
 
     /// Claims a published port and returns its key, or `None` if it cannot be published.
-    fn claim(&mut self, service: &ServiceAssignment, port: &PortSpec, published: u16) -> Option<Key> {
+    fn claim(&mut self, service: &FrontendAssignment, port: &PortSpec, published: u16) -> Option<Key> {
         let (namespace, name) = (service.namespace.clone(), service.name.clone());
         let is_own_family = |address: IpAddr| address.is_ipv6() == (self.family == Family::Ipv6);
         let key = match (port.interface, port.host_ip) {
@@ -269,7 +269,7 @@ fn zone(network: &NodeNetwork) -> BTreeSet<Ipv4Net> {
 }
 
 /// Returns the sorted addresses of a service's ready replicas.
-fn addresses(service: &ServiceAssignment) -> Vec<Ipv4Addr> {
+fn addresses(service: &FrontendAssignment) -> Vec<Ipv4Addr> {
     let addresses: BTreeSet<Ipv4Addr> = service.endpoints.iter().map(|endpoint| endpoint.address).collect();
     addresses.into_iter().collect()
 }

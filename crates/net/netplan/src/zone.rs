@@ -14,7 +14,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use gantry_model::Name;
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
@@ -215,7 +215,7 @@ impl Zone {
         self.add_owner(&named, Some(attached.address), None);
     }
 
-    fn add_service(&mut self, network: &str, service: &ServiceAssignment, attached: &ServiceNetwork) {
+    fn add_service(&mut self, network: &str, service: &FrontendAssignment, attached: &ServiceNetwork) {
         let members: BTreeSet<Ipv4Addr> = isolation::members(service, network).collect();
         let ready = service.endpoints.iter().filter(|one| members.contains(&one.address));
         let replicas: BTreeMap<Ipv4Addr, Slot> = ready.map(|one| (one.address, one.slot)).collect();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use gantry_model::assignment::{Assignment, Endpoint, NodeAssignment, PeerAssignment, ServiceAssignment};
+use gantry_model::assignment::{Assignment, Endpoint, FrontendAssignment, NodeAssignment, PeerAssignment};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
 use gantry_model::spec::{Balance, EndpointMode, PortMode, PortSpec, Protocol};
@@ -94,7 +94,7 @@ prop_compose! {
         policed in 0u8..24,
         ports in vec(arb_port(), 0..3),
         endpoints in btree_map(1u64..40, arb_endpoint(), 0..5),
-    ) -> ServiceAssignment {
+    ) -> FrontendAssignment {
         let attached = |network: u8| {
             let vip = (!dnsrr).then(|| Ipv4Addr::new(10, 192, network, id as u8));
             let attached = ServiceNetwork {
@@ -106,7 +106,7 @@ prop_compose! {
             };
             (format!("net{network}"), attached)
         };
-        ServiceAssignment {
+        FrontendAssignment {
             id: ServiceId(id),
             namespace: Name::new(format!("ns{}", id % 2)).expect("a name"),
             name: Name::new(format!("svc{}", id / 2)).expect("a name"),
@@ -126,11 +126,11 @@ has_selector: false,
 
 fn arb_items() -> impl Strategy<Value = Vec<Assignment>> {
     let services = vec(arb_service(), 0..6).prop_map(|services| {
-        let unique: BTreeMap<ServiceId, ServiceAssignment> =
+        let unique: BTreeMap<ServiceId, FrontendAssignment> =
             services.into_iter().map(|service| (service.id, service)).collect();
         let items = unique
             .into_values()
-            .map(|service| Assignment::Service(Arc::new(service)));
+            .map(|service| Assignment::Frontend(Arc::new(service)));
         items.collect::<Vec<_>>()
     });
     let peers = btree_set(1u64..12, 0..5).prop_map(|ids| ids.into_iter().map(peer).collect::<Vec<_>>());
@@ -161,7 +161,7 @@ fn with_replicas(items: &[Assignment], replicas: &Replicas) -> NodeNetwork {
     for item in items {
         match item {
             Assignment::Replica(replica) => network.add_replica(replica),
-            Assignment::Service(service) => network.add_service(Arc::clone(service)),
+            Assignment::Frontend(service) => network.add_service(Arc::clone(service)),
             Assignment::Peer(peer) => network.add_peer(peer),
             Assignment::Node(_) | Assignment::Data(_) => {}
         }
@@ -182,7 +182,7 @@ fn with_replicas(items: &[Assignment], replicas: &Replicas) -> NodeNetwork {
 fn with_endpoints(items: &[Assignment], endpoints: &BTreeMap<ServiceId, Vec<Endpoint>>) -> Vec<Assignment> {
     let mut items = items.to_vec();
     for item in &mut items {
-        if let Assignment::Service(service) = item
+        if let Assignment::Frontend(service) = item
             && let Some(endpoints) = endpoints.get(&service.id)
         {
             Arc::make_mut(service).endpoints.clone_from(endpoints);
@@ -312,7 +312,7 @@ proptest! {
     ) {
         let mut reversed = shuffled;
         for item in &mut reversed {
-            if let Assignment::Service(service) = item {
+            if let Assignment::Frontend(service) = item {
                 Arc::make_mut(service).endpoints.reverse();
             }
         }
@@ -377,7 +377,7 @@ proptest! {
     fn new_connections_go_to_ready_replicas_only(items in arb_items()) {
         let plan = plan(&items);
         let services = items.iter().filter_map(|item| match item {
-            Assignment::Service(service) => Some(service),
+            Assignment::Frontend(service) => Some(service),
             Assignment::Node(_) | Assignment::Replica(_) | Assignment::Peer(_) | Assignment::Data(_) => None,
         });
         let ready: BTreeSet<Ipv4Addr> =

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_model::assignment::{
-    Assignment, AssignmentKey, NodeAssignment, PeerAssignment, ReplicaAssignment, ServiceAssignment, ServiceDelta,
+    Assignment, AssignmentKey, FrontendAssignment, FrontendDelta, NodeAssignment, PeerAssignment, ReplicaAssignment,
 };
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_model::object::DataRecord;
@@ -22,7 +22,7 @@ pub struct AssignmentSet {
     number: u64,
     node: Option<NodeAssignment>,
     replicas: BTreeMap<ReplicaId, ReplicaAssignment>,
-    services: OrdMap<ServiceId, Arc<ServiceAssignment>>,
+    services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     peers: OrdMap<NodeId, Arc<PeerAssignment>>,
     data: Arc<BTreeMap<DataId, DataRecord>>,
     /// Item hashes from the leader, which distinguish versions of an item. Unknown for items loaded from disk.
@@ -41,7 +41,7 @@ pub struct Update {
     /// New and changed items.
     pub put: Vec<Assignment>,
     /// Services whose replicas were added or removed.
-    pub change: Vec<ServiceDelta>,
+    pub change: Vec<FrontendDelta>,
     /// The hash of each item in `put`, followed by the hash of the result of each `change`. Empty if the leader sends
     /// no hashes.
     pub hashes: Vec<u64>,
@@ -83,7 +83,7 @@ impl AssignmentSet {
     /// Returns a copy without service endpoints, since some of them may have stopped after the set was saved.
     #[must_use]
     pub fn without_endpoints(&self) -> Self {
-        let bare = |(id, service): (&ServiceId, &Arc<ServiceAssignment>)| {
+        let bare = |(id, service): (&ServiceId, &Arc<FrontendAssignment>)| {
             let mut service = Arc::clone(service);
             if !service.endpoints.is_empty() {
                 Arc::make_mut(&mut service).endpoints.clear();
@@ -120,7 +120,7 @@ impl AssignmentSet {
     /// Fails if a delta does not apply to the current set, which is then unchanged.
     pub fn apply(&mut self, update: Update) -> Result<Delta, DeltaMismatch> {
         let complete = update.applies_to == 0;
-        let is_known = |change: &ServiceDelta| self.services.contains_key(&change.id);
+        let is_known = |change: &FrontendDelta| self.services.contains_key(&change.id);
         if !complete && (update.applies_to != self.number || !update.change.iter().all(is_known)) {
             return Err(DeltaMismatch {
                 applies_to: update.applies_to,
@@ -149,7 +149,7 @@ impl AssignmentSet {
             if let Some(service) = self.services.get_mut(&change.id) {
                 Arc::make_mut(service).apply_delta(change);
             }
-            self.set_hash(AssignmentKey::Service(change.id), hashes.next());
+            self.set_hash(AssignmentKey::Frontend(change.id), hashes.next());
         }
         gone.extend(update.remove.into_iter().filter(|key| self.remove(key)));
         let is_gone = |key: &AssignmentKey| !self.contains(key);
@@ -172,7 +172,7 @@ impl AssignmentSet {
         match item {
             Assignment::Node(node) => self.node = Some(node),
             Assignment::Replica(replica) => drop(self.replicas.insert(replica.id, replica)),
-            Assignment::Service(service) => drop(self.services.insert(service.id, service)),
+            Assignment::Frontend(service) => drop(self.services.insert(service.id, service)),
             Assignment::Peer(peer) => drop(self.peers.insert(peer.id, Arc::new(peer))),
             Assignment::Data(record) => drop(Arc::make_mut(&mut self.data).insert(record.id, record)),
         }
@@ -184,7 +184,7 @@ impl AssignmentSet {
         match key {
             AssignmentKey::Node => self.node.take().is_some(),
             AssignmentKey::Replica(id) => self.replicas.remove(id).is_some(),
-            AssignmentKey::Service(id) => self.services.remove(id).is_some(),
+            AssignmentKey::Frontend(id) => self.services.remove(id).is_some(),
             AssignmentKey::Peer(id) => self.peers.remove(id).is_some(),
             AssignmentKey::Data(id) => self.data.contains_key(id) && Arc::make_mut(&mut self.data).remove(id).is_some(),
         }
@@ -194,7 +194,7 @@ impl AssignmentSet {
         match key {
             AssignmentKey::Node => self.node.is_some(),
             AssignmentKey::Replica(id) => self.replicas.contains_key(id),
-            AssignmentKey::Service(id) => self.services.contains_key(id),
+            AssignmentKey::Frontend(id) => self.services.contains_key(id),
             AssignmentKey::Peer(id) => self.peers.contains_key(id),
             AssignmentKey::Data(id) => self.data.contains_key(id),
         }
@@ -203,7 +203,7 @@ impl AssignmentSet {
     fn keys(&self) -> impl Iterator<Item = AssignmentKey> + '_ {
         let node = self.node.iter().map(|_| AssignmentKey::Node);
         let replicas = self.replicas.keys().map(|id| AssignmentKey::Replica(*id));
-        let services = self.services.keys().map(|id| AssignmentKey::Service(*id));
+        let services = self.services.keys().map(|id| AssignmentKey::Frontend(*id));
         let peers = self.peers.keys().map(|id| AssignmentKey::Peer(*id));
         let data = self.data.keys().map(|id| AssignmentKey::Data(*id));
         node.chain(replicas).chain(services).chain(peers).chain(data)
@@ -214,7 +214,7 @@ impl AssignmentSet {
     pub fn items(&self) -> Vec<Assignment> {
         let node = self.node.iter().cloned().map(Assignment::Node);
         let replicas = self.replicas.values().cloned().map(Assignment::Replica);
-        let services = self.services.values().cloned().map(Assignment::Service);
+        let services = self.services.values().cloned().map(Assignment::Frontend);
         let peers = self
             .peers
             .values()
@@ -248,7 +248,7 @@ impl AssignmentSet {
 
     /// Returns the services that this node can route to.
     #[must_use]
-    pub const fn services(&self) -> &OrdMap<ServiceId, Arc<ServiceAssignment>> {
+    pub const fn services(&self) -> &OrdMap<ServiceId, Arc<FrontendAssignment>> {
         &self.services
     }
 
@@ -262,7 +262,7 @@ impl AssignmentSet {
 fn replica_of(key: AssignmentKey) -> Option<ReplicaId> {
     match key {
         AssignmentKey::Replica(id) => Some(id),
-        AssignmentKey::Node | AssignmentKey::Service(_) | AssignmentKey::Peer(_) | AssignmentKey::Data(_) => None,
+        AssignmentKey::Node | AssignmentKey::Frontend(_) | AssignmentKey::Peer(_) | AssignmentKey::Data(_) => None,
     }
 }
 
@@ -334,7 +334,7 @@ mod tests {
     fn change_to_an_unknown_service_requires_a_full_set() {
         let mut set = AssignmentSet::default();
         set.apply(complete(5, vec![node()])).expect("complete");
-        let change = ServiceDelta {
+        let change = FrontendDelta {
             id: ServiceId(1),
             endpoints: Default::default(),
             members: BTreeMap::new(),

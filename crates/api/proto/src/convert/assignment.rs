@@ -10,7 +10,7 @@ use super::{Convert, DecodeError, field};
 use crate::internal;
 
 oneof! { assignment::AssignmentKey => internal::AssignmentKey, kind: internal::assignment_key::Kind {
-    Node, Replica(replica), Service(service), Peer(peer), Data(data),
+    Node, Replica(replica), Frontend(frontend), Peer(peer), Data(data),
 } }
 
 message! { assignment::NodeAssignment => internal::NodeAssignment {
@@ -27,7 +27,7 @@ list!(assignment::PeerAssignment => internal::PeerList);
 
 oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(index), Node(node) } }
 
-message! { assignment::ServiceAssignment => internal::ServiceAssignment {
+message! { assignment::FrontendAssignment => internal::FrontendAssignment {
     id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, policy, ingress, vip_ports,
     has_selector,
 } }
@@ -36,11 +36,11 @@ message! { assignment::Endpoint => internal::Endpoint { replica, node, address, 
 
 list!(Ipv4Addr => internal::AddressList);
 
-message! { assignment::ServiceIngress => internal::ServiceIngress { rules, split, is_counted, challenges, earlier } }
+message! { assignment::FrontendIngress => internal::FrontendIngress { rules, split, is_counted, challenges, earlier } }
 
 message! { assignment::TrafficSplit => internal::TrafficSplit { percent, replicas } }
 
-message! { assignment::ServiceDelta => internal::ServiceDelta { id, endpoints, members } }
+message! { assignment::FrontendDelta => internal::FrontendDelta { id, endpoints, members } }
 
 message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelta { removed, added } }
 

@@ -29,7 +29,7 @@ pub fn assignment(
         }
         AssignmentKey::Replica(id) => replica_assignment(state, node, *id)
             .map(|assignment| HashedAssignment::new(Assignment::Replica(assignment))),
-        AssignmentKey::Service(id) => shared
+        AssignmentKey::Frontend(id) => shared
             .is_routed_from(networks, *id)
             .then(|| shared.assignment(state, key))?,
         AssignmentKey::Peer(id) => (*id != node).then(|| shared.assignment(state, key))?,
@@ -48,9 +48,9 @@ pub fn assignment(
 /// Returns an assignment that is identical for all nodes that have it.
 pub fn common_assignment(state: &State, key: &AssignmentKey) -> Option<Assignment> {
     match key {
-        AssignmentKey::Service(id) => state
+        AssignmentKey::Frontend(id) => state
             .frontend(*id)
-            .map(|frontend| Assignment::Service(Arc::new(frontends::assignment(state, frontend)))),
+            .map(|frontend| Assignment::Frontend(Arc::new(frontends::assignment(state, frontend)))),
         AssignmentKey::Peer(id) => state.node(*id).and_then(peer_assignment).map(Assignment::Peer),
         AssignmentKey::Data(id) => state.data(*id).cloned().map(Assignment::Data),
         AssignmentKey::Node | AssignmentKey::Replica(_) => None,
@@ -65,13 +65,13 @@ pub fn all_keys(
     networks: &Networks,
 ) -> BTreeSet<AssignmentKey> {
     let mut keys = BTreeSet::from([AssignmentKey::Node]);
-    keys.extend(shared.everywhere().map(AssignmentKey::Service));
+    keys.extend(shared.everywhere().map(AssignmentKey::Frontend));
     keys.extend(ingress_keys(state, shared));
     keys.extend(
         networks
             .keys()
             .flat_map(|network| shared.members.on(*network))
-            .map(AssignmentKey::Service),
+            .map(AssignmentKey::Frontend),
     );
     for replica in replicas_on(state, node) {
         keys.insert(AssignmentKey::Replica(replica.id));

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use gantry_model::assignment::{Endpoint, ServiceAssignment};
+use gantry_model::assignment::{Endpoint, FrontendAssignment};
 use gantry_model::object::{Replica, Rollout, Service};
 use gantry_model::spec::{PortMode, PortSpec};
 use gantry_model::{Name, ServiceId};
@@ -15,7 +15,7 @@ use gantry_state::{Backend, Frontend, State};
 use super::ingress;
 
 /// Returns what a node's data path needs to know of a frontend.
-pub fn assignment(state: &State, frontend: Frontend<'_>) -> ServiceAssignment {
+pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
     let replicas: Vec<&Replica> = match frontend.backend {
         Backend::Service(service) => state.replicas_of(service.id).collect(),
         Backend::Selector(selector) => selected(state, frontend, selector),
@@ -44,7 +44,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>) -> ServiceAssignment {
             }
         }
     }
-    ServiceAssignment {
+    FrontendAssignment {
         id: frontend.id,
         namespace: frontend.namespace.clone(),
         name: frontend.name.clone(),

@@ -1,13 +1,13 @@
 //! Computes a frontend's HTTP ingress configuration and the secrets it needs.
 
-use gantry_model::assignment::{PreviousRoute, ServiceIngress, TrafficSplit};
+use gantry_model::assignment::{FrontendIngress, PreviousRoute, TrafficSplit};
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service};
 use gantry_model::spec::{DataKind, IngressRule, Protocol, RolloutStrategy, UpstreamProtocol};
 use gantry_model::{DataId, NodeId, ServiceId};
 use gantry_state::{Claimant, Frontend, State};
 
 /// Returns a frontend's ingress configuration, or `None` if no rule leads to it.
-pub fn of(state: &State, frontend: Frontend<'_>) -> Option<ServiceIngress> {
+pub fn of(state: &State, frontend: Frontend<'_>) -> Option<FrontendIngress> {
     let owner = frontend.owner();
     let routed = owner.filter(|service| own_rules(service).next().is_some());
     let (mut rules, earlier) = routed.map(|service| routes(state, service)).unwrap_or_default();
@@ -16,7 +16,7 @@ pub fn of(state: &State, frontend: Frontend<'_>) -> Option<ServiceIngress> {
         let claimants = state.routes_to(frontend).into_iter().chain(owner.map(Claimant::from));
         let orders = claimants.filter_map(Claimant::certificates);
         let autoscale = owner.and_then(|service| service.spec.autoscale.as_deref());
-        ServiceIngress {
+        FrontendIngress {
             rules,
             split: owner.and_then(|service| split(state, service)),
             is_counted: autoscale.is_some_and(|autoscale| autoscale.requests_per_second.is_some()),

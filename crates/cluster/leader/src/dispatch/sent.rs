@@ -7,7 +7,7 @@
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, ReplicaAssignment, ServiceAssignment};
+use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, FrontendAssignment, ReplicaAssignment};
 use gantry_model::id_map::{IdHasher, mix};
 use gantry_model::{ReplicaId, ServiceId, SmallMap};
 
@@ -25,7 +25,7 @@ impl HashedAssignment {
     pub fn new(assignment: Assignment) -> Self {
         let hash = match &assignment {
             Assignment::Replica(replica) => mark(replica).into(),
-            Assignment::Peer(_) | Assignment::Node(_) | Assignment::Service(_) | Assignment::Data(_) => {
+            Assignment::Peer(_) | Assignment::Node(_) | Assignment::Frontend(_) | Assignment::Data(_) => {
                 fingerprint(&assignment)
             }
         };
@@ -43,7 +43,7 @@ fn mark(replica: &ReplicaAssignment) -> u8 {
 fn fingerprint(item: &Assignment) -> u64 {
     let mut hasher = DefaultHasher::new();
     match item {
-        Assignment::Service(service) => hash_service(service, &mut hasher),
+        Assignment::Frontend(service) => hash_service(service, &mut hasher),
         Assignment::Node(_) | Assignment::Replica(_) | Assignment::Peer(_) | Assignment::Data(_) => {
             hash_json(serde_json::to_vec(item), &mut hasher)
         }
@@ -57,8 +57,8 @@ fn hash_json(json: serde_json::Result<Vec<u8>>, hasher: &mut DefaultHasher) {
 }
 
 /// Hashes a service, with a fast path for its endpoints, which are numerous and change most often.
-fn hash_service(service: &ServiceAssignment, hasher: &mut DefaultHasher) {
-    let ServiceAssignment {
+fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
+    let FrontendAssignment {
         id,
         namespace,
         name,
@@ -134,7 +134,7 @@ impl SentHashes {
             Assignment::Replica(replica) => {
                 self.replicas.insert(replica.id.0.to_be_bytes(), mark(replica)) != Some(mark(replica))
             }
-            Assignment::Service(service) => match self.services.insert(service.id, hash) {
+            Assignment::Frontend(service) => match self.services.insert(service.id, hash) {
                 Some(previous) if previous != hash => return Need::DeltaFrom(previous),
                 previous => previous.is_none(),
             },
@@ -150,7 +150,7 @@ impl SentHashes {
         match key {
             AssignmentKey::Peer(_) => true,
             AssignmentKey::Replica(id) => self.replicas.remove(&id.0.to_be_bytes()).is_some(),
-            AssignmentKey::Service(id) => self.services.remove(id).is_some(),
+            AssignmentKey::Frontend(id) => self.services.remove(id).is_some(),
             AssignmentKey::Node | AssignmentKey::Data(_) => self.others.remove(key).is_some(),
         }
     }
@@ -158,7 +158,7 @@ impl SentHashes {
     /// The keys of all recorded assignments.
     pub fn keys(&self) -> impl Iterator<Item = AssignmentKey> + '_ {
         let replicas = self.replicas.keys().map(|id| ReplicaId(u64::from_be_bytes(*id)));
-        let services = self.services().map(AssignmentKey::Service);
+        let services = self.services().map(AssignmentKey::Frontend);
         replicas
             .map(AssignmentKey::Replica)
             .chain(services)
@@ -185,7 +185,7 @@ mod tests {
     fn only_changed_assignments_are_resent() {
         let service = |vip: &str| {
             hashed(json!({
-                "item": "service", "id": ServiceId(1), "namespace": "a", "name": "s", "endpoint_mode": "vip", "ports": [],
+                "item": "frontend", "id": ServiceId(1), "namespace": "a", "name": "s", "endpoint_mode": "vip", "ports": [],
                 "networks": { "x": { "vip": vip, "names": [] } }, "endpoints": [],
             }))
         };
@@ -199,7 +199,7 @@ mod tests {
         let previous = service("10.96.0.1").hash;
         assert_eq!(sent.put(&service("10.96.0.2")), Need::DeltaFrom(previous));
         assert_eq!(sent.services().collect::<Vec<_>>(), [ServiceId(1)]);
-        let key = AssignmentKey::Service(ServiceId(1));
+        let key = AssignmentKey::Frontend(ServiceId(1));
         assert!(sent.remove(&key) && !sent.remove(&key));
         assert_eq!(sent, SentHashes::default());
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gantry_model::NodeId;
-use gantry_model::assignment::{AssignmentKey, ServiceDelta};
+use gantry_model::assignment::{AssignmentKey, FrontendDelta};
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_state::{Change, Key, State};
 
@@ -41,7 +41,7 @@ pub struct AssignmentDelta {
     /// All other new and changed assignments.
     pub put: Vec<HashedAssignment>,
     /// Endpoint deltas for services that the node already has, each with the hash of the resulting assignment.
-    pub change: Vec<(Arc<ServiceDelta>, u64)>,
+    pub change: Vec<(Arc<FrontendDelta>, u64)>,
     /// Assignments that are no longer in the set, or never were.
     pub remove: Vec<AssignmentKey>,
 }
@@ -147,11 +147,11 @@ impl NodeSet {
             let networks = shared.members.networks_of(self.node).cloned().unwrap_or_default();
             let is_other = |network: &&NetworkId| pending.left || !self.networks.contains_key(*network);
             for network in networks.keys().filter(is_other) {
-                keys.extend(shared.members.on(*network).map(AssignmentKey::Service));
+                keys.extend(shared.members.on(*network).map(AssignmentKey::Frontend));
             }
             // Some services may no longer share a network with the node.
             if pending.left || self.networks.keys().any(|one| !networks.contains_key(one)) {
-                keys.extend(self.sent.services().map(AssignmentKey::Service));
+                keys.extend(self.sent.services().map(AssignmentKey::Frontend));
             }
             self.networks = networks;
         }
@@ -338,7 +338,10 @@ mod tests {
 
     /// Returns the updated keys, whether sent whole or as a delta, and the removed keys.
     fn sent(delta: AssignmentDelta) -> (BTreeSet<AssignmentKey>, Vec<AssignmentKey>) {
-        let changed = delta.change.iter().map(|(change, _)| AssignmentKey::Service(change.id));
+        let changed = delta
+            .change
+            .iter()
+            .map(|(change, _)| AssignmentKey::Frontend(change.id));
         let put = delta.put.iter().map(|hashed| hashed.assignment.key());
         (put.chain(changed).collect(), delta.remove)
     }
@@ -394,7 +397,7 @@ mod tests {
             let before = held.clone();
             if let Some(sent) = set.refresh(routed, shared, pending) {
                 let put = sent.put.iter().map(|hashed| hashed.assignment.key());
-                let changed = sent.change.iter().map(|(change, _)| AssignmentKey::Service(change.id));
+                let changed = sent.change.iter().map(|(change, _)| AssignmentKey::Frontend(change.id));
                 held.extend(put.chain(changed).zip(sent.hashes()));
                 held.retain(|key, _| !sent.remove.contains(key));
             }
@@ -460,9 +463,9 @@ mod tests {
         subscriptions.open(HERE);
         let (routed, shared) = subscriptions.parts();
         let (mut set, _) = NodeSet::full(routed, shared, (HERE, None), 1);
-        let key = AssignmentKey::Service(ServiceId(1));
+        let key = AssignmentKey::Frontend(ServiceId(1));
         let whole = |state: &State| match super::super::assignments::common_assignment(state, &key) {
-            Some(Assignment::Service(service)) => service,
+            Some(Assignment::Frontend(service)) => service,
             other => panic!("{other:?}"),
         };
         let (mut held, mut deltas_sent) = (whole(&state), 0);
@@ -490,7 +493,7 @@ mod tests {
                 deltas_sent += 1;
             }
             for HashedAssignment { assignment, .. } in &sent.put {
-                if let Assignment::Service(service) = assignment.as_ref() {
+                if let Assignment::Frontend(service) = assignment.as_ref() {
                     held = Arc::clone(service);
                 }
             }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use gantry_model::assignment::{Assignment, AssignmentKey, ServiceDelta};
+use gantry_model::assignment::{Assignment, AssignmentKey, FrontendDelta};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::panic::contain;
 use gantry_model::{NodeId, ServiceId};
@@ -33,7 +33,7 @@ pub struct SharedAssignments {
     /// Previously sent versions of services, oldest first.
     previous: Cache<ServiceId, VecDeque<HashedAssignment>>,
     /// Deltas between two versions of a service, by their hashes. `None` if the whole assignment is smaller.
-    deltas: Cache<(ServiceId, u64, u64), Option<Arc<ServiceDelta>>>,
+    deltas: Cache<(ServiceId, u64, u64), Option<Arc<FrontendDelta>>>,
     /// The peer assignments, which are part of every full set.
     pub peers: Peers,
     everywhere: BTreeSet<ServiceId>,
@@ -151,17 +151,17 @@ impl SharedAssignments {
     /// base version, every node would be sent all endpoints instead of a delta.
     pub fn ensure_base_version(&mut self, state: &State, service: ServiceId) {
         if self.previous.get(&service).is_none()
-            && self.assignments.get(&AssignmentKey::Service(service)).is_none()
+            && self.assignments.get(&AssignmentKey::Frontend(service)).is_none()
             && (state.service(service).is_none() || state.replicas_of(service).nth(DELTA_REPLICAS_MIN - 1).is_some())
         {
-            self.assignment(state, &AssignmentKey::Service(service));
+            self.assignment(state, &AssignmentKey::Frontend(service));
         }
     }
 
     /// Invalidates the assignment for `key`.
     pub fn invalidate(&mut self, key: &AssignmentKey) {
         self.failed.remove(key);
-        let (Some(hashed), AssignmentKey::Service(id)) = (self.assignments.remove(key), key) else {
+        let (Some(hashed), AssignmentKey::Frontend(id)) = (self.assignments.remove(key), key) else {
             return;
         };
         let mut previous = self.previous.remove(id).unwrap_or_default();
@@ -173,8 +173,8 @@ impl SharedAssignments {
     }
 
     /// Returns the delta from the version with hash `from`, if that version is known and the delta is smaller.
-    pub fn delta(&mut self, from: u64, hashed: &HashedAssignment) -> Option<Arc<ServiceDelta>> {
-        let Assignment::Service(after) = hashed.assignment.as_ref() else {
+    pub fn delta(&mut self, from: u64, hashed: &HashedAssignment) -> Option<Arc<FrontendDelta>> {
+        let Assignment::Frontend(after) = hashed.assignment.as_ref() else {
             return None;
         };
         let key = (after.id, from, hashed.hash);
@@ -186,7 +186,7 @@ impl SharedAssignments {
             .get(&after.id)?
             .iter()
             .find(|previous| previous.hash == from)?;
-        let Assignment::Service(before) = previous.assignment.as_ref() else {
+        let Assignment::Frontend(before) = previous.assignment.as_ref() else {
             return None;
         };
         let change = before.delta_to(after).map(Arc::new);
@@ -207,7 +207,7 @@ impl SharedAssignments {
 /// Returns the object name under which events about an assignment are recorded.
 fn object(state: &State, key: &AssignmentKey) -> String {
     let named = match key {
-        AssignmentKey::Service(id) => state.claimant(*id).map(Claimant::object),
+        AssignmentKey::Frontend(id) => state.claimant(*id).map(Claimant::object),
         AssignmentKey::Peer(id) => state.node(*id).map(|node| format!("node {}", node.name)),
         AssignmentKey::Node | AssignmentKey::Replica(_) | AssignmentKey::Data(_) => None,
     };
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn panicking_assignment_is_reported_once_and_retried_after_a_change() {
         let (state, mut shared) = (State::default(), SharedAssignments::default());
-        let key = AssignmentKey::Service(ServiceId(1));
+        let key = AssignmentKey::Frontend(ServiceId(1));
         for _ in 0..2 {
             assert_eq!(shared.build(&state, &key, |_, _| panic!("injected")), None);
         }

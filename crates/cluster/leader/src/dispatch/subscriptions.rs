@@ -76,7 +76,8 @@ impl Subscriptions {
     /// Builds the assignments of services in advance, for as long as `has_time` returns true.
     pub fn fill_cache(&mut self, has_time: impl Fn() -> bool) {
         for service in self.state.services().take_while(|_| has_time()) {
-            self.shared.assignment(&self.state, &AssignmentKey::Service(service.id));
+            self.shared
+                .assignment(&self.state, &AssignmentKey::Frontend(service.id));
         }
     }
 
@@ -214,7 +215,7 @@ impl Subscriptions {
         frontends.extend(selecting);
         for service in frontends {
             self.shared.ensure_base_version(&before, service);
-            self.shared.invalidate(&AssignmentKey::Service(service));
+            self.shared.invalidate(&AssignmentKey::Frontend(service));
             self.notify_routing_nodes(service, &mut fanout);
         }
         self.deliver(fanout)
@@ -237,7 +238,7 @@ impl Subscriptions {
         ids.extend(policed);
         for id in ids {
             if self.shared.update_scope(&self.state, id) {
-                fanout.all_nodes.insert(AssignmentKey::Service(id));
+                fanout.all_nodes.insert(AssignmentKey::Frontend(id));
             }
             fanout.services.insert(id);
         }
@@ -347,11 +348,11 @@ impl Subscriptions {
     /// Marks the service as changed for all nodes that route to it.
     fn notify_routing_nodes(&self, service: ServiceId, fanout: &mut ChangeFanout) {
         if self.shared.is_routed_everywhere(service) {
-            fanout.all_nodes.insert(AssignmentKey::Service(service));
+            fanout.all_nodes.insert(AssignmentKey::Frontend(service));
             return;
         }
         for node in self.shared.members.nodes_with(service) {
-            fanout.of(node).keys.insert(AssignmentKey::Service(service));
+            fanout.of(node).keys.insert(AssignmentKey::Frontend(service));
         }
     }
 

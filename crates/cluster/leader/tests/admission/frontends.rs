@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gantry_leader::admission::policy::check_write;
 use gantry_leader::admission::resources;
 use gantry_leader::dispatch::{Subscriptions, common_assignment};
-use gantry_model::assignment::{Assignment, AssignmentKey, ServiceAssignment};
+use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::resource::{Resource, Spec};
@@ -106,9 +106,9 @@ impl Cluster {
         cluster
     }
 
-    fn assigned(&self, id: ServiceId) -> ServiceAssignment {
-        match common_assignment(&self.state, &AssignmentKey::Service(id)) {
-            Some(Assignment::Service(assignment)) => ServiceAssignment::clone(&assignment),
+    fn assigned(&self, id: ServiceId) -> FrontendAssignment {
+        match common_assignment(&self.state, &AssignmentKey::Frontend(id)) {
+            Some(Assignment::Frontend(assignment)) => FrontendAssignment::clone(&assignment),
             other => panic!("{other:?}"),
         }
     }
@@ -189,7 +189,7 @@ fn deleting_a_service_drains_its_replicas_from_every_frontend() {
     let drain = step(&cluster);
     let pending = cluster.pending_after(&drain, NodeId(1));
     assert!(
-        ids.iter().all(|id| pending.contains(&AssignmentKey::Service(*id))),
+        ids.iter().all(|id| pending.contains(&AssignmentKey::Frontend(*id))),
         "{pending:?}"
     );
     assert_eq!(ids.map(|id| cluster.endpoints(id)), [vec![2], vec![]]);
@@ -209,7 +209,7 @@ fn policy_of_a_selected_service_reaches_the_nodes_that_publish_the_port() {
     let admitted = resources::create(&cluster.state, &cluster.env, &published).expect("it is valid");
     let expected = [cluster.service("blue").id, ServiceId(admitted.resource.metadata.uid.0)];
     let pending = cluster.pending_after(&admitted.transaction, NodeId(2));
-    assert_eq!(pending, BTreeSet::from(expected.map(AssignmentKey::Service)));
+    assert_eq!(pending, BTreeSet::from(expected.map(AssignmentKey::Frontend)));
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use gantry_leader::dispatch::common_assignment;
-use gantry_model::assignment::{Assignment, AssignmentKey, ServiceAssignment};
+use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{EndpointMode, Mode, NetworkAttachment, PortSpec, ServiceSpec, UpstreamProtocol};
@@ -108,12 +108,12 @@ impl Site {
             .commit(&Transaction::new(self.now, vec![Op::Observe { replica, observed }]));
     }
 
-    fn assignment(&self) -> ServiceAssignment {
+    fn assignment(&self) -> FrontendAssignment {
         match common_assignment(
             &self.cluster.state,
-            &AssignmentKey::Service(self.cluster.service("web").id),
+            &AssignmentKey::Frontend(self.cluster.service("web").id),
         ) {
-            Some(Assignment::Service(assignment)) => ServiceAssignment::clone(&assignment),
+            Some(Assignment::Frontend(assignment)) => FrontendAssignment::clone(&assignment),
             other => panic!("{other:?}"),
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use gantry_model::assignment::{Endpoint, NodeAssignment, ServiceAssignment};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, NodeAssignment};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
 use gantry_model::spec::EndpointMode;
@@ -35,7 +35,7 @@ fn network_of(service: u32) -> String {
 }
 
 /// Builds a service with `endpoints` endpoints, plus one if `has_grown` is set.
-pub fn service(number: u32, endpoints: u32, has_grown: bool) -> ServiceAssignment {
+pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignment {
     let endpoint = |index: u32| {
         let position = number * (endpoints + 1) + index;
         let (node, host) = (1 + position / ADDRESSES_PER_NODE, 2 + position % ADDRESSES_PER_NODE);
@@ -58,7 +58,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> ServiceAssignmen
     };
     let mut members: Vec<Ipv4Addr> = endpoints.iter().map(|endpoint| endpoint.address).collect();
     members.sort_unstable();
-    ServiceAssignment {
+    FrontendAssignment {
         id: ServiceId(u64::from(number) + 1),
         namespace: name(format!("n{}", number / SERVICES_PER_NAMESPACE)),
         name: name(format!("s{number}")),

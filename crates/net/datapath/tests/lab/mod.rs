@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use gantry_datapath::{Config, NodeDatapath, Report};
 use gantry_env::{Env, System};
-use gantry_model::assignment::{Endpoint, NodeAssignment, ServiceAssignment};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, NodeAssignment};
 use gantry_model::object::ServiceNetwork;
 use gantry_model::spec::{EndpointMode, PortMode, PortSpec, Protocol};
 use gantry_model::{DurationMs, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
@@ -510,7 +510,7 @@ impl Node {
 }
 
 /// Builds a service whose members are all addresses that can be on the default network.
-fn all_members(nodes: u8) -> ServiceAssignment {
+fn all_members(nodes: u8) -> FrontendAssignment {
     let hosts = FIRST_ADDRESS..FIRST_OTHER_ADDRESS;
     let addresses =
         (1..=nodes).flat_map(|node| hosts.clone().map(move |host| Ipv4Addr::new(10, 128, node, host as u8)));
@@ -563,7 +563,7 @@ impl Lab {
     }
 
     /// Adds a service to every node and applies it.
-    pub fn publish(&mut self, service: &ServiceAssignment) {
+    pub fn publish(&mut self, service: &FrontendAssignment) {
         for node in &mut self.nodes {
             node.network.add_service(service.clone());
             node.apply();
@@ -581,7 +581,7 @@ impl Lab {
         for node in &mut self.nodes {
             node.ipv6 = true;
             for (_, service) in node.network.services.clone() {
-                let mut service = ServiceAssignment::clone(&service);
+                let mut service = FrontendAssignment::clone(&service);
                 service.networks.values_mut().for_each(|network| network.ipv6 = true);
                 node.network.add_service(service);
             }
@@ -686,13 +686,13 @@ fn connect_to_switch(switch: &Machine, machine: &Machine, address: Ipv4Addr) {
 }
 
 /// Builds a service in namespace `shop` on network `shop_default`, with the VIP `10.192.0.<id>`.
-pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> ServiceAssignment {
+pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> FrontendAssignment {
     let network = ServiceNetwork {
         vip: Some(vip(id)),
         names: vec![name.to_string()],
         ..ServiceNetwork::default()
     };
-    ServiceAssignment {
+    FrontendAssignment {
         id: ServiceId(id),
         namespace: Name::new("shop").expect("valid name"),
         name: Name::new(name).expect("valid name"),

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_netplan::mapped_ipv6;
 
@@ -13,7 +13,7 @@ use crate::lab::{
 
 const PUBLISHED: u16 = 8080;
 
-fn web(endpoints: &[&Replica]) -> ServiceAssignment {
+fn web(endpoints: &[&Replica]) -> FrontendAssignment {
     let mut web = service(1, "web", endpoints);
     web.networks.values_mut().for_each(|network| network.ipv6 = true);
     web.ports = vec![

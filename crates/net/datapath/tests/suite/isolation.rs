@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use gantry_datapath::{LocalConfig, LocalNetwork, LocalPort};
-use gantry_model::assignment::ServiceAssignment;
+use gantry_model::assignment::FrontendAssignment;
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::spec::{PolicyPeer, PolicyRule, PortMode, Protocol};
@@ -26,7 +26,7 @@ fn at(address: Ipv4Addr, port: u16) -> SocketAddr {
 
 /// Builds a service in `namespace` whose replicas are on all of the networks. Its VIPs are `vip(id)`, `vip(id + 1)` and
 /// so on.
-fn service_on(id: u64, namespace: &str, name: &str, networks: &[&str], replicas: &[&Replica]) -> ServiceAssignment {
+fn service_on(id: u64, namespace: &str, name: &str, networks: &[&str], replicas: &[&Replica]) -> FrontendAssignment {
     let mut one = service(id, name, replicas);
     one.namespace = Name::new(namespace).expect("valid name");
     let mut addresses: Vec<Ipv4Addr> = replicas.iter().map(|replica| replica.address).collect();
@@ -54,7 +54,7 @@ fn service_on(id: u64, namespace: &str, name: &str, networks: &[&str], replicas:
 /// A service and its replicas, one on each node.
 struct TestService {
     networks: &'static [&'static str],
-    service: ServiceAssignment,
+    service: FrontendAssignment,
     replicas: [Replica; 2],
 }
 
@@ -201,13 +201,13 @@ fn static_vip_is_reachable_only_from_its_network() {
             .run(move || request_tcp(to))
             .expect("the nodes can reach the VIP");
     }
-    let without_endpoints = ServiceAssignment {
+    let without_endpoints = FrontendAssignment {
         endpoints: Vec::new(),
         ..sides[0].service.clone()
     };
     lab.publish(&without_endpoints);
     assert!(!reaches(&sides[0].replicas[0], to), "refused while no replica is ready");
-    lab.publish(&ServiceAssignment {
+    lab.publish(&FrontendAssignment {
         networks: Default::default(),
         ..without_endpoints
     });

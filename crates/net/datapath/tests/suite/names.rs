@@ -9,7 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use gantry_datapath::{DnsServer, DnsSocketHolder, Upstreams};
 use gantry_model::ReplicaId;
-use gantry_model::assignment::{Endpoint, ServiceAssignment};
+use gantry_model::assignment::{Endpoint, FrontendAssignment};
 use gantry_model::object::Slot;
 use gantry_model::spec::{EndpointMode, PortMode, Protocol};
 use gantry_netplan::{Zone, mapped_ipv6};
@@ -58,7 +58,7 @@ impl DnsLab {
         }
     }
 
-    fn publish(&mut self, service: &ServiceAssignment) {
+    fn publish(&mut self, service: &FrontendAssignment) {
         self.lab.publish(service);
         self.zone.store(Arc::new(self.lab.nodes[0].plan().zone));
     }

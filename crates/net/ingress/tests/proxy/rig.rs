@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use gantry_env::System;
 use gantry_ingress::{Certificates, Config, Ingress, Limits, Report, Table};
-use gantry_model::assignment::{Endpoint, ServiceAssignment, ServiceIngress};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, FrontendIngress};
 use gantry_model::object::Slot;
 use gantry_model::spec::IngressRule;
 use gantry_model::{NodeId, ReplicaId, ServiceId};
@@ -196,11 +196,11 @@ impl Rig {
         }
     }
 
-    pub fn apply(&self, services: &[ServiceAssignment]) {
+    pub fn apply(&self, services: &[FrontendAssignment]) {
         self.apply_with(services, Certificates::default());
     }
 
-    pub fn apply_with(&self, services: &[ServiceAssignment], certificates: Certificates) {
+    pub fn apply_with(&self, services: &[FrontendAssignment], certificates: Certificates) {
         let applied = self.ingress.apply(Table::of(services), certificates);
         self.runtime.block_on(applied).expect("workers are running");
     }
@@ -240,7 +240,7 @@ impl Rig {
 }
 
 /// Returns a service with these rules and replicas.
-pub fn service(rules: Vec<IngressRule>, replicas: &[u64]) -> ServiceAssignment {
+pub fn service(rules: Vec<IngressRule>, replicas: &[u64]) -> FrontendAssignment {
     let endpoint = |id: &u64| Endpoint {
         earlier_ports: Default::default(),
         replica: ReplicaId(*id),
@@ -248,12 +248,12 @@ pub fn service(rules: Vec<IngressRule>, replicas: &[u64]) -> ServiceAssignment {
         address: address(*id),
         slot: Slot::Index(1),
     };
-    let mut service: ServiceAssignment = serde_json::from_value(serde_json::json!({
+    let mut service: FrontendAssignment = serde_json::from_value(serde_json::json!({
         "id": ServiceId(1), "namespace": "shop", "name": "web", "endpoint_mode": "vip",
     }))
     .expect("a service");
     service.endpoints = replicas.iter().map(endpoint).collect();
-    service.ingress = Some(ServiceIngress {
+    service.ingress = Some(FrontendIngress {
         rules,
         split: None,
         is_counted: false,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use gantry_model::assignment::{Endpoint, NodeAssignment, ServiceAssignment};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, NodeAssignment};
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::LinkName;
 use gantry_model::object::{ServiceNetwork, Slot};
@@ -50,7 +50,7 @@ fn endpoint(node: NodeId, host: u8) -> Endpoint {
     }
 }
 
-fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> ServiceAssignment {
+fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendAssignment {
     let attached = |(index, network): (usize, &&str)| {
         let vip = Some(Ipv4Addr::new(10, 192, index as u8, id as u8));
         let names = vec![text.to_string(), "alias".to_string()];
@@ -63,7 +63,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> ServiceAs
             },
         )
     };
-    ServiceAssignment {
+    FrontendAssignment {
         id: ServiceId(id),
         namespace: name(namespace),
         name: name(text),

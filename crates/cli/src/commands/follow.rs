@@ -117,11 +117,22 @@ impl Follower {
         let mut watch = client.watch::<(Service, Option<ServiceStatus>)>(&Query::namespace(&self.namespace));
         let mut is_synced = false;
         loop {
-            match tokio::time::timeout(POLL_INTERVAL, watch.next()).await {
+            // Polling must not restart a connection attempt, which can take longer than the interval.
+            let mut next = std::pin::pin!(watch.next());
+            let update = loop {
+                if let Ok(update) = tokio::time::timeout(POLL_INTERVAL, &mut next).await {
+                    break update;
+                }
+                if is_synced && let Some(outcome) = self.evaluate() {
+                    return outcome;
+                }
+            };
+            match update {
                 // Servers may be unavailable for as long as `--timeout` allows.
-                Ok(Err(problem)) if problem.code == ErrorCode::Unavailable => tokio::time::sleep(POLL_INTERVAL).await,
-                Ok(update) => is_synced = self.apply(update?),
-                Err(_) => {}
+                Err(problem) if matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                update => is_synced = self.apply(update?),
             }
             if is_synced && let Some(outcome) = self.evaluate() {
                 return outcome;

@@ -44,7 +44,7 @@ impl Client {
 }
 
 impl EventWatch {
-    /// Waits for the next events. Cancel-safe.
+    /// Waits for the next events. Cancelling the call loses nothing, but restarts a connection attempt.
     ///
     /// # Errors
     /// Fails if the caller loses access, or if no server is available for a minute.

@@ -56,7 +56,7 @@ impl Client {
 }
 
 impl<T: Listed> Watch<T> {
-    /// Waits for the next update. Cancel-safe.
+    /// Waits for the next update. Cancelling the call loses nothing, but restarts a connection attempt.
     ///
     /// # Errors
     /// Fails if the query is invalid, if the caller loses access, or if no server is available for a minute.

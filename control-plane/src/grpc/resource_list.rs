@@ -14,16 +14,13 @@ use sha2::{Digest, Sha256};
 use tonic::Status;
 
 use super::find;
-use super::selection::{Position, Selection};
+use super::selection::{PAGE_BYTES, Position, Selection};
 use super::views::{Place, View};
 use super::wire::invalid_page_token;
 use crate::context::Context;
 
 const PAGE_SIZE_DEFAULT: usize = 500;
 const PAGE_SIZE_MAX: usize = 5_000;
-
-/// A page ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
-const PAGE_BYTES: usize = 2 << 20;
 
 /// Returns one resource.
 pub async fn get(context: &Context, request: &api::GetRequest) -> Result<api::Resource, Status> {
@@ -106,14 +103,8 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
         response.resources.push(resource);
     }
     if has_more {
-        let (
-            Place {
-                namespace,
-                group,
-                ordinal,
-            },
-            name,
-        ) = last;
+        let (place, name) = last;
+        let (namespace, group, ordinal) = (place.namespace, place.group, place.ordinal);
         let (query, length) = (query_digest(request), group.len());
         response.next_page_token = format!("{}/{query}/{namespace}/{ordinal}/{length}/{group}{name}", view.version);
     }

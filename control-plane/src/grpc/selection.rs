@@ -14,10 +14,14 @@ use gantry_proto::api;
 use gantry_raft::Topic;
 use gantry_rpc::status::version_too_old;
 use gantry_state::{Key, Object, State, Stored, Table};
+use prost::Message;
 use tonic::Status;
 
 use super::find;
 use super::views::{self, Place, View};
+
+/// A page ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
+pub const PAGE_BYTES: usize = 2 << 20;
 
 /// A kind, narrowed by namespace, labels and fields. Empty strings select everything.
 #[derive(Debug)]
@@ -155,8 +159,14 @@ impl Selection {
         Ok(earlier)
     }
 
-    /// Returns up to `limit` resources after a position. `earlier` is the result of [`Self::undo`].
-    pub fn page(&self, view: &View, earlier: &BTreeMap<Key, Option<Stored>>, after: &Position, limit: usize) -> Page {
+    /// Returns up to `limit` resources after a position, or fewer if they are large. `earlier` is the result of [`Self::undo`].
+    pub fn page(
+        &self,
+        view: &View,
+        earlier: &BTreeMap<Key, Option<Stored>>,
+        after: &Position,
+        mut limit: usize,
+    ) -> Page {
         let selected = |stored: &Stored| {
             let resources = self.select(view, &stored.object).into_iter();
             let version = view.version_of(self.kind, stored);
@@ -166,12 +176,17 @@ impl Selection {
         };
         let mut resources = Vec::new();
         for source in &self.sources {
-            let end = resources.len().saturating_add(limit);
+            let (start, mut bytes) = (resources.len(), 0);
             for stored in self.objects(view, *source, &after.0) {
-                if !earlier.contains_key(&stored.object.key()) {
-                    resources.extend(selected(stored));
+                if earlier.contains_key(&stored.object.key()) {
+                    continue;
                 }
-                if resources.len() > end {
+                let before = resources.len() - start;
+                resources.extend(selected(stored).inspect(|(_, resource)| bytes += resource.encoded_len()));
+                if bytes > PAGE_BYTES && before > 0 {
+                    limit = limit.min(before);
+                }
+                if resources.len() - start > limit {
                     break;
                 }
             }

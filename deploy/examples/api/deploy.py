@@ -6,7 +6,7 @@ Usage: ./run deploy.py NAMESPACE IMAGE, with the token of a user who can edit th
 import sys
 
 from connection import TIMEOUT_SECONDS, main
-from gantry.api.v1 import resources_pb2, resources_pb2_grpc, status_pb2
+from gantry.api.v1 import resources_pb2, resources_pb2_grpc, service_spec_pb2, status_pb2
 
 
 def wait(resources, written):
@@ -36,7 +36,11 @@ def wait(resources, written):
 def deploy(channel, namespace, image):
     resources = resources_pb2_grpc.ResourcesStub(channel)
     container = {"spec": {"image": image, "command": {"items": ["sleep", "3600"]}}}
-    spec = {"mode": {"replicated": {"replicas": 1}}, "template": {"containers": [container]}, "networks": {"default": {}}}
+    spec = {
+        "mode": {"replicated": {"replicas": 1}},
+        "template": {"containers": [container]},
+        "networks": {"default": service_spec_pb2.NetworkAttachment()},
+    }
     service = {"metadata": {"namespace": namespace, "name": "web"}, "service": {"spec": spec}}
     created = resources.Create(resources_pb2.WriteRequest(resource=service), timeout=TIMEOUT_SECONDS)
     wait(resources, created)

@@ -59,6 +59,11 @@ pub fn resolve_images(context: &Context, spec: &mut ServiceSpec) {
             container.image = resolved;
         }
     }
+    if !spec.image_pull.images.is_empty() {
+        let options = std::mem::take(&mut spec.image_pull.images).into_iter();
+        let renamed = options.map(|(image, one)| (resolve_cluster_reference(context, &image).unwrap_or(image), one));
+        spec.image_pull.images = renamed.collect();
+    }
 }
 
 /// Runs admission for an application.

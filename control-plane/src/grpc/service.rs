@@ -57,6 +57,8 @@ impl ClusterService {
         if request.application.is_some() {
             let application = applications::decode(&self.context, request.application)?;
             let mut decision = applications::admit(&self.context, state, &application, request.prune)?;
+            let may_move_tags = || Call::current().is_some_and(|call| call.may_move_tags(state));
+            admission::pulls::keep_tags(state, &mut decision, may_move_tags);
             let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
             admission::policy::check_write(state, &mut decision.transaction, has_host_access)?;
             dry_run.apply(env, &decision, &application.namespace);

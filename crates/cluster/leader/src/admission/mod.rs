@@ -123,6 +123,8 @@ pub(crate) struct TransactionBuilder<'a> {
     pub(crate) ingress: RouteAllocator<'a>,
     /// Desired replicas that the decisions so far add to the cluster.
     pub(crate) replicas_added: u64,
+    /// The write records only the cluster's own progress, so it starts no generation and conflicts with no user's update.
+    pub(crate) is_progress: bool,
 }
 
 impl<'a> TransactionBuilder<'a> {
@@ -136,6 +138,7 @@ impl<'a> TransactionBuilder<'a> {
             network: AddressAllocator::of(state),
             ingress: RouteAllocator::of(state),
             replicas_added: 0,
+            is_progress: false,
         }
     }
 
@@ -169,7 +172,9 @@ impl<'a> TransactionBuilder<'a> {
     }
 
     pub(crate) fn finish(mut self) -> Decision {
-        self.advance_generations();
+        if !self.is_progress {
+            self.advance_generations();
+        }
         let claims: Vec<Precondition> = self
             .services()
             .flat_map(|one| unclaimed(self.state, one.into()))

@@ -213,6 +213,10 @@ fn finish(builder: &mut TransactionBuilder<'_>, mut service: Service) -> Result<
 }
 
 fn store(builder: &mut TransactionBuilder<'_>, service: Service) {
+    builder.is_progress = builder
+        .state
+        .service(service.id)
+        .is_some_and(|stored| stored.spec == service.spec);
     builder.require.push(unchanged(builder.state, Key::Service(service.id)));
     builder.ops.push(Op::put(service));
 }

@@ -220,17 +220,19 @@ pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
                 .into_iter()
                 .any(|spec| referred_to(spec).any(|id| ids.contains(&id)))
     };
-    let is_served = |route: &Claimant<'_>| {
+    let services = state.services_in(namespace).filter(is_user).map(Service::object);
+    let routes = routes_serving(state, kind, namespace, &resource.metadata.name);
+    services.chain(routes.into_iter().map(Claimant::object)).collect()
+}
+
+/// Returns the stored routes that have the secret as a certificate or key.
+pub(super) fn routes_serving<'a>(state: &'a State, kind: DataKind, namespace: &Name, name: &Name) -> Vec<Claimant<'a>> {
+    let mut routes = state.stored_claimants(Kind::Route, namespace);
+    routes.retain(|route| {
         let mut secrets = route.rules().flat_map(|rule| rule.secrets());
-        kind == DataKind::Secret && secrets.any(|secret| secret.source == resource.metadata.name)
-    };
-    let routes = state.stored_claimants(Kind::Route, namespace).into_iter();
-    state
-        .services_in(namespace)
-        .filter(is_user)
-        .map(Service::object)
-        .chain(routes.filter(is_served).map(Claimant::object))
-        .collect()
+        kind == DataKind::Secret && secrets.any(|secret| secret.source == *name)
+    });
+    routes
 }
 
 /// Returns the configs and secrets that the transaction gives new content, with their new versions.
@@ -327,12 +329,13 @@ pub(super) fn is_applied(resource: &Resource) -> bool {
     resource.metadata.annotations.contains_key(ANNOTATION_APPLIED)
 }
 
-/// Deletes the selected configs and secrets of a namespace whose services are all deleted.
+/// Deletes the selected configs and secrets of a namespace whose services are all deleted, except those that a stored route serves.
 pub fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name, is_selected: impl Fn(&Resource) -> bool) {
     let state = builder.state;
     for kind in [DataKind::Config, DataKind::Secret] {
         for resource in state.resources_in(kind.into(), namespace.as_str()) {
             if is_selected(resource)
+                && routes_serving(state, kind, namespace, &resource.metadata.name).is_empty()
                 && let Some(op) = resources::deletion(&mut resource.clone(), builder.env.now())
             {
                 builder

@@ -11,7 +11,7 @@ use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resour
 use gantry_model::{ApiError, ErrorCode, Name, NodeId, ServiceId, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
-use super::{TransactionBuilder, apply, policy, resources, unchanged};
+use super::{TransactionBuilder, apply, frontends, policy, resources, unchanged};
 
 /// Maximum number of objects that one transaction of the collector changes.
 const BATCH_MAX: usize = 64;
@@ -35,6 +35,17 @@ pub fn check(state: &State, object: &str, stored: Option<&ObjectMeta>, requested
     }
     for owner in &requested.owners {
         let is_known = stored.is_some_and(|stored| stored.owners.contains(owner));
+        // The frontend and route of a service are not stored, so they would count as gone.
+        if let (OwnerKind::Resource(kind), Some(namespace), false) = (&owner.kind, &requested.namespace, is_known)
+            && frontends::reject_owned(state, &ResourceKey::new(*kind, namespace.as_str(), owner.name.as_str()))
+                .is_err()
+        {
+            let reason = format!(
+                "{kind} '{}' is part of a service; name that service as the owner",
+                owner.name
+            );
+            return Err(invalid("metadata.owners", reason));
+        }
         if !is_known && state.has_uid(owner.uid) && !is_visible(state, requested.namespace.as_ref(), owner) {
             let reason = format!(
                 "uid {} is not that of '{}' in this namespace or in none",

@@ -9,9 +9,9 @@ use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::State;
 
-use super::pod_security::violations;
+use super::pod_security::{exposure_violations, violations};
 use super::{Writes, ownership};
-use crate::admission::data::kind_name;
+use crate::admission::data::{kind_name, routes_serving};
 
 pub(super) const HINT: &str = "this requires the permission 'use hostaccess'; ask an administrator";
 
@@ -50,7 +50,7 @@ pub(super) fn check_deletions(state: &State, level: PodSecurityLevel, writes: &W
     Ok(())
 }
 
-/// Fails if the writes mount a volume, or replace a config or secret, that a protected service uses.
+/// Fails if the writes mount a volume, or replace a config or secret, that a protected service or route uses.
 pub(super) fn check_dependencies(
     state: &State,
     namespace: &Name,
@@ -77,6 +77,16 @@ pub(super) fn check_dependencies(
     replaced.extend(issued.map(|tls| (DataKind::Secret, &tls.secret.source)));
     if mounted.is_empty() && replaced.is_empty() {
         return Ok(());
+    }
+    for (kind, name) in &replaced {
+        let routes = routes_serving(state, *kind, namespace, name);
+        if let Some(route) = routes
+            .into_iter()
+            .find(|route| !exposure_violations(state, *route, level).is_empty())
+        {
+            let reason = format!("is used by protected {}", route.object());
+            return Err(ApiError::new(ErrorCode::Denied, format!("secret {namespace}/{name}"), reason).hint(HINT));
+        }
     }
     for service in state.services_in(namespace) {
         let specs = live_specs(state, service, None);

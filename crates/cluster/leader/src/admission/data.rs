@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{DataRecord, Service};
-use gantry_model::resource::{DataEntries, DataObject, Resource, ResourceKey, Spec, single_entry};
+use gantry_model::resource::{DataEntries, DataObject, Kind, Resource, ResourceKey, Spec, single_entry};
 use gantry_model::spec::{Application, DataKind, DataSpec, ServiceSpec};
 use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, Timestamp};
 use gantry_state::{Claimant, Key, Object, Op, State};

@@ -162,6 +162,10 @@ pub fn delete(message: Bytes, _: &Identity) -> Derived {
         requirement.add(DELETE, CONFIGS, scope.clone());
         requirement.add(DELETE, SECRETS, scope);
     }
+    if !request.of_manifest && request.services.is_empty() {
+        requirement.add(DELETE, Kind::Frontend.plural(), Scope::of(&request.namespace));
+        requirement.add(DELETE, Kind::Route.plural(), Scope::of(&request.namespace));
+    }
     if request.volumes {
         requirement.add(DELETE, Kind::Volume.plural(), Scope::of(&request.namespace));
         requirement.add(CREATE, NODES_PROXY, Scope::Cluster);

@@ -9,13 +9,16 @@ use gantry_model::object::{
     Service, ServiceStatus,
 };
 use gantry_model::phase::Desired;
+use gantry_model::resource::Kind;
 use gantry_model::spec::{Application, Mode, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name, QualifiedName, plural};
 use gantry_reconcile::{Retry, deletion_blocker, retain_exposure, retry};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
-use super::{Action, Change, Decision, TransactionBuilder, data, diff, external, images, validate, volumes};
+use super::{
+    Action, Change, Decision, TransactionBuilder, data, diff, external, images, resources, unchanged, validate, volumes,
+};
 
 /// Admits `application`. Other services of its namespace are retained, or deleted with `prune`.
 ///
@@ -94,7 +97,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
 /// The services of a namespace to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeleteScope {
-    /// All services, along with the namespace's configs and secrets.
+    /// All services, along with the namespace's frontends, routes, configs and secrets.
     All,
     /// These services, which must exist.
     Named(Vec<Name>),
@@ -166,12 +169,40 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
     for service in services.into_iter().filter(|service| !service.deleting) {
         delete_service(builder, service, None);
     }
-    if is_emptied && !matches!(scope, DeleteScope::Named(_)) {
-        data::delete_all(builder, namespace, |resource| {
-            *scope == DeleteScope::All || data::is_applied(resource)
-        });
+    match scope {
+        DeleteScope::All => {
+            delete_frontends(builder, namespace);
+            data::delete_all(builder, namespace, |_| true);
+        }
+        DeleteScope::OfManifest(_) if is_emptied => data::delete_all(builder, namespace, |resource| {
+            let is_served =
+                |(kind, _)| !data::routes_serving(state, kind, namespace, &resource.metadata.name).is_empty();
+            data::is_applied(resource) && !resource.data().is_some_and(is_served)
+        }),
+        DeleteScope::OfManifest(_) | DeleteScope::Named(_) => {}
     }
     Ok(())
+}
+
+/// Deletes the stored routes and frontends of a namespace.
+fn delete_frontends(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
+    let state = builder.state;
+    for (kind, kind_name) in [(Kind::Route, "route"), (Kind::Frontend, "frontend")] {
+        for resource in state.resources_in(kind, namespace.as_str()) {
+            let Some(op) = resources::deletion(&mut resource.clone(), builder.env.now()) else {
+                continue;
+            };
+            builder.changes.push(Change {
+                action: Action::Delete,
+                kind: kind_name,
+                name: resource.metadata.name.to_string(),
+                details: Vec::new(),
+                rollout: false,
+            });
+            builder.require.push(unchanged(state, Key::Resource(resource.key())));
+            builder.ops.push(op);
+        }
+    }
 }
 
 pub(super) fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: Service, why: Option<&str>) {

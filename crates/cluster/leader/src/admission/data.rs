@@ -329,13 +329,12 @@ pub(super) fn is_applied(resource: &Resource) -> bool {
     resource.metadata.annotations.contains_key(ANNOTATION_APPLIED)
 }
 
-/// Deletes the selected configs and secrets of a namespace whose services are all deleted, except those that a stored route serves.
+/// Deletes the selected configs and secrets of a namespace whose services are all deleted.
 pub fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name, is_selected: impl Fn(&Resource) -> bool) {
     let state = builder.state;
     for kind in [DataKind::Config, DataKind::Secret] {
         for resource in state.resources_in(kind.into(), namespace.as_str()) {
             if is_selected(resource)
-                && routes_serving(state, kind, namespace, &resource.metadata.name).is_empty()
                 && let Some(op) = resources::deletion(&mut resource.clone(), builder.env.now())
             {
                 builder

@@ -43,7 +43,7 @@ pub use single::{application_of, data_references};
 pub struct Change {
     /// Created, updated, deleted or unchanged.
     pub action: Action,
-    /// `service`, `config` or `secret`.
+    /// `service`, `config`, `secret`, `frontend` or `route`.
     pub kind: &'static str,
     /// Its name.
     pub name: String,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gantry_model::object::Service;
-use gantry_model::resource::{ClusterNetwork, NetworkStatus, Resource, Spec};
+use gantry_model::resource::{ClusterNetwork, Kind, NetworkStatus, Resource, Spec};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::State;
 
@@ -51,9 +51,13 @@ pub fn with_status(state: &State, network: &Resource) -> Resource {
     }
 }
 
-/// Returns the services and standalone containers on a network.
+/// Returns the services, stored frontends and standalone containers on a network.
 pub(super) fn members(state: &State, name: &str) -> Vec<String> {
-    [services(state, name), containers(state, name)].concat()
+    let is_attached =
+        |stored: &&Resource| matches!(&stored.spec, Spec::Frontend(spec) if spec.status.networks.contains_key(name));
+    let frontends = state.resources(Kind::Frontend).filter(is_attached);
+    let frontends = frontends.map(|stored| stored.key().to_string()).collect();
+    [services(state, name), frontends, containers(state, name)].concat()
 }
 
 /// Returns the error for deleting a network that is not stored.

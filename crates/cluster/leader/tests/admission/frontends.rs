@@ -197,6 +197,10 @@ fn deleting_a_service_drains_its_replicas_from_every_frontend() {
     cluster.commit(&unacknowledged);
     let desired = cluster.state.replica(ReplicaId(1)).map(|one| one.desired);
     assert_eq!(desired, Some(Desired::Drain));
+
+    let all = admission::delete(&cluster.state, &cluster.env, &name("shop"), &DeleteScope::All).expect("it exists");
+    cluster.commit(&all.transaction);
+    assert!(ids.iter().all(|id| cluster.state.frontend(*id).is_none()));
 }
 
 #[test]

@@ -25,7 +25,9 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Machine;
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
+use gantry_model::phase::Phase;
 use gantry_model::spec::{Container, DataKind, HealthCheck};
+use gantry_model::version::{ClusterVersion, VersionRange};
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_sys::process::is_locked_by_exiting_process;
 use nix::fcntl::{Flock, FlockArg};
@@ -116,6 +118,28 @@ impl Disk {
         let replicas = disk.data_dir.join("replicas");
         create_private_dir(&replicas).map_err(|error| io_error("create", &replicas, &error))?;
         Ok(disk)
+    }
+
+    /// Checks that the agent can manage every replica that may have containers. A record of a newer version cannot be decoded, and
+    /// its containers would be removed as leftovers.
+    ///
+    /// # Errors
+    /// Names the first replica that needs a newer agent.
+    pub fn check_replicas(&self, supported: VersionRange) -> Result<(), ApiError> {
+        for id in self.replicas()? {
+            let Ok(Some(record)) = read::<serde_json::Value>(&self.replica(id).join("record.json")) else {
+                continue;
+            };
+            let required = ClusterVersion::deserialize(&record["item"]["required_version"]).unwrap_or_default();
+            let has_ended = Phase::deserialize(&record["machine"]["observed"]["phase"]).is_ok_and(Phase::is_terminal);
+            let was_prepared = record["images"].as_object().is_none_or(|images| !images.is_empty());
+            if required > supported.max && was_prepared && !has_ended {
+                let reason = format!("requires cluster version {required}, but this binary supports {supported}");
+                return Err(ApiError::new(ErrorCode::Invalid, format!("replica {id}"), reason)
+                    .hint("run the newer agent again, and drain the node before you downgrade it"));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the identity directory.

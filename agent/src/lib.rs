@@ -104,7 +104,10 @@ pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(),
     let shutdown = shutdown.child_token();
     let disk = {
         let (data_dir, run_dir) = (config.data_dir.clone(), config.run_dir.clone());
-        blocking(move || Disk::open(&data_dir, &run_dir)).await?
+        let versions = config.versions;
+        let open =
+            move || Disk::open(&data_dir, &run_dir).and_then(|disk| disk.check_replicas(versions).map(|()| disk));
+        blocking(open).await?
     };
     let listener = listen(config.listen).await?;
     let name = match &config.name {
@@ -191,6 +194,7 @@ impl Agent {
             ingress: NodeIngress::new(&config),
             lease: Lease::open(&config.run_dir),
             firewall: Notify::new(),
+            versions: config.versions,
             dynamic_info: watch::Sender::new(NodeDynamicInfo {
                 tunnels,
                 volumes: volumes.last_used(),
@@ -356,7 +360,7 @@ impl Agent {
         sessions: watch::Receiver<u64>,
         scope: &CancellationToken,
     ) {
-        let versions = self.node_info.facts.cluster_versions;
+        let versions = self.shared.versions;
         let service = NodeService {
             shared: self.shared,
             containers: self.containers,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment};
 use gantry_model::object::DataRecord;
+use gantry_model::version::VersionRange;
 use gantry_model::{DataId, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
 use tokio::sync::{Notify, watch};
@@ -39,6 +40,8 @@ pub struct Shared {
     pub dynamic_info: watch::Sender<NodeDynamicInfo>,
     /// Notified when the host firewall changes, since it may now drop inbound traffic.
     pub firewall: Notify,
+    /// The cluster versions that the agent supports.
+    pub versions: VersionRange,
 }
 
 /// The cluster data cached on this node, from the assignment set.

@@ -10,3 +10,4 @@ mod probes;
 mod real;
 mod session;
 mod standalone;
+mod versions;

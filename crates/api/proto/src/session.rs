@@ -10,6 +10,7 @@ use gantry_model::assignment::{Assignment, FrontendAssignment, FrontendDelta, Pe
 use gantry_model::object::NodeFacts;
 use gantry_model::phase::Observed;
 use gantry_model::spec::ServiceSpec;
+use gantry_model::version::ClusterVersion;
 use gantry_model::{Name, ReplicaId, ServiceId};
 use prost::Message;
 
@@ -66,6 +67,7 @@ pub fn encode_revision(replica: &ReplicaAssignment) -> Bytes {
         service_name: replica.service_name.to_string(),
         number: replica.revision,
         spec: Convert::to_proto(&replica.spec),
+        required_version: replica.required_version.0,
     };
     revision.encode_to_vec().into()
 }
@@ -146,6 +148,7 @@ impl ReplicaGroup {
                 address: replica.address.into(),
                 desired: field("desired", replica.desired)?,
                 spec: spec.clone(),
+                required_version: ClusterVersion(revision.required_version),
             };
             put.push((Assignment::Replica(assignment), replica.hash));
         }

@@ -20,6 +20,8 @@ mod dir;
 mod error;
 mod fast_failover;
 mod feed;
+#[cfg(test)]
+mod golden;
 mod leader;
 mod leadership;
 mod log_cache;

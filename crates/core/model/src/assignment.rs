@@ -14,6 +14,7 @@ use crate::net::Ipv4Net;
 use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, ServiceSpec};
+use crate::version::ClusterVersion;
 use crate::{DataId, Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, SmallMap, TunnelKey};
 
 /// One entry of an agent's assignment set. The tag is not `kind`, because configs and secrets have a field of that
@@ -118,6 +119,9 @@ pub struct ReplicaAssignment {
     pub desired: Desired,
     /// The spec of the replica's revision.
     pub spec: Arc<ServiceSpec>,
+    /// The version that the agent must support. The leader computes it, because an older agent does not see newer fields of `spec`.
+    #[serde(default)]
+    pub required_version: ClusterVersion,
 }
 
 impl ReplicaAssignment {

@@ -38,6 +38,12 @@ impl ClusterVersion {
     }
 }
 
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::BASE
+    }
+}
+
 impl fmt::Display for ClusterVersion {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(formatter)

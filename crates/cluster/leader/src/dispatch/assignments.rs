@@ -181,6 +181,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         address: replica.address?,
         desired: replica.desired,
         spec: revision.spec.clone(),
+        required_version: revision.spec.required_version(),
     })
 }
 

@@ -15,3 +15,4 @@ mod partition;
 mod proposals;
 mod restart;
 mod snapshots;
+mod versions;

@@ -1,0 +1,398 @@
+//! The content of the golden files: every operation, object and precondition.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::sync::Arc;
+
+use gantry_model::audit::AuditRecord;
+use gantry_model::explain::{Explanation, NodeRejection};
+use gantry_model::object::{
+    ClusterConfig, ClusterRecord, ConditionKind, ConditionReason, DataRecord, IdentityRecord, ImageRecord, Node,
+    NodeFacts, RegistryAction, RegistryToken, Replica, RepositoryManifest, RepositoryPattern, RevisionRecord, Role,
+    RootCertificate, Service, ServiceCondition, ServiceStatus, StopCause, StopReason, TagRecord, TokenRecord,
+    UploadedBlob, VolumeRecord,
+};
+use gantry_model::phase::{Desired, Observed, Phase};
+use gantry_model::resource::{
+    AccessTokenSpec, DataObject, GenericObject, GenericType, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec,
+    Subject, UserRef, single_entry,
+};
+use gantry_model::spec::{
+    Application, DataKind, ExecHook, Hook, LocalKind, Probe, ProbeAction, ServiceSpec, SharedMount, SharedVolume,
+};
+use gantry_model::version::{ClusterVersion, VersionRange};
+use gantry_model::{
+    ByteSize, Bytes64, DataId, Digest, DurationMs, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp,
+    TokenId, Uid,
+};
+use gantry_state::{Claim, Key, NewEvent, Object, Op, Precondition, RegistryObject, Transaction};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::types::{Entry, LogId, Proposal, ServerAddress};
+use crate::wire::{Membership, Payload};
+
+const AT: Timestamp = Timestamp(1_800_000_000_000);
+const NODE: NodeId = NodeId(7);
+const SERVICE: ServiceId = ServiceId(9);
+const DIGEST: Digest = Digest::from_bytes([1; 32]);
+
+fn name(text: &str) -> Name {
+    Name::new(text).unwrap()
+}
+
+fn qualified() -> QualifiedName {
+    QualifiedName {
+        namespace: name("shop"),
+        name: name("web"),
+    }
+}
+
+/// Builds a record whose other fields have defaults.
+fn record<T: DeserializeOwned>(fields: Value) -> T {
+    serde_json::from_value(fields).unwrap()
+}
+
+fn image() -> ImageRecord {
+    record(
+        json!({ "digest": DIGEST, "config_digest": DIGEST, "size": 1024, "platform": "linux/amd64", "nodes": [NODE] }),
+    )
+}
+
+fn replica(id: u64) -> Object {
+    Object::Replica(record::<Replica>(json!({
+        "id": ReplicaId(id), "service": SERVICE, "namespace": "shop", "service_name": "web", "slot": { "index": id },
+        "revision": 1, "created_at": AT,
+    })))
+}
+
+fn revision(number: u32, spec: ServiceSpec) -> Object {
+    Object::Revision(RevisionRecord {
+        service: SERVICE,
+        number,
+        spec: Arc::new(spec),
+        created_at: AT,
+        cause: "apply".to_string(),
+    })
+}
+
+/// Returns the specs of the Compose test cases, which set most fields, and one with the features of version 2.
+fn specs(package: &Path) -> Vec<ServiceSpec> {
+    let mut specs = Vec::new();
+    for case in ["everything", "jobs", "placement"] {
+        let path = package.join(format!("../../formats/compose/tests/cases/{case}/application.json"));
+        let application: Application = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+        specs.extend(application.services.into_values());
+    }
+    let mut spec = ServiceSpec::default();
+    spec.template.volumes.push(SharedVolume {
+        name: name("cache"),
+        memory: true,
+        size: Some(ByteSize(1 << 20)),
+    });
+    let container = spec.template.first_mut();
+    container.shared_mounts.push(SharedMount {
+        volume: name("cache"),
+        target: "/cache".to_string(),
+        read_only: true,
+    });
+    container.probes.startup = Some(Probe::with_defaults(ProbeAction::Exec(vec!["true".to_string()])));
+    container.probes.liveness = Some(Probe::with_defaults(ProbeAction::Tcp { port: 80 }));
+    container.hooks.post_start = vec![Hook::Exec(ExecHook {
+        privileged: true,
+        ..ExecHook::default()
+    })];
+    container.hooks.pre_stop = vec![Hook::Sleep(DurationMs(1))];
+    specs.push(spec);
+    specs
+}
+
+fn resources() -> Vec<Resource> {
+    let data = || DataObject {
+        data_type: "text".to_string(),
+        data: single_entry(b"content".to_vec()),
+        version: Some(DataId(3)),
+    };
+    let rule = Rule {
+        resources: vec!["services".to_string()],
+        verbs: vec!["get".to_string()],
+        ..Rule::default()
+    };
+    let cluster_scoped = [
+        Spec::Namespace(Default::default()),
+        Spec::User(Default::default()),
+        Spec::AccessToken(AccessTokenSpec {
+            user: UserRef {
+                name: name("alice"),
+                uid: Uid(5),
+            },
+            secret_sha256: "00".to_string(),
+            expires_at: AT,
+        }),
+        Spec::Network(Default::default()),
+    ];
+    let namespaced = [
+        Spec::Role(RoleSpec { rules: vec![rule] }),
+        Spec::RoleBinding(RoleBindingSpec {
+            role: RoleRef::Role(name("sample")),
+            subjects: vec![Subject::User("alice".to_string())],
+        }),
+        Spec::Config(data()),
+        Spec::Secret(data()),
+        Spec::Generic(GenericObject {
+            generic_type: GenericType {
+                group: "example.com".into(),
+                kind: "Widget".into(),
+            },
+            body: Bytes64(b"{}".to_vec()),
+        }),
+    ];
+    let cluster_scoped = cluster_scoped
+        .into_iter()
+        .map(|spec| Resource::new(None, name("sample"), spec));
+    let namespaced = namespaced
+        .into_iter()
+        .map(|spec| Resource::new(Some(name("shop")), name("sample"), spec));
+    cluster_scoped.chain(namespaced).collect()
+}
+
+fn registry() -> [RegistryObject; 3] {
+    [
+        RegistryObject::Manifest(RepositoryManifest {
+            repository: "app".to_string(),
+            digest: DIGEST,
+            pushed_at: AT,
+        }),
+        RegistryObject::Blob(UploadedBlob {
+            digest: DIGEST,
+            size: ByteSize(1024),
+            nodes: BTreeSet::from([NODE]),
+            repositories: BTreeMap::from([("app".to_string(), AT)]),
+        }),
+        RegistryObject::Token(RegistryToken {
+            id: TokenId(2),
+            name: "ci".to_string(),
+            secret_sha256: "00".to_string(),
+            actions: BTreeSet::from([RegistryAction::Pull]),
+            repositories: RepositoryPattern("*".to_string()),
+            created_at: AT,
+            expires_at: Some(AT),
+        }),
+    ]
+}
+
+/// Returns an object of each table, and a resource of each kind that the version has.
+pub fn objects(version: ClusterVersion) -> Vec<Object> {
+    let facts = NodeFacts {
+        cluster_versions: VersionRange::up_to(version),
+        ..NodeFacts::default()
+    };
+    let mut objects = vec![
+        Object::from(ClusterRecord {
+            name: "golden".to_string(),
+            created_at: AT,
+            root: RootCertificate {
+                certificate_pem: "certificate".to_string(),
+                key_pem: "key".to_string(),
+            },
+            config: ClusterConfig {
+                version,
+                ..ClusterConfig::default()
+            },
+            subnets_allocated: 1,
+            tunnels: Default::default(),
+        }),
+        Object::from(record::<Node>(json!({
+            "id": NODE, "name": "alpha", "address": "192.0.2.1:7601", "subnet": "10.128.0.0/24", "labels": { "zone": "a" },
+            "status": "ready", "status_since": AT, "facts": facts, "joined_at": AT,
+        }))),
+        Object::from(record::<Service>(json!({
+            "id": SERVICE, "namespace": "shop", "name": "web", "spec": ServiceSpec::default(), "revision": 1,
+            "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
+            "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT },
+            "created_at": AT, "updated_at": AT,
+        }))),
+        revision(1, ServiceSpec::default()),
+        Object::Status(ServiceStatus {
+            service: SERVICE,
+            observed_generation: 1,
+            observed_revision: 1,
+            replicas: Default::default(),
+            summary: "ready".into(),
+            conditions: vec![ServiceCondition {
+                kind: ConditionKind::Available,
+                holds: true,
+                reason: ConditionReason::ReplicasReady,
+                message: "2 of 2".into(),
+                since: AT,
+            }],
+            monitor_until: Some(AT),
+        }),
+        replica(1),
+        replica(2),
+        Object::Data(DataRecord {
+            id: DataId(3),
+            kind: DataKind::Secret,
+            namespace: name("shop"),
+            name: name("sample"),
+            version: 1,
+            data: single_entry(b"content".to_vec()),
+            labels: BTreeMap::new(),
+            created_at: AT,
+        }),
+        Object::Volume(Box::new(record::<VolumeRecord>(json!({
+            "key": "shop_data", "kind": LocalKind::Named, "name": "shop_data", "node": NODE, "user": qualified(),
+            "pinned": true, "used": true,
+        })))),
+        Object::from(image()),
+        Object::Tag(TagRecord {
+            reference: "docker.io/library/app:1".to_string(),
+            digest: DIGEST.to_string(),
+            updated_at: AT,
+        }),
+        Object::Token(record::<TokenRecord>(json!({
+            "id": TokenId(1), "role": Role::Agent, "secret_sha256": "00", "created_at": AT, "expires_at": AT,
+        }))),
+        Object::from(IdentityRecord::new(Role::Agent, &NODE.to_string(), "alpha", AT, AT)),
+    ];
+    objects.extend(registry().map(Object::Registry));
+    let is_stored = |resource: &Resource| {
+        resource
+            .kind()
+            .feature()
+            .is_none_or(|feature| version.supports(feature))
+    };
+    objects.extend(resources().into_iter().filter(is_stored).map(Object::from));
+    objects
+}
+
+/// Returns the operations other than `Put`. Those that are repeated are delta-encoded.
+fn operations() -> Vec<Op> {
+    let explanation = Some(Arc::new(Explanation {
+        summary: "placed".to_string(),
+        hint: "none".to_string(),
+        rejections: vec![NodeRejection {
+            filter: "cpu".to_string(),
+            reason: "full".to_string(),
+            nodes: vec![NODE],
+            count: 1,
+        }],
+    }));
+    let assign = |id: u8| Op::Assign {
+        replica: ReplicaId(id.into()),
+        node: NODE,
+        address: Ipv4Addr::new(10, 128, 0, 1 + id),
+        explanation: explanation.clone(),
+    };
+    let observe = |id| Op::Observe {
+        replica: ReplicaId(id),
+        observed: Observed {
+            phase: Phase::Running,
+            sequence: id,
+            ready: true,
+            at: AT,
+            ..Observed::default()
+        },
+    };
+    let (replica, reason) = (ReplicaId(1), StopReason::new(StopCause::ScaledIn, "scaled in"));
+    vec![
+        Op::Explain {
+            replica,
+            explanation: explanation.clone(),
+        },
+        assign(1),
+        assign(2),
+        observe(1),
+        observe(2),
+        Op::EnableTraffic { replica },
+        Op::Relocate {
+            replica,
+            reason: Some("rebalanced".to_string()),
+        },
+        Op::SetDesiredState {
+            replica,
+            desired: Desired::Drain,
+            reason: reason.clone(),
+        },
+        Op::MarkNodeDown {
+            node: NODE,
+            ready_since: AT,
+        },
+        Op::EvictUnreachable {
+            replica,
+            desired: Desired::Stop,
+            reason,
+            down_since: AT,
+        },
+        Op::AddImageLocation {
+            image: Box::new(image()),
+            node: NodeId(8),
+        },
+        Op::RemoveImageLocation {
+            digest: DIGEST.to_string(),
+            node: NodeId(8),
+        },
+        Op::Delete(Key::Tag("docker.io/library/app:0".to_string())),
+        Op::Record(NewEvent::new("node alpha", "joined", "at 192.0.2.1")),
+        Op::Audit(Box::new(AuditRecord {
+            at: AT,
+            user: "alice".to_string(),
+            ..AuditRecord::default()
+        })),
+    ]
+}
+
+/// Returns every precondition and every kind of key. They do not hold.
+fn preconditions(objects: &[Object]) -> Vec<Precondition> {
+    let mut all: Vec<Precondition> = objects
+        .iter()
+        .map(|object| Precondition::Absent(object.key()))
+        .collect();
+    all.extend([
+        Precondition::Unchanged {
+            key: Key::Cluster,
+            modified: 1,
+        },
+        Precondition::Term(3),
+        Precondition::ServiceNameFree(qualified()),
+        Precondition::Unclaimed {
+            claim: Claim::Address([10, 96, 0, 1].into()),
+            since: 1,
+        },
+        Precondition::Unused(resources()[0].key()),
+    ]);
+    all
+}
+
+/// Returns a log that uses everything that the version has.
+pub fn log(version: ClusterVersion, package: &Path) -> Vec<Entry> {
+    let objects = objects(version);
+    let specs = specs(package)
+        .into_iter()
+        .filter(|spec| spec.required_version() <= version);
+    let revisions = (2..).zip(specs).map(|(number, spec)| revision(number, spec));
+    let rejected = Transaction {
+        at: AT,
+        require: preconditions(&objects),
+        ops: Vec::new(),
+    };
+    let stored = Transaction::new(AT, objects.into_iter().chain(revisions).map(Op::put).collect());
+    let transactions = [stored, rejected, Transaction::new(AT, operations())];
+    let servers = BTreeMap::from([(
+        1,
+        ServerAddress {
+            address: "192.0.2.1:7600".to_string(),
+        },
+    )]);
+    let membership = Membership::new(vec![BTreeSet::from([1])], servers).unwrap();
+    let normal = transactions.map(|transaction| Payload::Normal(Proposal::new(transaction).unwrap()));
+    let payloads = [Payload::Membership(membership), Payload::Blank]
+        .into_iter()
+        .chain(normal);
+    let entry = |(index, payload)| Entry {
+        log_id: LogId::new_term_index(3, index),
+        payload,
+    };
+    (1..).zip(payloads).map(entry).collect()
+}

@@ -56,6 +56,7 @@ pub struct Disk {
 
 /// A persisted replica, with enough state to keep managing it while no server is reachable.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Record {
     /// The assignment from the leader.
     pub item: ReplicaAssignment,
@@ -80,6 +81,7 @@ impl Record {
 
 /// Image settings that are needed while the container runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ImageMetadata {
     /// The shell for health checks in shell form.
     pub shell: Vec<String>,

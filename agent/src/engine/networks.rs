@@ -23,6 +23,7 @@ use crate::replica::files::{self, HostInfo};
 
 /// The addresses of a running container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Addresses {
     /// The address on the node's bridge network.
     #[serde(default, skip_serializing_if = "Option::is_none")]

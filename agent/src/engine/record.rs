@@ -14,6 +14,7 @@ use crate::disk::ImageMetadata;
 
 /// Everything that the next agent needs to adopt a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Record {
     /// The container ID.
     pub(crate) id: ReplicaId,

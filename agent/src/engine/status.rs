@@ -12,6 +12,7 @@ const HEALTH_LOG_MAX: usize = 5;
 
 /// The state machine of a standalone container, and the state that users see.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct ContainerLifecycle {
     machine: ContainerMachine,
     /// The user-visible state.

@@ -71,7 +71,7 @@ fn set() -> Vec<Assignment> {
     let others = json!([
         { "item": "peer", "id": 2, "name": "beta", "subnet": "10.128.1.0/24", "address": "192.0.2.2", "port": 7601 },
         {
-            "item": "service", "id": 1, "namespace": "shop", "name": "web", "endpoint_mode": "vip",
+            "item": "frontend", "id": 1, "namespace": "shop", "name": "web", "endpoint_mode": "vip",
             "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
             "ports": [{ "published": 8080, "protocol": "tcp", "target": 80, "mode": "ingress" }],
             "endpoints": [{ "replica": 1, "node": 1, "address": "10.128.0.2", "slot": { "index": 1 } }],

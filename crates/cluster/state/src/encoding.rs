@@ -19,6 +19,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{Object, Op, Precondition, Transaction};
 
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct EncodedTransaction<'a> {
     at: Timestamp,
     #[serde(default)]

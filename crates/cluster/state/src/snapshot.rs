@@ -31,6 +31,7 @@ pub enum SnapshotError {
 
 /// The serde form of a [`State`]; indexes are rebuilt when it is loaded.
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Snapshot {
     format: u32,
     revision: u64,

@@ -25,6 +25,7 @@ pub struct Transaction {
 
 /// A condition that must hold for a transaction to take effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Precondition {
     /// The object does not exist.
     Absent(Key),
@@ -52,6 +53,7 @@ pub enum Precondition {
 
 /// One operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Op {
     /// Creates or replaces an object. A replica can only be created this way, never replaced.
     Put(Box<Object>),
@@ -174,6 +176,7 @@ impl Op {
 
 /// An event to record; the transaction supplies its sequence number and time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NewEvent {
     /// The affected object.
     pub object: String,
@@ -200,6 +203,7 @@ impl NewEvent {
 
 /// The result of applying a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Outcome {
     /// The transaction took effect.
     Committed {
@@ -212,6 +216,7 @@ pub enum Outcome {
 
 /// The reason that a transaction was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(deny_unknown_fields)]
 pub enum PreconditionFailure {
     /// An object exists that must not.
     #[error("{0} already exists")]

@@ -30,6 +30,7 @@ pub enum ErrorCode {
 
 /// A user-facing error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(deny_unknown_fields)]
 pub struct ApiError {
     /// The error category.
     pub code: ErrorCode,

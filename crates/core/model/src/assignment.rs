@@ -66,6 +66,7 @@ impl Assignment {
 
 /// The cluster's configuration for the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeAssignment {
     /// Node id.
     pub id: NodeId,
@@ -100,6 +101,7 @@ pub struct NodeAssignment {
 
 /// A replica assigned to this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReplicaAssignment {
     /// Replica id.
     pub id: ReplicaId,
@@ -134,6 +136,7 @@ impl ReplicaAssignment {
 
 /// A frontend as seen by a node's data path. That of a service also carries the service's network membership and policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct FrontendAssignment {
     /// Frontend id.
     pub id: ServiceId,
@@ -177,6 +180,7 @@ pub struct FrontendAssignment {
 /// A delta for a frontend whose only change is in its replicas. Replicas change one at a time, and a service may have
 /// many.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct FrontendDelta {
     /// Frontend id.
     pub id: ServiceId,
@@ -190,6 +194,7 @@ pub struct FrontendDelta {
 
 /// A delta between two sorted lists without duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ListDelta<T> {
     /// Removed entries.
     #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
@@ -300,6 +305,7 @@ impl FrontendAssignment {
 
 /// A replica that may receive traffic.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Endpoint {
     /// Replica id.
     pub replica: ReplicaId,
@@ -349,6 +355,7 @@ impl FrontendAssignment {
 
 /// A frontend as seen by a node's HTTP ingress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct FrontendIngress {
     /// The rules that route requests to the service.
     pub rules: Vec<IngressRule>,
@@ -368,6 +375,7 @@ pub struct FrontendIngress {
 
 /// The target of a rule in a replica whose revision defines the rule differently or not at all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PreviousRoute {
     /// Replica id.
     pub replica: ReplicaId,
@@ -379,6 +387,7 @@ pub struct PreviousRoute {
 
 /// Sends a percentage of requests to a subset of the endpoints, and the rest to the others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TrafficSplit {
     /// The percentage (0 to 100), independent of the number of replicas.
     pub percent: u32,
@@ -388,6 +397,7 @@ pub struct TrafficSplit {
 
 /// A peer node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PeerAssignment {
     /// Node id.
     pub id: NodeId,

@@ -11,7 +11,7 @@ use crate::limits::{IDENTIFIER_BYTES_MAX, truncate};
 
 /// One audited call.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct AuditRecord {
     /// Position in the log, assigned when the record is stored.
     pub sequence: u64,

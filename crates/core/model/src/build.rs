@@ -23,6 +23,7 @@ pub fn cache_context(dir: &str) -> String {
 
 /// A build as the builder receives it. Input from the client's machine is inlined or requested on demand.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BuildRequest {
     /// The build spec. Its paths have no meaning on the builder, and all `args` have values.
     pub spec: BuildSpec,
@@ -71,7 +72,7 @@ pub enum BuildOutputKind {
 
 /// Registry credentials.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RegistryAuth {
     /// User name and password.
     Basic {
@@ -100,6 +101,7 @@ impl std::fmt::Debug for RegistryAuth {
 /// An entry of a build context. Paths are relative, separated by `/`, and free of `.` and `..`; parents precede their
 /// children.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ContextEntry {
     /// Path within the context.
     pub path: String,
@@ -122,7 +124,7 @@ pub struct ContextEntry {
 
 /// The file type of a context entry. The client skips sockets and rejects devices and pipes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ContextEntryKind {
     /// A directory.
     Dir,
@@ -142,7 +144,7 @@ pub enum ContextEntryKind {
 
 /// A build progress event. Events are sent in order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "event", rename_all = "snake_case")]
+#[serde(tag = "event", rename_all = "snake_case", deny_unknown_fields)]
 pub enum BuildEvent {
     /// Announces a step. All steps are announced before the first one starts, except for steps discovered during the
     /// build.
@@ -216,6 +218,7 @@ pub enum BuildEvent {
 
 /// The result of a build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BuildResult {
     /// Digest of the manifest, or of the index if there are several platforms or attestations.
     pub digest: String,

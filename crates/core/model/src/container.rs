@@ -14,6 +14,7 @@ use crate::{ByteSize, DurationMs, Name, ReplicaId, Timestamp};
 
 /// The parameters of `gantry run`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RunSpec {
     /// Container name on the node; generated if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,6 +55,7 @@ pub struct RunSpec {
 
 /// A container whose mounts another container inherits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct VolumesFrom {
     /// Container name or id prefix.
     pub container: String,
@@ -114,6 +116,7 @@ pub const LABEL_SEEDED: &str = "gantry.seeded-by";
 
 /// A container's membership in a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NetworkMembership {
     /// The network's name in the cluster, or [`BRIDGE`].
     pub network: String,
@@ -139,6 +142,7 @@ impl NetworkMembership {
 
 /// A standalone container attached to a cluster network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AttachedContainer {
     /// The container's name on its node and on the network.
     pub name: Name,
@@ -171,6 +175,7 @@ pub enum PullPolicy {
 
 /// A standalone container, as shown by `gantry inspect`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Container {
     /// Container id.
     pub id: ReplicaId,
@@ -213,6 +218,7 @@ pub struct Container {
 
 /// An anonymous volume of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AnonymousVolume {
     /// Mount point in the container.
     pub target: String,
@@ -225,6 +231,7 @@ pub struct AnonymousVolume {
 
 /// A named volume of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Volume {
     /// Volume name on the node; a service's volume is prefixed with the namespace, as in `shop_data`.
     pub name: String,
@@ -253,6 +260,7 @@ pub struct Volume {
 
 /// The state of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ContainerState {
     /// Status.
     pub status: ContainerStatus,
@@ -290,6 +298,7 @@ pub struct ContainerState {
 
 /// The result of one health check.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct HealthResult {
     /// Start time.
     pub started_at: Timestamp,
@@ -338,6 +347,7 @@ impl ContainerStatus {
 
 /// A sample of a container's resource usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ContainerStats {
     /// Container or replica id.
     pub id: String,
@@ -369,6 +379,7 @@ pub struct ContainerStats {
 
 /// One line of `gantry diff`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct FileChange {
     /// Absolute path in the container.
     pub path: String,

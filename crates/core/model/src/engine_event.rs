@@ -8,6 +8,7 @@ use crate::Timestamp;
 
 /// A Docker-style event on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct EngineEvent {
     /// Event time, by the node's clock.
     pub at: Timestamp,

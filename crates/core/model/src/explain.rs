@@ -8,6 +8,7 @@ use crate::{NodeId, Timestamp};
 
 /// The reason that an object is not (yet) in its desired state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Explanation {
     /// One line: `no suitable node: 2 nodes lack memory, 1 node is drained`.
     pub summary: String,
@@ -21,6 +22,7 @@ pub struct Explanation {
 
 /// One reason for which the scheduler rejected nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeRejection {
     /// The filter that failed, such as `memory` or `constraint`.
     pub filter: String,
@@ -50,6 +52,7 @@ impl fmt::Display for Explanation {
 
 /// A cluster event, as shown by `gantry events`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Event {
     /// Position in the cluster's history; increases by one per event.
     pub sequence: u64,

@@ -1,9 +1,9 @@
 //! Gantry's domain types: ids, units, specs, stored objects, states and their transitions.
 //!
 //! **Invariant:** this crate does no I/O, reads no clock and generates no ids; every other crate may depend on it.
-//! **Invariant:** the serde form of these types is the single schema for `-o json`, storage and the wire. A field added
-//! later has `#[serde(default)]`; a field never changes its meaning.
-//! Out of scope: YAML (`manifest`), protobuf (`api`), storage (`state`).
+//! **Invariant:** the serde form of these types is the stored format. An unknown field is an error, a field added later is
+//! omitted while it is unused, and a field never changes its name or meaning; see [`version`].
+//! Out of scope: YAML (`compose`), protobuf (`proto`), storage (`state`).
 
 mod api_error;
 pub mod assignment;

@@ -134,6 +134,7 @@ impl Visitor<'_> for NameVisitor {
 
 /// A name within its namespace, shown as `namespace/name`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct QualifiedName {
     /// The namespace.
     pub namespace: Name,

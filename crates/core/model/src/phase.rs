@@ -130,6 +130,7 @@ pub enum Desired {
 
 /// How a container exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Exit {
     /// Exit code, or 128 plus the signal number.
     pub code: i32,
@@ -159,6 +160,7 @@ pub enum Health {
 
 /// The status that an agent last reported for a replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Observed {
     /// Lifecycle phase.
     pub phase: Phase,
@@ -249,6 +251,7 @@ impl Observed {
 
 /// What an agent last reported about one container of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ObservedContainer {
     /// The container's name in the template.
     pub name: Name,

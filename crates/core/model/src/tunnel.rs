@@ -42,6 +42,7 @@ impl<'de> Deserialize<'de> for TunnelKey {
 /// The key rotation counter. To rotate keys without packet loss, a node has two encrypted links and sends through one
 /// of them. The standby link gets a new key and must reach all nodes before it becomes active.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct KeyEpoch {
     /// The number of rotations. The first link is active in even epochs, the second in odd epochs.
     #[serde(default)]

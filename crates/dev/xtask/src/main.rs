@@ -7,6 +7,7 @@ mod headers;
 mod layers;
 mod rocksdb;
 mod sources;
+mod stored;
 mod terms;
 
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
 
 commands:
   rocksdb   Build RocksDB into the cache and print the environment variables that select it
-  tidy      Check file headers, file lengths, terminology, the dependencies between crates and import cycles";
+  tidy      Check file headers, file lengths, terminology, stored types, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -42,6 +43,7 @@ fn tidy() -> Result<(), String> {
     let sources = sources::read_all(&workspace_root())?;
     let mut findings: Vec<_> = sources.iter().flat_map(headers::check).collect();
     findings.extend(sources.iter().flat_map(terms::check));
+    findings.extend(sources.iter().flat_map(stored::check));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));
     if findings.is_empty() {

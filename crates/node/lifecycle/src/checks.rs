@@ -72,6 +72,7 @@ pub(crate) enum Verdict {
 
 /// The state of all checks of one run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Checks {
     started_at: Timestamp,
     health_check: Option<HealthCheck>,
@@ -81,6 +82,7 @@ pub(crate) struct Checks {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct ProbeState {
     kind: CheckKind,
     probe: Probe,

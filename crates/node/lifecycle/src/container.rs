@@ -48,6 +48,7 @@ pub const KILL_AGAIN: DurationMs = DurationMs::secs(5);
 /// The state machine of one container. The policy is an argument of each step, since that of a standalone container can
 /// be updated.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ContainerMachine {
     stage: Stage,
     goal: Goal,

@@ -17,6 +17,7 @@ const EARLY_PROBE_DELAY: DurationMs = DurationMs(100);
 
 /// The health state of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct HealthState {
     status: Health,
     failures_in_row: u32,

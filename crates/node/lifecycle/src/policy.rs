@@ -42,6 +42,7 @@ impl Role {
 
 /// The lifecycle settings of one container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ContainerPolicy {
     /// The container's purpose.
     pub role: Role,
@@ -86,6 +87,7 @@ impl ContainerPolicy {
 
 /// One container of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Member {
     /// Its name in the template.
     pub name: Name,
@@ -95,6 +97,7 @@ pub struct Member {
 
 /// The lifecycle settings of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Policy {
     /// The template's init containers followed by its containers. Events and actions refer to them by index.
     pub members: Vec<Member>,

@@ -35,7 +35,7 @@ pub const REMOVE_RETRY: DurationMs = DurationMs::secs(5);
 
 /// The state of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "state", rename_all = "snake_case")]
+#[serde(tag = "state", rename_all = "snake_case", deny_unknown_fields)]
 pub enum State {
     /// No action has been taken yet.
     Assigned,
@@ -64,6 +64,7 @@ pub enum State {
 
 /// The final outcome of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Termination {
     /// A terminal phase.
     pub phase: Phase,
@@ -73,6 +74,7 @@ pub struct Termination {
 
 /// The state machine of one replica on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Machine {
     policy: Policy,
     desired: Desired,

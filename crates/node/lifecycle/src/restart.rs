@@ -11,6 +11,7 @@ pub const BACKOFF_RESET_AFTER: DurationMs = DurationMs::secs(10);
 
 /// The restart history of a replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RestartTracker {
     /// Number of consecutive short runs; the exponent of the next delay.
     short_runs: u32,

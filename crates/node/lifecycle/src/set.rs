@@ -393,7 +393,7 @@ mod tests {
             address: Ipv4Addr::new(10, 128, 0, 2),
             desired: gantry_model::phase::Desired::Run,
             spec: serde_json::from_str::<std::sync::Arc<_>>(
-                r#"{"mode":{"replicated":{"replicas":1}},"container":{"image":"app"}}"#,
+                r#"{"mode":{"replicated":{"replicas":1}},"template":{"containers":[{"name":"main","spec":{"image":"app"}}]}}"#,
             )
             .expect("a spec"),
         });

@@ -15,8 +15,8 @@ use gantry_model::object::{
 };
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::resource::{
-    AccessTokenSpec, DataObject, GenericObject, GenericType, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec,
-    Subject, UserRef, single_entry,
+    AccessTokenSpec, DataObject, FrontendNetwork, FrontendSpec, GenericObject, GenericType, Resource, RoleBindingSpec,
+    RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, single_entry,
 };
 use gantry_model::spec::{
     Application, DataKind, ExecHook, Hook, LocalKind, Probe, ProbeAction, ServiceSpec, SharedMount, SharedVolume,
@@ -138,6 +138,15 @@ fn resources() -> Vec<Resource> {
             role: RoleRef::Role(name("sample")),
             subjects: vec![Subject::User("alice".to_string())],
         }),
+        Spec::Frontend(FrontendSpec {
+            selector: BTreeMap::from([("app".to_string(), "web".to_string())]),
+            networks: vec![FrontendNetwork {
+                name: "shop_default".to_string(),
+                aliases: vec!["www".to_string()],
+            }],
+            ..FrontendSpec::default()
+        }),
+        Spec::Route(Default::default()),
         Spec::Config(data()),
         Spec::Secret(data()),
         Spec::Generic(GenericObject {

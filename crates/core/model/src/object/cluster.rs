@@ -10,6 +10,7 @@ use crate::{DurationMs, Encryption, KeyEpoch, Timestamp};
 
 /// The cluster's singleton record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterRecord {
     /// Display name, `gantry` by default.
     pub name: String,
@@ -29,6 +30,7 @@ pub struct ClusterRecord {
 
 /// The stored state of the tunnel key rotation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TunnelRotation {
     /// The current key epoch.
     pub epoch: KeyEpoch,
@@ -38,6 +40,7 @@ pub struct TunnelRotation {
 
 /// The cluster CA; its key never leaves the servers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RootCertificate {
     /// The certificate, PEM.
     pub certificate_pem: String,
@@ -53,6 +56,7 @@ impl std::fmt::Debug for RootCertificate {
 
 /// Settings of the cluster, given at `cluster init`; see also [`ClusterConfig::changeable`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
     /// The version whose features may be used. It never decreases.
     pub version: ClusterVersion,

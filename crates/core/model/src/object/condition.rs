@@ -23,6 +23,7 @@ pub enum NodeCondition {
 
 /// A published port that a host program listens on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PortConflict {
     /// The service that publishes the port; absent for a port of the HTTP ingress.
     pub service: Option<ServiceId>,

@@ -11,6 +11,7 @@ use crate::{DataId, Name, Timestamp};
 /// One immutable version of a config or secret. The state adds a record whenever the resource gets new content, so the newest
 /// record of a name is the current version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DataRecord {
     /// Id of this version.
     pub id: DataId,

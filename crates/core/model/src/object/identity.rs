@@ -15,6 +15,7 @@ const RETENTION: DurationMs = DurationMs::secs(24 * 3600);
 
 /// One issued identity. A revoked record is kept as a tombstone and never changes again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct IdentityRecord {
     /// The common name of its certificates; for an agent or a server, the node or server id.
     pub id: String,
@@ -62,6 +63,7 @@ impl IdentityRecord {
 
 /// The revoked identities that a listener rejects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RevocationList {
     /// The state revision of the latest revocation, 0 if there is none.
     pub revision: u64,
@@ -71,6 +73,7 @@ pub struct RevocationList {
 
 /// One entry of a [`RevocationList`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Revocation {
     /// The state revision that revoked the identity.
     pub revision: u64,

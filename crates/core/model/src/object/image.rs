@@ -21,6 +21,7 @@ pub enum ManifestKind {
 
 /// A blob that a manifest references.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BlobRef {
     /// Blob digest.
     pub digest: Digest,
@@ -30,7 +31,7 @@ pub struct BlobRef {
 
 /// The manifest metadata that the registry needs. Annotations can take megabytes and stay in the manifest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct ManifestMetadata {
     /// Media type; empty if the node that holds the manifest did not report it.
     pub media_type: String,
@@ -57,6 +58,7 @@ pub struct ManifestMetadata {
 
 /// An image, identified by content. Agents report which nodes hold it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ImageRecord {
     /// Manifest digest, `sha256:…`.
     pub digest: String,
@@ -86,6 +88,7 @@ pub struct ImageRecord {
 
 /// Maps a reference such as `docker.io/library/nginx:1.27` to a digest in this cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TagRecord {
     /// The normalised reference.
     pub reference: String,
@@ -97,6 +100,7 @@ pub struct TagRecord {
 
 /// An image in one node's store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LocalImage {
     /// Manifest digest, `sha256:…`.
     pub digest: String,

@@ -16,6 +16,7 @@ use crate::{BoxedOrDefault, ByteSize, MilliCpu, NodeId, Timestamp, TunnelKey};
 
 /// One machine with an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Node {
     /// Node id, from its certificate.
     pub id: NodeId,
@@ -46,6 +47,7 @@ pub struct Node {
 
 /// An agent's description of its machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeFacts {
     /// `linux`.
     pub os: String,

@@ -8,6 +8,7 @@ use crate::{Text, Timestamp};
 
 /// The pulls that a service waits for. They run one at a time, and their digests enter the spec together.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PullStatus {
     /// The images. A container of a pending spec that has no digest is pulled even if it is not listed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -30,6 +31,7 @@ static_default!(PullStatus);
 
 /// One image of a [`PullStatus`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PendingImage {
     /// The image, written as in the containers.
     pub image: String,

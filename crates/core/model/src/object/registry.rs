@@ -12,6 +12,7 @@ use crate::{ByteSize, Digest, NodeId, Timestamp, TokenId};
 
 /// An untagged manifest that was pushed to a repository by digest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RepositoryManifest {
     /// The repository.
     pub repository: String,
@@ -23,6 +24,7 @@ pub struct RepositoryManifest {
 
 /// An uploaded blob that may not yet be referenced by a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct UploadedBlob {
     /// Blob digest.
     pub digest: Digest,
@@ -113,6 +115,7 @@ impl fmt::Display for RepositoryPattern {
 
 /// A stored registry token. Only the digest of the secret is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RegistryToken {
     /// Token id, part of the token string.
     pub id: TokenId,

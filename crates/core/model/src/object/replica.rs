@@ -45,6 +45,7 @@ impl fmt::Display for Slot {
 ///
 /// **Invariant:** `node`, `address`, `service`, `slot` and `revision` never change once `node` is set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Replica {
     /// Replica id.
     pub id: ReplicaId,
@@ -97,6 +98,7 @@ const _: () = assert!(size_of::<Replica>() <= 176);
 
 /// A pending move of a replica's slot to a better node. The replica serves until its replacement does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Relocation {
     /// When the move was decided.
     pub since: Timestamp,

@@ -10,6 +10,7 @@ use crate::{ReplicaId, Timestamp};
 
 /// One rollout of a service; at most one is in progress, and a newer revision supersedes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Rollout {
     /// The source revision.
     pub from: u32,
@@ -61,6 +62,7 @@ pub struct Rollout {
 
 /// How an outgoing revision is reached from outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Exposure {
     /// The revision.
     pub revision: u32,
@@ -77,6 +79,7 @@ const fn is_zero(number: &u32) -> bool {
 
 /// A failure that a user acknowledged by resuming the rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AcknowledgedFailure {
     /// The failed replica.
     pub replica: ReplicaId,

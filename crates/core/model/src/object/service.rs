@@ -16,6 +16,7 @@ pub const HISTORY_REVISIONS: usize = 10;
 
 /// A service as stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Service {
     /// Service id.
     pub id: ServiceId,
@@ -79,6 +80,7 @@ impl Service {
 
 /// The status of a service's automatic (ACME) certificates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CertificateStatus {
     /// Challenge responses that every node's ingress serves to the CA, by token.
     #[serde(default)]
@@ -98,6 +100,7 @@ static_default!(CertificateStatus, JobStatus);
 
 /// The status of a job or cron job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct JobStatus {
     /// The revision that `started_at` and `ended` refer to; a new revision restarts the job.
     #[serde(default)]
@@ -118,6 +121,7 @@ pub struct JobStatus {
 
 /// The outcome of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct JobOutcome {
     /// Completion time, by the leader's clock.
     pub at: Timestamp,
@@ -128,6 +132,7 @@ pub struct JobOutcome {
 
 /// How a service is reached on one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceNetwork {
     /// The virtual IP; absent if the service has always used DNS round robin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -155,6 +160,7 @@ pub struct ServiceNetwork {
 /// One revision of a service. Revisions are kept while a replica runs them, and so are the newest
 /// [`HISTORY_REVISIONS`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RevisionRecord {
     /// The service.
     pub service: ServiceId,

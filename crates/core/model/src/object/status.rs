@@ -9,6 +9,7 @@ use crate::{ServiceId, Text, Timestamp};
 
 /// How far a service has converged to its spec.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceStatus {
     /// The service.
     pub service: ServiceId,
@@ -30,6 +31,7 @@ pub struct ServiceStatus {
 
 /// The replicas of a service by state. Replicas on nodes that are down are not counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReplicaCounts {
     /// Desired replicas, or completions of a job.
     pub desired: u32,
@@ -47,6 +49,7 @@ pub struct ReplicaCounts {
 
 /// One aspect of a service's status, as in Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceCondition {
     /// The aspect.
     pub kind: ConditionKind,

@@ -33,6 +33,7 @@ pub enum StopCause {
 pub struct StopReason(Option<Arc<Details>>);
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Details {
     cause: StopCause,
     message: String,

@@ -57,6 +57,7 @@ impl FromStr for Role {
 
 /// A stored join token. Only the digest of the secret is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct TokenRecord {
     /// Token id, part of the token string.
     pub id: TokenId,

@@ -8,6 +8,7 @@ use crate::{NodeId, QualifiedName, Timestamp};
 /// Binds node-local data to a node. It is created when the first replica that uses the data is placed, and outlives replicas and,
 /// except for anonymous volumes, services.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct VolumeRecord {
     /// The name of a volume that exists once in the cluster. The key of data that belongs to one slot also names that slot.
     pub key: String,

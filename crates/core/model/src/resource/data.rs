@@ -15,6 +15,7 @@ pub type DataEntries = Arc<BTreeMap<String, Bytes64>>;
 
 /// A config or secret. Its `Debug` form shows no value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DataObject {
     /// The format of a secret, such as `kubernetes.io/tls`; immutable. Empty for arbitrary data, and for a config.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -6,6 +6,7 @@ use crate::{Bytes64, Text};
 
 /// The type of a generic resource. Rules refer to it by its group and kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GenericType {
     /// The API group, such as `coordination.k8s.io`. Empty is the Kubernetes core group.
     pub group: Text,
@@ -15,6 +16,7 @@ pub struct GenericType {
 
 /// A generic resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GenericObject {
     /// The type, which is part of the key.
     pub generic_type: GenericType,

@@ -10,6 +10,7 @@ use crate::{Name, Timestamp, Uid};
 
 /// Common metadata. The server sets `uid`, `generation` and the times.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ObjectMeta {
     /// Distinguishes resources that had the same name at different times.
     pub uid: Uid,
@@ -41,7 +42,7 @@ pub struct ObjectMeta {
 
 /// The part of [`ObjectMeta`] that the record of a service or node has no other field for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct RecordMeta {
     /// Labels in addition to those of a service's spec, which they override. A node has its own field.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -66,6 +67,7 @@ static_default!(RecordMeta);
 
 /// A reference to an owner, which is cluster-scoped or in the same namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct OwnerReference {
     /// The owner's kind.
     pub kind: OwnerKind,

@@ -35,6 +35,7 @@ use crate::{Name, Text};
 
 /// An object with common metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Resource {
     /// The metadata.
     pub metadata: ObjectMeta,
@@ -104,6 +105,7 @@ pub enum Kind {
 
 /// The key of a resource. Keys sort by kind, namespace, generic type and name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ResourceKey {
     /// The kind.
     pub kind: Kind,

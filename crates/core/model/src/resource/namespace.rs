@@ -19,6 +19,7 @@ pub fn image_namespace(reference: &str) -> Option<&str> {
 
 /// The settings of a namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NamespaceSpec {
     /// The level enforced for every caller. `None` means baseline, except for callers who may use host access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -42,7 +43,7 @@ pub enum PodSecurityLevel {
 
 /// Limits on the totals of a namespace; `None` is unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub struct Quota {
     /// Number of services.
     pub services: Option<u64>,

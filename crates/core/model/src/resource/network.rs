@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A cluster network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterNetwork {
     /// Whether the network has no external connectivity; immutable.
     #[serde(default)]
@@ -15,6 +16,7 @@ pub struct ClusterNetwork {
 
 /// The members of a network, and the settings that follow from them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NetworkStatus {
     /// Whether the network was created as a resource, as opposed to declared by services.
     pub user_defined: bool,

@@ -15,6 +15,7 @@ pub const BUILT_IN_ROLES: [&str; 3] = ["admin", "edit", "view"];
 
 /// A set of permissions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RoleSpec {
     /// The rules.
     pub rules: Vec<Rule>,
@@ -22,6 +23,7 @@ pub struct RoleSpec {
 
 /// Grants every combination of its API groups, resources, verbs and names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Rule {
     /// API groups, or `*`.
     pub api_groups: Vec<String>,
@@ -36,6 +38,7 @@ pub struct Rule {
 
 /// Grants a role to subjects, in the binding's namespace or, without one, in the whole cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RoleBindingSpec {
     /// The role; immutable. A role that does not exist grants nothing.
     pub role: RoleRef,

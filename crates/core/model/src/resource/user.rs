@@ -6,6 +6,7 @@ use crate::{Name, Timestamp, Uid};
 
 /// A user. Permissions come only from role bindings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct UserSpec {
     /// The user's groups. A name cannot contain a colon, so a user cannot be put into a `system:` group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -14,6 +15,7 @@ pub struct UserSpec {
 
 /// The user that a credential belongs to. The uid keeps it from being valid for a later user of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct UserRef {
     /// The user's name.
     pub name: Name,
@@ -23,6 +25,7 @@ pub struct UserRef {
 
 /// A bearer token. Only the digest of the secret is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AccessTokenSpec {
     /// The user that the token authenticates.
     pub user: UserRef,

@@ -13,6 +13,7 @@ use crate::{LONG_NAME_LENGTH_MAX, Name, NodeId, Timestamp, Uid};
 
 /// Data on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterVolume {
     /// The name on the node; empty for the anonymous volumes of a slot.
     pub name_on_node: String,
@@ -22,6 +23,7 @@ pub struct ClusterVolume {
 
 /// The binding of a volume to its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct VolumeStatus {
     /// The node that has the data.
     pub node: NodeId,

@@ -9,6 +9,7 @@ use crate::{Bytes64, Name};
 
 /// One Compose project. All of its objects belong to its namespace; `apply` prunes any others in that namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Application {
     /// The project's name.
     pub namespace: Name,
@@ -39,6 +40,7 @@ impl Application {
 
 /// A network of an application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NetworkSpec {
     /// The network's name in the cluster, if the manifest sets `name:` or declares it external. All namespaces that use
     /// this name share the network.
@@ -66,6 +68,7 @@ pub struct NetworkSpec {
 
 /// A named volume; its data lives on the node of the replica that uses it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct VolumeSpec {
     /// The name on the node, when it is not `namespace_name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -107,6 +110,7 @@ impl DataKind {
 
 /// A config or secret of an application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DataSpec {
     /// The content. Absent if `external`, in which case the object must already exist in the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -10,6 +10,7 @@ use crate::{ByteSize, MilliCpu};
 
 /// Bounds and targets of an autoscaled service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Autoscale {
     /// Minimum number of replicas.
     pub min: u32,
@@ -41,6 +42,7 @@ pub enum ScaleTarget<T> {
 
 /// Bounds that apply from a scheduled time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ScheduledBounds {
     /// When the bounds start to apply.
     pub from: CronSchedule,
@@ -54,6 +56,7 @@ pub struct ScheduledBounds {
 
 /// A replica's resource usage, as measured by its agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Usage {
     /// Average CPU usage since the previous sample.
     pub cpu: MilliCpu,

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Load-balancing options for virtual IPs and published ports; the default is random selection. The HTTP ingress has
 /// its own rules.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Balance {
     /// Source-IP affinity: all connections from one client address go to the same replica, whichever node they enter
     /// through. When a replica is added or removed, only the clients that it gains or loses move.

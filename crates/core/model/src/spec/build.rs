@@ -9,6 +9,7 @@ use crate::ByteSize;
 
 /// A build spec. Paths refer to the client's machine; the builder only receives content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BuildSpec {
     /// The context directory (or URL) for `COPY` and `ADD`.
     pub context: String,
@@ -91,6 +92,7 @@ impl BuildSpec {
 
 /// A build secret and its source on the client's machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BuildSecret {
     /// The id used in `RUN --mount=type=secret,id=`.
     pub id: String,

@@ -12,6 +12,7 @@ pub const STOP_GRACE_DEFAULT: DurationMs = DurationMs::secs(10);
 
 /// The container of a replica. Unset fields fall back to the image's configuration, as in Docker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ContainerSpec {
     /// The image as the user wrote it, such as `nginx:1.27`.
     pub image: String,
@@ -157,6 +158,7 @@ pub struct ContainerSpec {
 
 /// Log rotation limits of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct LogLimits {
     /// File size at which the log is rotated; 10 MiB when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -176,6 +178,7 @@ impl LogLimits {
 
 /// A device of the node inside a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DeviceSpec {
     /// Absolute path on the node; a directory selects all devices below it.
     pub source: String,
@@ -204,7 +207,7 @@ pub enum NamespaceMode {
 
 /// The user namespace mode of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum UserNamespace {
     /// The agent's default: `Node`, unless the agent was started with `--userns auto`.
     #[default]
@@ -237,6 +240,7 @@ impl ContainerSpec {
 
 /// A user and optionally a group, each a name of the image's `/etc/passwd` or a number, as in `user: "1000:www"`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct User {
     /// Name or number.
     pub user: String,
@@ -247,6 +251,7 @@ pub struct User {
 
 /// A soft and a hard limit; −1 is unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Ulimit {
     /// The soft limit.
     pub soft: i64,

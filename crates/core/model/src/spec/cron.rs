@@ -12,6 +12,7 @@ use crate::DurationMs;
 
 /// A job that runs on a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CronSpec {
     /// The schedule.
     pub schedule: CronSchedule,

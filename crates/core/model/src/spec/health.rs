@@ -6,6 +6,7 @@ use crate::DurationMs;
 
 /// A container health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct HealthCheck {
     /// The command; [`HealthTest::Disabled`] also switches off the image's own check.
     pub test: HealthTest,

@@ -13,6 +13,7 @@ use crate::container::PullPolicy;
 
 /// The pull settings of a service. Changing them replaces no replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ImagePullSpec {
     /// Options by image, written as in the containers. Other images are pulled if they are missing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -30,6 +31,7 @@ static_default!(ImagePullSpec);
 
 /// When and for which platform an image is pulled.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PullOptions {
     /// Evaluated whenever the spec is applied.
     #[serde(default)]

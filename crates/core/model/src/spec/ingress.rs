@@ -21,6 +21,7 @@ pub const HOST_LENGTH_MAX: usize = 253;
 
 /// A rule that routes requests for a host and path to the service's replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct IngressRule {
     /// The hosts to match.
     pub host: HostPattern,
@@ -118,6 +119,7 @@ impl UpstreamProtocol {
 
 /// The source of a TLS certificate and key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct IngressTls {
     /// Certificate chain in PEM, with the key unless that has a secret of its own.
     pub secret: SecretRef,
@@ -131,6 +133,7 @@ pub struct IngressTls {
 
 /// An ACME CA (RFC 8555).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Acme {
     /// The ACME directory URL.
     pub directory: String,
@@ -141,6 +144,7 @@ pub struct Acme {
 
 /// A secret of the application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SecretRef {
     /// Key in the application's `secrets`.
     pub source: Name,

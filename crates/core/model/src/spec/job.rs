@@ -11,6 +11,7 @@ use crate::DurationMs;
 
 /// Limits of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct JobSpec {
     /// The job fails once its containers have failed more often than this, across all slots. `None` is unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -24,7 +24,7 @@ pub struct Mount {
 
 /// The source of a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all = "snake_case")]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 pub enum MountKind {
     /// A host path.
     Bind {
@@ -70,6 +70,7 @@ pub enum MountKind {
 
 /// A file system that is mounted as a volume: options `type`, `device` and `o` of Docker's `local` driver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct VolumeDevice {
     /// `nfs`, `cifs`, `ext4`, `tmpfs`; `none` for a host directory.
     #[serde(rename = "type")]
@@ -225,6 +226,7 @@ pub enum Propagation {
 
 /// A config or secret mounted into a container as a file, or as a directory of files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DataMount {
     /// Key in the application's `configs` or `secrets`.
     pub source: Name,

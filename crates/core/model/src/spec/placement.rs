@@ -11,6 +11,7 @@ use crate::Name;
 
 /// Placement rules of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Placement {
     /// Hard constraints; all must hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -102,7 +103,7 @@ pub const WEIGHT_MAX: i32 = 100;
 
 /// A spread preference.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Preference {
     /// Spread evenly over the values of a node attribute; nodes without the attribute form their own group.
     Spread(ConstraintKey),
@@ -206,6 +207,7 @@ impl FromStr for Rebalance {
 
 /// A weighted node affinity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Affinity {
     /// The nodes to match.
     pub constraint: Constraint,
@@ -215,6 +217,7 @@ pub struct Affinity {
 
 /// Affinity or anti-affinity to another service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceAffinity {
     /// The other service, by its name in the same namespace.
     pub service: Name,
@@ -270,6 +273,7 @@ pub enum TaintEffect {
 
 /// A node taint, which repels replicas that do not tolerate it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Taint {
     /// The key, such as `dedicated`.
     pub key: String,
@@ -290,6 +294,7 @@ impl fmt::Display for Taint {
 
 /// A service's toleration of matching taints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Toleration {
     /// The taint's key; matches all taints when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]

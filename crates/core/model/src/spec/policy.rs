@@ -16,6 +16,7 @@ use crate::{Name, QualifiedName};
 
 /// One rule of a policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PolicyRule {
     /// Allowed peers; any peer when empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

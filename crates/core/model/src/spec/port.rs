@@ -14,6 +14,7 @@ pub const PORT_AUTO_MAX: u16 = 32_767;
 
 /// One published port. A range in the manifest expands to one entry per port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PortSpec {
     /// The port inside the container.
     pub target: u16,
@@ -40,6 +41,7 @@ pub struct PortSpec {
 
 /// A port of a virtual IP, and the container port that it forwards to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PortMapping {
     /// The name in SRV records.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -11,6 +11,7 @@ use crate::{DurationMs, SmallMap};
 
 /// The probes of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Probes {
     /// Delays the other probes and readiness until it succeeds once. If it fails, the container is restarted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,6 +39,7 @@ impl Probes {
 
 /// A periodic check of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Probe {
     /// The check.
     pub action: ProbeAction,
@@ -70,7 +72,7 @@ impl Probe {
 
 /// One check of a probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ProbeAction {
     /// Executes an argument vector in the container; exit code 0 is a success.
     Exec(Vec<String>),
@@ -93,6 +95,7 @@ pub enum ProbeAction {
 
 /// An HTTP `GET` request to the replica. A status from 200 to 399 is a success; redirects are not followed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct HttpGet {
     /// The replica's port.
     pub port: u16,
@@ -114,6 +117,7 @@ impl fmt::Display for HttpGet {
 
 /// The lifecycle hooks of a container. Those of one list run in order, until one fails.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Hooks {
     /// Run after each start, before any probe. If one fails, the container is stopped and counts as failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -137,6 +141,7 @@ pub enum Hook {
 
 /// A command of a hook, as in Compose's `post_start` and `pre_stop`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ExecHook {
     /// The argument vector.
     pub command: Vec<String>,

@@ -18,6 +18,7 @@ pub const PROJECT_ENTRIES_MAX: u64 = 250_000;
 
 /// A file or directory of the project that a container uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ProjectMount {
     /// Path relative to the project directory, such as `./data`. It identifies the source across checkouts of the project.
     pub source: String,
@@ -27,7 +28,7 @@ pub struct ProjectMount {
 
 /// How a [`ProjectMount`] reaches a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Delivery {
     /// Each replica mounts its own copy, or its slot's if the copy is [writable](ProjectMount::volume).
     Copy {

@@ -6,6 +6,7 @@ use crate::DurationMs;
 
 /// When and how often an exited container is restarted in place, within the same replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RestartPolicy {
     /// Which exits trigger a restart.
     pub condition: RestartCondition,

@@ -9,6 +9,7 @@ pub const PROGRESS_DEADLINE: DurationMs = DurationMs::secs(600);
 
 /// Rollout settings, with Swarm's defaults; the progress deadline is Kubernetes'.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct UpdateConfig {
     /// Replicas replaced at a time; 0 is all at once.
     pub parallelism: u32,
@@ -80,7 +81,7 @@ impl UpdateConfig {
 
 /// The stages in which a new revision receives traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RolloutStrategy {
     /// Batch by batch until all are replaced.
     #[default]
@@ -100,6 +101,7 @@ pub enum RolloutStrategy {
 
 /// One step of a canary rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct CanaryStep {
     /// Replicas of the new revision in percent of all (1 to 100), rounded up; traffic follows replicas.
     pub percent: u32,

@@ -15,6 +15,7 @@ use crate::{BoxedOrDefault, ByteSize, MilliCpu, Name, SmallMap};
 
 /// The desired configuration of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
     /// Replicated, global or a job.
     pub mode: Mode,
@@ -186,7 +187,7 @@ impl ServiceSpec {
 
 /// The service mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Mode {
     /// A fixed number of replicas.
     Replicated {
@@ -232,6 +233,7 @@ impl Mode {
 
 /// Reservations filter nodes, limits are enforced by cgroups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Resources {
     /// CPU limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -333,6 +335,7 @@ pub enum SwapLimit {
 
 /// Block I/O weights and limits (Compose's `blkio_config`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BlockIo {
     /// Relative weight among the node's cgroups, 10 to 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -372,6 +375,7 @@ pub const MEMORY_LIMIT_MIN: ByteSize = ByteSize::mib(6);
 
 /// An amount of a generic resource, which agents advertise through their configuration.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GenericResource {
     /// The resource kind, such as `gpu`.
     pub kind: String,
@@ -394,6 +398,7 @@ pub enum EndpointMode {
 
 /// How a service is attached to a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NetworkAttachment {
     /// Aliases of the service on the network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -438,6 +443,7 @@ impl NetworkAttachment {
 
 /// A startup dependency on another service of the application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Dependency {
     /// The condition to wait for.
     pub condition: DependencyCondition,

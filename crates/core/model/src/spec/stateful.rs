@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Ordering and exclusivity of a stateful service's slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Stateful {
     /// The order in which slots start and stop.
     pub start: StartOrder,

@@ -15,6 +15,7 @@ use crate::{BoxedOrDefault, ByteSize, Name, ReplicaId, StaticDefault};
 
 /// What each replica of a service runs. Any change replaces the replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReplicaTemplate {
     /// Labels of the replicas, which frontends select by.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -37,6 +38,7 @@ fn exact<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Container>, D
 
 /// One container of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Container {
     /// The name, unique within the template.
     pub name: Name,
@@ -65,6 +67,7 @@ pub struct Container {
 
 /// A volume with the lifetime of one replica, like Kubernetes' `emptyDir`. It survives container restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SharedVolume {
     /// The name, unique within the template.
     pub name: Name,
@@ -78,6 +81,7 @@ pub struct SharedVolume {
 
 /// A mount of a [`SharedVolume`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SharedMount {
     /// Name of the volume.
     pub volume: Name,

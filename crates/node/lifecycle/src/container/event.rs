@@ -47,6 +47,7 @@ pub enum RecoveredContainer {
 
 /// Overrides for one stop.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct StopOptions {
     /// Grace period before SIGKILL. Defaults to the container's own. Zero also cuts short a stop in progress.
     pub grace: Option<DurationMs>,

@@ -7,7 +7,7 @@ use super::event::StopOptions;
 
 /// Where a container is in its lifecycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Stage {
     /// Waiting to be started.
     #[default]

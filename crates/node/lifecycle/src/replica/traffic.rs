@@ -34,6 +34,7 @@ pub(super) enum Listening {
 
 /// A stop that is waiting for connections to drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct Drain {
     /// The leader's desired state.
     pub(super) then: Desired,

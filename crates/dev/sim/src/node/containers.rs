@@ -26,7 +26,7 @@ impl World {
                     ContainerEvent::Prepared { image_health: None }
                 };
                 let delay = self.rng.between(5, 300);
-                self.respond(node, key, delay, event);
+                self.complete_after(node, key, delay, event);
             }
             ContainerAction::Start(attempt) => {
                 let (delay, boot) = (self.rng.between(5, 200), self.nodes[node].boot);
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    fn respond(&mut self, node: usize, (id, index): ContainerKey, delay: u64, event: ContainerEvent) {
+    fn complete_after(&mut self, node: usize, (id, index): ContainerKey, delay: u64, event: ContainerEvent) {
         let event = LifecycleEvent::Container(index, event);
         self.wait_background(node, id, delay, WorkerEvent::Lifecycle(event));
     }
@@ -52,7 +52,7 @@ impl World {
         match operation {
             Operation::Wait => {
                 if let RecoveredContainer::Exited(exit) = self.inspect(node, key, attempt) {
-                    self.respond(node, key, 1, ContainerEvent::Exited { attempt, exit });
+                    self.complete_after(node, key, 1, ContainerEvent::Exited { attempt, exit });
                 } else if let Some(worker) = self.worker(node, key.0) {
                     worker.waits.insert((key.1, attempt));
                 }
@@ -84,7 +84,7 @@ impl World {
                     output: String::new(),
                 };
                 let delay = self.rng.between(5, 60);
-                self.respond(node, key, delay, ContainerEvent::Checked { attempt, kind, result });
+                self.complete_after(node, key, delay, ContainerEvent::Checked { attempt, kind, result });
             }
             Operation::Hooks(kind, _) => self.run_hooks(node, key, attempt, *kind),
         }
@@ -101,7 +101,7 @@ impl World {
         let hangs = kind == HookKind::PreStop && self.rng.one_in(8);
         if !hangs {
             let delay = self.rng.between(5, 400);
-            self.respond(node, key, delay, ContainerEvent::HooksFinished { attempt, kind, error });
+            self.complete_after(node, key, delay, ContainerEvent::HooksFinished { attempt, kind, error });
         }
     }
 

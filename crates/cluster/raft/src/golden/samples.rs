@@ -138,14 +138,14 @@ fn resources() -> Vec<Resource> {
             role: RoleRef::Role(name("sample")),
             subjects: vec![Subject::User("alice".to_string())],
         }),
-        Spec::Frontend(FrontendSpec {
+        Spec::Frontend(Box::new(FrontendSpec {
             selector: BTreeMap::from([("app".to_string(), "web".to_string())]),
             networks: vec![FrontendNetwork {
                 name: "shop_default".to_string(),
                 aliases: vec!["www".to_string()],
             }],
             ..FrontendSpec::default()
-        }),
+        })),
         Spec::Route(Default::default()),
         Spec::Config(data()),
         Spec::Secret(data()),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use gantry_model::object::{Revocation, RevocationList, Role};
 use gantry_model::{ApiError, ServerId};
-use gantry_proto::api::ReadRequest;
+use gantry_proto::api::Empty;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_raft::{FeedError, Member, Update};
 use gantry_rpc::status::{self, Rejection};
@@ -118,12 +118,7 @@ pub async fn is_removed(context: &Context) -> bool {
 
 async fn is_rejected_by(context: &Context, member: &Member) -> bool {
     let channel = context.channels.channel(&member.address, Remote::Server(member.id));
-    let request = ReadRequest {
-        kind: "cluster".to_string(),
-        stale: true,
-        ..ReadRequest::default()
-    };
     let mut client = ClusterClient::new(channel).with_limits();
-    let response = tokio::time::timeout(REMOVAL_POLL, client.read(request)).await;
+    let response = tokio::time::timeout(REMOVAL_POLL, client.get_cluster_config(Empty {})).await;
     matches!(response, Ok(Err(status)) if Rejection::of(&status) == Some(Rejection::Revoked))
 }

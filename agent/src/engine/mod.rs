@@ -24,7 +24,7 @@ mod relay;
 mod replica;
 pub(crate) mod resolver;
 pub(crate) mod status;
-mod store;
+pub(crate) mod store;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]

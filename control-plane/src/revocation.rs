@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use gantry_model::object::{Revocation, RevocationList, Role};
 use gantry_model::{ApiError, ServerId};
-use gantry_proto::api::Empty;
+use gantry_proto::api::EventsRequest;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_raft::{FeedError, Member, Update};
 use gantry_rpc::status::{self, Rejection};
@@ -119,6 +119,11 @@ pub async fn is_removed(context: &Context) -> bool {
 async fn is_rejected_by(context: &Context, member: &Member) -> bool {
     let channel = context.channels.channel(&member.address, Remote::Server(member.id));
     let mut client = ClusterClient::new(channel).with_limits();
-    let response = tokio::time::timeout(REMOVAL_POLL, client.get_cluster_config(Empty {})).await;
+    // A server answers this without a leader, and with an empty list.
+    let request = EventsRequest {
+        after_sequence: u64::MAX,
+        ..EventsRequest::default()
+    };
+    let response = tokio::time::timeout(REMOVAL_POLL, client.list_events(request)).await;
     matches!(response, Ok(Err(status)) if Rejection::of(&status) == Some(Rejection::Revoked))
 }

@@ -4,7 +4,7 @@ use gantry_proto::api::resource::Spec;
 use gantry_proto::api::{self, Kind, ObjectMeta, Resource};
 use tonic::Code;
 
-use crate::client::{Client, binding, code, deletion, dry_run, resource, role, strings, user};
+use crate::client::{Client, binding, code, deletion, dry_run, resource, role, user};
 use crate::servers::Cluster;
 
 pub fn metadata(resource: &Resource) -> &ObjectMeta {

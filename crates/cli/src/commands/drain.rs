@@ -123,7 +123,7 @@ mod tests {
             object: "node alpha".to_string(),
             reasons: vec!["shop/web.1: its successor has no node: no suitable node".to_string()],
             hint: "add a node".to_string(),
-            replicas: vec![gantry_proto::api::Document::default()],
+            replicas: vec![gantry_proto::api::Replica::default()],
             ..ExplainReply::default()
         };
         assert!(!is_drained(&reply));

@@ -34,12 +34,6 @@ impl Clock {
         self.started_at.after(self.env.monotonic() - self.offset)
     }
 
-    /// Returns the environment that the clock reads.
-    #[must_use]
-    pub fn env(&self) -> &dyn Env {
-        self.env.as_ref()
-    }
-
     /// Sleeps until `at`, or forever if it is `None`.
     pub async fn sleep_until(&self, at: Option<Timestamp>) {
         match at {

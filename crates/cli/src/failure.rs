@@ -72,6 +72,12 @@ impl From<ApiError> for Failure {
     }
 }
 
+impl From<gantry_proto::DecodeError> for Failure {
+    fn from(error: gantry_proto::DecodeError) -> Self {
+        Self::Problem(error.into())
+    }
+}
+
 impl From<io::Error> for Failure {
     /// A broken pipe exits silently, as SIGPIPE would.
     fn from(error: io::Error) -> Self {

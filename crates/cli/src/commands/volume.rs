@@ -234,8 +234,8 @@ pub async fn fetch_details(global: &Global, node: Option<&str>, name: &str) -> R
     let mut docker = docker(&found);
     docker["Labels"] = json!(found.labels);
     Ok(vec![InspectedObject {
-        name: found.name,
         json: json!(found),
+        name: found.name,
         docker,
     }])
 }

@@ -175,7 +175,7 @@ pub async fn history(global: &Global, args: &HistoryArgs) -> Outcome {
         let shown = if args.no_trunc { by.clone() } else { shorten(&by) };
         let created = step.created.clone().unwrap_or_default();
         let cells = [
-            age::parse_time(&created, now).map_or_else(|| created.clone(), |at| age::ago(now, at)),
+            age::parse_time(&created, now).map_or_else(|_| created.clone(), |at| age::ago(now, at)),
             shown,
             ByteSize(step.size_bytes).to_string(),
             step.comment.clone(),

@@ -159,6 +159,7 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
     let mut names = String::new();
     for item in &reply.items {
         let found = Volume::from_proto(item.clone())?;
+        let json = json!(found);
         names.push_str(&format!("{}\n", found.name));
         let fields = docker(&found);
         let [name, users, created] = [
@@ -168,12 +169,8 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
         ];
         let [node, path] = [found.node, found.path];
         match found.size {
-            Some(size) => table.push(
-                found.name,
-                [name, users, created, size.to_string(), node, path],
-                json!(found),
-            ),
-            None => table.push(found.name, [name, users, created, node, path], json!(found)),
+            Some(size) => table.push(found.name, [name, users, created, size.to_string(), node, path], json),
+            None => table.push(found.name, [name, users, created, node, path], json),
         }
         table.add_docker(fields);
     }

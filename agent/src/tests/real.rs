@@ -608,8 +608,8 @@ fn exits_and_failed_checks_cause_restarts_and_missing_programs_are_rejected() {
         assert_eq!(exec(&mut client, 2, &["touch", "/dev/shm/sick"], b"").await.1, 0);
         until("it is reported as unhealthy with the check's output", || {
             host.server.statuses().iter().any(|status| {
-                let text = String::from_utf8_lossy(&status.observed);
-                text.contains("unhealthy") && text.contains("sick")
+                let observed = status.decode_observed().expect("a valid status");
+                observed.is_some_and(|one| one.health == Health::Unhealthy && one.message.contains("sick"))
             })
         })
         .await;

@@ -8,7 +8,7 @@ use crate::diagnostic::{Position, Sink, Site};
 use crate::suggest::nearest;
 
 /// Maximum number of valid keys listed in a hint.
-const LISTED_MAX: usize = 16;
+const LISTED_MAX: usize = 20;
 
 /// A node, its path, and the diagnostic sink.
 #[derive(Clone, Copy)]

@@ -121,6 +121,7 @@ fn forward_input(inputs: &mpsc::Sender<AttachInput>, keys: DetachKeys) {
 /// A container may ignore Ctrl-C. As in Docker, the client exits after this many interrupts.
 const INTERRUPTS_MAX: u32 = 3;
 
+#[expect(clippy::large_enum_variant, reason = "one value at a time, and nearly always output")]
 enum Event {
     Output(Option<Output>),
     Closed,

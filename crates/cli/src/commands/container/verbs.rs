@@ -343,7 +343,7 @@ pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         let request = engine.request(UpdateContainerRequest {
             container,
             resources: resources.clone(),
-            restart: restart.clone(),
+            restart,
             unless_stopped,
         });
         let mut client = engine.client();

@@ -437,7 +437,7 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
     })
 }
 
-/// Whoever writes a service can read what it mounts.
+/// A user who writes a service can read what it mounts.
 fn write_service(verb: &str, metadata: &api::ObjectMeta, service: api::Service) -> Derived {
     let spec = ServiceSpec::from_proto(service.spec).map_err(|error| error.within("service.spec"))?;
     let mut requirement = on_service(verb, SERVICES, (&metadata.namespace, &metadata.name));

@@ -190,7 +190,7 @@ async fn obtain(context: &Context, pull: &Pull) -> Result<String, ApiError> {
 
 async fn transfer(context: &Context, pull: &Pull, node: &Node) -> Result<String, ApiError> {
     let object = format!("node {}", node.name);
-    // An error of the node, unlike one of the registry, says nothing about the image.
+    // An error of the node, unlike one of the registry, does not concern the image.
     let unavailable = |reason: &str| ApiError::new(ErrorCode::Unavailable, "", format!("{object}: {reason}"));
     let auth = pull
         .auth

@@ -172,7 +172,7 @@ pub struct FrontendAssignment {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vip_ports: Vec<PortMapping>,
     /// Whether the endpoints are selected by label. Their network membership and policies then come from the assignments of their
-    /// services, and `members` only tells which endpoints are on which network.
+    /// services, and `members` only specifies which endpoints are on which network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_selector: bool,
 }

@@ -1,4 +1,4 @@
-//! Builds the images that an application needs before it is applied, and tells the cluster how to pull the others.
+//! Builds the images that an application needs before it is applied, and specifies how the cluster pulls the others.
 //!
 //! **Invariant:** all builds are planned up front from the cluster's images, so `plan` shows exactly what `apply` does.
 

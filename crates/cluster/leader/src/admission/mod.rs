@@ -159,7 +159,7 @@ impl<'a> TransactionBuilder<'a> {
     }
 
     /// Every admitted write of a service starts a generation, also one that keeps the spec, such as a promotion. A client
-    /// can therefore tell whether a status reflects its write.
+    /// can therefore check whether a status reflects its write.
     fn advance_generations(&mut self) {
         for op in &mut self.ops {
             if let Op::Put(object) = op

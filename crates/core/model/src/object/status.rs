@@ -13,7 +13,7 @@ use crate::{ServiceId, Text, Timestamp};
 pub struct ServiceStatus {
     /// The service.
     pub service: ServiceId,
-    /// The generation of the service that this status describes. A status of an earlier generation says nothing about
+    /// The generation of the service that this status describes. A status of an earlier generation does not reflect
     /// the latest write.
     pub observed_generation: u64,
     /// The service's revision at that generation.
@@ -57,7 +57,7 @@ pub struct ServiceCondition {
     pub holds: bool,
     /// The cause, for programs.
     pub reason: ConditionReason,
-    /// The cause, for people; may be empty.
+    /// A description of the cause; may be empty.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub message: Text,
     /// When `holds` last changed.

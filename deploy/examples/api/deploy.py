@@ -25,9 +25,12 @@ def wait(resources, written):
         if status.observed_generation < metadata.generation:
             continue
         holding = {condition.kind: condition for condition in status.conditions if condition.holds}
+        # After a rollback the service converges too, but on another revision.
+        if status_pb2.CONDITION_KIND_ROLLED_BACK in holding and status.observed_revision != written.service.revision:
+            sys.exit(holding[status_pb2.CONDITION_KIND_ROLLED_BACK].message)
         if status_pb2.CONDITION_KIND_FAILED in holding:
             sys.exit(holding[status_pb2.CONDITION_KIND_FAILED].message)
-        if status_pb2.CONDITION_KIND_AVAILABLE in holding:
+        if status_pb2.CONDITION_KIND_CONVERGED in holding:
             print(f"{metadata.name}: {status.replicas.ready}/{status.replicas.desired} ready")
             events.cancel()
             return

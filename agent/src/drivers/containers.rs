@@ -634,9 +634,8 @@ impl Runtime for Containers {
         let inner = Arc::clone(&self.inner);
         async move {
             let handle = blocking(move || inner.handle(replica)).await?;
-            exec::run(handle, spec, timeout)
-                .await
-                .map_err(|error| problem(replica, &error))?
+            exec::run(replica, handle, spec, timeout)
+                .await?
                 .ok_or_else(|| ApiError::new(ErrorCode::Timeout, "health check", format!("timed out after {timeout}")))
         }
         .boxed()

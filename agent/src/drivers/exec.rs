@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use gantry_model::DurationMs;
+use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId};
 use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError, State};
 use nix::sched::{CloneFlags, setns};
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -14,7 +14,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::blocking;
+use super::containers::problem;
 use crate::limits::{EXEC_OUTPUT_WAIT, PROBE_OUTPUT_MAX};
 
 /// Creates a socket in the container's network namespace. Blocks.
@@ -41,14 +41,15 @@ pub(super) fn socket(handle: &Handle) -> io::Result<TcpSocket> {
 
 /// Runs a command and returns its exit status and output. On timeout, kills it with its descendants and returns `None`.
 pub(super) async fn run(
+    replica: ReplicaId,
     handle: Arc<Handle>,
     spec: ExecSpec,
     timeout: DurationMs,
-) -> Result<Option<(i32, String)>, HandleError> {
+) -> Result<Option<(i32, String)>, ApiError> {
     let (streams, opened) = oneshot::channel();
     let has_ended = CancellationToken::new();
     let status = async {
-        let status = blocking(move || wait(&handle, &spec, timeout, streams)).await;
+        let status = on_own_thread(move || wait(&handle, &spec, timeout, streams)).await;
         has_ended.cancel();
         status
     };
@@ -66,7 +67,22 @@ pub(super) async fn run(
         }
     };
     let (status, output) = tokio::join!(status, output);
-    Ok(status?.map(|status| (status, output)))
+    let status = status.map_err(|error| {
+        let reason = format!("failed to run the command: {error}");
+        ApiError::new(ErrorCode::Internal, format!("replica {replica}"), reason)
+    })?;
+    let status = status.map_err(|error| problem(replica, &error))?;
+    Ok(status.map(|status| (status, output)))
+}
+
+/// Runs a long operation outside the blocking pool, which is bounded and which saves, signals and kills depend on.
+async fn on_own_thread<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    let (sender, result) = oneshot::channel();
+    std::thread::Builder::new().name("exec".to_string()).spawn(move || {
+        // The caller may have been cancelled.
+        let _ = sender.send(operation());
+    })?;
+    result.await.map_err(|_| io::Error::other("the thread panicked"))
 }
 
 fn wait(
@@ -109,4 +125,24 @@ async fn read_capped(mut pipe: impl AsyncRead + Unpin) -> Vec<u8> {
         kept.extend_from_slice(&buffer[..remaining]);
     }
     kept
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::on_own_thread;
+    use crate::drivers::blocking;
+
+    #[test]
+    fn waiting_for_a_command_leaves_the_blocking_pool_free() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.max_blocking_threads(1).build().expect("a runtime");
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let command = on_own_thread(move || receiver.recv_timeout(Duration::from_secs(10)));
+        let kill = blocking(move || sender.send(9));
+        let (status, sent) = runtime.block_on(futures::future::join(command, kill));
+        assert_eq!(sent, Ok(()));
+        assert_eq!(status.expect("the thread starts"), Ok(9));
+    }
 }

@@ -8,6 +8,7 @@
 //! | `servers.json` | last known server addresses |
 //! | `set.json` | the last assignment set, without replicas and secrets |
 //! | `replicas/ID/record.json` | spec, lifecycle state and image metadata of a replica |
+//! | `replicas/ID/boot.json` | for an init container, the boot in which it was last started |
 //! | `replicas/ID/…` | bundle, log and anonymous volumes (owned by the drivers) |
 //! | `volumes/`, `images/`, `shim/` | owned by the drivers |
 //!
@@ -189,6 +190,19 @@ impl Disk {
         write(&dir.join("record.json"), record)
     }
 
+    /// Records that a container is started in this boot.
+    pub(crate) fn save_boot(&self, container: ReplicaId) -> Result<(), ApiError> {
+        let dir = self.replica(container);
+        create_private_dir(&dir).map_err(|error| io_error("create", &dir, &error))?;
+        write(&dir.join("boot.json"), &boot_id())
+    }
+
+    /// Returns whether the host is known to have rebooted since [`Self::save_boot`].
+    pub(crate) fn has_rebooted_since_start(&self, container: ReplicaId) -> bool {
+        let saved = read::<String>(&self.replica(container).join("boot.json"));
+        saved.ok().flatten().is_some_and(|boot| boot != boot_id())
+    }
+
     /// Removes a replica's directory and its contents. Succeeds if it does not exist.
     ///
     /// # Errors
@@ -307,6 +321,12 @@ impl Disk {
             .flatten()
             .unwrap_or_default()
     }
+}
+
+/// Returns the kernel's identifier of this boot.
+pub(crate) fn boot_id() -> String {
+    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    id.trim().to_string()
 }
 
 fn io_error(action: &str, path: &Path, error: &io::Error) -> ApiError {

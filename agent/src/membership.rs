@@ -42,11 +42,10 @@ pub(crate) struct Rejected {
 
 /// Returns a value that survives an agent restart but differs after a reboot, on a cloned machine, and for a copied data directory.
 pub(crate) fn instance(data_dir: &Path) -> String {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let inode = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.ino());
     format!(
         "{}-{:x}-{:x}",
-        boot.trim(),
+        disk::boot_id(),
         inode(Path::new("/proc/self/ns/net")),
         inode(data_dir)
     )

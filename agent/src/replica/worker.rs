@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use gantry_datapath::Connections;
 use gantry_lifecycle::{
     Action, Attempt, ContainerAction, ContainerEvent, Event, Failure, HookKind, ListenPhase, Machine, Operation,
-    Policy, State,
+    Policy, RecoveredContainer, Role, State,
 };
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
@@ -254,6 +254,10 @@ impl Worker {
         self.queue.extend(actions);
     }
 
+    fn is_init(&self, index: usize) -> bool {
+        self.record.machine.policy().members[index].policy.role == Role::Init
+    }
+
     fn is_idle(&self) -> bool {
         self.current.is_none() && self.queue.is_empty()
     }
@@ -318,8 +322,14 @@ impl Worker {
                 ContainerEvent::StartFailed { attempt, failure },
             ));
         };
-        let shared = Arc::clone(&self.shared);
+        let (shared, is_init) = (Arc::clone(&self.shared), self.is_init(index));
         self.starts.spawn(async move {
+            if is_init {
+                let (shared, id) = (Arc::clone(&shared), launch.id);
+                if let Err(problem) = blocking(move || shared.disk.save_boot(id)).await {
+                    tracing::warn!(%problem, container = %id, "failed to save the boot ID");
+                }
+            }
             let event = match shared.drivers.runtime.launch(launch, attempt).await {
                 Ok(running) => ContainerEvent::Started {
                     attempt,
@@ -457,16 +467,22 @@ impl Worker {
     fn find_containers(&mut self, delay: bool) {
         let shared = Arc::clone(&self.shared);
         let containers = self.record.machine.containers().iter().enumerate();
-        let wanted: Vec<(ReplicaId, Attempt)> = containers
-            .map(|(index, one)| (self.record.container(index).1, one.attempt()))
+        let wanted: Vec<(ReplicaId, Attempt, bool)> = containers
+            .map(|(index, one)| (self.record.container(index).1, one.attempt(), self.is_init(index)))
             .collect();
         self.current = Some(Box::pin(async move {
             if delay {
                 tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
             }
             let mut found = Vec::new();
-            for (id, attempt) in wanted {
-                found.push(process::find(shared.drivers.runtime.as_ref(), id, attempt).await);
+            for (id, attempt, is_init) in wanted {
+                let one = process::find(shared.drivers.runtime.as_ref(), id, attempt).await;
+                // An exit status survives a reboot, but what an init container has set up may not.
+                let has_succeeded = matches!(one, RecoveredContainer::Exited(exit) if exit.code == 0);
+                let shared = Arc::clone(&shared);
+                let is_stale =
+                    is_init && has_succeeded && blocking(move || shared.disk.has_rebooted_since_start(id)).await;
+                found.push(if is_stale { RecoveredContainer::Missing } else { one });
             }
             Some(Event::Recovered(found))
         }));

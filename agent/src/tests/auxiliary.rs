@@ -243,3 +243,52 @@ async fn unhealthy_sidecar_is_restarted_and_makes_the_replica_unready() {
     assert_eq!(agent.observed(1).restarts, 0, "the main container was not restarted");
     agent.stop().await;
 }
+
+/// Runs a replica until its main container has started, and stops the agent.
+async fn initialize(fixture: &Fixture, item: ReplicaAssignment, migrate: u64) {
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent.send_full(vec![Assignment::Replica(item)]).await;
+    until("the init container runs", || {
+        fixture.machine.container(migrate).is_some()
+    })
+    .await;
+    fixture.machine.exit(migrate, 0);
+    agent.until_phase(1, Phase::Running).await;
+    agent.stop().await;
+}
+
+/// Makes a container's last start belong to an earlier boot. Its exit status is kept, as on a real host.
+fn change_boot(fixture: &Fixture, container: u64) {
+    let dir = fixture
+        .data_dir()
+        .join("replicas")
+        .join(ReplicaId(container).to_string());
+    let path = dir.join("boot.json");
+    assert!(path.exists(), "the boot was recorded");
+    crate::disk::write(&path, &"earlier-boot").expect("written");
+}
+
+#[tokio::test]
+async fn init_container_runs_again_after_a_reboot_but_not_after_an_agent_restart() {
+    for is_reboot in [false, true] {
+        let fixture = Fixture::new();
+        let (item, migrate, proxy) = with_auxiliaries();
+        let is_running = |id: u64| fixture.machine.container(id).is_some_and(|one| one.exit.is_none());
+        initialize(&fixture, item, migrate).await;
+        fixture.machine.exit(1, 255);
+        fixture.machine.exit(proxy, 255);
+        if is_reboot {
+            change_boot(&fixture, migrate);
+        }
+        let agent = fixture.start();
+        if is_reboot {
+            until("the init container runs again", || is_running(migrate)).await;
+            assert!(!is_running(1) && !is_running(proxy), "the others wait for it");
+            fixture.machine.exit(migrate, 0);
+        }
+        until("the main container runs again", || is_running(1)).await;
+        assert_eq!(fixture.machine.state().launches, 5 + u32::from(is_reboot));
+        agent.stop().await;
+    }
+}

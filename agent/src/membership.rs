@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::join_all;
+use gantry_lifecycle::{Role, Stage};
 use gantry_model::object::RevocationList;
 use gantry_model::{ApiError, NodeId};
 use gantry_rpc::Revocations;
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 use crate::config::AgentConfig;
 use crate::disk::{self, Disk, Record};
 use crate::drivers::blocking;
+use crate::probe;
 use crate::process::stop_signal;
 use crate::shared::Shared;
 
@@ -136,9 +138,13 @@ pub(crate) async fn stop_replicas(shared: &Shared) {
 async fn stop_replica(shared: &Shared, record: &Record) {
     let (runtime, spec) = (&shared.drivers.runtime, &record.item.spec);
     let (id, members) = (record.item.id, &record.machine.policy().members);
-    let mains = (0..members.len()).filter(|index| members[*index].policy.role.is_main());
-    let mains: Vec<_> = mains.map(|index| stop_container(shared, record, index)).collect();
-    join_all(mains).await;
+    // Each stage takes at most its longest grace period, which adds up to `ServiceSpec::shutdown_time`.
+    let stages: [fn(Role) -> bool; 2] = [Role::is_main, Role::is_auxiliary];
+    for is_in_stage in stages {
+        let stage = (0..members.len()).filter(|index| is_in_stage(members[*index].policy.role));
+        let stops: Vec<_> = stage.map(|index| stop_container(shared, record, index)).collect();
+        join_all(stops).await;
+    }
     for container in spec.template.container_ids(id) {
         if let Err(problem) = runtime.release(container).await {
             tracing::error!(%problem, replica = %id, "failed to stop a replica");
@@ -146,17 +152,42 @@ async fn stop_replica(shared: &Shared, record: &Record) {
     }
 }
 
-/// Sends the stop signal and waits for at most the grace period. The release kills whatever still runs.
+/// Runs the pre-stop hooks and sends the stop signal. Kills the container if both together exceed the grace period.
 async fn stop_container(shared: &Shared, record: &Record, index: usize) {
-    let (runtime, (container, id)) = (&shared.drivers.runtime, record.container(index));
-    let attempt = record.machine.containers()[index].attempt();
+    let (runtime, (container, id)) = (shared.drivers.runtime.as_ref(), record.container(index));
+    let machine = &record.machine.containers()[index];
+    let attempt = machine.attempt();
+    let needs_hooks = matches!(
+        machine.stage(),
+        Stage::Running { .. } | Stage::Stopping { in_hooks: true, .. }
+    );
     let image = record.images.get(&index).cloned().unwrap_or_default();
-    if runtime
-        .signal(id, attempt, stop_signal(&container.spec, &image))
+    let stop = async {
+        if needs_hooks {
+            let address = probe::address(&record.item);
+            let target = probe::Target { runtime, id, address };
+            let result = tokio::select! {
+                result = probe::run_hooks(target, &container.hooks.pre_stop) => result,
+                Ok(_) = runtime.wait(id, attempt) => return,
+            };
+            if let Err(error) = result {
+                tracing::warn!(%error, container = %id, "pre-stop hook failed");
+            }
+        }
+        if runtime
+            .signal(id, attempt, stop_signal(&container.spec, &image))
+            .await
+            .is_ok()
+        {
+            let _ = runtime.wait(id, attempt).await;
+        }
+    };
+    if tokio::time::timeout(container.spec.stop_grace().to_std(), stop)
         .await
-        .is_ok()
+        .is_err()
     {
-        let _ = tokio::time::timeout(container.spec.stop_grace().to_std(), runtime.wait(id, attempt)).await;
+        // If this fails, the release kills the container.
+        let _ = runtime.kill(id, attempt).await;
     }
 }
 

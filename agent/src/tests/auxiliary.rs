@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::{Container, ContainerSpec, HealthCheck, HealthTest};
+use gantry_model::spec::{Container, ContainerSpec, HealthCheck, HealthTest, Hook};
 use gantry_model::{DurationMs, ReplicaId};
 
 use super::harness::Fixture;
@@ -291,4 +291,27 @@ async fn init_container_runs_again_after_a_reboot_but_not_after_an_agent_restart
         assert_eq!(fixture.machine.state().launches, 5 + u32::from(is_reboot));
         agent.stop().await;
     }
+}
+
+#[tokio::test]
+async fn removed_node_runs_pre_stop_hooks_within_the_grace_period_and_signals_sidecars() {
+    let fixture = Fixture::new();
+    let (mut item, migrate, proxy) = with_auxiliaries();
+    let template = &mut Arc::make_mut(&mut item.spec).template;
+    template.init_containers[1].hooks.pre_stop = vec![Hook::Sleep(DurationMs(1))];
+    template.init_containers[1].spec.stop_grace_period = Some(DurationMs::secs(10));
+    template.first_mut().hooks.pre_stop = vec![Hook::Sleep(DurationMs::secs(60))];
+    template.first_mut().spec.stop_grace_period = Some(DurationMs(50));
+    item.required_version = item.spec.required_version();
+    initialize(&fixture, item, migrate).await;
+
+    // Keeps the containers for inspection.
+    fixture.machine.state().release_failures = 3;
+    crate::membership::stop_replicas(&fixture.shared()).await;
+    let outcome = |id: u64| {
+        let container = fixture.machine.container(id).expect("it was not released");
+        (container.signals, container.exit.map(|exit| exit.code))
+    };
+    assert_eq!(outcome(1), (vec![], Some(137)), "its hook used up the grace period");
+    assert_eq!(outcome(proxy), (vec![15], Some(143)));
 }

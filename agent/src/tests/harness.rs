@@ -61,7 +61,7 @@ impl Fixture {
         state.attached.clear();
     }
 
-    fn shared(&self) -> Arc<Shared> {
+    pub(super) fn shared(&self) -> Arc<Shared> {
         Arc::new(Shared {
             drivers: self.machine.drivers(),
             outbox: StatusOutbox::default(),

@@ -76,12 +76,26 @@ fn pull_outlasts_a_registry_outage_and_a_failover_and_a_failed_one_changes_nothi
     cluster.import_busybox(&[IMAGE]);
     let _ = gantry(cluster, &["image", "push", "--plain-http", "--uncompressed", IMAGE]).ok();
     let _ = gantry(cluster, &["image", "rm", IMAGE]).ok();
-    registry.kill();
 
     let path = manifest(cluster, IMAGE);
+    let denied = gantry(cluster, &["apply", "-f", &path, "--wait", "--timeout", "20s"]).fails_with(1);
+    assert!(denied.contains("--with-registry-auth"), "{denied}");
+    let secrets = || gantry(cluster, &["secret", "ls", "--quiet"]).ok();
+    assert!(!secrets().contains("registry-"), "the login is sent only on request");
+    let _ = gantry(cluster, &["delete", "-f", &path, "--wait"]).ok();
+    registry.kill();
+
     let planned = gantry(cluster, &["plan", "-f", &path]).ok();
     assert!(planned.contains(&format!("pull {IMAGE}")), "{planned}");
-    let apply = ["apply", "-f", &path, "--wait", "--timeout", "60s"];
+    let apply = [
+        "apply",
+        "-f",
+        &path,
+        "--with-registry-auth",
+        "--wait",
+        "--timeout",
+        "60s",
+    ];
     let waiting = command(cluster, &apply).spawn().expect("gantry runs");
     until_service(cluster, "an attempt has failed", |service| {
         service["pull"]["attempts"].as_u64() > Some(0)
@@ -95,7 +109,13 @@ fn pull_outlasts_a_registry_outage_and_a_failover_and_a_failed_one_changes_nothi
     }
     let running = cluster.until_ready("web", 1);
 
-    let _ = gantry(cluster, &["apply", "-f", &path, "--pull", "always", "--wait"]).ok();
+    // The stored login is used without the flag.
+    let _ = gantry(
+        cluster,
+        &["apply", "-f", &path, "--pull", "always", "--prune", "--wait"],
+    )
+    .ok();
+    assert!(secrets().contains("shop/registry-localhost_5000"));
     until_service(cluster, "the same digest is no update", |service| {
         service["revision"] == 1
     });

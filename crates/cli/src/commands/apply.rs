@@ -78,7 +78,7 @@ pub(super) async fn prepare(global: &Global, files: &ManifestArgs, image_args: I
         ensure_images::confine_to_namespace(&mut application, &mut images, &known, image_args);
     }
     let steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
-    let logins = ensure_images::add_credentials(&mut application, &known).await;
+    let logins = ensure_images::add_credentials(&client, &mut application, &known, image_args).await?;
     let binds = binds::resolve(global, &client, &mut application, &project).await?;
     Ok(Prepared {
         client,

@@ -257,10 +257,14 @@ fn timeout_reason(goal: Goal, timeout: DurationMs, service: &str, status: &str, 
 }
 
 fn failure(service: &Service, reason: &str) -> ApiError {
-    let hint = format!(
-        "see `gantry explain {0}/{1}` and `gantry logs {0}/{1}`",
-        service.namespace, service.name
-    );
+    let hint = if service.pull.failed {
+        "check the image name; if it is private, run `gantry login` and apply with --with-registry-auth".to_string()
+    } else {
+        format!(
+            "see `gantry explain {0}/{1}` and `gantry logs {0}/{1}`",
+            service.namespace, service.name
+        )
+    };
     ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(hint)
 }
 

@@ -118,7 +118,8 @@ fn pull_gate(service: &Service) -> Option<Explanation> {
     let (blocker, hint) = match service.pull.failed {
         true => (
             Blocker::Failed,
-            "check the image name and your login (`gantry login`), or build or load the image, then apply again",
+            "check the image name, or build or load the image, then apply again; \
+             if it is private, run `gantry login` and apply with --with-registry-auth",
         ),
         false => (Blocker::Pending, ""),
     };

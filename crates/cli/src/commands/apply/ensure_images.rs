@@ -10,7 +10,7 @@ use gantry_client::Client;
 use gantry_compose::ImageSource;
 use gantry_model::container::PullPolicy;
 use gantry_model::object::TagRecord;
-use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
+use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{Application, BuildSpec, DataSpec, PullOptions, ServiceSpec};
 use gantry_model::{ApiError, Bytes64, ErrorCode, ImageReference, NAME_LENGTH_MAX, Name};
 use gantry_proto::api::Empty;
@@ -44,6 +44,9 @@ pub struct ImageArgs {
     /// When to pull images (overrides 'pull_policy')
     #[arg(long, value_parser = pull_policy(), value_name = "WHEN")]
     pub pull: Option<PullPolicy>,
+    /// Send your registry logins to the cluster, as secrets that the namespace's editors can read
+    #[arg(long)]
+    pub with_registry_auth: bool,
 }
 
 /// The images available in the cluster.
@@ -122,10 +125,32 @@ pub fn plan(
     Ok(steps)
 }
 
-/// Adds the user's login for each registry that the cluster may pull from as a secret, which the services name. A secret
-/// of the manifest with that name takes precedence. Returns a note for each login.
-pub async fn add_credentials(application: &mut Application, cluster_images: &ClusterImages) -> Vec<String> {
-    let config = DockerConfig::for_user();
+/// Makes the services name the secret of each registry that the cluster may pull from, if the manifest or the namespace
+/// has one. With `--with-registry-auth`, the user's login becomes that secret, unless the manifest defines it. Returns a
+/// note for each login.
+///
+/// # Errors
+/// Fails if no server responds.
+pub async fn add_credentials(
+    client: &Client,
+    application: &mut Application,
+    cluster_images: &ClusterImages,
+    args: ImageArgs,
+) -> Result<Vec<String>, ApiError> {
+    let may_pull = |spec: &ServiceSpec| !registries_to_pull_from(spec, cluster_images).is_empty();
+    if !application.services.values().any(may_pull) {
+        return Ok(Vec::new());
+    }
+    let stored: BTreeSet<Name> = match client
+        .list_resources(Kind::Secret, application.namespace.as_str())
+        .await
+    {
+        Ok(secrets) => secrets.iter().map(|secret| secret.metadata.name.clone()).collect(),
+        // The leader keeps the references that a service already has.
+        Err(problem) if matches!(problem.code, ErrorCode::Denied | ErrorCode::NotFound) => BTreeSet::new(),
+        Err(problem) => return Err(problem),
+    };
+    let config = DockerConfig::for_user().filter(|_| args.with_registry_auth);
     let (mut notes, mut asked) = (Vec::new(), BTreeSet::new());
     for spec in application.services.values_mut() {
         for registry in registries_to_pull_from(spec, cluster_images) {
@@ -146,12 +171,12 @@ pub async fn add_credentials(application: &mut Application, cluster_images: &Clu
                     application.namespace
                 ));
             }
-            if application.secrets.contains_key(&name) {
+            if application.secrets.contains_key(&name) || stored.contains(&name) {
                 spec.image_pull.secrets.push(name);
             }
         }
     }
-    notes
+    Ok(notes)
 }
 
 fn registries_to_pull_from(spec: &ServiceSpec, cluster_images: &ClusterImages) -> BTreeSet<String> {
@@ -541,7 +566,13 @@ services:
     fn flags_override_the_manifest() {
         let manifest = "services: {a: {build: ., image: 'a:1'}, b: {image: 'b:1', pull_policy: never}}";
         let lines = |known: &[&str], build, no_build, pull| {
-            planned(manifest, known, ImageArgs { build, no_build, pull }).expect("no cycle")
+            let args = ImageArgs {
+                build,
+                no_build,
+                pull,
+                with_registry_auth: false,
+            };
+            planned(manifest, known, args).expect("no cycle")
         };
         let always = Some(PullPolicy::Always);
         assert_eq!(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use gantry_client::{Client, Query, Update};
 use gantry_env::{Env, System};
-use gantry_model::object::{ConditionReason, Service, ServiceCondition, ServiceStatus};
+use gantry_model::object::{ConditionReason, JobOutcome, Service, ServiceCondition, ServiceStatus};
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId};
 use gantry_proto::api::{ExplainReply, ExplainRequest};
 use gantry_rpc::Idempotency;
@@ -85,10 +85,21 @@ struct Followed {
     service: Service,
     /// Absent until the leader has seen the latest write of the service.
     status: Option<ServiceStatus>,
+    /// Whether `service` is the last known state of a service that no longer exists.
+    is_deleted: bool,
 }
 
 impl Followed {
+    /// Returns the outcome of the current revision of a job, once it has finished.
+    fn job_outcome(&self) -> Option<&JobOutcome> {
+        let job = &self.service.job;
+        job.ended.as_deref().filter(|_| job.revision == self.service.revision)
+    }
+
     fn is_converged(&self) -> bool {
+        if self.is_deleted {
+            return self.job_outcome().is_some_and(|end| end.failure.is_none());
+        }
         self.status.as_ref().is_some_and(ServiceStatus::is_converged)
     }
 
@@ -144,15 +155,28 @@ impl Follower {
     fn apply(&mut self, update: Update<(Service, Option<ServiceStatus>)>) -> bool {
         match update {
             Update::Synced => return true,
-            Update::Reset => self.services.clear(),
-            Update::Deleted((service, _)) => drop(self.services.remove(&service.name)),
+            // The services that still exist follow.
+            Update::Reset => self.services.values_mut().for_each(|one| one.is_deleted = true),
+            Update::Deleted((service, _)) if self.is_followed(&service) => {
+                let followed = Followed {
+                    service,
+                    status: None,
+                    is_deleted: true,
+                };
+                self.services.insert(followed.service.name.clone(), followed);
+            }
             Update::Applied((service, status)) if self.is_followed(&service) => {
                 let expected = self.expected.entry(service.id).or_default();
                 *expected = service.revision.max(*expected);
                 let status = status.filter(|status| status.observed_generation == service.generation());
-                self.services.insert(service.name.clone(), Followed { service, status });
+                let followed = Followed {
+                    service,
+                    status,
+                    is_deleted: false,
+                };
+                self.services.insert(followed.service.name.clone(), followed);
             }
-            Update::Applied(_) => {}
+            Update::Applied(_) | Update::Deleted(_) => {}
         }
         false
     }
@@ -173,14 +197,15 @@ impl Follower {
             });
             self.inherited = Some(timed.collect());
         }
+        let existing: Vec<&Followed> = self.services.values().filter(|one| !one.is_deleted).collect();
         // A service without a current status keeps its last line.
-        if self.services.values().all(|one| one.status.is_some()) {
+        if existing.iter().all(|one| one.status.is_some()) {
             let line = |one: &Followed| format!("{}/{}: {}", self.namespace, one.service.name, one.summary());
-            let lines: Vec<String> = self.services.values().map(line).collect();
+            let lines: Vec<String> = existing.iter().copied().map(line).collect();
             self.progress.show(&lines);
         }
         if self.goal == Goal::Deleted {
-            return self.services.is_empty().then_some(Ok(()));
+            return existing.is_empty().then_some(Ok(()));
         }
         let problem = |one: &Followed| Some(failure(&one.service, self.failure_reason(one)?));
         let failed: Vec<ApiError> = self.services.values().filter_map(problem).collect();
@@ -195,7 +220,12 @@ impl Follower {
 
     fn failure_reason<'a>(&self, followed: &'a Followed) -> Option<&'a str> {
         let service = &followed.service;
-        if service.deleting && service.spec.job.ttl.is_none() {
+        if followed.is_deleted {
+            return followed
+                .job_outcome()
+                .map_or(Some("was deleted"), |end| end.failure.as_deref());
+        }
+        if service.deleting && (service.spec.job.ttl.is_none() || service.job.ended.is_none()) {
             return Some("is being deleted");
         }
         let failure = followed.status.as_ref()?.failure(*self.expected.get(&service.id)?)?;
@@ -209,7 +239,7 @@ impl Follower {
     /// Explains each unfinished service after the timeout.
     async fn report_timeout(&self, client: &Client, timeout: DurationMs) -> Outcome {
         for followed in self.services.values() {
-            if followed.is_converged() && self.goal == Goal::Converged {
+            if followed.is_deleted || (followed.is_converged() && self.goal == Goal::Converged) {
                 continue;
             }
             let service = &followed.service;
@@ -309,7 +339,20 @@ impl WaitArgs {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, from_value, json};
+
     use super::*;
+
+    /// Returns revision 1 of a service with the given job status.
+    fn service(job: &Value) -> Service {
+        let containers = json!([{ "name": "main", "spec": { "image": "i" } }]);
+        from_value(json!({
+            "id": ServiceId(1), "namespace": "shop", "name": "web", "revision": 1, "job": job,
+            "spec": { "mode": { "replicated": { "replicas": 1 } }, "template": { "containers": containers } },
+            "created_at": 0, "updated_at": 0,
+        }))
+        .expect("a service")
+    }
 
     #[test]
     fn timeout_states_each_fact_once() {
@@ -331,5 +374,26 @@ mod tests {
             reason(Goal::Deleted, "2/2 ready"),
             "still exists after 5s: being deleted"
         );
+    }
+
+    #[test]
+    fn deleted_service_fails_unless_it_is_a_completed_job() {
+        let succeeds = |goal: Goal, update: Update<(Service, Option<ServiceStatus>)>| {
+            let mut follower = Follower::new(goal, "shop", &[]);
+            follower.apply(Update::Applied((service(&json!({})), None)));
+            assert!(follower.evaluate().is_none());
+            follower.apply(update);
+            follower.evaluate().expect("an outcome").is_ok()
+        };
+        let deleted = |ended: Value| Update::Deleted((service(&json!({ "revision": 1, "ended": ended })), None));
+        assert!(succeeds(Goal::Converged, deleted(json!({ "at": 1 }))));
+        assert!(!succeeds(
+            Goal::Converged,
+            deleted(json!({ "at": 1, "failure": "exit 1" }))
+        ));
+        assert!(!succeeds(Goal::Converged, deleted(Value::Null)));
+        assert!(!succeeds(Goal::Converged, Update::Reset));
+        assert!(succeeds(Goal::Deleted, deleted(Value::Null)));
+        assert!(succeeds(Goal::Deleted, Update::Reset));
     }
 }

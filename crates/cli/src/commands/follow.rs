@@ -56,10 +56,21 @@ pub enum Goal {
 /// # Errors
 /// Fails if a service fails or the timeout expires. The details have already been printed.
 pub async fn wait(client: &Client, args: &WaitArgs, goal: Goal, namespace: &str, names: &[String]) -> Outcome {
+    follow(client, args, Follower::new(goal, namespace, names)).await
+}
+
+/// Like [`wait`], until a service converges at the revision that a write has returned.
+///
+/// # Errors
+/// As [`wait`].
+pub async fn wait_for_write(client: &Client, args: &WaitArgs, written: &Service) -> Outcome {
+    follow(client, args, Follower::after_write(written)).await
+}
+
+async fn follow(client: &Client, args: &WaitArgs, mut follower: Follower) -> Outcome {
     if !args.wait {
         return Ok(());
     }
-    let mut follower = Follower::new(goal, namespace, names);
     match tokio::time::timeout(args.timeout.to_std(), follower.run(client)).await {
         Ok(outcome) => outcome,
         Err(_) => follower.report_timeout(client, args.timeout).await,
@@ -122,6 +133,13 @@ impl Follower {
             inherited: None,
             progress: Progress::new(),
         }
+    }
+
+    /// A rollback may begin before the watch does, so only the reply to the write has the expected revision.
+    fn after_write(written: &Service) -> Self {
+        let mut follower = Self::new(Goal::Converged, written.namespace.as_str(), &[written.name.to_string()]);
+        follower.expected.insert(written.id, written.revision);
+        follower
     }
 
     async fn run(&mut self, client: &Client) -> Outcome {
@@ -395,5 +413,24 @@ mod tests {
         assert!(!succeeds(Goal::Converged, Update::Reset));
         assert!(succeeds(Goal::Deleted, deleted(Value::Null)));
         assert!(succeeds(Goal::Deleted, Update::Reset));
+    }
+
+    #[test]
+    fn rollback_before_the_watch_is_a_failure() {
+        let current = service(&json!({}));
+        let holds = |kind: &str| json!({ "kind": kind, "holds": true, "reason": "update_failed", "since": 0 });
+        let status: ServiceStatus = from_value(json!({
+            "service": current.id, "observed_generation": current.generation(), "observed_revision": 1, "summary": "",
+            "replicas": gantry_model::object::ReplicaCounts::default(),
+            "conditions": [holds("converged"), holds("rolled_back")],
+        }))
+        .expect("a status");
+        for (revision, succeeds) in [(1, true), (2, false)] {
+            let mut written = current.clone();
+            written.revision = revision;
+            let mut follower = Follower::after_write(&written);
+            follower.apply(Update::Applied((current.clone(), Some(status.clone()))));
+            assert_eq!(follower.evaluate().expect("an outcome").is_ok(), succeeds);
+        }
     }
 }

@@ -14,7 +14,7 @@ use gantry_proto::api::{
 };
 use gantry_rpc::Idempotency;
 
-use super::follow::{self, Goal, WaitArgs};
+use super::follow::{self, WaitArgs};
 use super::logs::{self, LogsArgs};
 use super::ps::{self, ServicePsArgs};
 use super::rollout::{self, PromoteArgs, RolloutArgs};
@@ -348,8 +348,7 @@ pub fn report_change(reply: &ServiceReply, done: &str) -> Result<Service, crate:
 
 pub async fn wait_for(client: &Client, args: &WaitArgs, services: &[Service]) -> Outcome {
     for service in services {
-        let names = [service.name.to_string()];
-        follow::wait(client, args, Goal::Converged, service.namespace.as_str(), &names).await?;
+        follow::wait_for_write(client, args, service).await?;
     }
     Ok(())
 }

@@ -89,6 +89,8 @@ struct Follower {
     started_at: DurationMs,
     /// The missed deadlines and crash loops of the first state; `None` until that has arrived.
     inherited: Option<BTreeMap<ServiceId, ServiceCondition>>,
+    /// The last error of the watch, unless an update has arrived since.
+    watch_error: Option<ApiError>,
     progress: Progress,
 }
 
@@ -131,6 +133,7 @@ impl Follower {
             expected: BTreeMap::new(),
             started_at: System.monotonic(),
             inherited: None,
+            watch_error: None,
             progress: Progress::new(),
         }
     }
@@ -159,6 +162,7 @@ impl Follower {
             match update {
                 // Servers may be unavailable for as long as `--timeout` allows.
                 Err(problem) if matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+                    self.watch_error = Some(problem);
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 update => is_synced = self.apply(update?),
@@ -171,6 +175,7 @@ impl Follower {
 
     /// Returns whether the services now form a consistent state.
     fn apply(&mut self, update: Update<(Service, Option<ServiceStatus>)>) -> bool {
+        self.watch_error = None;
         match update {
             Update::Synced => return true,
             // The services that still exist follow.
@@ -254,12 +259,28 @@ impl Follower {
             .then_some(failure.message.as_str())
     }
 
+    /// Returns the services to explain after the timeout, or an error if the watch has not delivered their state.
+    fn unfinished(&self, timeout: DurationMs) -> Result<Vec<&Followed>, ApiError> {
+        let is_unfinished = |one: &&Followed| !one.is_deleted && (self.goal == Goal::Deleted || !one.is_converged());
+        let unfinished: Vec<&Followed> = self.services.values().filter(is_unfinished).collect();
+        if !unfinished.is_empty() {
+            return Ok(unfinished);
+        }
+        let cause = self.watch_error.as_ref().map(|error| format!(": {}", error.reason));
+        let reason = format!(
+            "did not receive the state of the services within {timeout}{}",
+            cause.unwrap_or_default()
+        );
+        Err(ApiError::new(
+            ErrorCode::Timeout,
+            format!("namespace {}", self.namespace),
+            reason,
+        ))
+    }
+
     /// Explains each unfinished service after the timeout.
     async fn report_timeout(&self, client: &Client, timeout: DurationMs) -> Outcome {
-        for followed in self.services.values() {
-            if followed.is_deleted || (followed.is_converged() && self.goal == Goal::Converged) {
-                continue;
-            }
+        for followed in self.unfinished(timeout)? {
             let service = &followed.service;
             let request = ExplainRequest {
                 namespace: service.namespace.to_string(),
@@ -432,5 +453,16 @@ mod tests {
             follower.apply(Update::Applied((current.clone(), Some(status.clone()))));
             assert_eq!(follower.evaluate().expect("an outcome").is_ok(), succeeds);
         }
+    }
+
+    #[test]
+    fn timeout_before_the_first_state_reports_the_watch_error() {
+        let mut follower = Follower::new(Goal::Converged, "shop", &[]);
+        follower.watch_error = Some(ApiError::new(ErrorCode::Unavailable, "cluster", "no leader"));
+        let Err(problem) = follower.unfinished(DurationMs::secs(5)) else {
+            panic!("no state has arrived");
+        };
+        assert_eq!(problem.code, ErrorCode::Timeout);
+        assert!(problem.reason.ends_with("within 5s: no leader"), "{problem:?}");
     }
 }

@@ -7,7 +7,7 @@ use gantry_model::spec::{Balance, EndpointMode, PortMapping, PortMode, PortSpec,
 use gantry_model::{ApiError, ErrorCode, Name};
 use serde_json::{Value, json};
 
-use super::role::{namespace_of, parse_name};
+use super::role::{namespace_of, parse_name, show};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Column, InspectedObject, Table};
@@ -80,7 +80,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
                 spec.selector = selector.into_iter().collect();
             }
             client.update_resource(&resource, version).await?;
-            show(global, &resource, "updated")
+            show(global, &resource, &to_json(&resource), "updated")
         }
         Command::Ls => list(global, &client).await,
         Command::Inspect { names } => inspect(global, &client, Kind::Frontend, &names).await,
@@ -230,18 +230,8 @@ pub(super) async fn create(global: &Global, client: &Client, resource: Resource)
     let stored = client
         .get_resource(resource.kind(), namespace_of(&resource), name)
         .await?;
-    show(global, &stored.map_or(resource, |(stored, _)| stored), "created")
-}
-
-fn show(global: &Global, resource: &Resource, action: &str) -> Outcome {
-    let human = || format!("{} {action}\n", resource.key());
-    output::object(
-        global.output,
-        resource.metadata.name.as_str(),
-        &to_json(resource),
-        human,
-    )?;
-    Ok(())
+    let stored = stored.map_or(resource, |(stored, _)| stored);
+    show(global, &stored, &to_json(&stored), "created")
 }
 
 /// Prints frontends or routes in full.

@@ -168,13 +168,13 @@ async fn role_exists(client: &Client, namespace: &str, role: &Name) -> Result<Op
 
 async fn create_and_show(global: &Global, client: &Client, resource: &Resource) -> Outcome {
     client.create_resource(resource).await?;
-    let human = || format!("{} created\n", resource.key());
-    output::object(
-        global.output,
-        resource.metadata.name.as_str(),
-        &to_json(resource),
-        human,
-    )?;
+    show(global, resource, &to_json(resource), "created")
+}
+
+/// Prints the result of writing a resource.
+pub(super) fn show(global: &Global, resource: &Resource, json: &Value, action: &str) -> Outcome {
+    let human = || format!("{} {action}\n", resource.key());
+    output::object(global.output, resource.metadata.name.as_str(), json, human)?;
     Ok(())
 }
 

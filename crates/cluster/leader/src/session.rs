@@ -8,7 +8,7 @@ use std::ops::{Deref, DerefMut};
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::panic::contain;
 use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, SessionId};
-use gantry_state::{Change, State};
+use gantry_state::State;
 
 use crate::Leases;
 use crate::dispatch::{Acknowledgements, AssignmentDelta, NodeSet, SharedAssignments, Subscriptions};
@@ -210,16 +210,6 @@ impl Session {
         }
     }
 
-    /// Returns the update for a batch of state changes.
-    pub fn advance(&mut self, state: &State, changes: &[Change], acks: &mut Acknowledgements) -> SessionUpdate {
-        let Some(set) = &mut self.set else {
-            return SessionUpdate::Delta(self.full_set(state, acks));
-        };
-        let delta = set.advance(state, changes);
-        acks.reflects(self.node, self.id, set.number(), state.revision());
-        delta.map_or(SessionUpdate::UpToDate, SessionUpdate::Delta)
-    }
-
     /// Renews the lease on a heartbeat.
     ///
     /// A connection may outlast its lease during a network outage. The agent must then register again, since only
@@ -243,7 +233,7 @@ mod tests {
     use gantry_model::Timestamp;
     use gantry_model::assignment::Assignment;
     use gantry_model::object::Node;
-    use gantry_state::{Op, Transaction};
+    use gantry_state::{Change, Op, Transaction};
 
     /// Sets the address of node 2.
     fn step(state: &mut State, address: &str) -> Vec<Change> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, FrontendAssignment, ReplicaAssignment};
 use gantry_model::id_map::{IdHasher, mix};
-use gantry_model::{ReplicaId, ServiceId, SmallMap};
+use gantry_model::{ServiceId, SmallMap};
 
 /// An assignment with its content hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,8 +156,12 @@ impl SentHashes {
     }
 
     /// The keys of all recorded assignments.
+    #[cfg(test)]
     pub fn keys(&self) -> impl Iterator<Item = AssignmentKey> + '_ {
-        let replicas = self.replicas.keys().map(|id| ReplicaId(u64::from_be_bytes(*id)));
+        let replicas = self
+            .replicas
+            .keys()
+            .map(|id| gantry_model::ReplicaId(u64::from_be_bytes(*id)));
         let services = self.services().map(AssignmentKey::Frontend);
         replicas
             .map(AssignmentKey::Replica)

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use gantry_model::NodeId;
 use gantry_model::assignment::{AssignmentKey, FrontendDelta};
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
-use gantry_state::{Change, Key, State};
+use gantry_state::State;
 
-use super::assignments::{all_keys, assignment, changes_peer, ingress_keys};
+use super::assignments::{all_keys, assignment, ingress_keys};
 use super::ingress;
 use super::members::{NetworkId, Networks};
 use super::peers::Page;
@@ -113,24 +113,6 @@ impl NodeSet {
         self.number
     }
 
-    /// Returns the delta for `changes`, or `None` if the node's set is unchanged. Recomputes every assignment.
-    pub fn advance(&mut self, state: &State, changes: &[Change]) -> Option<AssignmentDelta> {
-        let mut shared = SharedAssignments::of(state);
-        // The new index renumbers the networks.
-        self.networks = shared.members.networks_of(self.node).cloned().unwrap_or_default();
-        let mut pending = Pending {
-            keys: all_keys(state, &shared, self.node, &self.networks),
-            ..Pending::default()
-        };
-        pending.keys.extend(self.sent.keys());
-        for change in changes.iter().filter(|change| changes_peer(change)) {
-            if let Key::Node(id) = change.key {
-                pending.keys.insert(AssignmentKey::Peer(id));
-            }
-        }
-        self.refresh(state, &mut shared, pending)
-    }
-
     /// Returns the delta for the pending keys.
     pub fn refresh(
         &mut self,
@@ -201,16 +183,37 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::super::Subscriptions;
+    use super::super::assignments::changes_peer;
     use super::*;
     use gantry_model::assignment::Assignment;
     use gantry_model::id_map::mix;
     use gantry_model::object::{Node, Replica, Service};
     use gantry_model::phase::{Desired, Observed, Phase};
     use gantry_model::{ReplicaId, ServiceId, Timestamp};
-    use gantry_state::{Object, Op, Transaction};
+    use gantry_state::{Change, Key, Object, Op, Transaction};
     use serde_json::{Value, from_value, json};
 
     const HERE: NodeId = NodeId(1);
+
+    impl NodeSet {
+        /// Returns the delta for `changes`, or `None` if the node's set is unchanged. Recomputes every assignment.
+        fn advance(&mut self, state: &State, changes: &[Change]) -> Option<AssignmentDelta> {
+            let mut shared = SharedAssignments::of(state);
+            // The new index renumbers the networks.
+            self.networks = shared.members.networks_of(self.node).cloned().unwrap_or_default();
+            let mut pending = Pending {
+                keys: all_keys(state, &shared, self.node, &self.networks),
+                ..Pending::default()
+            };
+            pending.keys.extend(self.sent.keys());
+            for change in changes.iter().filter(|change| changes_peer(change)) {
+                if let Key::Node(id) = change.key {
+                    pending.keys.insert(AssignmentKey::Peer(id));
+                }
+            }
+            self.refresh(state, &mut shared, pending)
+        }
+    }
 
     fn put(object: Object) -> Op {
         Op::Put(Box::new(object))

@@ -405,3 +405,25 @@ fn unnamed_network_belongs_to_the_namespace() {
     cluster.apply(&application);
     assert!(cluster.service("web").networks.contains_key("shop_back"));
 }
+
+#[test]
+fn a_deleted_service_counts_toward_the_quota_while_it_has_finalizers() {
+    let mut cluster = Cluster::new();
+    let quota = Quota {
+        services: Some(1),
+        ..Quota::default()
+    };
+    cluster.configure(None, quota);
+    cluster.write("web", spec(), EDITOR).expect("it fits");
+    cluster.edit("web", |web| {
+        web.deleting = true;
+        web.metadata.finalizers.push("held".to_string());
+    });
+    assert_fails(
+        cluster.write("db", spec(), EDITOR),
+        ErrorCode::Exhausted,
+        "quota for services",
+    );
+    cluster.edit("web", |web| web.metadata.finalizers.clear());
+    cluster.write("db", spec(), EDITOR).expect("web is about to disappear");
+}

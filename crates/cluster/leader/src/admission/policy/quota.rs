@@ -221,7 +221,11 @@ impl Quantity {
 
     fn amount(self, state: &State, service: &Service) -> u64 {
         match self {
-            Self::Services => u64::from(!service.deleting && service.owner.is_none()),
+            Self::Services => {
+                // A finalizer keeps the record, ports and virtual IPs of a deleted service indefinitely.
+                let is_kept = !service.deleting || !service.metadata.finalizers.is_empty();
+                u64::from(is_kept && service.owner.is_none())
+            }
             Self::Replicas => replicas(state, service),
             Self::Cpu | Self::Memory => replicas(state, service).saturating_mul(self.per_replica(&service.spec)),
         }

@@ -16,12 +16,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub async fn collect_garbage(context: Arc<Context>, term: Arc<TermHandle>) {
     let env = context.env.as_ref();
     let work = async {
+        let mut cursor = owners::Cursor::default();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            while !owners::collect_garbage(&context.raft.state(), env).ops.is_empty() {
+            loop {
+                let (found, next) = owners::collect_garbage(&context.raft.state(), env, &cursor);
+                // The cursor advances even if the commit fails, so that one batch cannot block the others.
+                let start = std::mem::replace(&mut cursor, next);
+                if found.ops.is_empty() {
+                    break;
+                }
                 let decide = |state: &State| {
                     Ok(Decision {
-                        transaction: owners::collect_garbage(state, env),
+                        transaction: owners::collect_garbage(state, env, &start).0,
                         changes: Vec::new(),
                     })
                 };

@@ -84,4 +84,13 @@ impl State {
     pub fn missing_owners(&self) -> impl Iterator<Item = Uid> {
         self.indexes.owners.missing.iter().copied()
     }
+
+    /// The pairs of a missing owner and an object that lists it, in order and starting at `first`.
+    pub fn dependents_of_missing(&self, first: (Uid, Key)) -> impl Iterator<Item = &(Uid, Key)> {
+        let index = &self.indexes.owners;
+        index.missing.range(first.0..).flat_map(move |owner| {
+            let start = first.clone().max((*owner, Key::Cluster));
+            index.dependents.range(start..).take_while(move |(uid, _)| uid == owner)
+        })
+    }
 }

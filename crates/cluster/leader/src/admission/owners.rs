@@ -16,6 +16,13 @@ use super::{TransactionBuilder, apply, frontends, policy, resources, unchanged};
 /// Maximum number of objects that one transaction of the collector changes.
 const BATCH_MAX: usize = 64;
 
+/// Maximum number of objects that one pass of the collector examines. Each may require a scan of its namespace.
+const EXAMINED_MAX: usize = 256;
+
+/// Where a pass of the collector starts. The default is the beginning.
+#[derive(Debug, Clone, Default)]
+pub struct Cursor(Option<(Uid, Key)>);
+
 /// Checks the owners and finalizers that a write requests for `object`. An owner that does not exist is accepted, and is then collected.
 ///
 /// # Errors
@@ -140,11 +147,17 @@ pub fn orphan_dependents(state: &State, owner: Uid, transaction: &mut Transactio
 
 /// Returns a transaction that deletes objects whose owners are all gone, and removes such owners from the other objects. An
 /// object that cannot be deleted yet, such as a config in use, is left for a later call.
+///
+/// One call examines a limited number of objects from `cursor` on. It also returns the cursor for the next call, which wraps around.
 #[must_use]
-pub fn collect_garbage(state: &State, env: &dyn Env) -> Transaction {
+pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor) -> (Transaction, Cursor) {
+    let first = cursor.0.clone().unwrap_or((Uid(0), Key::Cluster));
+    let mut dependents = state.dependents_of_missing(first);
     let mut seen = BTreeSet::new();
-    let dependents = state.missing_owners().flat_map(|owner| state.owned_by(owner));
     let steps = dependents
+        .by_ref()
+        .take(EXAMINED_MAX)
+        .map(|(_, key)| key)
         .filter(|key| seen.insert(*key))
         .filter_map(|key| collect(state, env, key));
     let mut transaction = Transaction::new(env.now(), Vec::new());
@@ -152,7 +165,7 @@ pub fn collect_garbage(state: &State, env: &dyn Env) -> Transaction {
         transaction.require.extend(step.require);
         transaction.ops.extend(step.ops);
     }
-    transaction
+    (transaction, Cursor(dependents.next().cloned()))
 }
 
 fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {

@@ -73,11 +73,12 @@ impl Cluster {
     }
 
     fn collect_garbage(&mut self) {
+        let start = owners::Cursor::default();
         for _ in 0..4 {
-            let transaction = owners::collect_garbage(&self.state, &self.env);
+            let (transaction, _) = owners::collect_garbage(&self.state, &self.env, &start);
             self.commit(&transaction);
         }
-        assert_eq!(owners::collect_garbage(&self.state, &self.env).ops, []);
+        assert_eq!(owners::collect_garbage(&self.state, &self.env, &start).0.ops, []);
     }
 }
 
@@ -193,6 +194,35 @@ fn an_owner_in_another_namespace_is_rejected_and_an_orphan_is_kept() {
     cluster.commit(&deletion.transaction);
     cluster.collect_garbage();
     assert!(cluster.has(&dependent) && !cluster.has(&owner));
+}
+
+#[test]
+fn the_collector_examines_a_limited_number_of_objects_and_reaches_all_in_turn() {
+    let mut cluster = Cluster::new();
+    let gone = |uid: u64| OwnerReference {
+        uid: gantry_model::Uid(uid),
+        ..reference(&config("gone", &[]))
+    };
+    for number in 0..300 {
+        let mut held = config(&format!("held-{number}"), &[gone(2)]);
+        held.metadata.finalizers.push("held".to_string());
+        cluster.create(&held);
+        cluster.remove(&held).expect("it exists");
+    }
+    let last = cluster.create(&config("last", &[gone(3)]));
+    let mut cursor = owners::Cursor::default();
+    let mut pass = |cluster: &mut Cluster| {
+        let (transaction, next) = owners::collect_garbage(&cluster.state, &cluster.env, &cursor);
+        cursor = next;
+        cluster.commit(&transaction);
+    };
+    pass(&mut cluster);
+    assert!(cluster.has(&last), "the pass ends before it");
+    let first = cluster.create(&config("first", &[gone(1)]));
+    pass(&mut cluster);
+    assert!(!cluster.has(&last) && cluster.has(&first));
+    pass(&mut cluster);
+    assert!(!cluster.has(&first), "the cursor wraps around");
 }
 
 fn with_volumes(keys: &[&str]) -> ServiceSpec {

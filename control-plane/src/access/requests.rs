@@ -15,8 +15,8 @@ use gantry_auth::{Attributes, Scope};
 use gantry_leader::admission::data_references;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
-use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, image_namespace};
-use gantry_model::spec::ServiceSpec;
+use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, RouteSpec, image_namespace};
+use gantry_model::spec::{IngressRule, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference, ServiceId};
 use gantry_proto::Convert;
 use gantry_proto::api;
@@ -422,7 +422,12 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
         Some(api::resource::Spec::Network(_)) => Kind::Network,
         Some(api::resource::Spec::Volume(_)) => Kind::Volume,
         Some(api::resource::Spec::Frontend(_)) => Kind::Frontend,
-        Some(api::resource::Spec::Route(_)) => Kind::Route,
+        Some(api::resource::Spec::Route(route)) => {
+            return Ok(Requirement {
+                is_dry_run: request.dry_run,
+                ..write_route(verb, &metadata, route)?
+            });
+        }
         Some(api::resource::Spec::Generic(generic)) => {
             return Ok(Requirement {
                 is_dry_run: request.dry_run,
@@ -444,7 +449,31 @@ fn write_service(verb: &str, metadata: &api::ObjectMeta, service: api::Service) 
     for (kind, _, _) in data_references(&spec) {
         requirement.add(GET, Kind::from(kind).plural(), Scope::of(&metadata.namespace));
     }
+    add_certificates(&mut requirement, &metadata.namespace, spec.ingress.iter());
     Ok(requirement)
+}
+
+fn write_route(verb: &str, metadata: &api::ObjectMeta, route: api::Route) -> Derived {
+    let spec = RouteSpec::from_proto(route).map_err(|error| error.within("route"))?;
+    let mut requirement = on_resource(verb, Kind::Route, &metadata.namespace, &metadata.name);
+    add_certificates(
+        &mut requirement,
+        &metadata.namespace,
+        spec.rules.iter().map(|one| &one.rule),
+    );
+    Ok(requirement)
+}
+
+/// Adds the permissions on the secrets that rules serve as certificates. With ACME, the cluster also writes them.
+fn add_certificates<'a>(requirement: &mut Requirement, namespace: &str, rules: impl Iterator<Item = &'a IngressRule>) {
+    let certificates: Vec<_> = rules.filter_map(|rule| rule.tls.as_ref()).collect();
+    if !certificates.is_empty() {
+        requirement.add(GET, SECRETS, Scope::of(namespace));
+    }
+    if certificates.iter().any(|tls| tls.acme.is_some()) {
+        requirement.add(CREATE, SECRETS, Scope::of(namespace));
+        requirement.add(UPDATE, SECRETS, Scope::of(namespace));
+    }
 }
 
 pub fn delete_resource(message: Bytes, _: &Identity) -> Derived {
@@ -464,7 +493,9 @@ pub fn delete_resource(message: Bytes, _: &Identity) -> Derived {
 #[cfg(test)]
 mod tests {
     use gantry_auth::Principal;
-    use gantry_model::Timestamp;
+    use gantry_model::resource::RouteRule;
+    use gantry_model::spec::{Acme, HostPattern, IngressTls, PathPattern, SecretRef};
+    use gantry_model::{Name, Timestamp};
 
     use super::*;
 
@@ -528,6 +559,70 @@ mod tests {
         assert!(needs_with("gantry.local/a/db", true).ends_with("use hostaccess cluster-wide"));
         for tag in ["gantry.local/b/db", "nginx"] {
             assert!(needs_with(tag, false).ends_with("update images cluster-wide"), "{tag}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_needs_permissions_on_secrets() {
+        let name = Name::new("web").expect("valid name");
+        let tls = |acme: Option<Acme>| IngressTls {
+            secret: SecretRef {
+                source: name.clone(),
+                id: None,
+            },
+            key: None,
+            acme,
+        };
+        let acme = Acme {
+            directory: "https://ca.example.org/directory".to_string(),
+            email: None,
+        };
+        for (tls, verbs) in [
+            (None, &[][..]),
+            (Some(tls(None)), &[GET][..]),
+            (Some(tls(Some(acme))), &[GET, CREATE, UPDATE][..]),
+        ] {
+            let mut rule = IngressRule::new(HostPattern::Any, PathPattern::all(), Some(80));
+            rule.tls = tls;
+            let service = ServiceSpec {
+                ingress: vec![rule.clone()],
+                ..ServiceSpec::default()
+            };
+            let service = api::Service {
+                spec: service.to_proto(),
+                ..api::Service::default()
+            };
+            let route = RouteSpec {
+                rules: vec![RouteRule {
+                    frontend: name.clone(),
+                    rule,
+                }],
+                ..RouteSpec::default()
+            };
+            let expected: Vec<String> = verbs
+                .iter()
+                .map(|verb| format!("{verb} secrets in namespace a"))
+                .collect();
+            for spec in [
+                api::resource::Spec::Service(service),
+                api::resource::Spec::Route(route.to_proto()),
+            ] {
+                let metadata = api::ObjectMeta {
+                    namespace: "a".to_string(),
+                    ..api::ObjectMeta::default()
+                };
+                let resource = api::Resource {
+                    metadata: Some(metadata),
+                    spec: Some(spec),
+                    ..api::Resource::default()
+                };
+                let request = api::WriteRequest {
+                    resource: Some(resource),
+                    ..api::WriteRequest::default()
+                };
+                let needed = needs(create_resource, &request).expect("valid");
+                assert_eq!(needed.split("; ").skip(1).collect::<Vec<_>>(), expected);
+            }
         }
     }
 }

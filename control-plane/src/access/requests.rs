@@ -332,13 +332,6 @@ fn on_generic(verb: &str, generic_type: Option<&api::GenericType>, namespace: &s
     Ok(Requirement::of(Attributes::of_key(verb, &key)))
 }
 
-/// Adds the permission that a list or watch needs to return the values of secrets.
-fn with_secret_values(mut requirement: Requirement, is_included: bool, namespace: &str, name: &str) -> Requirement {
-    let get = is_included.then(|| Attributes::new(GET, SECRETS, Scope::of(namespace)).named(name));
-    requirement.permissions.extend(get);
-    requirement
-}
-
 /// A permission on any kind, including the views of other tables. `service` is the one that a selector names.
 fn on_kind(verb: &str, kind: api::Kind, namespace: &str, (name, service): (&str, &str)) -> Derived {
     Ok(match kind {
@@ -360,34 +353,27 @@ pub fn get_resource(message: Bytes, _: &Identity) -> Derived {
     on_kind(GET, request.kind(), namespace, (name, ""))
 }
 
-pub fn list_resources(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ListRequest = decode(message)?;
-    let (kind, fields) = (request.kind(), request.field_selector.unwrap_or_default());
-    if kind == api::Kind::Generic {
-        return on_generic(LIST, request.generic_type.as_ref(), &request.namespace, &fields.name);
-    }
-    let requirement = on_kind(LIST, kind, &request.namespace, (&fields.name, &fields.service))?;
-    Ok(with_secret_values(
-        requirement,
-        request.include_secret_values,
-        &request.namespace,
-        &fields.name,
-    ))
+macro_rules! collection_reads {
+    ($($function:ident: $request:ident, $verb:ident;)*) => {$(
+        pub fn $function(message: Bytes, _: &Identity) -> Derived {
+            let request: api::$request = decode(message)?;
+            let (kind, fields) = (request.kind(), request.field_selector.unwrap_or_default());
+            if kind == api::Kind::Generic {
+                return on_generic($verb, request.generic_type.as_ref(), &request.namespace, &fields.name);
+            }
+            let mut requirement = on_kind($verb, kind, &request.namespace, (&fields.name, &fields.service))?;
+            if request.include_secret_values {
+                let get = Attributes::new(GET, SECRETS, Scope::of(&request.namespace));
+                requirement.permissions.push(get.named(&fields.name));
+            }
+            Ok(requirement)
+        }
+    )*};
 }
 
-pub fn watch_resources(message: Bytes, _: &Identity) -> Derived {
-    let request: api::WatchRequest = decode(message)?;
-    let (kind, fields) = (request.kind(), request.field_selector.unwrap_or_default());
-    if kind == api::Kind::Generic {
-        return on_generic(WATCH, request.generic_type.as_ref(), &request.namespace, &fields.name);
-    }
-    let requirement = on_kind(WATCH, kind, &request.namespace, (&fields.name, &fields.service))?;
-    Ok(with_secret_values(
-        requirement,
-        request.include_secret_values,
-        &request.namespace,
-        &fields.name,
-    ))
+collection_reads! {
+    list_resources: ListRequest, LIST;
+    watch_resources: WatchRequest, WATCH;
 }
 
 pub fn create_resource(message: Bytes, _: &Identity) -> Derived {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gantry_auth::Authorizer;
 use gantry_env::Env;
 use gantry_leader::admission::resources::{self, Admitted};
-use gantry_leader::admission::{Decision, frontends, owners};
+use gantry_leader::admission::{Decision, frontends};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{self, resources_server::Resources};
@@ -75,11 +75,11 @@ impl ResourcesService {
         let key = ResourceKey::new(Kind::try_from(request.kind())?, &request.namespace, &request.name);
         let key = key.with_type(request.kind().generic_type(request.generic_type.as_ref())?);
         let decide = |state: &State| -> Result<Admitted, ApiError> {
-            let mut admitted = resources::delete(state, self.context.env.as_ref(), &key, request.resource_version)?;
-            if request.orphan {
-                owners::orphan_dependents(state, admitted.resource.metadata.uid, &mut admitted.transaction);
+            let env = self.context.env.as_ref();
+            match request.orphan {
+                true => resources::delete_and_orphan(state, env, &key, request.resource_version),
+                false => resources::delete(state, env, &key, request.resource_version),
             }
-            Ok(admitted)
         };
         Ok(self.commit(request.dry_run, decide).await?.0)
     }

@@ -6,7 +6,7 @@
 use gantry_env::{Env, FreshIds};
 use gantry_model::object::TokenRecord;
 use gantry_model::resource::{
-    AccessTokenSpec, BUILT_IN_ROLES, Kind, Resource, ResourceKey, Spec, Subject, UserRef, entries_size,
+    AccessTokenSpec, BUILT_IN_ROLES, Kind, OwnerKind, Resource, ResourceKey, Spec, Subject, UserRef, entries_size,
 };
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, Timestamp, TokenId, Uid};
 use gantry_reconcile::claims::unclaimed;
@@ -111,6 +111,26 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
         remove_from_bindings(state, &admitted.resource.metadata.name, &mut admitted.transaction);
     }
     Ok(admitted)
+}
+
+/// Deletes a resource like [`delete`], and keeps the objects that it owns.
+///
+/// # Errors
+/// Fails like [`delete`], and for a kind that grants access, whose dependents must be revoked with it.
+pub fn delete_and_orphan(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> Result<Admitted, ApiError> {
+    if grants_access(key.kind) {
+        let reason = "grants access and cannot be deleted with `orphan`";
+        let problem = ApiError::new(ErrorCode::Invalid, key.to_string(), reason);
+        return Err(problem.hint("remove it from the owners of the objects to keep, then delete it"));
+    }
+    let mut admitted = delete(state, env, key, version)?;
+    owners::orphan_dependents(state, admitted.resource.metadata.uid, &mut admitted.transaction);
+    Ok(admitted)
+}
+
+/// Returns whether the kind is a credential or a grant. These have no finalizers and cannot orphan their dependents.
+const fn grants_access(kind: Kind) -> bool {
+    matches!(kind, Kind::User | Kind::AccessToken | Kind::Role | Kind::RoleBinding)
 }
 
 fn write(state: &State, env: &dyn Env, resource: Resource) -> Result<Admitted, ApiError> {
@@ -227,6 +247,12 @@ fn validate(resource: &Resource) -> Result<(), ApiError> {
     if resource.kind() == Kind::AccessToken {
         let problem = ApiError::new(ErrorCode::Invalid, object, "cannot be written directly");
         return Err(problem.hint("create a token with `gantry user token`"));
+    }
+    // An editor could keep any other owner with a finalizer, or orphan its dependents, and so make a grant permanent.
+    let may_own_grants = |owner: &OwnerKind| matches!(owner, OwnerKind::Resource(kind) if grants_access(*kind));
+    if grants_access(resource.kind()) && !resource.metadata.owners.iter().all(|owner| may_own_grants(&owner.kind)) {
+        let reason = "metadata.owners: must be users, access tokens, roles or role bindings for this kind";
+        return Err(ApiError::new(ErrorCode::Invalid, object, reason));
     }
     resource.validate().map_err(|violations| violations.into_error(object))
 }

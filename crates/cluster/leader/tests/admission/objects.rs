@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gantry_leader::admission::volume_deletion::{self, Disposition, Selection, Step};
 use gantry_leader::admission::{owners, resources};
 use gantry_model::object::VolumeRecord;
-use gantry_model::resource::{DataObject, OwnerKind, OwnerReference, Resource, Spec};
+use gantry_model::resource::{DataObject, OwnerKind, OwnerReference, Resource, RoleSpec, Spec, UserSpec};
 use gantry_model::spec::DataItems;
 
 use super::*;
@@ -189,8 +189,7 @@ fn an_owner_in_another_namespace_is_rejected_and_an_orphan_is_kept() {
     foreign.metadata.namespace = Some(name("blog"));
     assert!(resources::create(&cluster.state, &cluster.env, &foreign).is_err());
 
-    let mut deletion = resources::delete(&cluster.state, &cluster.env, &owner.key(), 0).expect("it exists");
-    owners::orphan_dependents(&cluster.state, owner.metadata.uid, &mut deletion.transaction);
+    let deletion = resources::delete_and_orphan(&cluster.state, &cluster.env, &owner.key(), 0).expect("it exists");
     cluster.commit(&deletion.transaction);
     cluster.collect_garbage();
     assert!(cluster.has(&dependent) && !cluster.has(&owner));
@@ -223,6 +222,28 @@ fn the_collector_examines_a_limited_number_of_objects_and_reaches_all_in_turn() 
     assert!(!cluster.has(&last) && cluster.has(&first));
     pass(&mut cluster);
     assert!(!cluster.has(&first), "the cursor wraps around");
+}
+
+#[test]
+fn a_grant_cannot_outlive_its_owner() {
+    let mut cluster = Cluster::new();
+    let editable = cluster.create(&config("editable", &[]));
+    let user = cluster.create(&Resource::new(None, name("alice"), Spec::User(UserSpec::default())));
+    let spec = Spec::Role(RoleSpec { rules: Vec::new() });
+    let mut role = Resource::new(Some(name("shop")), name("temporary"), spec);
+    role.metadata.owners = vec![reference(&editable)];
+    let refused = resources::create(&cluster.state, &cluster.env, &role).expect_err("a config owns it");
+    assert!(refused.reason.starts_with("metadata.owners"), "{refused}");
+    role.metadata.owners = vec![reference(&user)];
+    cluster.create(&role);
+
+    for owner in [&user, &role] {
+        let refused = resources::delete_and_orphan(&cluster.state, &cluster.env, &owner.key(), 0);
+        assert_eq!(refused.expect_err("it grants access").code, ErrorCode::Invalid);
+    }
+    cluster.remove(&user).expect("it exists");
+    cluster.collect_garbage();
+    assert!(!cluster.has(&role));
 }
 
 fn with_volumes(keys: &[&str]) -> ServiceSpec {

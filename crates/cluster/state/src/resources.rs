@@ -68,18 +68,34 @@ impl State {
     /// See [`crate::Precondition::Unused`].
     pub(crate) fn is_used(&self, key: &ResourceKey) -> bool {
         if key.kind == Kind::Network {
-            return self.network_users(&key.name).next().is_some();
+            let name: &str = &key.name;
+            let is_attached = |stored: &Resource| matches!(&stored.spec, Spec::Frontend(spec) if spec.status.networks.contains_key(name));
+            return self.network_users(name).next().is_some() || self.resources(Kind::Frontend).any(is_attached);
         }
         let Ok(namespace) = Name::new(key.namespace.as_str()) else {
             return false;
         };
+        if key.kind == Kind::Secret {
+            let routes = self.stored_claimants(Kind::Route, &namespace).into_iter();
+            let mut secrets = routes.flat_map(|route| route.rules()).flat_map(|rule| rule.secrets());
+            if secrets.any(|secret| secret.source.as_str() == key.name.as_str()) {
+                return true;
+            }
+        }
         let is_version = |id: DataId| {
             let record = self.data(id);
             record
                 .is_some_and(|record| Kind::from(record.kind) == key.kind && record.name.as_str() == key.name.as_str())
         };
         let mut services = self.services_in(&namespace).filter(|service| !service.deleting);
-        services.any(|service| service.spec.mounted_data().any(is_version))
+        services.any(|service| {
+            let certificates = service.spec.ingress.iter().flat_map(|rule| rule.secrets());
+            let mut used = service
+                .spec
+                .mounted_data()
+                .chain(certificates.filter_map(|secret| secret.id));
+            used.any(is_version)
+        })
     }
 
     /// All roles and role bindings, which is the input of an authorizer.

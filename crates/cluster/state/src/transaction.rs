@@ -47,7 +47,7 @@ pub enum Precondition {
         /// [`crate::State::revision`] of the view that the proposer decided on.
         since: u64,
     },
-    /// No service mounts the config or secret, or is attached to the network.
+    /// No service or stored route uses the config or secret, and no service or stored frontend is attached to the network.
     Unused(gantry_model::resource::ResourceKey),
 }
 

@@ -8,11 +8,11 @@ use gantry_leader::dispatch::{Subscriptions, common_assignment};
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Desired, Observed, Phase};
-use gantry_model::resource::{Resource, Spec};
+use gantry_model::resource::{Kind, Resource, ResourceKey, Spec};
 use gantry_model::spec::{EndpointMode, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{NoAcks, View, reconcile};
-use gantry_state::{Object, Op, Outcome, PreconditionFailure, Transaction};
+use gantry_state::{Object, Op, Outcome, Precondition, PreconditionFailure, Transaction};
 use serde_json::{Value, from_value, json};
 
 use super::{Cluster, DeleteScope, admission, application, name, spec};
@@ -276,4 +276,46 @@ fn editor_cannot_capture_hosts_low_ports_or_protected_frontends() {
     privileged.template.containers[0].spec.privileged = true;
     cluster.apply(&application(&[("red", privileged)]));
     cluster.assert_refused(&frontend("shop/red", ("color", "red"), None), EDITOR, "is protected");
+}
+
+#[test]
+fn certificates_and_the_networks_of_stored_frontends_are_in_use() {
+    let mut cluster = Cluster::new();
+    let mut manifest = application(&[("web", spec())]);
+    manifest.secrets.insert(name("own"), super::secret("one"));
+    cluster.apply(&manifest);
+    let keys = [
+        ResourceKey::new(Kind::Secret, "shop", "own"),
+        ResourceKey::new(Kind::Secret, "shop", "routed"),
+        ResourceKey::new(Kind::Network, "", "back"),
+    ];
+    let used = |cluster: &mut Cluster| {
+        keys.clone().map(|key| {
+            let transaction = Transaction::new(Timestamp(1), Vec::new()).requiring(Precondition::Unused(key));
+            let (outcome, _) = cluster.state.apply(cluster.state.revision() + 1, 1, &transaction);
+            matches!(outcome, Outcome::Rejected(_))
+        })
+    };
+    assert_eq!(used(&mut cluster), [false; 3]);
+
+    let rule =
+        |host: &str, secret: Value| json!({ "host": host, "path": "/", "port": 80, "tls": { "secret": secret } });
+    let id = cluster.state.all_data().next().expect("it is stored").id;
+    let own = rule("a.example.org", json!({ "source": "own", "id": id }));
+    cluster.edit("web", |web| {
+        std::sync::Arc::make_mut(&mut web.spec)
+            .ingress
+            .push(from_value(own).expect("a valid rule"));
+    });
+    let routed = json!({ "frontend": "front", "rule": rule("b.example.org", json!({ "source": "routed" })) });
+    let attached = json!({ "selector": {}, "networks": [], "status": { "networks": { "back": {} } } });
+    for (uid, stored) in [
+        (1, json!({ "route": { "rules": [routed] } })),
+        (2, json!({ "frontend": attached })),
+    ] {
+        let mut stored = resource("shop/front", stored);
+        stored.metadata.uid = gantry_model::Uid(uid);
+        cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(stored)]));
+    }
+    assert_eq!(used(&mut cluster), [true; 3]);
 }

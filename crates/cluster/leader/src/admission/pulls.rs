@@ -85,7 +85,7 @@ impl Pull {
     /// uses another, since the registry may be reachable from only some.
     ///
     /// # Errors
-    /// Fails if no node is ready.
+    /// Fails if no node is ready or, for a pull with credentials, none that the placement constraints allow.
     pub fn node<'a>(&self, state: &'a State, service: &Service) -> Result<&'a Node, ApiError> {
         let rank = |node: &Node| {
             let is_eligible = gantry_scheduler::eligible(node, &service.spec, None).is_ok();
@@ -93,6 +93,14 @@ impl Pull {
         };
         let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
         let mut ranked: Vec<_> = ready.map(|node| (rank(node), node)).collect();
+        if self.auth.is_some() && !ranked.is_empty() {
+            ranked.retain(|(_, node)| gantry_scheduler::meets_constraints(node, &service.spec).is_ok());
+            if ranked.is_empty() {
+                let reason =
+                    "no ready node satisfies the placement constraints, and registry credentials are sent to no other";
+                return Err(ApiError::new(ErrorCode::Unavailable, service.object(), reason));
+            }
+        }
         let best = ranked.iter().map(|(rank, _)| *rank).min();
         ranked.retain(|(rank, _)| Some(*rank) == best);
         let turn = self.service.0.wrapping_add(service.pull.attempts.into());

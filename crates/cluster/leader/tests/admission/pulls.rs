@@ -177,3 +177,25 @@ fn credentials_stay_in_their_namespace_and_with_their_registry() {
         assert_eq!(cluster.pull().expect("it is missing").auth, expected, "{image}");
     }
 }
+
+#[test]
+fn credentials_are_sent_only_to_nodes_that_the_constraints_allow() {
+    let mut cluster = Cluster::new();
+    cluster.add_node(Default::default());
+    cluster.apply(&web(REMOTE, PullPolicy::Missing));
+    let (mut service, mut pull) = (cluster.service("web"), cluster.pull().expect("it is missing"));
+    pull.auth = Some(RegistryAuth::Bearer("token".to_string()));
+    pull.node(&cluster.state, &service).expect("it has no constraints");
+
+    let constraint = "node.labels.tier==trusted".parse().expect("a valid constraint");
+    std::sync::Arc::make_mut(&mut service.spec)
+        .placement
+        .constraints
+        .push(constraint);
+    let refused = pull.node(&cluster.state, &service).expect_err("the node is excluded");
+    assert_eq!(refused.code, ErrorCode::Unavailable);
+    assert!(refused.reason.contains("placement constraints"), "{refused}");
+    pull.auth = None;
+    pull.node(&cluster.state, &service)
+        .expect("any node may pull a public image");
+}

@@ -41,6 +41,14 @@ impl Compression {
         (compressed.len() < payload.len()).then(|| compressed.into())
     }
 
+    /// Returns an upper bound on the size of what [`Self::decompress`] returns for a payload.
+    pub fn original_size(compressed: &[u8]) -> u64 {
+        zstd::zstd_safe::get_frame_content_size(compressed)
+            .ok()
+            .flatten()
+            .unwrap_or(0)
+    }
+
     /// Returns the original of a compressed payload.
     pub fn decompress(self, compressed: &[u8]) -> Result<Vec<u8>, DecodeError> {
         if !self.is_supported {

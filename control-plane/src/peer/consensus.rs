@@ -7,12 +7,17 @@ use gantry_model::ServerId;
 use gantry_proto::DecodeError;
 use gantry_proto::api::Empty;
 use gantry_proto::internal::{self as proto, append_reply, log_entry, snapshot_frame, transfer_leader_reply};
+use gantry_raft::PROPOSAL_BYTES_MAX;
 use gantry_raft::wire::{
     AppendRequest, AppendResponse, Entry, LogId, Membership, Payload, Proposal, ServerAddress, SnapshotHeader,
     SnapshotMeta, StoredMembership, TransferLeaderError, TransferLeaderRequest, Vote, VoteRequest, VoteResponse,
 };
 
 use super::compression::Compression;
+
+/// Maximum total size of the decompressed entries of an append. A leader sends either one proposal, or a batch that is smaller than
+/// the largest proposal.
+const DECOMPRESSED_BYTES_MAX: u64 = 2 * PROPOSAL_BYTES_MAX as u64;
 
 /// Returns a field that must be set. A `oneof` is also unset if its case is from a newer version.
 pub fn required<T>(name: &str, field: Option<T>) -> Result<T, DecodeError> {
@@ -106,6 +111,13 @@ pub fn encode_append(to: ServerId, request: &AppendRequest, compression: Compres
 }
 
 pub fn decode_append(request: proto::AppendRequest, compression: Compression) -> Result<AppendRequest, DecodeError> {
+    let sizes = request.entries.iter().map(|entry| match &entry.payload {
+        Some(log_entry::Payload::CompressedTransaction(bytes)) => Compression::original_size(bytes),
+        _ => 0,
+    });
+    if sizes.fold(0, u64::saturating_add) > DECOMPRESSED_BYTES_MAX {
+        return Err(DecodeError::new("the compressed entries are too large in total"));
+    }
     let entries = request.entries.into_iter();
     let entries = entries.map(|entry| decode_entry(entry, compression));
     Ok(AppendRequest {
@@ -299,5 +311,24 @@ mod tests {
                 Ok(chunk)
             );
         }
+    }
+
+    #[test]
+    fn an_append_that_expands_beyond_the_limit_is_rejected() {
+        let compression = Compression::of(VersionRange::CURRENT);
+        let compressed = compression.compress(&vec![0; PROPOSAL_BYTES_MAX]).unwrap();
+        let entry = proto::LogEntry {
+            id: Some(encode_id(LogId::new_term_index(1, 1))),
+            payload: Some(log_entry::Payload::CompressedTransaction(compressed)),
+        };
+        let is_too_large = |count: usize| {
+            let request = proto::AppendRequest {
+                vote: encode_vote(&Vote::new_committed(1, 1)),
+                entries: vec![entry.clone(); count],
+                ..proto::AppendRequest::default()
+            };
+            decode_append(request, compression).is_err_and(|error| error.reason.contains("in total"))
+        };
+        assert_eq!([1, 3].map(is_too_large), [false, true]);
     }
 }

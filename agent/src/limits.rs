@@ -90,6 +90,9 @@ pub const FETCH_PAUSE: DurationMs = DurationMs(400);
 pub const FETCH_LEASE: DurationMs = DurationMs(3_600_000);
 /// Retention time of uploads, and of uploaded blobs that no manifest references.
 pub const UPLOAD_TTL: DurationMs = DurationMs(24 * 3_600_000);
+/// How long an uploaded image is retained while the cluster does not reference it. Covers the remaining uploads of one
+/// `gantry apply`; a longer time only delays the deletion of unused content.
+pub const UPLOAD_GRACE: DurationMs = DurationMs::secs(600);
 /// Timeout for asking a server which nodes have an image, after which the image's registry is used.
 pub const LOCATE_TIMEOUT: DurationMs = DurationMs(3_000);
 /// Default memory reserved for the host itself: the agent and its shims (about 2 MiB each).

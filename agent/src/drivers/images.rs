@@ -3,6 +3,7 @@
 mod fetch;
 mod names;
 pub(crate) mod pinned;
+pub(crate) mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -29,6 +30,7 @@ use super::{Images, ReadyImage, blocking};
 use crate::limits::LOCATE_TIMEOUT;
 use names::AcknowledgedNames;
 use pinned::PinnedImages;
+use uploads::RecentUploads;
 
 /// The images of this node.
 #[derive(Clone)]
@@ -43,6 +45,7 @@ pub(crate) struct NodeImages {
     /// Shared by pins while they commit and exclusive for a removal, so that a pin cannot undo a removal.
     removal_lock: Arc<RwLock<()>>,
     pinned: PinnedImages,
+    uploads: RecentUploads,
     names: AcknowledgedNames,
     /// Cache of manifest metadata, which is immutable.
     facts: Arc<Mutex<BTreeMap<Digest, api::ManifestMetadata>>>,
@@ -54,6 +57,7 @@ impl NodeImages {
         let images = Self {
             pinned: PinnedImages::open(&store),
             names: AcknowledgedNames::open(&store),
+            uploads: RecentUploads::default(),
             facts: Arc::default(),
             store,
             servers,
@@ -69,6 +73,11 @@ impl NodeImages {
     /// Returns the images pinned on this node for the cluster.
     pub(crate) const fn pinned(&self) -> &PinnedImages {
         &self.pinned
+    }
+
+    /// Returns the uploads that the cluster may not reference yet.
+    pub(crate) const fn uploads(&self) -> &RecentUploads {
+        &self.uploads
     }
 
     /// Waits for the pins that are being committed, and delays further ones until the guard is dropped.

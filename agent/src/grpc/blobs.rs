@@ -204,10 +204,12 @@ pub(super) async fn retain_blob(service: &NodeService, request: &RetainBlobReque
 
 /// Stores a manifest.
 pub(super) async fn put_manifest(service: &NodeService, request: PutManifestRequest) -> Result<ImageInfo, ApiError> {
-    service
-        .images
-        .put_manifest(request.manifest.to_vec(), &request.holders)
-        .await
+    let uploads = service.images.uploads();
+    let _upload = uploads.begin().await;
+    let manifest = request.manifest.to_vec();
+    let info = service.images.put_manifest(manifest, &request.holders).await?;
+    uploads.record(parse(&info.digest)?, service.shared.clock.now());
+    Ok(info)
 }
 
 /// Pins a manifest for the cluster.
@@ -215,12 +217,18 @@ pub(super) async fn pin_image(service: &NodeService, request: &PinImageRequest) 
     service.images.pin(parse(&request.digest)?).await
 }
 
-/// Unpins a manifest and deletes it, unless a name, a container or another manifest on this node references it.
+/// Unpins a manifest and deletes it, unless a name, a container or another manifest on this node references it. A
+/// recently uploaded manifest stays pinned, so that the leader decides again later.
 pub(super) async fn unpin_image(service: &NodeService, request: &PinImageRequest) -> Result<(), ApiError> {
     let digest = parse(&request.digest)?;
+    let _removal = service.images.lock_for_removal().await;
+    let now = service.shared.clock.now();
+    let no_uploads = service.images.uploads().lock_for_unpin(digest, now)?;
     let (shared, store) = (Arc::clone(&service.shared), Arc::clone(service.images.store()));
     let (pinned, containers) = (service.images.pinned().clone(), service.engine.images());
     let dropped = blocking(move || -> Result<(), ApiError> {
+        // The deletion continues if the request is cancelled.
+        let _no_uploads = no_uploads;
         pinned.set(&store, digest, false)?;
         let mut used: BTreeSet<Digest> = super::images::in_use(&shared, &store)?;
         used.extend(containers);

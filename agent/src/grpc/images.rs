@@ -133,13 +133,19 @@ pub(super) async fn import(
             "expected a start message first",
         ));
     };
+    let uploads = service.images.uploads();
+    let _upload = uploads.begin().await;
     let (chunks, source) = mpsc::channel(STREAM_BUFFER);
     let store = Arc::clone(service.images.store());
     let imported = blocking(move || import_from(&store, &start, ChunkReader::new(source)));
     let (received, imported) = tokio::join!(receive(input, chunks), imported);
     // Prefer the stream's own error to the reader's less specific one.
     received?;
-    let images: Vec<_> = imported?.iter().map(wire_info).collect();
+    let imported = imported?;
+    for image in imported.iter().filter(|image| image.references.is_empty()) {
+        uploads.record(image.digest, service.shared.clock.now());
+    }
+    let images: Vec<_> = imported.iter().map(wire_info).collect();
     service.images.refresh();
     emit_image_events(service, "load", &images);
     Ok(ImportImageReply {

@@ -19,9 +19,10 @@ use gantry_model::spec::{ContainerSpec, DataKind, DataMount, HealthCheck, Health
 use gantry_model::{DataId, DurationMs, NodeId, ReplicaId, ServerId, ServiceId, Timestamp};
 use gantry_proto::api::import_image_start::Format;
 use gantry_proto::api::{
-    ExecInput, ExecStart, ImportImageChunk, ImportImageStart, LogsRequest, RemoveImageRequest, TerminalSize,
-    exec_input, exec_output, import_image_chunk,
+    ExecInput, ExecStart, ExportImageRequest, ImportImageChunk, ImportImageStart, LogsRequest, RemoveImageRequest,
+    TerminalSize, exec_input, exec_output, import_image_chunk,
 };
+use gantry_proto::internal::PinImageRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::{Channels, Credentials, Remote, WithLimits};
 use nix::mount::{MsFlags, mount};
@@ -680,5 +681,45 @@ fn missing_image_is_fetched_from_another_node() {
         until("it is removed", || !dir.exists()).await;
         source_agent.stop().await;
         target_agent.stop().await;
+    });
+}
+
+/// Returns the import messages for an archive of the test image, without its name.
+async fn untagged_archive(client: &mut NodeAgentClient<Channel>) -> Vec<ImportImageChunk> {
+    let request = ExportImageRequest {
+        images: vec!["busybox:test".into()],
+        ..ExportImageRequest::default()
+    };
+    let mut archive = client.export_image(request).await.expect("exported").into_inner();
+    let mut chunks = vec![import_image_chunk::Chunk::Start(ImportImageStart {
+        format: Format::Archive.into(),
+        untagged: true,
+        ..ImportImageStart::default()
+    })];
+    while let Some(chunk) = archive.message().await.expect("a chunk") {
+        chunks.push(import_image_chunk::Chunk::Data(chunk.data));
+    }
+    let message = |chunk| ImportImageChunk { chunk: Some(chunk) };
+    chunks.into_iter().map(message).collect()
+}
+
+#[test]
+fn uploaded_image_survives_an_unpin_that_was_planned_before_the_upload() {
+    isolated(|| async {
+        let host = Host::new("upload").await;
+        let agent = host.start();
+        let (mut client, image) = host.with_image().await;
+        let archive = untagged_archive(&mut client).await;
+        let removal = RemoveImageRequest { image, force: true };
+        client.remove_image(removal).await.expect("removed");
+
+        let reply = client.import_image(tokio_stream::iter(archive)).await;
+        let digest = reply.expect("imported").into_inner().images[0].digest.clone();
+        let request = PinImageRequest { digest };
+        client.pin_image(request.clone()).await.expect("pinned");
+        assert!(client.unpin_image(request.clone()).await.is_err());
+        // No other node has the image, so a pin succeeds only if this one still does.
+        client.pin_image(request).await.expect("the node has the image");
+        agent.stop().await;
     });
 }

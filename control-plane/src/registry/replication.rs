@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use gantry_model::object::{ClusterConfig, ImageRecord, Node, NodeStatus};
-use gantry_model::{Digest, DurationMs, NodeId, Timestamp};
+use gantry_model::{Digest, DurationMs, ErrorCode, NodeId, Timestamp};
 use gantry_proto::api::RemoveImageRequest;
 use gantry_proto::internal::PinImageRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
@@ -246,16 +246,18 @@ impl ImageReplicator {
             }
         }
         self.failed.retain(|_, until| *until > monotonic);
-        let due: Vec<ReplicationAction> = plan
+        let mut due: Vec<ReplicationAction> = plan
             .actions
             .into_iter()
             .filter(|action| !self.failed.contains_key(action))
             .collect();
+        // A deletion that waited behind long transfers would act on an outdated plan.
+        due.sort_by_key(|action| matches!(action, ReplicationAction::Pin(..)));
         self.perform_all(&state, due).await;
     }
 
     async fn perform_all(&mut self, state: &State, actions: Vec<ReplicationAction>) {
-        // Actions run concurrently, in no particular order.
+        // Actions start in order and run concurrently.
         let context = &self.context;
         let results: Vec<(ReplicationAction, bool)> = futures::stream::iter(actions)
             .map(|action| async move {
@@ -299,7 +301,11 @@ async fn perform(context: &Context, state: &State, action: &ReplicationAction) -
         }
         Ok(Err(status)) => {
             let problem = problem(&status, node);
-            tracing::info!(%problem, ?action, "image replication action failed");
+            if matches!(action, ReplicationAction::Unpin(..)) && problem.code == ErrorCode::Conflict {
+                tracing::debug!(%problem, ?action, "image replication action deferred");
+            } else {
+                tracing::info!(%problem, ?action, "image replication action failed");
+            }
             false
         }
         Err(_) => false,

@@ -338,7 +338,8 @@ fn encode_finding(finding: &Finding) -> api::ImageFinding {
 pub(crate) async fn collect(service: &NodeService) -> Result<(), ApiError> {
     let policy = GcPolicy::default();
     shrink_build_cache(service, policy).await?;
-    let used = used(service).await?;
+    let mut used = used(service).await?;
+    used.extend(service.images.uploads().protected(service.shared.clock.now()));
     let removed = with_store(service, move |store| {
         let removed = store.collect(&policy, store.disk_usage()?, &used)?;
         Ok((removed, store.disk_usage()?))

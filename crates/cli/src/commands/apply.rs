@@ -99,7 +99,7 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
         logins,
     } = prepare(global, &args.manifest, args.images).await?;
     ensure_images::run(global, &client, steps).await?;
-    binds.upload(&client).await?;
+    binds.upload(&client, &application.namespace).await?;
     for login in &logins {
         output::note(login);
     }

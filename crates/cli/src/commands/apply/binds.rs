@@ -124,12 +124,28 @@ async fn deployed(client: &Client, namespace: &Name) -> Result<Deployed, Failure
     })
 }
 
+/// Returns the images that a ready node has and a service of the namespace uses. Any other image may be deleted before the
+/// application references it, unless it is uploaded again.
+async fn retained_images(client: &Client, namespace: &Name) -> Result<BTreeSet<String>, Failure> {
+    let mut services = client.services(namespace.as_str()).await?;
+    services.retain(|service| !service.deleting);
+    let containers = services.iter().flat_map(|service| service.spec.containers());
+    let used: BTreeSet<&String> = containers.flat_map(ContainerSpec::image_digests).collect();
+    let mut ready = client.nodes().await?;
+    ready.retain(|node| node.status == NodeStatus::Ready);
+    let (images, _) = client.images().await?;
+    let is_on_ready_node = |image: &&ImageRecord| ready.iter().any(|node| image.nodes.contains(&node.id));
+    let available = images.iter().filter(is_on_ready_node);
+    let retained = available.filter(|image| image.removing_since.is_none() && used.contains(&image.digest));
+    Ok(retained.map(|image| image.digest.clone()).collect())
+}
+
 impl Binds {
-    /// Prints the notes, uploads the content that no ready node has, and creates missing writable directories.
+    /// Prints the notes, uploads the content that the cluster does not retain, and creates missing writable directories.
     ///
     /// # Errors
     /// When an upload fails or a directory cannot be created.
-    pub async fn upload(self, client: &Client) -> Outcome {
+    pub async fn upload(self, client: &Client, namespace: &Name) -> Outcome {
         self.notes.iter().for_each(|note| output::note(note));
         for directory in &self.directories {
             std::fs::create_dir_all(directory).map_err(|error| file_error("be created", directory, &error))?;
@@ -137,16 +153,8 @@ impl Binds {
         if self.archives.is_empty() {
             return Ok(());
         }
-        let mut ready = client.nodes().await?;
-        ready.retain(|node| node.status == NodeStatus::Ready);
-        let (images, _) = client.images().await?;
-        let is_on_ready_node = |image: &&ImageRecord| ready.iter().any(|node| image.nodes.contains(&node.id));
-        let available = images
-            .iter()
-            .filter(is_on_ready_node)
-            .filter(|image| image.removing_since.is_none());
-        let available: BTreeSet<&String> = available.map(|image| &image.digest).collect();
-        for (_, archive) in self.archives.iter().filter(|(digest, _)| !available.contains(digest)) {
+        let retained = retained_images(client, namespace).await?;
+        for (_, archive) in self.archives.iter().filter(|(digest, _)| !retained.contains(*digest)) {
             let start = ImportImageStart {
                 format: Format::Archive.into(),
                 untagged: true,

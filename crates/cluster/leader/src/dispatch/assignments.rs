@@ -58,6 +58,7 @@ pub fn common_assignment(state: &State, key: &AssignmentKey) -> Option<Assignmen
 }
 
 /// Returns the keys of all assignments that `node` may have, except peers.
+#[cfg(test)]
 pub fn all_keys(
     state: &State,
     shared: &SharedAssignments,

@@ -49,7 +49,20 @@ struct Network {
 #[derive(Debug, Default)]
 struct Counts(SmallMap<NodeId, u32>);
 
+/// Returns the service and node of a replica that makes its node a member of networks.
+fn place(replica: &Replica) -> Option<(ServiceId, NodeId)> {
+    let node = replica.node.filter(|_| replica.holds_resources())?;
+    Some((replica.service, node))
+}
+
 impl Counts {
+    /// Counts the nodes of entries that are sorted by node.
+    fn of<T>(entries: &[(T, NodeId)]) -> Self {
+        let runs = entries.chunk_by(|one, other| one.1 == other.1);
+        let counts = runs.map(|run| (run[0].1, u32::try_from(run.len()).unwrap_or(u32::MAX)));
+        Self(counts.collect())
+    }
+
     /// Increments the node's count. Returns whether it was zero.
     fn add(&mut self, node: NodeId) -> bool {
         let known = self.0.get_mut(&node).map(|count| *count += 1);
@@ -73,13 +86,37 @@ impl Members {
         for frontend in state.all_claimants().filter_map(Claimant::frontend) {
             members.join(frontend.id, Some(frontend));
         }
-        for replica in state.replicas() {
-            members.replace(None, Some(replica));
-        }
+        members.place_all(state.replicas().filter_map(place).collect());
         for node in state.nodes() {
             members.attach(None, Some(node));
         }
         members
+    }
+
+    /// Adds all replicas to an index that has no nodes yet. Adding them one by one would copy three maps for each.
+    fn place_all(&mut self, mut places: Vec<(ServiceId, NodeId)>) {
+        places.sort_unstable();
+        let mut memberships: Vec<(NetworkId, NodeId)> = Vec::with_capacity(places.len());
+        for same_service in places.chunk_by(|one, other| one.0 == other.0) {
+            let presence = self.services.entry(same_service[0].0).or_default();
+            presence.nodes = Counts::of(same_service);
+            for network in &presence.networks {
+                memberships.extend(presence.nodes.0.keys().map(|node| (*network, *node)));
+            }
+        }
+        memberships.sort_unstable();
+        let mut by_node: IdMap<NodeId, Vec<(NetworkId, ())>> = IdMap::default();
+        for same_network in memberships.chunk_by(|one, other| one.0 == other.0) {
+            let (id, nodes) = (same_network[0].0, Counts::of(same_network));
+            for node in nodes.0.keys() {
+                by_node.entry(*node).or_default().push((id, ()));
+            }
+            self.index.networks.entry(id).or_default().nodes = nodes;
+        }
+        self.index.by_node = by_node
+            .into_iter()
+            .map(|(node, networks)| (node, Networks::from_iter(networks)))
+            .collect();
     }
 
     /// Sets a frontend's networks, or clears them if it was deleted. Returns the nodes that run the service that owns it.
@@ -145,11 +182,7 @@ impl Members {
 
     /// Applies a replica's change. Returns whether a node's membership changed.
     pub fn replace(&mut self, before: Option<&Replica>, after: Option<&Replica>) -> bool {
-        let place = |replica: Option<&Replica>| {
-            let replica = replica.filter(|replica| replica.holds_resources())?;
-            Some((replica.service, replica.node?))
-        };
-        let (before, after) = (place(before), place(after));
+        let (before, after) = (before.and_then(place), after.and_then(place));
         if before == after {
             return false;
         }

@@ -6,6 +6,7 @@ mod acks;
 mod assignments;
 mod cache;
 mod frontends;
+mod hashes;
 mod ingress;
 mod members;
 mod peers;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, FrontendAssignment, ReplicaAssignment};
 use gantry_model::id_map::{IdHasher, mix};
+use gantry_model::phase::Desired;
 use gantry_model::{ServiceId, SmallMap};
 
 /// An assignment with its content hash.
@@ -34,9 +35,13 @@ impl HashedAssignment {
     }
 }
 
-/// Encodes all mutable fields of a replica's assignment that matter to its agent.
 fn mark(replica: &ReplicaAssignment) -> u8 {
-    replica.desired as u8 | u8::from(replica.spec.needs_replica_metrics()) << 7
+    replica_mark(replica.desired, replica.spec.needs_replica_metrics())
+}
+
+/// Encodes all mutable fields of a replica's assignment that matter to its agent.
+pub fn replica_mark(desired: Desired, needs_metrics: bool) -> u8 {
+    desired as u8 | u8::from(needs_metrics) << 7
 }
 
 /// Computes a 64-bit hash. Missing an update through a collision is less likely than losing it to a disk failure.
@@ -124,6 +129,24 @@ pub struct SentHashes {
 }
 
 impl SentHashes {
+    /// Records the hashes of a full set.
+    pub fn of(hashes: &[(AssignmentKey, u64)]) -> Self {
+        let (mut replicas, mut services, mut others) = (Vec::new(), Vec::with_capacity(hashes.len()), Vec::new());
+        for &(key, hash) in hashes {
+            match key {
+                AssignmentKey::Peer(_) => {}
+                AssignmentKey::Replica(id) => replicas.push((id.0.to_be_bytes(), hash.to_le_bytes()[0])),
+                AssignmentKey::Frontend(id) => services.push((id, hash)),
+                AssignmentKey::Node | AssignmentKey::Data(_) => others.push((key, hash)),
+            }
+        }
+        Self {
+            replicas: replicas.into_iter().collect(),
+            services: services.into_iter().collect(),
+            others: others.into_iter().collect(),
+        }
+    }
+
     /// Records that the node should have this assignment, and returns what must be sent.
     ///
     /// Peers are not recorded, since that would take quadratic memory. A changed peer is always sent.

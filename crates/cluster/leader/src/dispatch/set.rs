@@ -7,7 +7,8 @@ use gantry_model::assignment::{AssignmentKey, FrontendDelta};
 use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_state::State;
 
-use super::assignments::{all_keys, assignment, ingress_keys};
+use super::assignments::{assignment, ingress_keys};
+use super::hashes::assignment_hashes;
 use super::ingress;
 use super::members::{NetworkId, Networks};
 use super::peers::Page;
@@ -69,20 +70,17 @@ impl NodeSet {
         number: u64,
     ) -> (Self, AssignmentDelta) {
         let networks = shared.members.networks_of(node).cloned().unwrap_or_default();
-        let (mut sent, mut put) = (SentHashes::default(), Vec::new());
-        for key in all_keys(state, shared, node, &networks) {
-            if let Some(hashed) = assignment(state, shared, node, &networks, &key) {
-                sent.put(&hashed);
-                put.push(hashed);
-            }
-        }
+        let hashes = assignment_hashes(state, shared, node, &networks);
         let kept = held.map_or_else(BucketMask::default, |held| {
             let mut wanted = shared.peers.digest_without(node);
-            put.iter()
-                .for_each(|hashed| wanted.add(&hashed.assignment.key(), hashed.hash));
+            hashes.iter().for_each(|(key, hash)| wanted.add(key, *hash));
             held.matching_buckets(&wanted)
         });
-        put.retain(|hashed| !kept.contains(&hashed.assignment.key()));
+        let mut put: Vec<HashedAssignment> = hashes
+            .iter()
+            .filter(|(key, _)| !kept.contains(key))
+            .filter_map(|(key, _)| assignment(state, shared, node, &networks, key))
+            .collect();
         let from = if kept.is_full() { shared.peers.end() } else { 0 };
         let (pages, peers) = shared
             .peers
@@ -102,7 +100,7 @@ impl NodeSet {
             number,
             networks,
             runs_ingress: ingress::runs_on(state, node),
-            sent,
+            sent: SentHashes::of(&hashes),
         };
         (set, delta)
     }
@@ -183,7 +181,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::super::Subscriptions;
-    use super::super::assignments::changes_peer;
+    use super::super::assignments::{all_keys, changes_peer};
     use super::*;
     use gantry_model::assignment::Assignment;
     use gantry_model::id_map::mix;
@@ -377,6 +375,29 @@ mod tests {
             seen.extend(fresh.sent.services());
         }
         assert_eq!(seen.len(), 4, "the history must route to every service once");
+    }
+
+    #[test]
+    fn hashes_equal_those_of_the_assignments() {
+        let mut state = State::default();
+        let mut subscriptions = Subscriptions::of(state.clone());
+        for (index, ops) in (1..).zip(history()) {
+            let changes = apply(&mut state, index, ops);
+            subscriptions.changed(state.clone(), &changes);
+            let (state, shared) = subscriptions.parts();
+            for node in [HERE, NodeId(2)] {
+                let networks = shared.members.networks_of(node).cloned().unwrap_or_default();
+                let expected: Vec<_> = all_keys(state, shared, node, &networks)
+                    .into_iter()
+                    .filter_map(|key| Some((key, assignment(state, shared, node, &networks, &key)?.hash)))
+                    .collect();
+                assert_eq!(
+                    assignment_hashes(state, shared, node, &networks),
+                    expected,
+                    "step {index}"
+                );
+            }
+        }
     }
 
     /// The node's digest shows a new leader, which recomputes all hashes, that there is nothing to send.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendDelta};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::panic::contain;
-use gantry_model::{NodeId, ServiceId};
+use gantry_model::{DataId, NodeId, ServiceId};
 use gantry_state::{Change, Claimant, Key, NewEvent, State};
 
 use super::assignments::{changes_peer, common_assignment};
@@ -26,6 +26,15 @@ const PREVIOUS_VERSIONS_MAX: usize = 8;
 /// With fewer replicas, a service's whole assignment is hardly larger than a delta.
 const DELTA_REPLICAS_MIN: usize = 8;
 
+/// The parts of a revision on which the keys and hashes of a node's assignments depend.
+#[derive(Debug)]
+pub struct RevisionSummary {
+    /// Whether agents must measure its replicas.
+    pub needs_metrics: bool,
+    /// The configs and secrets that its replicas mount.
+    pub data: Box<[DataId]>,
+}
+
 /// Shared assignments, and the indexes used to compute them.
 #[derive(Debug, Default)]
 pub struct SharedAssignments {
@@ -34,6 +43,8 @@ pub struct SharedAssignments {
     previous: Cache<ServiceId, VecDeque<HashedAssignment>>,
     /// Deltas between two versions of a service, by their hashes. `None` if the whole assignment is smaller.
     deltas: Cache<(ServiceId, u64, u64), Option<Arc<FrontendDelta>>>,
+    /// By service and revision number.
+    revisions: Cache<(ServiceId, u32), RevisionSummary>,
     /// The peer assignments, which are part of every full set.
     pub peers: Peers,
     everywhere: BTreeSet<ServiceId>,
@@ -93,6 +104,26 @@ impl SharedAssignments {
         Some(item)
     }
 
+    /// Returns the hash of [`SharedAssignments::assignment`] without reading a cached assignment.
+    pub fn hash(&mut self, state: &State, key: &AssignmentKey) -> Option<u64> {
+        let cached = self.assignments.get(key).map(|item| item.hash);
+        cached.or_else(|| self.assignment(state, key).map(|item| item.hash))
+    }
+
+    /// Returns the summary of a revision, building it if it is not cached.
+    pub fn revision_summary(&mut self, state: &State, service: ServiceId, number: u32) -> Option<&RevisionSummary> {
+        let key = (service, number);
+        if self.revisions.get(&key).is_none() {
+            let spec = &state.revision_of(service, number)?.spec;
+            let summary = RevisionSummary {
+                needs_metrics: spec.needs_replica_metrics(),
+                data: spec.mounted_data().collect(),
+            };
+            self.revisions.insert(key, summary);
+        }
+        self.revisions.get(&key)
+    }
+
     /// Builds an assignment. A panic must not reach the caller: many nodes need the same assignment, and all their
     /// sessions would end.
     fn build(
@@ -124,6 +155,7 @@ impl SharedAssignments {
         self.assignments.evict_unused();
         self.previous.evict_unused();
         self.deltas.evict_unused();
+        self.revisions.evict_unused();
     }
 
     /// Processes a change. `state` includes it and possibly later ones. The caller must invalidate the affected
@@ -133,6 +165,9 @@ impl SharedAssignments {
             && changes_peer(change)
         {
             self.update_peer(state, id);
+        }
+        if let Key::Revision(service, number) = change.key {
+            self.revisions.remove(&(service, number));
         }
         if let Key::Data(id) = change.key {
             self.invalidate(&AssignmentKey::Data(id));

@@ -78,6 +78,7 @@ impl Subscriptions {
         for service in self.state.services().take_while(|_| has_time()) {
             self.shared
                 .assignment(&self.state, &AssignmentKey::Frontend(service.id));
+            self.shared.revision_summary(&self.state, service.id, service.revision);
         }
     }
 

@@ -1,0 +1,52 @@
+//! Computes the keys and hashes of a node's assignments without building those of its replicas.
+//!
+//! After a failover every node needs a full set, but almost none needs an assignment: the hashes show that it has them.
+//!
+//! **Invariant:** each hash equals that of the [`assignment`] with the same key.
+
+use gantry_model::NodeId;
+use gantry_model::assignment::AssignmentKey;
+use gantry_model::object::Replica;
+use gantry_state::State;
+
+use super::assignments::{assignment, ingress_keys};
+use super::ingress;
+use super::members::Networks;
+use super::sent::replica_mark;
+use super::shared::SharedAssignments;
+
+/// Returns the hashes of all assignments of `node`, a member of `networks`, in order of key. Peers are not included.
+pub fn assignment_hashes(
+    state: &State,
+    shared: &mut SharedAssignments,
+    node: NodeId,
+    networks: &Networks,
+) -> Vec<(AssignmentKey, u64)> {
+    let own = assignment(state, shared, node, networks, &AssignmentKey::Node);
+    let mut hashes = Vec::from_iter(own.map(|hashed| (AssignmentKey::Node, hashed.hash)));
+    let mut data = Vec::new();
+    if ingress::runs_on(state, node) {
+        data = ingress_keys(state, shared);
+    }
+    // Collected first, so that the CPU overlaps the cache misses of the lookups.
+    let replicas: Vec<&Replica> = state.replicas_on(node).collect();
+    for replica in &replicas {
+        let Some(revision) = shared.revision_summary(state, replica.service, replica.revision) else {
+            continue;
+        };
+        data.extend(revision.data.iter().copied().map(AssignmentKey::Data));
+        if replica.node == Some(node) && replica.address.is_some() {
+            let mark = replica_mark(replica.desired, revision.needs_metrics);
+            hashes.push((AssignmentKey::Replica(replica.id), mark.into()));
+        }
+    }
+    data.sort_unstable();
+    data.dedup();
+    let mut frontends: Vec<_> = shared.everywhere().collect();
+    frontends.extend(networks.keys().flat_map(|network| shared.members.on(*network)));
+    frontends.sort_unstable();
+    frontends.dedup();
+    let keys = frontends.into_iter().map(AssignmentKey::Frontend).chain(data);
+    hashes.extend(keys.filter_map(|key| Some((key, shared.hash(state, &key)?))));
+    hashes
+}

@@ -67,7 +67,8 @@ fn check_address(config: &ClusterConfig, node_info: &NodeInfo) -> Result<(), Api
 /// Returns the transaction that stores the node as ready. A new node is allocated a subnet.
 ///
 /// # Errors
-/// Fails if the node was removed, its name is invalid or taken, no subnet is left, or the cluster is not initialised.
+/// Fails if the node was removed, its agent lacks a feature in use, its name is invalid or taken, no subnet is left, or the cluster
+/// is not initialised.
 pub fn register(state: &State, now: Timestamp, node_info: &NodeInfo) -> Result<Transaction, ApiError> {
     let mut registration = Registration::new(state, now);
     registration.add(node_info)?;
@@ -102,6 +103,8 @@ impl<'a> Registration<'a> {
             let object = format!("node {}", node_info.id);
             return Err(ApiError::new(ErrorCode::Denied, object, "was removed from the cluster"));
         }
+        self.state
+            .check_agent(&node_info.name, node_info.facts.cluster_versions)?;
         match self.state.node(node_info.id) {
             Some(known) => self.rejoin(known, node_info),
             // The agent timed out and retried within this batch.

@@ -1,9 +1,14 @@
-//! The cluster version, and the gate that keeps newer features out of the log.
+//! The cluster version, and the gates that keep newer features out of the log and away from older agents.
 
-use gantry_model::version::{ClusterVersion, Feature};
+use gantry_model::object::{RolloutState, Service};
+use gantry_model::resource::Kind;
+use gantry_model::version::{ClusterVersion, Feature, VersionRange};
 use gantry_model::{ApiError, ErrorCode};
 
 use crate::{Object, Op, State, Transaction};
+
+/// Maximum number of nodes that an error names.
+const NODES_NAMED_MAX: usize = 8;
 
 impl State {
     /// Returns the cluster version, or `None` before the cluster is initialized.
@@ -36,6 +41,76 @@ impl State {
         let reason = format!("{feature} requires cluster version {since}, but the cluster is at version {version}");
         let hint = format!("upgrade all servers, then run `gantry cluster update --cluster-version {since}`");
         Err(ApiError::new(ErrorCode::Invalid, describe(object, transaction), reason).hint(hint))
+    }
+
+    /// Checks that all registered agents support the features of [`Feature::OF_EVERY_AGENT`] that a transaction introduces. An object
+    /// that already uses a feature can always be written.
+    ///
+    /// # Errors
+    /// Names the first object that introduces such a feature, and the nodes that lack it.
+    pub fn check_agents_support(&self, transaction: &Transaction) -> Result<(), ApiError> {
+        let is_introduced = |(object, feature): &(&Object, Feature)| {
+            // A revision is only written with its service.
+            Feature::OF_EVERY_AGENT.contains(feature)
+                && !matches!(object, Object::Revision(_))
+                && self
+                    .get(&object.key())
+                    .is_none_or(|stored| !stored.object.features().contains(feature))
+        };
+        for (object, feature) in transaction.features().filter(is_introduced) {
+            let lacking = self
+                .nodes()
+                .filter(|node| !node.facts.cluster_versions.supports(feature));
+            let mut names: Vec<String> = lacking.map(|node| node.name.clone()).collect();
+            if names.is_empty() {
+                continue;
+            }
+            if names.len() > NODES_NAMED_MAX {
+                let more = names.split_off(NODES_NAMED_MAX).len();
+                names.push(format!("and {more} more"));
+            }
+            let (since, names) = (feature.since(), names.join(", "));
+            let reason =
+                format!("{feature} requires version {since} of every agent, but these nodes are older: {names}");
+            return Err(
+                ApiError::new(ErrorCode::Conflict, describe(object, transaction), reason)
+                    .hint("upgrade their agents, or remove them with `gantry node rm`"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that the agent of a node supports the features of [`Feature::OF_EVERY_AGENT`] that the cluster uses.
+    ///
+    /// # Errors
+    /// Names an object that uses a feature that the agent lacks.
+    pub fn check_agent(&self, node: &str, versions: VersionRange) -> Result<(), ApiError> {
+        let features = Feature::OF_EVERY_AGENT.iter().copied();
+        let mut lacking = features.filter(|feature| self.supports(*feature) && !versions.supports(*feature));
+        let Some((feature, object)) = lacking.find_map(|feature| Some((feature, self.object_using(feature)?))) else {
+            return Ok(());
+        };
+        let since = feature.since();
+        let reason =
+            format!("supports cluster versions {versions}, but {object} requires version {since} of every agent");
+        let hint = format!("upgrade the agent to a release that supports version {since}");
+        Err(ApiError::new(ErrorCode::Invalid, format!("node {node}"), reason).hint(hint))
+    }
+
+    /// Names a resource or a service that uses the feature. The revision that an unfinished rollout may return to counts as well.
+    fn object_using(&self, feature: Feature) -> Option<String> {
+        let kinds = Kind::ALL.iter().copied().filter(|kind| kind.feature() == Some(feature));
+        if let Some(resource) = kinds.flat_map(|kind| self.resources(kind)).next() {
+            return Some(resource.key().to_string());
+        }
+        let uses = |service: &&Service| {
+            let rollout = service.rollout.as_deref();
+            let unfinished = rollout.filter(|one| matches!(one.state, RolloutState::Running | RolloutState::Paused));
+            let earlier = unfinished.and_then(|one| self.revision_of(service.id, one.from));
+            let earlier = earlier.into_iter().flat_map(|revision| revision.spec.features());
+            service.spec.features().chain(earlier).any(|used| used == feature)
+        };
+        self.services().find(uses).map(Service::object)
     }
 }
 

@@ -70,6 +70,9 @@ pub enum Feature {
 }
 
 impl Feature {
+    /// The features that change the assignments of all nodes, so that every agent must support them while they are in use.
+    pub const OF_EVERY_AGENT: &[Self] = &[Self::Frontends];
+
     /// Returns the version that introduced the feature, and its name in messages.
     const fn entry(self) -> (u32, &'static str) {
         match self {

@@ -46,10 +46,11 @@ struct Writes<'a> {
 /// invalidate a quota check or change a namespace's settings.
 ///
 /// # Errors
-/// [`ErrorCode::Invalid`] for a feature that the cluster version lacks, [`ErrorCode::Denied`] for a Pod Security violation or a
-/// protected service, and [`ErrorCode::Exhausted`] for a quota.
+/// [`ErrorCode::Invalid`] for a feature that the cluster version lacks, [`ErrorCode::Conflict`] for one that an agent lacks,
+/// [`ErrorCode::Denied`] for a Pod Security violation or a protected service, and [`ErrorCode::Exhausted`] for a quota.
 pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access: bool) -> Result<(), ApiError> {
     state.check_features(transaction)?;
+    state.check_agents_support(transaction)?;
     let mut rewritten = Vec::new();
     for (namespace, writes) in writes_by_namespace(state, &transaction.ops) {
         let settings = state.namespace(namespace);

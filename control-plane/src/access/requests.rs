@@ -114,7 +114,7 @@ pub fn list_project_directories(message: Bytes, _: &Identity) -> Derived {
     Ok(Requirement::new(LIST, SERVICES, Scope::of(&request.namespace)))
 }
 
-fn application(application: &api::Application, prune: bool) -> Requirement {
+fn application(application: &api::Application, prune: bool) -> Derived {
     let scope = Scope::of(&application.namespace);
     let mut requirement = Requirement::default();
     for (resource, is_written) in [
@@ -130,7 +130,12 @@ fn application(application: &api::Application, prune: bool) -> Requirement {
             requirement.add(DELETE, resource, scope.clone());
         }
     }
-    requirement
+    let mut rules = Vec::new();
+    for rule in application.services.values().flat_map(|spec| &spec.ingress) {
+        rules.push(IngressRule::from_proto(rule.clone()).map_err(|error| error.within("ingress"))?);
+    }
+    add_certificates(&mut requirement, &application.namespace, rules.iter());
+    Ok(requirement)
 }
 
 pub fn apply(message: Bytes, _: &Identity) -> Derived {
@@ -138,14 +143,14 @@ pub fn apply(message: Bytes, _: &Identity) -> Derived {
     let missing = || ApiError::new(ErrorCode::Invalid, "application", "is missing from the request");
     Ok(Requirement {
         is_dry_run: request.dry_run,
-        ..application(request.application.as_ref().ok_or_else(missing)?, request.prune)
+        ..application(request.application.as_ref().ok_or_else(missing)?, request.prune)?
     })
 }
 
 pub fn plan(message: Bytes, _: &Identity) -> Derived {
     let request: api::PlanRequest = decode(message)?;
     let mut requirement = match &request.application {
-        Some(message) => application(message, request.prune),
+        Some(message) => application(message, request.prune)?,
         None => Requirement::default(),
     };
     if request.application.is_none() || !request.without_nodes.is_empty() {
@@ -589,6 +594,17 @@ mod tests {
                 .iter()
                 .map(|verb| format!("{verb} secrets in namespace a"))
                 .collect();
+            let application = api::Application {
+                namespace: "a".to_string(),
+                services: [("web".to_string(), service.spec.clone().expect("a spec"))].into(),
+                ..api::Application::default()
+            };
+            let request = api::ApplyRequest {
+                application: Some(application),
+                ..api::ApplyRequest::default()
+            };
+            let needed = needs(apply, &request).expect("valid");
+            assert_eq!(needed.split("; ").skip(2).collect::<Vec<_>>(), expected);
             for spec in [
                 api::resource::Spec::Service(service),
                 api::resource::Spec::Route(route.to_proto()),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::explain::NodeRejection;
-use gantry_model::object::{Availability, NodeStatus, Replica, Rollout, RolloutState, Service};
+use gantry_model::object::{Availability, ConditionKind, NodeStatus, Replica, Rollout, RolloutState, Service};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
@@ -64,6 +64,10 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         diagnosis.hint = "apply a corrected manifest, or delete the service".to_string();
         return diagnosis;
     }
+    let failure = stored_failure(state, service).filter(|message| !diagnosis.summary.contains(*message));
+    diagnosis
+        .reasons
+        .extend(failure.map(|message| format!("failed: {message}")));
     if let Some(rollout) = &service.rollout {
         match rollout.state {
             RolloutState::Paused => {
@@ -168,6 +172,14 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     }
     diagnosis.reasons.extend(by_reason.lines(state));
     diagnosis
+}
+
+/// Returns the message of the `Failed` condition, unless the status is of an earlier generation.
+fn stored_failure<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
+    let status = state
+        .status_of(service.id)
+        .filter(|one| one.observed_generation == service.generation())?;
+    Some(status.condition(ConditionKind::Failed)?.message.as_str())
 }
 
 /// Why a replica has no successor although its node is down or drained, and a hint.

@@ -4,7 +4,7 @@ use gantry_model::object::{ConditionKind, ConditionReason, NodeStatus, ServiceSt
 use gantry_model::phase::{Exit, Health, Observed};
 use gantry_model::spec::{FailureAction, Mode};
 use gantry_model::{DurationMs, ServiceId};
-use gantry_reconcile::assess;
+use gantry_reconcile::{Target, assess, explain};
 use gantry_state::{Object, Op};
 
 use crate::world::World;
@@ -162,4 +162,20 @@ fn old_revision_keeps_serving_while_the_new_one_waits_for_its_image() {
     );
     let summary = "2/2 ready (0 new, 2 old), rolling out revision 2; pulling image app:2";
     assert_eq!(status(&world, id).summary, summary);
+}
+
+#[test]
+fn explanation_leads_with_the_stored_failure() {
+    let (mut world, _) = World::with_nodes(0);
+    let id = world.apply_spec("web", plain(Mode::Global));
+    let service = world.state.service(id).expect("it exists");
+    let expires_at = assess(&world.state, service, world.now).expires_at;
+    world.now = expires_at.expect("it has a deadline");
+    let failed = status(&world, id);
+    world.write(vec![Op::put(Object::Status(failed))]);
+    let reasons = explain(&world.state, Target::Service(id)).expect("it exists").reasons;
+    assert!(
+        reasons[0].starts_with("failed: has no replica after the progress deadline"),
+        "{reasons:?}"
+    );
 }

@@ -35,6 +35,7 @@ pub struct Selection {
     node: Option<NodeId>,
     generic_type: Option<GenericType>,
     has_secret_values: bool,
+    has_declared_networks: bool,
 }
 
 /// The position of a resource in a list: that of its object, and its name.
@@ -87,6 +88,7 @@ impl Selection {
             node,
             generic_type: None,
             has_secret_values: false,
+            has_declared_networks: true,
         })
     }
 
@@ -99,6 +101,12 @@ impl Selection {
         self.generic_type = self.kind.generic_type(generic_type)?;
         self.has_secret_values = has_secret_values;
         Ok(self)
+    }
+
+    /// Omits the networks that are not stored. The history has no record of their deletion, so a watch could not report it.
+    pub fn without_declared_networks(mut self) -> Self {
+        self.has_declared_networks = false;
+        self
     }
 
     /// Returns the topics whose changes affect the selection.
@@ -192,7 +200,7 @@ impl Selection {
             }
         }
         let last = sort_and_find_end(&mut resources, limit);
-        for stored in earlier.values().flatten().chain(&unstored(&view.state, self.kind)) {
+        for stored in earlier.values().flatten().chain(&unstored(&view.state, self)) {
             let is_needed = |place: Place| place >= after.0 && last.as_ref().is_none_or(|last| place <= *last);
             if view.place(&stored.object).is_some_and(is_needed) {
                 resources.extend(selected(stored));
@@ -296,14 +304,14 @@ fn service_in_name(kind: api::Kind, name: &str) -> &str {
 }
 
 /// Returns the built-in roles, or the networks that only services declare. Their version is 0.
-fn unstored(state: &State, kind: api::Kind) -> Vec<Stored> {
+fn unstored(state: &State, selection: &Selection) -> Vec<Stored> {
     let role = |name: &str| {
         let spec = Spec::Role(built_in_role(name)?.clone());
         Some(Resource::new(None, Name::new(name).ok()?, spec))
     };
-    let resources: Vec<Resource> = match kind {
+    let resources: Vec<Resource> = match selection.kind {
         api::Kind::Role => BUILT_IN_ROLES.into_iter().filter_map(role).collect(),
-        api::Kind::Network => networks::declared(state),
+        api::Kind::Network if selection.has_declared_networks => networks::declared(state),
         _ => Vec::new(),
     };
     let objects = resources.into_iter().map(|resource| Arc::new(Object::from(resource)));

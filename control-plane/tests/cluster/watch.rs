@@ -4,9 +4,11 @@ use gantry_proto::api::{self, EventType, Kind, WatchEvent, WatchRequest};
 use gantry_raft::RESOURCE_HISTORY_BYTES;
 use tonic::{Code, Status, Streaming};
 
+use crate::agent::IMAGE;
 use crate::client::{Client, binding, code, user};
 use crate::resources::{edited, labelled, metadata, reader};
 use crate::servers::{Cluster, DEADLINE};
+use crate::services::{application, with_agents};
 
 struct Watch(Streaming<WatchEvent>);
 
@@ -245,4 +247,24 @@ async fn a_user_watches_only_its_namespace_and_only_while_bound() {
         }
     };
     assert_eq!(status.code(), Code::PermissionDenied);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_omits_the_networks_that_are_only_declared() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    cluster.apply(&application(1, IMAGE)).await.expect("applied");
+    let request = api::ListRequest {
+        kind: Kind::Network.into(),
+        ..api::ListRequest::default()
+    };
+    let listed = admin.resources().list(request).await.expect("a list").into_inner();
+    assert_eq!(listed.resources.len(), 1);
+    let request = WatchRequest {
+        kind: Kind::Network.into(),
+        send_initial_state: true,
+        ..WatchRequest::default()
+    };
+    let mut watch = Watch::start(&admin, request).await;
+    assert_eq!(describe(&watch.next().await), "Bookmark");
 }

@@ -1,15 +1,25 @@
 //! [`Feature::CompressedReplication`]: Zstandard for the transactions and snapshot chunks that the leader sends.
 
+use std::cell::RefCell;
+
 use bytes::Bytes;
 use gantry_model::version::{Feature, VersionRange};
 use gantry_proto::DecodeError;
 use gantry_raft::PROPOSAL_BYTES_MAX;
+use gantry_raft::wire::Proposal;
+use zstd::bulk::{Compressor, Decompressor};
 
 /// Smaller payloads fit into one packet anyway.
 const COMPRESSED_BYTES_MIN: usize = 1024;
 
 /// The fastest regular level, because every write waits for it.
 const LEVEL: i32 = 1;
+
+// Reused, because a context is much larger than a typical entry.
+thread_local! {
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
 
 /// Whether compressed payloads may be sent to a server, or are accepted by this one.
 #[derive(Debug, Clone, Copy)]
@@ -34,11 +44,18 @@ impl Compression {
 
     /// Returns the compressed payload, or `None` if it is to be sent as it is.
     pub fn compress(self, payload: &[u8]) -> Option<Bytes> {
-        if !self.is_supported || payload.len() < COMPRESSED_BYTES_MIN {
+        if !self.is_supported {
             return None;
         }
-        let compressed = zstd::bulk::compress(payload, LEVEL).ok()?;
-        (compressed.len() < payload.len()).then(|| compressed.into())
+        compress(payload).map(Bytes::from)
+    }
+
+    /// Like [`Self::compress`], but compresses a proposal only once for all followers.
+    pub fn compress_proposal(self, proposal: &Proposal) -> Option<Bytes> {
+        if !self.is_supported {
+            return None;
+        }
+        proposal.compressed(compress).map(Bytes::copy_from_slice)
     }
 
     /// Returns an upper bound on the size of what [`Self::decompress`] returns for a payload.
@@ -56,11 +73,20 @@ impl Compression {
         }
         match zstd::zstd_safe::get_frame_content_size(compressed) {
             Ok(Some(bytes)) if bytes <= PROPOSAL_BYTES_MAX as u64 => {
-                zstd::bulk::decompress(compressed, bytes as usize).map_err(DecodeError::new)
+                let original = DECOMPRESSOR.with_borrow_mut(|context| context.decompress(compressed, bytes as usize));
+                original.map_err(DecodeError::new)
             }
             Ok(_) | Err(_) => Err(DecodeError::new("the compressed payload is malformed or too large")),
         }
     }
+}
+
+fn compress(payload: &[u8]) -> Option<Vec<u8>> {
+    if payload.len() < COMPRESSED_BYTES_MIN {
+        return None;
+    }
+    let compressed = COMPRESSOR.with_borrow_mut(|context| context.as_mut()?.compress(payload).ok())?;
+    (compressed.len() < payload.len()).then_some(compressed)
 }
 
 #[cfg(test)]
@@ -81,6 +107,14 @@ mod tests {
         let compressed = Compression::between(NEW, Some(NEW)).compress(&payload).unwrap();
         assert_eq!(Compression::of(NEW).decompress(&compressed), Ok(payload));
         assert!(Compression::of(OLD).decompress(&compressed).is_err());
+    }
+
+    #[test]
+    fn a_truncated_payload_does_not_affect_the_next_one() {
+        let (compression, payload) = (Compression::of(NEW), vec![7; 4096]);
+        let compressed = compression.compress(&payload).unwrap();
+        assert!(compression.decompress(&compressed[..compressed.len() - 1]).is_err());
+        assert_eq!(compression.decompress(&compressed), Ok(payload));
     }
 
     #[test]

@@ -76,7 +76,7 @@ fn encode_entry(entry: &Entry, compression: Compression) -> proto::LogEntry {
     let payload = match &entry.payload {
         Payload::Blank => log_entry::Payload::Blank(Empty {}),
         Payload::Membership(membership) => log_entry::Payload::Membership(encode_membership(membership)),
-        Payload::Normal(proposal) => match compression.compress(proposal.encoded()) {
+        Payload::Normal(proposal) => match compression.compress_proposal(proposal) {
             Some(compressed) => log_entry::Payload::CompressedTransaction(compressed),
             None => log_entry::Payload::Transaction(Bytes::copy_from_slice(proposal.encoded())),
         },

@@ -4,7 +4,7 @@
 //! encoded by the proposer and decoded where the entry is applied.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use gantry_state::Transaction;
 use serde::de::{Deserializer, Visitor};
@@ -21,6 +21,7 @@ pub struct Proposal {
 struct Encoded {
     transaction: Transaction,
     bytes: Vec<u8>,
+    compressed: OnceLock<Option<Box<[u8]>>>,
 }
 
 impl Proposal {
@@ -44,8 +45,18 @@ impl Proposal {
         &self.encoded.bytes
     }
 
+    /// Returns the result of `compress` for the stored form. It is called at most once, so all followers share the result.
+    pub fn compressed(&self, compress: impl FnOnce(&[u8]) -> Option<Vec<u8>>) -> Option<&[u8]> {
+        let compress = || compress(self.encoded()).map(Vec::into_boxed_slice);
+        self.encoded.compressed.get_or_init(compress).as_deref()
+    }
+
     fn from_parts(transaction: Transaction, bytes: Vec<u8>) -> Self {
-        let encoded = Arc::new(Encoded { transaction, bytes });
+        let encoded = Arc::new(Encoded {
+            transaction,
+            bytes,
+            compressed: OnceLock::new(),
+        });
         Self { encoded }
     }
 
@@ -121,6 +132,14 @@ mod tests {
         let arrived: Proposal = decode(&sent).expect("decode proposal");
         assert_eq!(arrived.transaction(), &transaction());
         assert_eq!(encode(&arrived).expect("re-encode proposal"), sent);
+    }
+
+    #[test]
+    fn clones_share_one_compression() {
+        let proposal = Proposal::new(transaction()).expect("encode transaction");
+        let clone = proposal.clone();
+        assert_eq!(proposal.compressed(|_| Some(vec![1])), Some(&[1][..]));
+        assert_eq!(clone.compressed(|_| Some(vec![2])), Some(&[1][..]));
     }
 
     #[test]

@@ -11,7 +11,7 @@ mod fast_path;
 mod quarantine;
 mod statuses;
 
-use std::cell::OnceCell;
+use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
@@ -583,15 +583,22 @@ impl Controller {
     /// Places the replicas of all services of the pass as one batch, so that priorities and packing apply across
     /// services. Unschedulable replicas may preempt others.
     fn place(&mut self, unscheduled: &[Request], transaction: &mut Transaction) {
-        let requests: BTreeMap<ReplicaId, &Request> = unscheduled.iter().map(|one| (one.replica, one)).collect();
+        // Needed only if a replica is unschedulable.
+        let by_replica = || unscheduled.iter().map(|one| (one.replica, one));
+        let requests = LazyCell::new(|| by_replica().collect::<BTreeMap<ReplicaId, &Request>>());
+        transaction.ops.reserve(unscheduled.len() + self.in_flight.len());
         let mut reasons = ExplanationCache::default();
         for decision in self
             .cache
             .place_with_backlog(unscheduled, self.work.backlog(), transaction.at)
         {
             transaction.ops.extend(decision.op_cached(&self.state, &mut reasons));
-            let refused = requests.get(&decision.replica).filter(|_| decision.result.is_err());
-            let Some(request) = refused else { continue };
+            if decision.result.is_ok() {
+                continue;
+            }
+            let Some(request) = requests.get(&decision.replica) else {
+                continue;
+            };
             self.work.mark_unschedulable(request.service);
             if let Some(preemption) = self.cache.preempt(&self.state, request, transaction.at) {
                 transaction.ops.extend(preemption.ops(&self.state));

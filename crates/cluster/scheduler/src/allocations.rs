@@ -53,6 +53,13 @@ impl Allocations {
             .map(Packed::unpack)
     }
 
+    /// Updates whether an allocation serves traffic, which is all that most status reports change.
+    pub(crate) fn set_serves(&mut self, id: ReplicaId, serves: bool) {
+        if let Some(packed) = self.replicas.get_mut(id.locality_key()) {
+            packed.bits = (packed.bits & !1) | u32::from(serves);
+        }
+    }
+
     pub(crate) fn remove(&mut self, id: ReplicaId) -> Option<Allocation> {
         self.replicas.remove(id.locality_key()).as_ref().map(Packed::unpack)
     }

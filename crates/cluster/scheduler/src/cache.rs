@@ -270,7 +270,7 @@ impl SchedulerCache {
                     ..before.clone()
                 } == held =>
             {
-                drop(self.allocations.insert(replica.id, held))
+                self.allocations.set_serves(replica.id, held.serves)
             }
             Some(_) | None => self.hold(replica.id, held),
         }

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_leader::Leases;
 use gantry_model::id_map::IdMap;
-use gantry_model::object::NodeStatus;
 use gantry_model::{DurationMs, NodeId, SessionId};
 use gantry_proto::internal;
 use gantry_rpc::udp_heartbeat::{DATAGRAM_BYTES, HeartbeatKey, KEY_BYTES, session_number};
@@ -67,8 +66,6 @@ pub struct HeartbeatSource {
     /// Arrival time of the latest heartbeat, in milliseconds on the monotonic clock.
     received_at: AtomicU64,
     is_active: AtomicBool,
-    /// The revision at which the node was last seen ready, which avoids a lookup until the state changes.
-    ready_at: AtomicU64,
     /// Notified when [`HeartbeatSource::is_active`] changes.
     pub changed: Notify,
 }
@@ -88,25 +85,11 @@ impl HeartbeatSource {
     /// Renews the lease for a heartbeat sent at `sent_ms`. Only successful renewals may be reported to the node, which
     /// relies on them.
     fn renew(&self, sent_ms: u64, state: &State, leases: &mut Leases, deadline: DurationMs) -> bool {
-        let is_renewed = self.is_ready(state) && leases.extend_by(self.node, self.session, deadline);
+        let is_renewed = state.is_ready(self.node) && leases.extend_by(self.node, self.session, deadline);
         if is_renewed {
             self.renewed_ms.store(sent_ms, Ordering::Relaxed);
         }
         is_renewed
-    }
-
-    fn is_ready(&self, state: &State) -> bool {
-        let revision = state.revision();
-        if self.ready_at.load(Ordering::Relaxed) == revision {
-            return true;
-        }
-        let is_ready = state
-            .node(self.node)
-            .is_some_and(|node| node.status == NodeStatus::Ready);
-        if is_ready {
-            self.ready_at.store(revision, Ordering::Relaxed);
-        }
-        is_ready
     }
 
     fn set_active(&self, is_active: bool) {
@@ -150,7 +133,6 @@ impl UdpHeartbeats {
             renewed_ms: AtomicU64::new(0),
             received_at: AtomicU64::new(0),
             is_active: AtomicBool::new(false),
-            ready_at: AtomicU64::new(0),
             changed: Notify::new(),
         });
         sources.by_number.insert(source.number, source.clone());

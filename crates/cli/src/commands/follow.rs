@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use gantry_client::{Client, Query, Update};
-use gantry_env::{Env, System};
-use gantry_model::object::{ConditionReason, JobOutcome, Service, ServiceCondition, ServiceStatus};
+use gantry_model::object::{JobOutcome, Service, ServiceStatus};
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId};
 use gantry_proto::api::{ExplainReply, ExplainRequest};
 use gantry_rpc::Idempotency;
@@ -18,8 +17,8 @@ use crate::output::screen::Screen;
 use crate::output::{self, style};
 use crate::terminal;
 
-/// Interval at which inherited failures are checked while nothing changes.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before the watch is retried while no server is available.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 // Arguments of commands that can wait.
 #[derive(Debug, Clone, Args)]
@@ -85,10 +84,6 @@ struct Follower {
     services: BTreeMap<Name, Followed>,
     /// The newest revision seen of each service. A rollback to another one is a failure.
     expected: BTreeMap<ServiceId, u32>,
-    /// The monotonic time at which the wait began.
-    started_at: DurationMs,
-    /// The missed deadlines and crash loops of the first state; `None` until that has arrived.
-    inherited: Option<BTreeMap<ServiceId, ServiceCondition>>,
     /// The last error of the watch, unless an update has arrived since.
     watch_error: Option<ApiError>,
     progress: Progress,
@@ -131,8 +126,6 @@ impl Follower {
             names: names.to_vec(),
             services: BTreeMap::new(),
             expected: BTreeMap::new(),
-            started_at: System.monotonic(),
-            inherited: None,
             watch_error: None,
             progress: Progress::new(),
         }
@@ -149,21 +142,11 @@ impl Follower {
         let mut watch = client.watch::<(Service, Option<ServiceStatus>)>(&Query::namespace(&self.namespace));
         let mut is_synced = false;
         loop {
-            // Polling must not restart a connection attempt, which can take longer than the interval.
-            let mut next = std::pin::pin!(watch.next());
-            let update = loop {
-                if let Ok(update) = tokio::time::timeout(POLL_INTERVAL, &mut next).await {
-                    break update;
-                }
-                if is_synced && let Some(outcome) = self.evaluate() {
-                    return outcome;
-                }
-            };
-            match update {
+            match watch.next().await {
                 // Servers may be unavailable for as long as `--timeout` allows.
                 Err(problem) if matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
                     self.watch_error = Some(problem);
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 update => is_synced = self.apply(update?),
             }
@@ -210,16 +193,6 @@ impl Follower {
 
     /// Updates the progress display and returns the outcome once there is one.
     fn evaluate(&mut self) -> Option<Outcome> {
-        if self.inherited.is_none() {
-            let timed = self.services.values().filter_map(|one| {
-                let failure = one.status.as_ref()?.failure(one.service.revision)?;
-                let reasons = [ConditionReason::CrashLoop, ConditionReason::ProgressDeadlineExceeded];
-                reasons
-                    .contains(&failure.reason)
-                    .then(|| (one.service.id, failure.clone()))
-            });
-            self.inherited = Some(timed.collect());
-        }
         let existing: Vec<&Followed> = self.services.values().filter(|one| !one.is_deleted).collect();
         // A service without a current status keeps its last line.
         if existing.iter().all(|one| one.status.is_some()) {
@@ -252,11 +225,7 @@ impl Follower {
             return Some("is being deleted");
         }
         let failure = followed.status.as_ref()?.failure(*self.expected.get(&service.id)?)?;
-        // This write may have fixed the cause in another service, so an older failure must recur or persist.
-        let inherited = self.inherited.as_ref().and_then(|all| all.get(&service.id));
-        let waited = System.monotonic().saturating_sub(self.started_at);
-        (inherited != Some(failure) || waited >= service.spec.update.progress_deadline)
-            .then_some(failure.message.as_str())
+        Some(failure.message.as_str())
     }
 
     /// Returns the services to explain after the timeout, or an error if the watch has not delivered their state.

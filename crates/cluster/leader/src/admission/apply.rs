@@ -361,6 +361,7 @@ pub(super) fn update_service(
     };
     if *existing.spec == spec && is_unchanged && existing.pull == pull {
         builder.changes.push(change(Action::Unchanged, details, false));
+        reassess_failure(builder, existing);
         return Ok(());
     }
     let key = Key::Service(existing.id);
@@ -403,6 +404,31 @@ pub(super) fn update_service(
     builder.ops.push(Op::Put(Box::new(Object::Revision(revision))));
     builder.ops.push(Op::put(service));
     Ok(())
+}
+
+/// Starts a new generation of an unchanged service whose failure may have been fixed elsewhere, such as in another service of the same
+/// write. Clients then ignore the stored status, and a crash loop or a missed deadline has to recur.
+fn reassess_failure(builder: &mut TransactionBuilder<'_>, existing: &Service) {
+    let status = builder.state.status_of(existing.id);
+    let reason = status
+        .and_then(|one| one.condition(ConditionKind::Failed))
+        .map(|one| one.reason);
+    let is_timed = matches!(
+        reason,
+        Some(ConditionReason::CrashLoop | ConditionReason::ProgressDeadlineExceeded)
+    );
+    if !is_timed && reason != Some(ConditionReason::DependencyFailed) {
+        return;
+    }
+    let mut service = existing.clone();
+    service.set_spec(Arc::clone(&existing.spec));
+    if is_timed {
+        service.updated_at = builder.env.now();
+    }
+    builder
+        .require
+        .push(unchanged(builder.state, Key::Service(existing.id)));
+    builder.ops.push(Op::put(service));
 }
 
 /// Pins the images of an applied spec, or of an edit that changes one. Returns the pulls to request instead of any earlier ones.

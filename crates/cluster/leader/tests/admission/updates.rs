@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 
+use gantry_env::Env;
 use gantry_leader::dispatch::common_assignment;
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{EndpointMode, Mode, NetworkAttachment, PortSpec, ServiceSpec, UpstreamProtocol};
 use gantry_model::{ByteSize, MilliCpu, ReplicaId, Timestamp};
-use gantry_reconcile::{Acks, View, converged, reconcile};
+use gantry_reconcile::{Acks, View, assess, converged, reconcile};
 use gantry_scheduler::SchedulerCache;
-use gantry_state::{Key, Op, Transaction};
+use gantry_state::{Key, Object, Op, Transaction};
 use serde_json::{from_value, json};
 
 use super::{Cluster, IMAGE, admission, application, name, spec};
@@ -364,4 +365,27 @@ fn applying_again_restarts_failed_replicas_and_keeps_the_others() {
         let kept = endpoints.iter().filter(|one| first.contains(&one.replica));
         assert_eq!((endpoints.len(), kept.count()), (3, survivors));
     }
+}
+
+#[test]
+fn an_unchanged_service_does_not_inherit_a_missed_deadline() {
+    let mut cluster = Cluster::new();
+    let global = ServiceSpec {
+        mode: Mode::Global,
+        ..spec()
+    };
+    let manifest = application(&[("web", global)]);
+    let status = |cluster: &Cluster| assess(&cluster.state, &cluster.service("web"), cluster.env.now()).status;
+    cluster.apply(&manifest);
+    cluster.edit("web", |service| service.updated_at = Timestamp(1));
+    let before = status(&cluster);
+    assert!(before.failure(1).is_some(), "{before:?}");
+    cluster.commit(&Transaction::new(
+        Timestamp(1),
+        vec![Op::put(Object::Status(before.clone()))],
+    ));
+    assert!(cluster.apply(&manifest).is_empty(), "no rollout starts");
+    let after = status(&cluster);
+    assert!(after.observed_generation > before.observed_generation);
+    assert_eq!(after.failure(1), None);
 }

@@ -268,3 +268,17 @@ async fn a_watch_omits_the_networks_that_are_only_declared() {
     let mut watch = Watch::start(&admin, request).await;
     assert_eq!(describe(&watch.next().await), "Bookmark");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_initial_state_at_the_version_of_a_write_has_what_was_deleted_since() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let created = admin.create(reader("shop", "a")).await.expect("created");
+    admin.delete(Kind::Role, "shop", "a").await.expect("deleted");
+    let request = WatchRequest {
+        send_initial_state: true,
+        ..roles(metadata(&created).resource_version)
+    };
+    let mut watch = Watch::start(&admin, request).await;
+    watch.expect_changes(&["Added a", "Deleted a"]).await;
+}

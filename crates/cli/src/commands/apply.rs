@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use self::binds::Binds;
 use self::ensure_images::{ImageArgs, Step};
-use super::follow::{self, Goal, WaitArgs};
+use super::follow::{self, WaitArgs};
 use super::manifest::{self, Manifest, ManifestArgs};
 use super::volume;
 use crate::args::Global;
@@ -113,7 +113,7 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
     if names.is_empty() {
         return Ok(());
     }
-    follow::wait(&client, &args.wait, Goal::Converged, &namespace, &names).await
+    follow::wait_for_apply(&client, &args.wait, &namespace, &names, reply.revision).await
 }
 
 /// Deletes the services of the manifest, or the services given as arguments.
@@ -170,7 +170,7 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
         return Ok(());
     }
     if args.volumes {
-        follow::wait(&client, &args.wait.forced(), Goal::Deleted, &namespace, &services).await?;
+        follow::wait_for_deletion(&client, &args.wait.forced(), &namespace, &services).await?;
         return volume::follow_removal(&client, &reply.volumes, args.wait.timeout).await;
     }
     if !reply.kept_volumes.is_empty() {
@@ -184,7 +184,7 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
             reply.kept_volumes.join(", ")
         ));
     }
-    follow::wait(&client, &args.wait, Goal::Deleted, &namespace, &services).await
+    follow::wait_for_deletion(&client, &args.wait, &namespace, &services).await
 }
 
 fn delete_targets(

@@ -2,7 +2,7 @@
 //!
 //! Out of scope: deciding whether a service has converged or failed, which the leader does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
@@ -43,27 +43,43 @@ impl WaitArgs {
 
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
+enum Goal {
     /// The services are in their desired state.
     Converged,
     /// The services are deleted.
     Deleted,
 }
 
-/// Waits for the goal if the arguments request it. Empty `names` means all services of the namespace.
+/// Waits, if the arguments request it, until the services converge after the apply that returned `version`.
 ///
 /// # Errors
 /// Fails if a service fails or the timeout expires. The details have already been printed.
-pub async fn wait(client: &Client, args: &WaitArgs, goal: Goal, namespace: &str, names: &[String]) -> Outcome {
-    follow(client, args, Follower::new(goal, namespace, names)).await
+pub async fn wait_for_apply(
+    client: &Client,
+    args: &WaitArgs,
+    namespace: &str,
+    names: &[String],
+    version: u64,
+) -> Outcome {
+    let mut follower = Follower::new(Goal::Converged, namespace, names);
+    follower.version = version;
+    follow(client, args, follower).await
 }
 
-/// Like [`wait`], until a service converges at the revision that a write has returned.
+/// Like [`wait_for_apply`], until a service converges at the revision that a write has returned.
 ///
 /// # Errors
-/// As [`wait`].
+/// As [`wait_for_apply`].
 pub async fn wait_for_write(client: &Client, args: &WaitArgs, written: &Service) -> Outcome {
     follow(client, args, Follower::after_write(written)).await
+}
+
+/// Like [`wait_for_apply`], until the services are deleted. Empty `names` means all services of the namespace.
+///
+/// # Errors
+/// Fails if the timeout expires.
+pub async fn wait_for_deletion(client: &Client, args: &WaitArgs, namespace: &str, names: &[String]) -> Outcome {
+    follow(client, args, Follower::new(Goal::Deleted, namespace, names)).await
 }
 
 async fn follow(client: &Client, args: &WaitArgs, mut follower: Follower) -> Outcome {
@@ -80,6 +96,8 @@ struct Follower {
     goal: Goal,
     namespace: String,
     names: Vec<String>,
+    /// The version at which the watch starts; 0 for the current one. A rollback or a deletion may precede the watch.
+    version: u64,
     /// The followed services.
     services: BTreeMap<Name, Followed>,
     /// The newest revision seen of each service. A rollback to another one is a failure.
@@ -124,6 +142,7 @@ impl Follower {
             goal,
             namespace: namespace.to_string(),
             names: names.to_vec(),
+            version: 0,
             services: BTreeMap::new(),
             expected: BTreeMap::new(),
             watch_error: None,
@@ -139,7 +158,10 @@ impl Follower {
     }
 
     async fn run(&mut self, client: &Client) -> Outcome {
-        let mut watch = client.watch::<(Service, Option<ServiceStatus>)>(&Query::namespace(&self.namespace));
+        let query = Query::namespace(&self.namespace);
+        let mut watch = client
+            .watch::<(Service, Option<ServiceStatus>)>(&query)
+            .starting_at(self.version);
         let mut is_synced = false;
         loop {
             match watch.next().await {
@@ -204,7 +226,12 @@ impl Follower {
             return existing.is_empty().then_some(Ok(()));
         }
         let problem = |one: &Followed| Some(failure(&one.service, self.failure_reason(one)?));
-        let failed: Vec<ApiError> = self.services.values().filter_map(problem).collect();
+        let failed: Vec<ApiError> = self
+            .services
+            .values()
+            .filter_map(problem)
+            .chain(self.missing())
+            .collect();
         for problem in &failed {
             output::note(render(problem, style::on_stderr()).trim_end());
         }
@@ -212,6 +239,17 @@ impl Follower {
             return Some(Err(Failure::REPORTED));
         }
         self.services.values().all(Followed::is_converged).then_some(Ok(()))
+    }
+
+    /// Returns an error for each named service that the watch has never seen.
+    fn missing(&self) -> impl Iterator<Item = ApiError> {
+        let seen: BTreeSet<&str> = self.services.keys().map(Name::as_str).collect();
+        let missing = self.names.iter().filter(move |name| !seen.contains(name.as_str()));
+        missing.map(move |name| {
+            let object = format!("service {}/{name}", self.namespace);
+            ApiError::new(ErrorCode::NotFound, object, "was deleted before its outcome was seen")
+                .hint("see `gantry events`")
+        })
     }
 
     fn failure_reason<'a>(&self, followed: &'a Followed) -> Option<&'a str> {
@@ -403,6 +441,14 @@ mod tests {
         assert!(!succeeds(Goal::Converged, Update::Reset));
         assert!(succeeds(Goal::Deleted, deleted(Value::Null)));
         assert!(succeeds(Goal::Deleted, Update::Reset));
+    }
+
+    #[test]
+    fn service_that_is_gone_before_the_first_state_is_a_failure() {
+        for (goal, succeeds) in [(Goal::Converged, false), (Goal::Deleted, true)] {
+            let mut follower = Follower::new(goal, "shop", &["web".to_string()]);
+            assert_eq!(follower.evaluate().expect("an outcome").is_ok(), succeeds);
+        }
     }
 
     #[test]

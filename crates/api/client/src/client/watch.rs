@@ -31,6 +31,8 @@ pub struct Watch<T> {
     client: Client,
     /// Its version is 0 until the initial state is complete.
     request: WatchRequest,
+    /// The version of the initial state; 0 for the current one.
+    initial_version: u64,
     stream: Option<Streaming<WatchEvent>>,
     pending: VecDeque<Update<T>>,
 }
@@ -49,6 +51,7 @@ impl Client {
         Watch {
             client: self.clone(),
             request,
+            initial_version: 0,
             stream: None,
             pending: VecDeque::new(),
         }
@@ -56,6 +59,14 @@ impl Client {
 }
 
 impl<T: Listed> Watch<T> {
+    /// Starts with the state at a version, such as that of a write, so that no later change is missed. If the version is 0 or too
+    /// old, the watch starts with the current state.
+    #[must_use]
+    pub fn starting_at(mut self, version: u64) -> Self {
+        self.initial_version = version;
+        self
+    }
+
     /// Waits for the next update. Cancelling the call loses nothing, but restarts a connection attempt.
     ///
     /// # Errors
@@ -69,6 +80,7 @@ impl<T: Listed> Watch<T> {
             if advanced.as_ref().is_err_and(status::is_version_too_old) {
                 self.stream = None;
                 self.request.resource_version = 0;
+                self.initial_version = 0;
             } else {
                 advanced?;
             }
@@ -103,7 +115,11 @@ impl<T: Listed> Watch<T> {
 
     async fn connect(&mut self) -> Result<(), ApiError> {
         self.request.send_initial_state = self.request.resource_version == 0;
-        let (client, request) = (&self.client, &self.request);
+        let request = &WatchRequest {
+            resource_version: self.request.resource_version.max(self.initial_version),
+            ..self.request.clone()
+        };
+        let client = &self.client;
         let open = || {
             client.resources(Idempotency::Idempotent, request, |mut client, request| async move {
                 client.watch(request).await

@@ -81,7 +81,7 @@ pub(super) fn spawn(
     term.sources().insert(node, origin.source);
     let mut session = gantry_leader::Session::open(node, id, deadline, &mut term.leases(), &mut term.acks()).awaiting();
     session.set_digest(admitted.digest);
-    let task = SessionTask {
+    let mut task = SessionTask {
         may_relay: may_relay(&context.raft.state(), &admitted.node_info.facts),
         context,
         udp_heartbeats,
@@ -98,6 +98,7 @@ pub(super) fn spawn(
         origin,
         revocations_seen: admitted.revocations_seen,
     };
+    task.queue_welcome();
     tokio::spawn(task.run(incoming, admitted.node_info.name));
     receiver
 }
@@ -155,6 +156,9 @@ impl SessionTask {
             Ok(()) => "closed by the agent".to_string(),
             Err(problem) => problem.to_string(),
         };
+        if let Some(udp_heartbeat) = self.udp_heartbeat.take() {
+            self.udp_heartbeats.unregister(&udp_heartbeat);
+        }
         self.session.close(&mut self.term.leases(), &mut self.term.acks());
         tracing::info!(node = %name, session = %self.id, reason, "session ended");
     }
@@ -162,15 +166,11 @@ impl SessionTask {
     async fn serve(&mut self, incoming: &mut Incoming) -> Result<(), ApiError> {
         let notifier = self.term.subscribe(self.node, &self.session)?;
         let ended = self.event_loop(incoming, &notifier).await;
-        if let Some(udp_heartbeat) = self.udp_heartbeat.take() {
-            self.udp_heartbeats.unregister(&udp_heartbeat);
-        }
         self.term.subscribers().unsubscribe(self.node, &notifier);
         ended
     }
 
     async fn event_loop(&mut self, incoming: &mut Incoming, notifier: &SessionNotifier) -> Result<(), ApiError> {
-        self.send_welcome().await?;
         let mut revocations = self.context.channels.revocations().subscribe();
         self.send_revocations(&mut revocations).await?;
         let (mut waiter, mut priority) = (Waiter::default(), Priority::Low);
@@ -258,7 +258,8 @@ impl SessionTask {
         sent.map_err(|_| ApiError::new(ErrorCode::Unavailable, "session", "connection closed"))
     }
 
-    async fn send_welcome(&mut self) -> Result<(), ApiError> {
+    /// Queues the first message before the response is returned, so that it shares a write with the response headers.
+    fn queue_welcome(&mut self) {
         let admitted = self.udp_heartbeats.register(&self.context, self.node, self.id);
         let (udp_heartbeat, offer) = admitted.unzip();
         self.udp_heartbeat = udp_heartbeat;
@@ -270,7 +271,7 @@ impl SessionTask {
         let relays = followers.filter(|server| self.may_relay && server.id != self.context.server);
         let relays = relays.map(|server| server.address.clone()).collect();
         let nodes = self.term.leases().node_count().saturating_sub(SPREAD_NODES_MIN);
-        self.send(server_message::Message::Welcome(Welcome {
+        let message = Some(server_message::Message::Welcome(Welcome {
             session: self.id.to_string(),
             heartbeat_ms: timing.heartbeat.0,
             lease_ms: timing.lease.0,
@@ -280,8 +281,11 @@ impl SessionTask {
             is_relayed: self.origin.is_relayed,
             relays,
             spread_ms: nodes as u64 * SPREAD_MS_PER_NODE,
-        }))
-        .await
+        }));
+        let queued = self
+            .outgoing
+            .try_send(gantry_proto::encode_frames(ServerMessage { message }));
+        debug_assert!(queued.is_ok(), "a new channel has capacity");
     }
 
     /// Sends the revocations that the agent lacks. Fails, and so ends the session, if the node itself is revoked.

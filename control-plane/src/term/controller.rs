@@ -24,6 +24,12 @@ const TICK_MAX: DurationMs = DurationMs(100);
 /// Number of random IDs generated per system call.
 const ID_BATCH_SIZE: usize = 64;
 
+/// While agents resume their sessions, the first pass over settled services waits 1 ms for each node beyond this many.
+const POSTPONE_NODES_MIN: usize = 100;
+
+/// Upper bound of that delay.
+const POSTPONE_MAX: DurationMs = DurationMs::secs(3);
+
 /// Runs the controller until leadership is lost or the server shuts down.
 pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::Receiver<Vec<Op>>, standby: Standby) {
     let Some(Prepared { state, fleet, feed }) = standby.take_over().await else {
@@ -38,6 +44,8 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
         }
     }
     tokio::spawn(announce_leader(context.clone(), term.clone()));
+    let nodes = term.leases().node_count().saturating_sub(POSTPONE_NODES_MIN);
+    let resume_at = (nodes > 0).then(|| context.env.monotonic() + DurationMs(nodes as u64).min(POSTPONE_MAX));
     let mut driver = Driver {
         controller: Controller::with_cache(term.term, state, fleet),
         context,
@@ -47,7 +55,11 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
         proposal: None,
         write_request: None,
         lag: EventLoopLag::default(),
+        resume_at,
     };
+    if resume_at.is_some() {
+        driver.controller.postpone_settled();
+    }
     tracing::info!(term = driver.term.term, "became leader");
     driver.run().await;
     tracing::info!(term = driver.term.term, "lost leadership");
@@ -64,6 +76,8 @@ struct Driver {
     /// A write received on the fast path.
     write_request: Option<WriteRequest>,
     lag: EventLoopLag,
+    /// When the postponed services are queued, on the monotonic clock.
+    resume_at: Option<DurationMs>,
 }
 
 #[expect(clippy::large_enum_variant, reason = "only one value exists at a time")]
@@ -195,6 +209,9 @@ impl Driver {
             now: env.now(),
             monotonic: env.monotonic(),
         };
+        if self.resume_at.take_if(|at| *at <= clocks.monotonic).is_some() {
+            self.controller.resume_settled();
+        }
         for sample in self.term.take_metrics() {
             self.controller.record_sample(sample, clocks.monotonic);
         }

@@ -212,6 +212,16 @@ impl Controller {
         }
     }
 
+    /// Postpones this term's first pass over the services that appear to need nothing, until [`Controller::resume_settled`].
+    pub fn postpone_settled(&mut self) {
+        self.work.postpone_settled(&self.state);
+    }
+
+    /// Queues the services that [`Controller::postpone_settled`] postponed.
+    pub fn resume_settled(&mut self) {
+        self.work.resume();
+    }
+
     /// Returns the controller's view of the state.
     #[must_use]
     pub const fn state(&self) -> &State {

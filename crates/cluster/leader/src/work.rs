@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use gantry_model::object::{Availability, Replica, Service, VolumeRecord};
+use gantry_model::object::{Availability, Replica, Rollout, Service, VolumeRecord};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_model::{NodeId, ServiceId, Timestamp};
@@ -20,6 +20,8 @@ pub struct Work {
     dirty: WorkQueue,
     /// Services not yet reconciled in this term. There may be very many, and most need nothing.
     unreconciled: BTreeSet<ServiceId>,
+    /// Unreconciled services that wait for [`Work::resume`].
+    postponed: BTreeSet<ServiceId>,
     timers: RequeueTimers,
     /// Services that may have draining replicas, with the revision that every node must apply before the first of them
     /// may stop.
@@ -53,6 +55,19 @@ impl Work {
             }
         }
         work
+    }
+
+    /// Postpones the first pass over the services that appear to need nothing. A change still queues them.
+    pub fn postpone_settled(&mut self, state: &State) {
+        let unreconciled = std::mem::take(&mut self.unreconciled).into_iter();
+        let (settled, rest): (BTreeSet<_>, BTreeSet<_>) = unreconciled.partition(|id| appears_settled(state, *id));
+        self.postponed.extend(settled);
+        self.unreconciled = rest;
+    }
+
+    /// Queues the postponed services.
+    pub fn resume(&mut self) {
+        self.unreconciled.append(&mut self.postponed);
     }
 
     /// Queues the services affected by `changes`. `state` includes all of them.
@@ -246,6 +261,12 @@ impl Work {
             self.dirty.order.push_front(service);
         }
     }
+}
+
+/// Whether the service has no open rollout, and an earlier leader stored its status after its last change.
+fn appears_settled(state: &State, id: ServiceId) -> bool {
+    let rollout = state.service(id).and_then(|service| service.rollout.as_deref());
+    !rollout.is_some_and(Rollout::is_open) && state.modified(&Key::Status(id)) >= state.modified(&Key::Service(id))
 }
 
 /// A deduplicating FIFO of services. It keeps an application's services together, so they are placed on few nodes and

@@ -78,6 +78,27 @@ fn newly_ready_node_is_returned_once() {
 }
 
 #[test]
+fn only_a_service_with_a_current_status_is_postponed() {
+    let mut state = state();
+    let mut controller = Controller::begin(1, state.clone());
+    controller.postpone_settled();
+    assert!(controller.work.has_unreconciled(), "no leader has reconciled it");
+
+    let service = state.service(ServiceId(5)).expect("it exists");
+    let status = gantry_reconcile::assess(&state, service, Timestamp(2)).status;
+    state.apply(
+        2,
+        1,
+        &Transaction::new(Timestamp(2), vec![Op::put(Object::Status(status))]),
+    );
+    let mut controller = Controller::begin(1, state);
+    controller.postpone_settled();
+    assert!(!controller.work.has_unreconciled());
+    controller.resume_settled();
+    assert_eq!(controller.work.take(Timestamp(3), 10), [ServiceId(5)]);
+}
+
+#[test]
 fn barrier_write_precedes_decisions() {
     let mut controller = Controller::begin(1, state());
     let barrier = next(&mut controller, 10).expect("the barrier write comes first");

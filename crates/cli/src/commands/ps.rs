@@ -220,7 +220,7 @@ fn table(
             name.clone(),
             node,
             status,
-            replica.observed.restarts.to_string(),
+            replica.observed.total_restarts().to_string(),
             message,
             replica.address.map(|address| address.to_string()).unwrap_or_default(),
             replica.revision.to_string(),

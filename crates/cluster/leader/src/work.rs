@@ -380,7 +380,7 @@ fn progress(change: &Change) -> Option<ServiceId> {
         Some(Object::Replica(replica)) => {
             let observed = &replica.observed;
             let blocker = replica.explanation.as_deref().and_then(gantry_reconcile::Blocker::of);
-            let health = (observed.health, observed.restarts, replica.is_endpoint());
+            let health = (observed.health, observed.total_restarts(), replica.is_endpoint());
             Some((replica.service, observed.phase, observed.ready, health, blocker))
         }
         _ => None,

@@ -1,8 +1,8 @@
 //! The parts of a service's status that depend on the time: crash loops, the progress deadline and the monitor period.
 
 use gantry_model::object::{Replica, Rollout, RolloutKind, Service};
-use gantry_model::phase::{Health, Phase};
-use gantry_model::spec::FailureAction;
+use gantry_model::phase::{Exit, Health, Phase};
+use gantry_model::spec::{Container, FailureAction, ServiceSpec};
 use gantry_model::{DurationMs, Timestamp};
 use gantry_state::State;
 
@@ -32,34 +32,54 @@ const APPLY_DURATION: DurationMs = DurationMs::secs(1);
 /// Number of services of a namespace that are examined for one crash loop, which bounds the cost in a large namespace.
 const NEIGHBORS_MAX: usize = 64;
 
-/// Describes a replica that is still crashing after a grace period. Does not apply if an attempt limit handles crashes,
-/// or if there is no progress deadline.
+/// Describes a replica that is still crashing after a grace period. Does not apply if there is no progress deadline.
 pub(crate) fn crash_loop(state: &State, service: &Service, tally: &Tally<'_>, now: Timestamp) -> Option<String> {
     let spec = &service.spec;
-    let gives_up = spec.restart.max_attempts.is_some() && spec.restart.window == DurationMs::ZERO;
-    if gives_up || spec.job.backoff_limit.is_some() || spec.update.progress_deadline == DurationMs::ZERO {
+    if spec.update.progress_deadline == DurationMs::ZERO {
         return None;
     }
-    let crashes = tally.replicas.iter().filter_map(|one| Some((last_crash(one)?, *one)));
-    let (at, replica) = crashes.max_by_key(|(at, _)| *at)?;
+    let crashes = tally
+        .replicas
+        .iter()
+        .filter_map(|one| Some((last_crash(spec, one)?, *one)));
+    let ((at, restarts), replica) = crashes.max_by_key(|((at, _), _)| *at)?;
     if at < crash_loop_due(state, service, now) {
         return None;
     }
-    let (name, observed) = (replica_name(state, replica), &replica.observed);
-    let text = format!(
-        "{name} is in a crash loop, restarted {} times: {}",
-        observed.restarts, observed.message
-    );
+    let (name, message) = (replica_name(state, replica), &replica.observed.message);
+    let text = format!("{name} is in a crash loop, restarted {restarts} times: {message}");
     Some(text.trim_end_matches(": ").to_string())
 }
 
-/// Returns when the replica exited, if it is down after several restarts and a brief run.
-fn last_crash(replica: &Replica) -> Option<Timestamp> {
+/// Returns the exit time and restart count of a container that is down after several restarts and a brief run. Ignores
+/// main containers if an attempt limit handles their crashes, and the auxiliary containers of a job.
+fn last_crash(spec: &ServiceSpec, replica: &Replica) -> Option<(Timestamp, u32)> {
     let observed = &replica.observed;
-    let (exit, started_at) = ((*observed.last_exit)?, observed.started_at.get()?);
-    let is_down = replica.is_active() && !observed.ready && started_at <= exit.at;
-    let was_brief = observed.ready_since.is_none() || exit.at.since(started_at) < CRASH_LOOP_RUN_MAX;
-    (is_down && was_brief && observed.restarts >= CRASH_LOOP_RESTARTS).then_some(exit.at)
+    if !replica.is_active() || observed.ready {
+        return None;
+    }
+    let gives_up = spec.restart.max_attempts.is_some() && spec.restart.window == DurationMs::ZERO;
+    let is_limited = gives_up || spec.job.backoff_limit.is_some();
+    let crash = |started_at: Option<Timestamp>, exit: Option<Exit>, restarts: u32| {
+        let (started_at, at) = (started_at?, exit?.at);
+        let was_brief = observed.ready_since.is_none() || at.since(started_at) < CRASH_LOOP_RUN_MAX;
+        (started_at <= at && was_brief && restarts >= CRASH_LOOP_RESTARTS).then_some((at, restarts))
+    };
+    if observed.containers.is_empty() {
+        return crash(observed.started_at.get(), *observed.last_exit, observed.restarts).filter(|_| !is_limited);
+    }
+    let is_watched = |one: &&Container| {
+        if one.is_auxiliary() {
+            !spec.mode.is_job()
+        } else {
+            !is_limited
+        }
+    };
+    let watched = spec.template.long_running().filter(is_watched);
+    let statuses = watched.filter_map(|container| observed.containers.iter().find(|one| one.name == container.name));
+    let down = statuses.filter(|one| one.is_awaited());
+    down.filter_map(|one| crash(one.started_at, one.last_exit, one.restarts))
+        .max()
 }
 
 /// Returns the time until which the service may keep crashing. It may be waiting for the services that were applied with
@@ -88,7 +108,7 @@ fn last_starting(state: &State, service: &Service, now: Timestamp) -> Timestamp 
     let must_complete = service.spec.mode.is_job() || is_migration(state, service);
     let until = |one: &Replica| {
         let (observed, assigned_at) = (&one.observed, one.assigned_at.get()?);
-        let is_fresh = one.is_active() && observed.last_exit.is_none();
+        let is_fresh = one.is_active() && observed.last_exit.is_none() && observed.last_restarted().is_none();
         Some(match (observed.phase, is_fresh) {
             (Phase::Completed, _) => observed.at,
             (_, true) if !must_complete => observed.ready_since.get().unwrap_or(now),
@@ -164,7 +184,7 @@ pub(crate) fn unproven_until(service: &Service, tally: &Tally<'_>) -> Option<Tim
     }
     let is_unproven = |one: &&&Replica| one.is_ready() && !is_probed(service, one);
     let unproven = tally.replicas.iter().filter(is_unproven);
-    let started_at = unproven.filter_map(|one| one.observed.started_at.get()).max()?;
+    let started_at = unproven.filter_map(|one| one.observed.last_started_at()).max()?;
     Some(started_at.after(spec.update.monitor))
 }
 

@@ -276,7 +276,7 @@ impl Check<'_> {
 fn never_ready(other: &Service, replicas: &[&Replica], condition: DependencyCondition) -> Option<String> {
     let never_became_ready = |one: &Replica| {
         let observed = &one.observed;
-        let fails = observed.health == Health::Unhealthy || observed.restarts >= RESTARTS_UNHEALTHY_MAX;
+        let fails = observed.is_unhealthy() || observed.total_restarts() >= RESTARTS_UNHEALTHY_MAX;
         fails && observed.ready_since.is_none()
     };
     let current = replicas.iter().filter(|one| one.revision == other.revision);

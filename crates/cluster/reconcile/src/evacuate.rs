@@ -96,8 +96,8 @@ fn successor(state: &State, next: &Replica) -> String {
     if observed.phase == gantry_model::phase::Phase::Running {
         text.push_str(", not ready");
     }
-    if observed.restarts > 0 {
-        text.push_str(&format!(", restarted {}", plural(observed.restarts, "time")));
+    if observed.total_restarts() > 0 {
+        text.push_str(&format!(", restarted {}", plural(observed.total_restarts(), "time")));
     }
     if !observed.message.is_empty() {
         text.push_str(&format!(": {}", observed.message));

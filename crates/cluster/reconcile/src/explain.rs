@@ -14,7 +14,7 @@ use crate::autoscale::EVENT_SCALED;
 use crate::blocker::Blocker;
 use crate::calendar::{local_time, next_run, time_zone};
 use crate::convergence::converged;
-use crate::names::{last_exit, replica_name, replica_object};
+use crate::names::{auxiliary_exit, last_exit, replica_name, replica_object};
 use crate::names::{not_serving_reason, warning};
 use crate::{budget, depends, desired, fence, job_end, relocate, rollout, strategy, volumes};
 
@@ -293,6 +293,7 @@ fn explain_replica(state: &State, replica: &Replica) -> Diagnosis {
     }
     reasons.extend(relocate::explain(state, replica));
     reasons.extend(last_exit(replica));
+    reasons.extend(auxiliary_exit(replica));
     reasons.extend(health(replica));
     reasons.extend(unready_containers(replica));
     reasons.extend(node_problem(state, replica));

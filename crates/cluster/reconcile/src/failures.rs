@@ -4,7 +4,7 @@
 //! **Invariant:** each replica is counted once. The count is stored with the rollout and survives a failover.
 
 use gantry_model::object::{Replica, Rollout, Slot};
-use gantry_model::phase::{Desired, Health, Phase};
+use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::RestartCondition;
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
 
@@ -47,15 +47,18 @@ fn counts(rollout: &Rollout, replica: &Replica, failed_at: Timestamp, monitor: D
     }
 }
 
-/// Returns when the replica last failed.
+/// Returns when any container of the replica last failed.
 fn failed_at(replica: &Replica) -> Option<Timestamp> {
     let observed = &replica.observed;
     match observed.phase {
         Phase::Failed | Phase::Rejected | Phase::Completed => Some(observed.at),
-        Phase::Running if observed.health == Health::Unhealthy => Some(observed.at),
+        Phase::Running if observed.is_unhealthy() => Some(observed.at),
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => {
-            let ended_at = observed.last_exit.map_or(observed.at, |exit| exit.at);
-            (observed.restarts > 0).then_some(ended_at)
+            let exit = observed
+                .last_restarted()
+                .map_or(*observed.last_exit, |one| one.last_exit);
+            let ended_at = exit.map_or(observed.at, |exit| exit.at);
+            (observed.total_restarts() > 0).then_some(ended_at)
         }
         Phase::Stopped | Phase::Lost => None,
     }

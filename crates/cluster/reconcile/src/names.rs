@@ -1,7 +1,7 @@
 //! The names of replicas as users see and type them, and their states in messages.
 
 use gantry_model::object::{Replica, Slot};
-use gantry_model::phase::Phase;
+use gantry_model::phase::{Exit, Phase};
 use gantry_model::plural;
 use gantry_state::State;
 
@@ -25,18 +25,33 @@ pub(crate) fn replica_object(state: &State, replica: &Replica) -> String {
 
 /// Describes how the replica's container last exited.
 pub(crate) fn last_exit(replica: &Replica) -> Option<String> {
-    let exit = (*replica.observed.last_exit)?;
-    let restarts = replica.observed.restarts;
+    Some(describe_exit((*replica.observed.last_exit)?, replica.observed.restarts))
+}
+
+/// Describes the exit behind the replica's last restart, unless [`last_exit`] does.
+pub(crate) fn auxiliary_exit(replica: &Replica) -> Option<String> {
+    let container = replica.observed.last_restarted()?;
+    let exit = container
+        .last_exit
+        .filter(|exit| Some(*exit) != *replica.observed.last_exit)?;
+    Some(format!(
+        "container {} {}",
+        container.name,
+        describe_exit(exit, container.restarts)
+    ))
+}
+
+fn describe_exit(exit: Exit, restarts: u32) -> String {
     let again = if restarts > 0 {
         format!(", restarted {}", plural(restarts, "time"))
     } else {
         String::new()
     };
-    Some(match (exit.oom_killed, exit.code) {
+    match (exit.oom_killed, exit.code) {
         (true, code) => format!("OOM-killed (exit code {code}){again}"),
         (false, code) if code > 128 => format!("terminated by signal {}{again}", code - 128),
         (false, code) => format!("exited with code {code}{again}"),
-    })
+    }
 }
 
 /// Returns the agent's warning about a ready replica, such as that nothing listens on its published port.

@@ -46,7 +46,7 @@ fn has_successor_failed(successor: &Replica) -> bool {
     let observed = &successor.observed;
     let is_unschedulable = successor.node.is_none() && successor.explanation.is_some();
     let has_failed = matches!(observed.phase, Phase::Failed | Phase::Rejected | Phase::Completed);
-    let never_served = observed.ready_since.is_none() && (has_failed || observed.restarts > 0);
+    let never_served = observed.ready_since.is_none() && (has_failed || observed.total_restarts() > 0);
     is_unschedulable || never_served
 }
 

@@ -14,7 +14,7 @@
 //! **Invariant:** all progress is stored in [`Rollout`] and the replicas. Batches are timed by the leader's clock.
 
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
-use gantry_model::phase::{Desired, Health};
+use gantry_model::phase::Desired;
 use gantry_model::spec::{FailureAction, UpdateConfig, UpdateOrder};
 use gantry_model::{DurationMs, ReplicaId, Timestamp, plural};
 
@@ -22,7 +22,7 @@ use crate::blocker::Blocker;
 use crate::builder::PlanBuilder;
 use crate::claims::unclaimed;
 use crate::desired::was_scaled_in;
-use crate::names::{last_exit, replica_name};
+use crate::names::{auxiliary_exit, last_exit, replica_name};
 use crate::placement_status::node_is_live;
 use crate::plan::{DesiredSlots, Goal};
 use crate::progress::{SlotProgress, progress};
@@ -427,9 +427,10 @@ fn exceeded(rollout: &Rollout, config: &UpdateConfig, slots: usize) -> Option<St
 fn describe_failure(builder: &PlanBuilder<'_>, id: ReplicaId) -> Option<String> {
     let replica = builder.replicas().find(|one| one.id == id)?;
     // The message of a running replica describes its start, not its exit.
-    let describes_exit = replica.observed.phase.is_terminal() || replica.observed.health == Health::Unhealthy;
+    let describes_exit = replica.observed.phase.is_terminal() || replica.observed.is_unhealthy();
     let reported = Some(&replica.observed.message).filter(|reported| !reported.is_empty() && describes_exit);
-    let how = reported.map(ToString::to_string).or_else(|| last_exit(replica))?;
+    let exit = || auxiliary_exit(replica).or_else(|| last_exit(replica));
+    let how = reported.map(ToString::to_string).or_else(exit)?;
     Some(format!("{}: {how}", replica_name(builder.view.state, replica)))
 }
 

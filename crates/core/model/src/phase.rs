@@ -182,7 +182,7 @@ pub struct Observed {
     /// When the replica first became ready.
     #[serde(default, skip_serializing_if = "MaybeTime::is_none")]
     pub ready_since: MaybeTime,
-    /// Number of restarts.
+    /// Number of restarts, except those of auxiliary containers; see [`Self::total_restarts`].
     #[serde(default)]
     pub restarts: u32,
     /// How the previous container exited.
@@ -216,6 +216,34 @@ impl Observed {
             *self = report.clone();
         }
         is_newer
+    }
+
+    /// Returns the number of restarts of all containers, including sidecars.
+    #[must_use]
+    pub fn total_restarts(&self) -> u32 {
+        let each = self.containers.iter().map(|one| one.restarts);
+        each.fold(0, u32::saturating_add).max(self.restarts)
+    }
+
+    /// Returns the restarted container that exited last, if the replica has several containers.
+    #[must_use]
+    pub fn last_restarted(&self) -> Option<&ObservedContainer> {
+        let restarted = self.containers.iter().filter(|one| one.restarts > 0);
+        restarted.max_by_key(|one| one.last_exit.map(|exit| exit.at))
+    }
+
+    /// Returns when any container last started.
+    #[must_use]
+    pub fn last_started_at(&self) -> Option<Timestamp> {
+        let each = self.containers.iter().filter_map(|one| one.started_at);
+        each.chain(self.started_at.get()).max()
+    }
+
+    /// Returns whether any container is unhealthy.
+    #[must_use]
+    pub fn is_unhealthy(&self) -> bool {
+        let is_failing = |one: &ObservedContainer| one.health == Health::Unhealthy;
+        self.health == Health::Unhealthy || self.containers.iter().any(is_failing)
     }
 
     /// Returns the status of every container of `template`, init containers first. That of a single container is derived

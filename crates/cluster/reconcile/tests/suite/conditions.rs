@@ -1,9 +1,9 @@
 //! The status that clients wait on.
 
 use gantry_model::object::{ConditionKind, ConditionReason, NodeStatus, ServiceStatus};
-use gantry_model::phase::{Exit, Health, Observed};
-use gantry_model::spec::{FailureAction, Mode};
-use gantry_model::{DurationMs, ServiceId};
+use gantry_model::phase::{Exit, Health, Observed, ObservedContainer};
+use gantry_model::spec::{Container, FailureAction, Mode, ServiceSpec};
+use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_reconcile::{Target, assess, explain};
 use gantry_state::{Object, Op};
 
@@ -177,5 +177,68 @@ fn explanation_leads_with_the_stored_failure() {
     assert!(
         reasons[0].starts_with("failed: has no replica after the progress deadline"),
         "{reasons:?}"
+    );
+}
+
+/// Returns a spec with the init container or sidecar `helper`.
+fn with_helper(sidecar: bool) -> ServiceSpec {
+    let mut spec = replicated(1);
+    let helper = Container {
+        name: "helper".parse().expect("a name"),
+        sidecar,
+        ..spec.template.first().clone()
+    };
+    spec.template.init_containers.push(helper);
+    spec
+}
+
+/// Returns the status of `helper` after it has exited immediately.
+fn crashed_helper(restarts: u32, at: Timestamp) -> ObservedContainer {
+    ObservedContainer {
+        restarts,
+        started_at: Some(at),
+        last_exit: Some(Exit {
+            code: 7,
+            oom_killed: false,
+            at,
+        }),
+        ..ObservedContainer::waiting("helper".parse().expect("a name"))
+    }
+}
+
+#[test]
+fn crashing_sidecar_extends_the_monitor_period_and_is_a_crash_loop() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("web", with_helper(true));
+    world.rounds(6);
+    world.advance(DurationMs::secs(30));
+    let now = world.now;
+    report(&mut world, id, |observed| {
+        observed.containers = vec![crashed_helper(3, now)].into()
+    });
+    assert_eq!(reason(&world, id), ConditionReason::Monitoring);
+    report(&mut world, id, |observed| observed.ready = false);
+    assert_eq!(reason(&world, id), ConditionReason::CrashLoop);
+}
+
+#[test]
+fn restart_of_a_sidecar_fails_a_rollout() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    let mut spec = with_helper(true);
+    (spec.update.monitor, spec.update.failure_action) = (DurationMs::secs(600), FailureAction::Pause);
+    world.apply_spec("web", spec);
+    world.rounds(15);
+    let now = world.now;
+    report(&mut world, id, |observed| {
+        observed.containers = vec![crashed_helper(1, now)].into()
+    });
+    world.reconcile_all();
+    let rollout = world.rollout(id);
+    assert!(!rollout.is_running(), "{rollout:?}");
+    assert!(
+        rollout.message.contains("container helper exited with code 7"),
+        "{rollout:?}"
     );
 }

@@ -1,7 +1,7 @@
 //! Derives a replica's status and outcome from its containers.
 //!
 //! PID, start time and health are those of the first main container. Restarts of auxiliary containers appear only in
-//! their own status, so they do not fail a rollout or a job.
+//! their own status, so they do not count towards a job's backoff limit.
 
 use std::num::NonZeroU32;
 

@@ -169,10 +169,15 @@ impl<'a> Deadline<'a> {
     }
 }
 
-/// Whether a health check or probe, rather than the start of its process, made the replica ready.
+/// Whether a check, rather than the start of its process, made each container ready. A liveness probe does not.
 fn is_probed(service: &Service, replica: &Replica) -> bool {
-    let mut containers = service.spec.template.long_running();
-    replica.observed.health != Health::None || containers.any(|one| one.has_readiness_check())
+    let observed = &replica.observed;
+    service.spec.template.long_running().all(|container| {
+        let status = observed.containers.iter().find(|one| one.name == container.name);
+        let health = status.map_or(observed.health, |one| one.health);
+        // Without probes, a reported health is that of the image's health check.
+        container.has_readiness_check() || (container.probes.is_default() && health != Health::None)
+    })
 }
 
 /// Returns when the last replica without a probe or published port has run for the monitor period, as in Docker Swarm.

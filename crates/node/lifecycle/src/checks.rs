@@ -153,10 +153,13 @@ impl Checks {
             self.health.status()
         } else if self.probes.iter().any(has_failed) {
             Health::Unhealthy
-        } else if self.is_ready() {
+        } else if !self.is_ready() {
+            Health::Starting
+        } else if self.probes.iter().any(|one| one.has_passed) {
             Health::Healthy
         } else {
-            Health::Starting
+            // A liveness probe alone has no result yet, and nothing waits for one.
+            Health::None
         }
     }
 

@@ -2,7 +2,7 @@
 
 use gantry_model::object::{ConditionKind, ConditionReason, NodeStatus, ServiceStatus};
 use gantry_model::phase::{Exit, Health, Observed, ObservedContainer};
-use gantry_model::spec::{Container, FailureAction, Mode, ServiceSpec};
+use gantry_model::spec::{Container, FailureAction, Mode, Probe, ProbeAction, ServiceSpec};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_reconcile::{Target, assess, explain};
 use gantry_state::{Object, Op};
@@ -241,4 +241,22 @@ fn restart_of_a_sidecar_fails_a_rollout() {
         rollout.message.contains("container helper exited with code 7"),
         "{rollout:?}"
     );
+}
+
+#[test]
+fn liveness_probe_or_unprobed_container_does_not_prove_a_replica() {
+    let probe = Probe::with_defaults(ProbeAction::Tcp { port: 80 });
+    let (mut liveness, mut partial) = (replicated(1), with_helper(true));
+    liveness.template.containers[0].probes.liveness = Some(probe.clone());
+    partial.template.init_containers[0].probes.readiness = Some(probe);
+    for (spec, health) in [(liveness, Health::Healthy), (partial, Health::None)] {
+        let (mut world, _) = World::with_nodes(1);
+        let id = world.apply_spec("web", spec);
+        world.rounds(6);
+        let now = world.now;
+        report(&mut world, id, |observed| {
+            (observed.health, observed.started_at) = (health, now.into())
+        });
+        assert_eq!(reason(&world, id), ConditionReason::Monitoring);
+    }
 }

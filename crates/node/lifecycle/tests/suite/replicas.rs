@@ -359,3 +359,16 @@ fn ports_decide_readiness_without_a_readiness_check() {
     policy.probes.readiness = Some(probe(1));
     assert_eq!(Fixture::new(with_ports(policy)).start(0), "");
 }
+
+#[test]
+fn liveness_probe_reports_no_health_before_it_succeeds() {
+    let mut policy = policy_for(Role::Service);
+    policy.probes.liveness = Some(probe(3));
+    let mut fixture = Fixture::new(replica(vec![policy]));
+    fixture.start(0);
+    for (is_success, health) in [(false, Health::None), (true, Health::Healthy)] {
+        fixture.wake();
+        fixture.check(0, CheckKind::Liveness, is_success);
+        assert_eq!((fixture.observed().ready, fixture.observed().health), (true, health));
+    }
+}

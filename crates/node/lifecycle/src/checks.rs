@@ -209,9 +209,9 @@ impl Checks {
     /// Records a result. Ignores it if no such check is in progress.
     pub(crate) fn record(&mut self, kind: CheckKind, result: &HealthResult, now: Timestamp) -> Verdict {
         let (is_success, noun) = (result.exit_code == 0, kind.noun());
-        let output = || truncate_output(&result.output);
-        let failing = || Verdict::Unready(format!("{noun} is failing: {}", output()));
-        let failed = |times: u32| Verdict::Failed(format!("{noun} failed {}: {}", plural(times, "time"), output()));
+        let describe = |what: &str| with_output(&format!("{noun} {what}"), &result.output);
+        let failing = || Verdict::Unready(describe("is failing"));
+        let failed = |times: u32| Verdict::Failed(describe(&format!("failed {}", plural(times, "time"))));
         if let (CheckKind::Health, Some(check)) = (kind, &self.health_check) {
             // Early checks usually run before the program is up.
             let is_significant = !HealthState::is_early(check, self.started_at, now);
@@ -265,11 +265,23 @@ impl ProbeState {
     }
 }
 
-/// Shortens a command's output for a status message.
-pub(crate) fn truncate_output(output: &str) -> String {
+/// Appends a command's shortened output, if any, to a status message.
+pub(crate) fn with_output(message: &str, output: &str) -> String {
     let line = output.trim();
     match line.char_indices().nth(OUTPUT_LENGTH_MAX) {
-        Some((end, _)) => format!("{}…", &line[..end]),
-        None => line.to_string(),
+        Some((end, _)) => format!("{message}: {}…", &line[..end]),
+        None if line.is_empty() => message.to_string(),
+        None => format!("{message}: {line}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_output_leaves_no_colon() {
+        assert_eq!(with_output("probe failed", " \n"), "probe failed");
+        assert_eq!(with_output("probe failed", "refused\n"), "probe failed: refused");
     }
 }

@@ -25,7 +25,7 @@ use gantry_model::spec::HealthCheck;
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::checks::{CheckKind, Checks, Verdict, truncate_output};
+use crate::checks::{CheckKind, Checks, Verdict, with_output};
 use crate::policy::{ContainerPolicy, Role};
 use crate::restart::RestartTracker;
 use state::Goal;
@@ -336,7 +336,7 @@ impl ContainerMachine {
     ) -> Option<ContainerAction> {
         match (&mut self.stage, kind, error) {
             (Stage::Running { in_hooks: true }, HookKind::PostStart, Some(error)) if !self.is_exiting => {
-                let message = format!("post-start hook failed: {}", truncate_output(&error));
+                let message = with_output("post-start hook failed", &error);
                 Some(self.fail(message, policy, now))
             }
             (Stage::Running { in_hooks }, HookKind::PostStart, None) => {

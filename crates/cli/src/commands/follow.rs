@@ -335,6 +335,11 @@ fn timeout_reason(goal: Goal, timeout: DurationMs, service: &str, status: &str, 
 fn failure(service: &Service, reason: &str) -> ApiError {
     let hint = if service.pull.failed {
         "check the image name; if it is private, run `gantry login` and apply with --with-registry-auth".to_string()
+    } else if service.spec.template.all().count() > 1 {
+        format!(
+            "see `gantry explain {0}/{1}` and `gantry logs {0}/{1} --container NAME`",
+            service.namespace, service.name
+        )
     } else {
         format!(
             "see `gantry explain {0}/{1}` and `gantry logs {0}/{1}`",

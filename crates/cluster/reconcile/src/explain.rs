@@ -383,13 +383,46 @@ fn hint(state: &State, replica: &Replica) -> String {
             .as_ref()
             .map(|why| why.hint.clone())
             .unwrap_or_default(),
+        Phase::Preparing | Phase::Rejected if has_failed_init(state, replica) => logs_hint(state, replica),
         Phase::Rejected => "check the image and mounts; the replica is retried automatically".to_string(),
         Phase::Running | Phase::Failed if oom => "raise the memory limit".to_string(),
-        Phase::Failed => format!("see 'gantry logs {}'", replica_name(state, replica)),
-        Phase::Running if !replica.observed.ready => format!("see 'gantry logs {}'", replica_name(state, replica)),
+        Phase::Failed => logs_hint(state, replica),
+        Phase::Running if !replica.observed.ready => logs_hint(state, replica),
+        Phase::Preparing if replica.observed.last_restarted().is_some() => logs_hint(state, replica),
         Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => String::new(),
         Phase::Completed | Phase::Stopped | Phase::Lost => String::new(),
     }
+}
+
+/// Whether an init container, not a sidecar, has exited without completing.
+fn has_failed_init(state: &State, replica: &Replica) -> bool {
+    let Some(revision) = state.revision_of(replica.service, replica.revision) else {
+        return false;
+    };
+    let mut init = revision
+        .spec
+        .template
+        .init_containers
+        .iter()
+        .zip(replica.observed.containers.iter());
+    init.any(|(container, status)| !container.sidecar && status.is_awaited() && status.last_exit.is_some())
+}
+
+/// Refers to the logs of the container that has failed or is not ready.
+fn logs_hint(state: &State, replica: &Replica) -> String {
+    let observed = &replica.observed;
+    let awaited = observed
+        .containers
+        .iter()
+        .filter(|one| one.is_awaited() && one.started_at.is_some());
+    // The first exit is the cause: the other containers are stopped after it.
+    let cause = awaited.min_by_key(|one| (one.last_exit.is_none(), one.last_exit.map(|exit| exit.at)));
+    let option = cause.map(|one| format!(" --container {}", one.name));
+    format!(
+        "see 'gantry logs {}{}'",
+        replica_name(state, replica),
+        option.unwrap_or_default()
+    )
 }
 
 fn name(state: &State, node: NodeId) -> String {

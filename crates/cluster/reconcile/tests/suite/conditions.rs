@@ -1,7 +1,7 @@
 //! The status that clients wait on.
 
 use gantry_model::object::{ConditionKind, ConditionReason, NodeStatus, ServiceStatus};
-use gantry_model::phase::{Exit, Health, Observed, ObservedContainer};
+use gantry_model::phase::{Exit, Health, Observed, ObservedContainer, Phase};
 use gantry_model::spec::{Container, FailureAction, Mode, Probe, ProbeAction, ServiceSpec};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_reconcile::{Target, assess, explain};
@@ -259,4 +259,17 @@ fn liveness_probe_or_unprobed_container_does_not_prove_a_replica() {
         });
         assert_eq!(reason(&world, id), ConditionReason::Monitoring);
     }
+}
+
+#[test]
+fn hint_names_the_failed_init_container() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("web", with_helper(false));
+    world.reconcile_all();
+    let (replica, now) = (world.state.replicas_of(id).next().expect("it exists").id, world.now);
+    report(&mut world, id, |observed| {
+        (observed.phase, observed.containers) = (Phase::Rejected, vec![crashed_helper(0, now)].into());
+    });
+    let diagnosis = explain(&world.state, Target::Replica(replica)).expect("it exists");
+    assert_eq!(diagnosis.hint, "see 'gantry logs web.1 --container helper'");
 }

@@ -10,9 +10,9 @@ use gantry_state::State;
 
 use crate::names::{not_serving_reason, replica_name, warning};
 use crate::retry::job_failure;
+use crate::strategy;
 use crate::tally::Tally;
 use crate::verdict::{Verdict, verdict};
-use crate::{depends, strategy};
 
 /// The progress of a service, without the deadlines and monitor periods of its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -50,12 +50,8 @@ pub fn converged(state: &State, service: ServiceId) -> ServiceProgress {
     }
     if service.deleting {
         let left = state.replicas_of(service.id).count();
-        let first = depends::deleted_first(state, service).or_else(|| depends::updated_first(state, service));
-        let waiting = match (first, crate::deletion_blocker(state, service)) {
-            (Some(first), _) => format!(", waiting for its dependant {}", first.name),
-            (None, Some((reason, _))) => format!(", {reason}"),
-            (None, None) => String::new(),
-        };
+        let waiting =
+            crate::delete::waiting_for(state, service).map_or_else(String::new, |reason| format!(", {reason}"));
         return ServiceProgress {
             message: format!("being deleted, {} left{waiting}", plural(left, "replica")),
             ..ServiceProgress::default()

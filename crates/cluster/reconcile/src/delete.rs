@@ -49,6 +49,14 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
     reap::reap_orphans(builder);
 }
 
+/// Describes what the deletion of a service waits for, other than its replicas stopping.
+pub(crate) fn waiting_for(state: &State, service: &Service) -> Option<String> {
+    match depends::deleted_first(state, service).or_else(|| depends::updated_first(state, service)) {
+        Some(first) => Some(format!("waiting for its dependant {}", first.name)),
+        None => deletion_blocker(state, service).map(|(reason, _)| reason),
+    }
+}
+
 /// Describes the finalizers or the unreachable node that the deletion of a service waits for, and a hint.
 #[must_use]
 pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, String)> {

@@ -140,7 +140,12 @@ impl Assessor<'_> {
             ));
         }
         match verdict {
-            Verdict::Progressing(ConditionReason::Deleting, _) | Verdict::Failed(..) => {}
+            Verdict::Failed(..) => {}
+            Verdict::Progressing(ConditionReason::Deleting, _) => {
+                if let Some(reason) = crate::delete::waiting_for(state, service) {
+                    text.push_str(&format!("; {reason}"));
+                }
+            }
             Verdict::Progressing(ConditionReason::Monitoring, _) => {
                 let running = service.rollout.as_deref().filter(|one| one.is_running());
                 let kind = running.map_or(RolloutKind::Update, |one| one.kind);

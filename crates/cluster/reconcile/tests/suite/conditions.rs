@@ -273,3 +273,14 @@ fn hint_names_the_failed_init_container() {
     let diagnosis = explain(&world.state, Target::Replica(replica)).expect("it exists");
     assert_eq!(diagnosis.hint, "see 'gantry logs web.1 --container helper'");
 }
+
+#[test]
+fn summary_names_the_finalizers_that_hold_a_deletion() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("web", replicated(1));
+    world.rounds(6);
+    world.edit_service(id, |service| service.metadata.finalizers = vec!["a/b".to_string()]);
+    world.delete_service(id);
+    let summary = status(&world, id).summary;
+    assert!(summary.ends_with("; waiting for finalizers: a/b"), "{summary}");
+}

@@ -67,14 +67,16 @@ fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
 }
 
 fn group_number(wanted: &str, group: &str) -> Result<u32, UnknownName> {
-    let named = groups(group).find(|(name, ..)| *name == wanted).map(|(_, gid, _)| gid);
-    named
-        .or_else(|| wanted.parse().ok())
+    let number = wanted.parse::<u32>().ok();
+    number
+        .or_else(|| groups(group).find(|(name, ..)| *name == wanted).map(|(_, gid, _)| gid))
         .ok_or_else(|| UnknownName::Group(wanted.to_string()))
 }
 
-/// Resolves a user as Docker does: first as a name, then as a UID. A UID without an account gets group 0 and home `/`.
-/// Group memberships count only if no group is given.
+/// Resolves a user as runc does. A UID without an account gets group 0 and home `/`. Group memberships count only if no
+/// group is given.
+///
+/// **Invariant:** a number is an ID and never a name. Pod Security relies on this, because the container controls both files.
 ///
 /// # Errors
 /// Fails if a name is neither known nor numeric.
@@ -84,9 +86,8 @@ pub fn resolve(
     passwd: &str,
     group: &str,
 ) -> Result<Identity, UnknownName> {
-    let named = accounts(passwd).find(|account| account.name == user);
     let number = user.parse::<u32>().ok();
-    let account = named.or_else(|| accounts(passwd).find(|account| Some(account.uid) == number));
+    let account = accounts(passwd).find(|account| number.map_or(account.name == user, |uid| account.uid == uid));
     let uid = account.as_ref().map(|account| account.uid).or(number);
     let uid = uid.ok_or_else(|| UnknownName::User(user.to_string()))?;
     let mut supplementary = Vec::new();
@@ -159,11 +160,19 @@ mod tests {
         assert_eq!((unlisted.uid, unlisted.gid, unlisted.home.as_str()), (4242, 0, "/"));
         let grouped = identity("www", Some("root"), &[]).expect("known group");
         assert_eq!((grouped.gid, grouped.groups), (0, vec![0]));
-        assert_eq!(
-            identity("1000", None, &[]).map(|found| found.uid),
-            Ok(7),
-            "a numeric name takes precedence over the UID"
-        );
+    }
+
+    #[test]
+    fn a_number_is_never_a_name() {
+        assert_eq!(identity("1000", None, &[]).map(|found| found.uid), Ok(1000));
+        let found = resolve(
+            ("5", Some("6")),
+            &["7".to_string()],
+            "5:x:0:0::/:\n",
+            "6:x:0:\n7:x:0:\n",
+        )
+        .expect("numbers");
+        assert_eq!((found.uid, found.gid, found.groups), (5, 6, vec![6, 7]));
     }
 
     #[test]

@@ -26,17 +26,16 @@ impl Device {
     /// Returns the device number of a node such as `/dev/sda`.
     ///
     /// # Errors
-    /// Fails if the node does not exist or is not a block device.
+    /// Fails if the node does not exist or is not a block device. The error is the same in both cases, because users
+    /// without access to the host can read it.
     pub fn of(path: &Path) -> Result<Self, CgroupError> {
-        let failed = |source| CgroupError::DeviceNode {
-            path: path.to_path_buf(),
-            source,
+        let metadata = std::fs::metadata(path).ok();
+        let Some(metadata) = metadata.filter(|found| found.file_type().is_block_device()) else {
+            return Err(CgroupError::DeviceNode {
+                path: path.to_path_buf(),
+                source: std::io::Error::new(std::io::ErrorKind::InvalidInput, "not a block device"),
+            });
         };
-        let metadata = std::fs::metadata(path).map_err(failed)?;
-        if !metadata.file_type().is_block_device() {
-            let kind = std::io::ErrorKind::InvalidInput;
-            return Err(failed(std::io::Error::new(kind, "not a block device")));
-        }
         Ok(Self {
             major: nix::sys::stat::major(metadata.rdev()) as u32,
             minor: nix::sys::stat::minor(metadata.rdev()) as u32,

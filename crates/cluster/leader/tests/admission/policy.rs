@@ -427,3 +427,22 @@ fn a_deleted_service_counts_toward_the_quota_while_it_has_finalizers() {
     cluster.edit("web", |web| web.metadata.finalizers.clear());
     cluster.write("db", spec(), EDITOR).expect("web is about to disappear");
 }
+
+#[test]
+fn baseline_limits_block_io_only_for_paths_in_dev() {
+    let throttling = |path: &str| {
+        with(|spec| {
+            let block_io = &mut spec.template.first_mut().resources.block_io;
+            block_io.device_read_bps.insert(path.to_string(), 1 << 20);
+        })
+    };
+    let mut cluster = Cluster::new();
+    assert_fails(
+        cluster.write("web", throttling("/root/.ssh"), EDITOR),
+        ErrorCode::Denied,
+        "outside /dev",
+    );
+    cluster
+        .write("web", throttling("/dev/sda"), EDITOR)
+        .expect("it is in /dev");
+}

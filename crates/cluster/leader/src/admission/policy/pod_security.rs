@@ -590,12 +590,23 @@ impl<'a> Checker<'a> {
         // Throttling a device gives no access to it.
         let BlockIo {
             weight: _,
-            device_weight: _,
-            device_read_bps: _,
-            device_write_bps: _,
-            device_read_iops: _,
-            device_write_iops: _,
+            device_weight,
+            device_read_bps,
+            device_write_bps,
+            device_read_iops,
+            device_write_iops,
         } = &**block_io;
+        let rates = [device_read_bps, device_write_bps, device_read_iops, device_write_iops];
+        for path in rates
+            .into_iter()
+            .flat_map(|rate| rate.keys())
+            .chain(device_weight.keys())
+        {
+            // Whether `/DIRECTORY/../dev/sda` resolves would reveal whether the directory exists.
+            if !path.starts_with("/dev/") || path.split('/').any(|part| part == "..") {
+                self.reject(format!("block I/O device '{path}' outside /dev"));
+            }
+        }
     }
 }
 

@@ -446,3 +446,39 @@ fn baseline_limits_block_io_only_for_paths_in_dev() {
         .write("web", throttling("/dev/sda"), EDITOR)
         .expect("it is in /dev");
 }
+
+#[test]
+fn slot_cannot_be_part_of_the_namespace_in_a_volume_name() {
+    let mut cluster = Cluster::new();
+    for volume in ["shop_{{.Task.Slot}}_data", "shop_eu{{.Task.Slot}}_data"] {
+        assert_fails(
+            cluster.write("web", mounting(volume), EDITOR),
+            ErrorCode::Denied,
+            "outside the namespace",
+        );
+    }
+    cluster
+        .write("web", mounting("shop_my_data.{{.Task.Slot}}"), EDITOR)
+        .expect("the slot is in the key");
+}
+
+#[test]
+fn later_namespace_does_not_share_a_volume_by_accident() {
+    let mut cluster = Cluster::new();
+    cluster
+        .write("web", mounting("shop_eu_data"), EDITOR)
+        .expect("shop_eu does not exist");
+    cluster
+        .write("each", mounting("shop_{{.Task.Slot}}"), EDITOR)
+        .expect("the slot is the key");
+    let later = |volume: &str| Application {
+        namespace: name("shop_eu"),
+        ..application(&[("db", mounting(volume))])
+    };
+    assert_fails(
+        cluster.checked(&later("shop_eu_data"), ADMIN).map(drop),
+        ErrorCode::Denied,
+        "in use by namespace shop",
+    );
+    cluster.checked(&later("shop_eu_other"), ADMIN).expect("it is unused");
+}

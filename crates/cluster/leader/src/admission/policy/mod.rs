@@ -196,7 +196,18 @@ fn check_service(
     if !found.is_empty() {
         return Err(denied(service.object(), level, &found));
     }
+    check_occupied_volumes(state, service)?;
     check_images(state, service)
+}
+
+/// Keeps a caller who is exempt from Pod Security from unknowingly storing data in a volume that another namespace can read.
+fn check_occupied_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
+    let Some((volume, other)) = ownership::occupied_volume(state, service) else {
+        return Ok(());
+    };
+    let reason = format!("volume '{volume}' is in use by namespace {other}");
+    Err(ApiError::new(ErrorCode::Denied, service.object(), reason)
+        .hint("rename the volume, or declare it external to share it"))
 }
 
 /// Keeps images whose tags the editors of a namespace can move out of services with host access.

@@ -1,9 +1,12 @@
 //! Decides which namespace a cluster-wide volume name, network name or ingress host belongs to.
 
 use gantry_model::Name;
+use gantry_model::object::Service;
 use gantry_model::resource::Kind;
-use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec};
+use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec, VOLUME_SLOT};
 use gantry_state::{Claimant, Source, State};
+
+use super::live_specs;
 
 /// Returns a volume's name on the node; `None` for an anonymous volume.
 pub(super) fn volume_name(namespace: &Name, key: Option<&Name>, node_name: Option<&str>) -> Option<String> {
@@ -33,19 +36,47 @@ pub(super) fn may_be_same_volume(left: &str, right: &str) -> bool {
             .split_once("{{")
             .is_some_and(|(stem, _)| name.starts_with(stem))
     };
-    left == right || covers(left, right) || covers(right, left)
+    // A slot has no `_`, so `shop_{{.Task.Slot}}` does not claim the volumes of `shop_eu`.
+    let separators = |name: &str| (!name.replace(VOLUME_SLOT, "0").contains("{{")).then(|| name.matches('_').count());
+    let is_distinct = || {
+        separators(left)
+            .zip(separators(right))
+            .is_some_and(|(one, other)| one != other)
+    };
+    left == right || ((covers(left, right) || covers(right, left)) && !is_distinct())
 }
 
 pub(super) fn owns_volume(state: &State, namespace: &Name, volume: &str) -> bool {
-    owns(state, namespace, volume, |other| {
-        let mut mounted = state
-            .services_in(other)
-            .flat_map(|service| volumes(other, &service.spec));
-        // The data outlives its service.
-        let mut stored = state.volumes(volume.split_once("{{").map_or(volume, |(stem, _)| stem));
-        mounted.any(|name| may_be_same_volume(&name, volume))
-            || stored.any(|record| record.user.namespace == *other && may_be_same_volume(&record.name, volume))
+    // A template before a `_` could expand to the name of another namespace, including one that does not exist yet.
+    let has_templated_owner = volume.split_once("{{").is_some_and(|(_, rest)| rest.contains('_'));
+    !has_templated_owner && owns(state, namespace, volume, |other| uses_volume(state, other, volume))
+}
+
+/// Returns a volume that `service` is the first in its namespace to mount, and a namespace with a shorter name that already uses it as
+/// its own: `shop` can mount `shop_eu_data` until `shop_eu` exists. An external volume is shared on purpose.
+pub(super) fn occupied_volume(state: &State, service: &Service) -> Option<(String, Name)> {
+    let namespace = &service.namespace;
+    let prefix = format!("{namespace}_");
+    prefixes(namespace.as_str()).find_map(|other| {
+        let volume = volumes(namespace, &service.spec).into_iter().find(|volume| {
+            volume.starts_with(&prefix)
+                && !service.spec.external_volumes.contains(volume)
+                && uses_volume(state, &other, volume)
+                && !uses_volume(state, namespace, volume)
+        })?;
+        Some((volume, other))
     })
+}
+
+fn uses_volume(state: &State, namespace: &Name, volume: &str) -> bool {
+    let specs = state
+        .services_in(namespace)
+        .flat_map(|service| live_specs(state, service, None));
+    let mut mounted = specs.flat_map(|spec| volumes(namespace, spec));
+    // The data outlives its service.
+    let mut stored = state.volumes(volume.split_once("{{").map_or(volume, |(stem, _)| stem));
+    mounted.any(|name| may_be_same_volume(&name, volume))
+        || stored.any(|record| record.user.namespace == *namespace && may_be_same_volume(&record.name, volume))
 }
 
 pub(super) fn owns_network(state: &State, namespace: &Name, network: &str) -> bool {
@@ -61,11 +92,8 @@ pub(super) fn owns_network(state: &State, namespace: &Name, network: &str) -> bo
 /// Returns whether `name` is `NAMESPACE_KEY` for this namespace only. Since namespaces and keys may contain `_`, every `_` ends the
 /// name of a possible owner: a longer one wins if it exists, and a shorter one if it uses the name.
 fn owns(state: &State, namespace: &Name, name: &str, is_used_by: impl Fn(&Name) -> bool) -> bool {
-    let candidates = name
-        .match_indices('_')
-        .filter_map(|(end, _)| Name::new(&name[..end]).ok());
     let mut is_candidate = false;
-    for other in candidates {
+    for other in prefixes(name) {
         if other == *namespace {
             is_candidate = true;
         } else if is_used_by(&other) || (is_candidate && exists(state, &other)) {
@@ -73,6 +101,12 @@ fn owns(state: &State, namespace: &Name, name: &str, is_used_by: impl Fn(&Name) 
         }
     }
     is_candidate
+}
+
+/// Returns the namespaces of which `name` could be a `NAMESPACE_KEY`, shortest first.
+fn prefixes(name: &str) -> impl Iterator<Item = Name> {
+    name.match_indices('_')
+        .filter_map(move |(end, _)| Name::new(&name[..end]).ok())
 }
 
 fn exists(state: &State, namespace: &Name) -> bool {

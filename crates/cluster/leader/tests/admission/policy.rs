@@ -482,3 +482,43 @@ fn later_namespace_does_not_share_a_volume_by_accident() {
     );
     cluster.checked(&later("shop_eu_other"), ADMIN).expect("it is unused");
 }
+
+#[test]
+fn quota_covers_the_revision_that_an_update_replaces() {
+    let sized = |replicas: u32, mib: u64| {
+        let mut spec = scaled(replicas);
+        spec.template.first_mut().resources.memory_limit = Some(gantry_model::ByteSize::mib(mib));
+        spec
+    };
+    let mut cluster = Cluster::new();
+    cluster.write("old", scaled(1), EDITOR).expect("no quota is set");
+    let quota = Quota {
+        memory: Some(gantry_model::ByteSize::mib(128)),
+        ..Quota::default()
+    };
+    cluster.configure(None, quota);
+    assert_fails(
+        cluster.write("old", sized(4, 16), EDITOR),
+        ErrorCode::Exhausted,
+        "without a memory limit",
+    );
+    cluster.write("web", sized(1, 128), EDITOR).expect("it fits");
+    // A rollback would run four replicas of 128 MiB.
+    assert_fails(
+        cluster.write("web", sized(4, 16), EDITOR),
+        ErrorCode::Exhausted,
+        "quota for memory",
+    );
+    cluster.write("web", sized(1, 16), EDITOR).expect("it adds nothing");
+    assert_fails(
+        cluster.write("db", sized(1, 64), EDITOR),
+        ErrorCode::Exhausted,
+        "quota for memory",
+    );
+    cluster.edit("web", |web| {
+        web.rollout.as_mut().expect("an update").state = RolloutState::Completed
+    });
+    cluster
+        .write("db", sized(1, 64), EDITOR)
+        .expect("the earlier revision is unused");
+}

@@ -9,6 +9,7 @@ use gantry_model::spec::{Mode, Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, DataId, ErrorCode, MilliCpu, Name, ServiceId};
 use gantry_state::{Claimant, Key, Op, State};
 
+use super::live_specs;
 use crate::admission::{data, resources};
 
 /// Maximum total size of the stored versions of a namespace's configs and secrets, which every server keeps in memory.
@@ -28,6 +29,9 @@ enum Quantity {
 
 /// Checks the written services against the quota, and returns whether they increase a total that it limits.
 pub(super) fn check(state: &State, namespace: &Name, quota: &Quota, written: &[&Service]) -> Result<bool, ApiError> {
+    if written.is_empty() {
+        return Ok(false);
+    }
     let Quota {
         services,
         replicas,
@@ -57,8 +61,9 @@ pub(super) fn check(state: &State, namespace: &Name, quota: &Quota, written: &[&
             let (name, after, limit) = (quantity.name(), quantity.format(after), quantity.format(limit));
             let reason = format!("exceeded quota for {name}: {after} requested in total, limited to {limit}");
             return Err(
-                ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
-                    .hint("scale down or delete services, or ask an administrator to raise the quota"),
+                ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason).hint(
+                    "scale down or delete services, let rollouts complete, or ask an administrator to raise the quota",
+                ),
             );
         }
         check_stopping(state, namespace, &written, quantity, limit)?;
@@ -160,18 +165,24 @@ pub(super) fn check_data(state: &State, namespace: &Name, written: &[&Resource],
 
 /// Fails if the write adds containers without a limit on the quantity.
 fn require_limit(state: &State, service: &Service, quantity: Quantity) -> Result<(), ApiError> {
-    let unlimited = |service: &Service| {
-        let all = service.spec.template.all().map(|one| &one.resources);
+    let per_replica = |spec: &ServiceSpec| {
+        let all = spec.template.all().map(|one| &one.resources);
         let count = all
             .filter(|resources| matches!(quantity.bounds(resources), Some((0, _))))
             .count();
-        let volumes = quantity.volume_sizes(&service.spec).filter(Option::is_none).count();
-        replicas(state, service).saturating_mul((count + volumes) as u64)
+        let volumes = quantity.volume_sizes(spec).filter(Option::is_none).count();
+        (count + volumes) as u64
     };
+    let unlimited = |service: &Service| peak(state, service, per_replica);
     if unlimited(service) <= state.service(service.id).map_or(0, unlimited) {
         return Ok(());
     }
     let name = quantity.name();
+    if per_replica(&service.spec) == 0 {
+        let reason = format!("cannot scale up under a {name} quota while a revision without a {name} limit is in use");
+        return Err(ApiError::new(ErrorCode::Exhausted, service.object(), reason)
+            .hint("set the limit first, and scale up after the rollout has completed"));
+    }
     let reason = format!("must set a {name} limit because its namespace has a {name} quota");
     Err(ApiError::new(ErrorCode::Exhausted, service.object(), reason)
         .hint("set deploy.resources.limits for every container, and a size for every shared volume in memory"))
@@ -226,8 +237,8 @@ impl Quantity {
                 let is_kept = !service.deleting || !service.metadata.finalizers.is_empty();
                 u64::from(is_kept && service.owner.is_none())
             }
-            Self::Replicas => replicas(state, service),
-            Self::Cpu | Self::Memory => replicas(state, service).saturating_mul(self.per_replica(&service.spec)),
+            Self::Replicas => peak(state, service, |_| 1),
+            Self::Cpu | Self::Memory => peak(state, service, |spec| self.per_replica(spec)),
         }
     }
 
@@ -277,6 +288,25 @@ fn is_finished_run(service: &Service) -> bool {
         && ended.is_some_and(|end| end.at >= service.updated_at)
 }
 
+/// Returns the largest total of `per_replica` that the service can reach without another write. A rollout can stay on an earlier
+/// revision indefinitely, and an automatic rollback restores one at the current replica count.
+fn peak(state: &State, service: &Service, per_replica: impl Fn(&ServiceSpec) -> u64) -> u64 {
+    if service.deleting || is_finished_run(service) {
+        return 0;
+    }
+    let current = replicas(state, service);
+    // A service that was never updated has one revision, so its replicas need not be read.
+    if service.rollout.is_none() {
+        return current.saturating_mul(per_replica(&service.spec));
+    }
+    let total = |spec: &ServiceSpec| current.max(autoscale_max(spec)).saturating_mul(per_replica(spec));
+    live_specs(state, service, None)
+        .into_iter()
+        .map(total)
+        .max()
+        .unwrap_or(0)
+}
+
 /// Returns the largest number of replicas that the service may want at once.
 fn replicas(state: &State, service: &Service) -> u64 {
     if service.deleting || is_finished_run(service) {
@@ -295,12 +325,17 @@ fn replicas(state: &State, service: &Service) -> u64 {
         } => completions.min(parallelism),
         Mode::Global | Mode::GlobalJob => return state.nodes().count() as u64,
     };
-    let maximums = service.spec.autoscale.iter().flat_map(|autoscale| {
+    u64::from(desired).max(autoscale_max(&service.spec))
+}
+
+/// Returns the largest number of replicas that the autoscaler may choose, or 0 without one.
+fn autoscale_max(spec: &ServiceSpec) -> u64 {
+    let maximums = spec.autoscale.iter().flat_map(|autoscale| {
         autoscale
             .schedule
             .iter()
             .map(|bounds| bounds.max)
             .chain([autoscale.max])
     });
-    u64::from(maximums.fold(desired, u32::max))
+    u64::from(maximums.max().unwrap_or(0))
 }

@@ -14,6 +14,7 @@ use gantry_reconcile::{EVENT_SCALED, Load, ScaleClocks, ScaleHistory, Scaling};
 use gantry_state::{Change, EVENT_WARNING, Key, NewEvent, Object, Op, Precondition, State};
 
 use crate::controller::Clocks;
+use crate::dispatch::runs_ingress;
 use crate::record_once;
 
 /// Interval between evaluations, and between agents' measurements (`horizontal-pod-autoscaler-sync-period` is 15 s).
@@ -84,7 +85,9 @@ impl Autoscaler {
                 node,
                 rate_milli,
             } => {
-                self.requests.insert((service, node), (at, rate_milli));
+                if self.services.contains(&service) {
+                    self.requests.insert((service, node), (at, rate_milli));
+                }
             }
         }
     }
@@ -103,7 +106,9 @@ impl Autoscaler {
             monotonic: moment.monotonic,
         };
         let is_fresh = |at: DurationMs| moment.monotonic.saturating_sub(at) <= USAGE_AGE_MAX;
-        self.requests.retain(|_, (at, _)| is_fresh(*at));
+        // Only the ingress counts requests, so a rate from any other node is forged.
+        self.requests
+            .retain(|(_, node), (at, _)| is_fresh(*at) && runs_ingress(state, *node));
         let Self {
             histories,
             usage,
@@ -281,14 +286,23 @@ mod tests {
     }
 
     #[test]
-    fn sums_fresh_request_rates_of_all_nodes() {
+    fn sums_fresh_request_rates_of_ingress_nodes() {
         let mut state = state();
         let mut service = state.service(ServiceId(5)).expect("the service").clone();
         let mut spec = (*service.spec).clone();
         spec.autoscale =
             serde_json::from_value(serde_json::json!({ "min": 1, "max": 9, "requests_per_second": 10 })).ok();
         service.spec = Arc::new(spec);
-        state.apply(2, 1, &Transaction::new(Timestamp(2), vec![Op::put(service)]));
+        let mut ops = vec![Op::put(service)];
+        for (id, is_ingress) in [(2, true), (3, true), (4, false)] {
+            let mut node = state.node(NodeId(1)).expect("the node").clone();
+            (node.id, node.name) = (NodeId(id), format!("node{id}"));
+            node.subnet = format!("10.128.{id}.0/24").parse().expect("a network");
+            node.labels
+                .insert(gantry_model::object::LABEL_INGRESS.to_string(), is_ingress.to_string());
+            ops.push(Op::put(node));
+        }
+        state.apply(2, 1, &Transaction::new(Timestamp(2), ops));
         let mut scaler = Autoscaler::default();
         scaler.resync(&state);
         let requests = |node, rate_milli| MetricSample::Requests {
@@ -299,6 +313,7 @@ mod tests {
         scaler.record_sample(requests(1, 90_000), DurationMs::secs(2));
         scaler.record_sample(requests(2, 12_000), DurationMs::secs(60));
         scaler.record_sample(requests(3, 9_000), DurationMs::secs(60));
+        scaler.record_sample(requests(4, u64::MAX), DurationMs::secs(60));
         let decided = scaler.decide(&state, moment(61));
         let message = |op: &Op| matches!(op, Op::Record(event) if event.message.contains("1 to 3 replicas: request rate is at 210 %"));
         assert!(decided.iter().any(|(_, ops)| ops.iter().any(message)), "{decided:?}");

@@ -18,6 +18,7 @@ mod subscriptions;
 pub use acks::Acknowledgements;
 pub use assignments::common_assignment;
 pub use cache::Cache;
+pub(crate) use ingress::runs_on as runs_ingress;
 pub use peers::Page;
 pub use sent::HashedAssignment;
 pub use set::AssignmentDelta;

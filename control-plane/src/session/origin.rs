@@ -127,8 +127,8 @@ async fn record_duplicate(context: &Context, object: &str, message: &str) {
 /// Checks a new or changed address and replaces the declared role by the derived one.
 ///
 /// # Errors
-/// Fails if a node takes the IP address of another node without connecting from it, which would satisfy `node.ip`
-/// constraints.
+/// Fails if a node takes the IP address of another node or of a server without connecting from it, which would satisfy
+/// `node.ip` constraints and route the node's subnet to that machine.
 pub(super) async fn verify(context: &Context, declared: &NodeInfo, source: IpAddr) -> Result<NodeInfo, ApiError> {
     let state = context.raft.shared_state();
     let ip = ip_of(&declared.address);
@@ -142,9 +142,27 @@ pub(super) async fn verify(context: &Context, declared: &NodeInfo, source: IpAdd
                 .hint("correct the agent's --advertise, or remove the other node with `gantry node rm`"),
         );
     }
+    if let Some(ip) = ip.filter(|ip| is_unproven_claim(state.node(declared.id), *ip, source))
+        && is_server_address(context, ip, HostNames::Resolve).await
+    {
+        let reason = format!(
+            "its address {} belongs to a server, and it connects from {source}",
+            declared.address
+        );
+        return Err(
+            ApiError::new(ErrorCode::Conflict, format!("node {}", declared.id), reason)
+                .hint("correct the agent's --advertise; on a server behind NAT, join through 127.0.0.1"),
+        );
+    }
+    // Host names are resolved only for nodes that declare a server, so that a failover does not cause a DNS query per node.
+    let host_names = if declared.facts.runs_server {
+        HostNames::Resolve
+    } else {
+        HostNames::Skip
+    };
     let mut verified = declared.clone();
-    verified.facts.runs_server = match ip.filter(|ip| *ip == source || source.is_loopback()) {
-        Some(ip) => is_server_address(context, ip, declared).await,
+    verified.facts.runs_server = match ip.filter(|ip| is_local(*ip, source)) {
+        Some(ip) => is_server_address(context, ip, host_names).await,
         None => false,
     };
     Ok(verified)
@@ -160,7 +178,7 @@ fn conflicting_node<'a>(
     source: IpAddr,
 ) -> Option<&'a Node> {
     let is_source = ip == source || (ip.is_loopback() && source.is_loopback());
-    if is_source || known.is_some_and(|known| ip_of(&known.address) == Some(ip)) {
+    if is_source || has_address(known, ip) {
         return None;
     }
     // Avoid parsing every address on every join. Only IPv6 addresses have several spellings.
@@ -171,12 +189,32 @@ fn conflicting_node<'a>(
         .find(|node| ip_of(&node.address) == Some(ip))
 }
 
-/// Host names are resolved only for nodes that declare a server, so that a failover does not cause a DNS query per node.
-async fn is_server_address(context: &Context, ip: IpAddr, declared: &NodeInfo) -> bool {
+/// Returns whether an agent connects from `ip` or from a server's own machine.
+fn is_local(ip: IpAddr, source: IpAddr) -> bool {
+    ip == source || source.is_loopback()
+}
+
+/// Returns whether an agent newly advertises an address that it does not connect from.
+fn is_unproven_claim(known: Option<&Node>, ip: IpAddr, source: IpAddr) -> bool {
+    !is_local(ip, source) && !has_address(known, ip)
+}
+
+fn has_address(node: Option<&Node>, ip: IpAddr) -> bool {
+    node.is_some_and(|node| ip_of(&node.address) == Some(ip))
+}
+
+/// How to treat servers that advertise a host name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HostNames {
+    Resolve,
+    Skip,
+}
+
+async fn is_server_address(context: &Context, ip: IpAddr, host_names: HostNames) -> bool {
     for member in context.raft.members().servers {
         let is_match = match ip_of(&member.address) {
             Some(server) => server == ip,
-            None if declared.facts.runs_server => {
+            None if host_names == HostNames::Resolve => {
                 let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(member.address)).await;
                 resolved.is_ok_and(|found| found.is_ok_and(|mut found| found.any(|server| server.ip() == ip)))
             }
@@ -214,6 +252,17 @@ mod tests {
             metadata: Default::default(),
             joined_at: Timestamp(1),
         }
+    }
+
+    #[test]
+    fn a_server_address_is_proven_by_the_source_or_an_earlier_session() {
+        let ip = |host: u8| IpAddr::from([192, 0, 2, host]);
+        let known = node("192.0.2.10:7601", NodeStatus::Ready);
+        assert!(is_unproven_claim(None, ip(1), ip(99)));
+        assert!(is_unproven_claim(Some(&known), ip(1), ip(10)));
+        assert!(!is_unproven_claim(Some(&known), ip(10), ip(99)));
+        assert!(!is_unproven_claim(None, ip(1), ip(1)));
+        assert!(!is_unproven_claim(None, ip(1), IpAddr::from([127, 0, 0, 1])));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use gantry_model::limits::VOLUME_GROUP_MAX;
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot};
 use gantry_model::spec::{LocalKind, Mode, PortMode, ServiceAffinityRule, ServiceSpec, VOLUME_SLOT, VolumeRule};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId};
@@ -302,6 +303,11 @@ pub fn check_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
         return Ok(());
     }
     let group = Group::of(state, service, spec);
+    if group.members.len() > VOLUME_GROUP_MAX {
+        let reason = format!("shares node-local volumes with too many services: the limit is {VOLUME_GROUP_MAX}");
+        return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason)
+            .hint("use separate volumes, or set x-gantry.placement.volumes to ignore"));
+    }
     let conflict = if is_scaled_to_zero(spec) {
         // Without replicas, it still pins the other services.
         fencing_conflict(&group)

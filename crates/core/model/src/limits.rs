@@ -31,6 +31,12 @@ pub const ITEMS_MAX: usize = 16_384;
 pub const PORTS_PER_SERVICE_MAX: usize = ITEMS_MAX;
 /// Published ports of one application: more than there are port numbers, since addresses and protocols multiply them.
 pub const PORTS_MAX: usize = 100_000;
+/// Entries of one application that publish the same port number, on different addresses or in host mode.
+pub const PORT_BINDINGS_MAX: usize = 1024;
+/// Ports and virtual IPs that one request may examine in search of free ones. A normal request needs a few per port.
+pub const ALLOCATION_STEPS_MAX: usize = 1_000_000;
+/// Services that are connected by shared node-local volumes, and so run on one node. Each is checked against all others.
+pub const VOLUME_GROUP_MAX: usize = 256;
 /// Containers of a replica template; also its init containers with sidecars, and its volumes.
 pub const CONTAINERS_MAX: usize = 64;
 /// Hooks of one kind per container, and headers of a probe or hook.

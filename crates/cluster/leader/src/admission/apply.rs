@@ -1,5 +1,6 @@
 //! Applies an application to its namespace, and deletes services.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_env::{Env, FreshIds};
@@ -60,10 +61,11 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     let decided = |service: &&Service| prune || application.services.contains_key(&service.name);
     let decided = state.services_in(&application.namespace).filter(decided);
     builder.ingress.release(decided.map(|service| service.id));
+    let external_volumes = external::Volumes::of(application);
     for (name, spec) in &application.services {
         let mut spec = spec.clone();
         data.fill_in(&mut spec);
-        external::fill_in(application, &mut spec);
+        external_volumes.fill_in(&mut spec);
         for (key, attachment) in spec.networks.iter_mut() {
             attachment.network = attachment.name_in(namespace, key);
         }
@@ -105,6 +107,16 @@ pub enum DeleteScope {
     OfManifest(Vec<Name>),
 }
 
+impl DeleteScope {
+    /// Returns the selected names; `None` selects all.
+    fn names(&self) -> Option<BTreeSet<&Name>> {
+        match self {
+            Self::All => None,
+            Self::Named(names) | Self::OfManifest(names) => Some(names.iter().collect()),
+        }
+    }
+}
+
 /// Admits the deletion of services in a namespace.
 ///
 /// # Errors
@@ -128,10 +140,10 @@ pub fn delete_and_forget_directories(
 ) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
     delete_scope(&mut builder, namespace, scope)?;
-    let selected = state.project_directories(namespace).filter(|record| match scope {
-        DeleteScope::All => true,
-        DeleteScope::Named(names) | DeleteScope::OfManifest(names) => names.contains(&record.user.name),
-    });
+    let names = scope.names();
+    let selected = state
+        .project_directories(namespace)
+        .filter(|record| names.as_ref().is_none_or(|names| names.contains(&record.user.name)));
     for record in selected {
         let key = Key::Volume(record.key.clone());
         builder.require.push(Precondition::Unchanged {
@@ -146,7 +158,7 @@ pub fn delete_and_forget_directories(
 fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &DeleteScope) -> Result<(), ApiError> {
     let state = builder.state;
     let mut services: Vec<Service> = state.services_in(namespace).cloned().collect();
-    let exists = |name: &Name| services.iter().any(|service| service.name == *name);
+    let exists = |name: &Name| state.service_named(namespace, name).is_some();
     if let DeleteScope::Named(names) = scope
         && let Some(unknown) = names.iter().find(|name| !exists(name))
     {
@@ -156,11 +168,8 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
             "does not exist",
         ));
     }
-    let names = match scope {
-        DeleteScope::All => None,
-        DeleteScope::Named(names) | DeleteScope::OfManifest(names) => Some(names),
-    };
-    let is_selected = |service: &Service| names.is_none_or(|names| names.contains(&service.name));
+    let names = scope.names();
+    let is_selected = |service: &Service| names.as_ref().is_none_or(|names| names.contains(&service.name));
     // Runs are deleted with their cron job.
     let is_emptied = services
         .iter()

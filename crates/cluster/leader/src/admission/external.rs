@@ -1,5 +1,7 @@
 //! Checks a manifest's external volumes and networks.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use gantry_model::spec::{Application, MountKind, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::State;
@@ -16,12 +18,15 @@ pub(super) fn check(state: &State, application: &Application) -> Result<(), ApiE
 
 fn check_networks(state: &State, application: &Application) -> Result<(), ApiError> {
     let external = application.networks.iter().filter(|(_, spec)| spec.external);
+    let attachments = application
+        .services
+        .values()
+        .flat_map(|service| service.networks.values());
+    let attached: BTreeSet<&str> = attachments.map(|one| one.network.as_str()).collect();
     for (name, spec) in external {
         let resolved = spec.shared_name.as_ref().unwrap_or(name).as_str();
-        let is_attached =
-            |service: &ServiceSpec| service.networks.values().any(|attached| attached.network == resolved);
         let is_known = || state.network(resolved).is_some() || state.network_users(resolved).next().is_some();
-        if application.services.values().any(is_attached) && !is_known() {
+        if attached.contains(resolved) && !is_known() {
             let problem = ApiError::new(
                 ErrorCode::NotFound,
                 format!("network {resolved}"),
@@ -35,28 +40,45 @@ fn check_networks(state: &State, application: &Application) -> Result<(), ApiErr
     Ok(())
 }
 
-fn mounts(service: &ServiceSpec, volume: &str) -> bool {
-    let mut all = service.containers().flat_map(|container| &container.mounts);
-    all.any(|mount| matches!(&mount.kind, MountKind::Volume { node_name: Some(name), .. } if name == volume))
+/// Returns the explicit names of the volumes that a service mounts.
+fn mounted(service: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let all = service.containers().flat_map(|container| &container.mounts);
+    all.filter_map(|mount| match &mount.kind {
+        MountKind::Volume { node_name, .. } => node_name.as_deref(),
+        MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
+    })
 }
 
-/// Records in `spec` which of its volumes are external, because the application's declarations are not stored.
-pub(super) fn fill_in(application: &Application, spec: &mut ServiceSpec) {
-    let mounted = application.external_volumes().filter(|volume| mounts(spec, volume));
-    let names: Vec<String> = mounted.map(str::to_string).collect();
-    spec.external_volumes = names.into();
+/// The names of an application's external volumes, with their position among the declarations.
+pub(super) struct Volumes<'a>(BTreeMap<&'a str, usize>);
+
+impl<'a> Volumes<'a> {
+    pub(super) fn of(application: &'a Application) -> Self {
+        Self(application.external_volumes().zip(0..).collect())
+    }
+
+    /// Records in `spec` which of its volumes are external, because the application's declarations are not stored.
+    pub(super) fn fill_in(&self, spec: &mut ServiceSpec) {
+        let external = mounted(spec).filter_map(|name| Some((*self.0.get(name)?, name)));
+        let ordered: BTreeMap<usize, &str> = external.collect();
+        let names: Vec<String> = ordered.into_values().map(str::to_string).collect();
+        spec.external_volumes = names.into();
+    }
 }
 
 fn check_volumes(state: &State, application: &Application) -> Result<(), ApiError> {
+    if application.external_volumes().next().is_none() {
+        return Ok(());
+    }
+    let mut unchecked: BTreeSet<&str> = application.services.values().flat_map(mounted).collect();
+    let mut in_use: Option<BTreeSet<&str>> = None;
+    let collect_in_use = || -> BTreeSet<&str> { state.services().flat_map(|service| mounted(&service.spec)).collect() };
     for resolved in application.external_volumes() {
-        let mounts_volume = |service: &ServiceSpec| mounts(service, resolved);
-        let is_known = || {
-            let mut nodes = state.nodes();
-            // The volume's node may have been removed.
-            nodes.any(|node| node.facts.volumes.contains_key(resolved))
-                || state.services().any(|service| mounts_volume(&service.spec))
-        };
-        if application.services.values().any(mounts_volume) && !is_known() {
+        // The volume's node may have been removed.
+        if unchecked.remove(resolved)
+            && !state.nodes().any(|node| node.facts.volumes.contains_key(resolved))
+            && !in_use.get_or_insert_with(collect_in_use).contains(resolved)
+        {
             let problem = ApiError::new(
                 ErrorCode::NotFound,
                 format!("volume {resolved}"),

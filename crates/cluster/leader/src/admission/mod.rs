@@ -24,6 +24,8 @@ mod validate;
 pub mod volume_deletion;
 mod volumes;
 
+use std::collections::BTreeMap;
+
 use gantry_env::Env;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
@@ -110,6 +112,15 @@ impl Decision {
             }),
         }
     }
+}
+
+/// Returns the position of each service's first change, by name.
+fn service_positions(changes: &[Change]) -> BTreeMap<String, usize> {
+    let services = changes.iter().enumerate().filter(|(_, one)| one.kind == "service");
+    services
+        .rev()
+        .map(|(position, one)| (one.name.clone(), position))
+        .collect()
 }
 
 /// Accumulates a transaction during admission.

@@ -251,8 +251,17 @@ pub fn keep_tags(state: &State, decision: &mut Decision, may_move_tags: impl Fn(
             restricted.push(service.clone());
         }
     }
+    if restricted.is_empty() {
+        return;
+    }
+    let warning = "its pull policy is ignored: moving an image tag requires a cluster-wide role";
+    let positions = super::service_positions(&decision.changes);
     for service in restricted {
-        let warning = "its pull policy is ignored: moving an image tag requires a cluster-wide role";
-        decision.warn(&service, warning);
+        match positions.get(service.name.as_str()) {
+            Some(position) => decision.changes[*position]
+                .details
+                .push(format!("{}{warning}", super::WARNING)),
+            None => decision.warn(&service, warning),
+        }
     }
 }

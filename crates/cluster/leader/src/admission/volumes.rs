@@ -1,13 +1,15 @@
 //! Node-local volumes at admission: rejects placement rules that contradict them, and warns of an overridden update order and
 //! of shared host paths.
 
-use gantry_model::ApiError;
+use std::collections::BTreeSet;
+
 use gantry_model::object::Service;
 use gantry_model::spec::{MountKind, UpdateOrder, VOLUME_SLOT, VolumeRule};
+use gantry_model::{ApiError, Name};
 use gantry_reconcile::{check_volumes, host_path_warnings};
 use gantry_state::{State, Transaction};
 
-use super::TransactionBuilder;
+use super::{TransactionBuilder, service_positions};
 
 const STOPS_FIRST: &str = "warning: updates stop the old replica first, so that two never write to its volume at once; \
                            if the data is a cache, set x-gantry.placement.volumes to prefer";
@@ -25,16 +27,17 @@ pub(super) fn check(builder: &mut TransactionBuilder<'_>) -> Result<(), ApiError
     let mut warnings: Vec<(String, String)> = overridden.map(warn).collect();
     if let Some(service) = builder.services().find(has_bind_mount) {
         let shared = host_path_warnings(&resulting_state(builder), &service.namespace);
-        let stored: Vec<&Service> = builder.services().collect();
-        let shared = shared
-            .into_iter()
-            .filter(|(name, _)| stored.iter().any(|one| one.name == *name));
+        let stored: BTreeSet<&Name> = builder.services().map(|one| &one.name).collect();
+        let shared = shared.into_iter().filter(|(name, _)| stored.contains(name));
         warnings.extend(shared.map(|(name, warning)| (name.to_string(), warning)));
     }
+    if warnings.is_empty() {
+        return Ok(());
+    }
+    let positions = service_positions(&builder.changes);
     for (name, warning) in warnings {
-        let mut changes = builder.changes.iter_mut();
-        if let Some(change) = changes.find(|one| one.kind == "service" && one.name == name) {
-            change.details.push(warning);
+        if let Some(position) = positions.get(&name) {
+            builder.changes[*position].details.push(warning);
         }
     }
     Ok(())

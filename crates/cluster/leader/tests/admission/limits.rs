@@ -97,3 +97,14 @@ fn the_listen_port_of_an_agent_is_reserved_when_it_advertises_another() {
     let refused = refused.expect_err("the agent listens there");
     assert!(refused.reason.contains("reserved for Gantry's agents"), "{refused}");
 }
+
+#[test]
+fn the_services_that_share_a_volume_are_limited() {
+    let mut shop = sharing(1, 0);
+    let db = shop.services[&name("db")].clone();
+    let more = (0..gantry_model::limits::VOLUME_GROUP_MAX).map(|number| (name(&format!("db{number}")), db.clone()));
+    shop.services.extend(more);
+    let cluster = Cluster::new();
+    let refused = admission::apply(&cluster.state, &cluster.env, &shop, false).expect_err("one too many");
+    assert!(refused.reason.contains("too many services"), "{refused}");
+}

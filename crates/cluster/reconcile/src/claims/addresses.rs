@@ -1,9 +1,11 @@
 //! Allocates virtual IPs and published ports to frontends.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use gantry_model::limits::ALLOCATION_STEPS_MAX;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Node, Service, ServiceNetwork};
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus};
@@ -25,7 +27,14 @@ pub struct AddressAllocator<'a> {
     vips: BTreeSet<Ipv4Addr>,
     /// Static addresses from manifests, with their owners.
     static_addresses: BTreeMap<IpAddr, String>,
-    ports: BTreeMap<PortKey, (ServiceId, String)>,
+    /// Ports of the services being admitted, with their owners.
+    ports: BTreeMap<PortKey, String>,
+    /// The keys of `ports` by service.
+    claimed: BTreeMap<ServiceId, Vec<PortKey>>,
+    /// For a port that a search found unusable, the next number that may be usable. Cleared when a port is released.
+    skips: BTreeMap<PortKey, u32>,
+    /// Number of ports and VIPs examined so far.
+    steps: Cell<usize>,
     /// Services already processed, whose stored ports no longer count.
     decided: BTreeSet<ServiceId>,
     reserved: ReservedPorts<'a>,
@@ -40,6 +49,9 @@ impl<'a> AddressAllocator<'a> {
             vips: BTreeSet::new(),
             static_addresses: BTreeMap::new(),
             ports: BTreeMap::new(),
+            claimed: BTreeMap::new(),
+            skips: BTreeMap::new(),
+            steps: Cell::new(0),
             decided: BTreeSet::new(),
             reserved: ReservedPorts::of(state),
         }
@@ -75,68 +87,126 @@ impl<'a> AddressAllocator<'a> {
         for port in by_priority {
             let is_exclusive = port.is_exclusive();
             if port.published.is_none() || port.published_last.is_some() {
-                if let Some(place) = former(port).and_then(|former| own.iter().position(|one| *one == former)) {
-                    own[..=place].rotate_right(1);
-                }
-                port.published = Some(self.number(object, port, &mut own)?);
+                port.published = Some(self.number(object, port, former(port), &mut own)?);
                 port.published_last = None;
             }
             if let Some(key) = key(port).filter(|_| is_exclusive) {
                 self.claim_port(object, id, key)?;
+                own.remove(&key);
             }
+            self.check_steps(object)?;
         }
         Ok(numbered)
     }
 
-    /// Releases the service's ports and returns them, sorted.
-    fn release_ports(&mut self, id: ServiceId) -> Vec<PortKey> {
-        let pending = self.ports.iter().filter(|(_, owner)| owner.0 == id);
-        let mut own: Vec<PortKey> = pending.map(|(key, _)| *key).collect();
-        self.ports.retain(|_, owner| owner.0 != id);
-        if self.decided.insert(id) {
-            let stored = self.state.frontend(id).into_iter().flat_map(Frontend::exclusive_ports);
-            own.extend(stored.filter_map(key));
+    /// Releases the service's ports and returns them.
+    fn release_ports(&mut self, id: ServiceId) -> BTreeSet<PortKey> {
+        let mut own: BTreeSet<PortKey> = self.claimed.remove(&id).into_iter().flatten().collect();
+        for key in &own {
+            self.ports.remove(key);
         }
-        own.sort_unstable();
+        let mut is_freed = !own.is_empty();
+        if self.decided.insert(id)
+            && let Some(stored) = self.state.frontend(id)
+        {
+            own.extend(stored.exclusive_ports().filter_map(key));
+            is_freed |= !stored.published.is_empty();
+        }
+        if is_freed {
+            self.skips.clear();
+        }
         own
     }
 
-    /// Returns the port's previous number, or else the first free one.
-    fn number(&self, object: &str, port: &PortSpec, own: &mut Vec<PortKey>) -> Result<u16, ApiError> {
+    /// Returns the port's `former` number, another one that the service had, or else the first free one.
+    fn number(
+        &mut self,
+        object: &str,
+        port: &PortSpec,
+        former: Option<PortKey>,
+        own: &mut BTreeSet<PortKey>,
+    ) -> Result<u16, ApiError> {
         let (first, last) = match (port.published, port.published_last) {
             (Some(first), Some(last)) => (first, last),
             _ => (PORT_AUTO_MIN, PORT_AUTO_MAX),
         };
-        let usable = |number: u16| {
-            self.conflict(&(port.protocol, number, port.host_ip)).is_none()
-                && !self.reserved.contains(port.protocol, number)
-        };
-        let in_range = |number: &u16| (first..=last).contains(number);
-        let kept = own
-            .iter()
-            .position(|(protocol, number, _)| *protocol == port.protocol && in_range(number) && usable(*number));
-        if let Some(position) = kept {
-            return Ok(own.remove(position).1);
+        let in_range = |key: &PortKey| key.0 == port.protocol && (first..=last).contains(&key.1);
+        let former = former.filter(|key| own.contains(key) && in_range(key));
+        let others = own.range((port.protocol, first, None)..).copied().take_while(in_range);
+        let kept = former
+            .into_iter()
+            .chain(others)
+            .find(|key| self.is_usable(&(port.protocol, key.1, port.host_ip)));
+        if let Some(key) = kept {
+            own.remove(&key);
+            return Ok(key.1);
         }
-        (first..=last).find(|number| usable(*number)).ok_or_else(|| {
+        self.first_free(port, first, last).ok_or_else(|| {
             let reason = format!("no free port from {first} to {last} for container port {}", port.target);
             ApiError::new(ErrorCode::Exhausted, object, reason).hint("specify the published port explicitly")
         })
     }
 
+    /// Returns the lowest usable number of a range. Later searches skip the numbers that this one has passed.
+    fn first_free(&mut self, port: &PortSpec, first: u16, last: u16) -> Option<u16> {
+        let (mut next, mut passed) = (u32::from(first), Vec::new());
+        let found = loop {
+            let Some(number) = u16::try_from(next).ok().filter(|number| *number <= last) else {
+                break None;
+            };
+            let key = (port.protocol, number, port.host_ip);
+            next = match self.skips.get(&key) {
+                Some(later) => *later,
+                None if self.is_usable(&key) => break Some(number),
+                None => next + 1,
+            };
+            passed.push(key);
+        };
+        self.skips.extend(passed.into_iter().map(|key| (key, next)));
+        found
+    }
+
+    fn is_usable(&self, key: &PortKey) -> bool {
+        self.conflict(key).is_none() && !self.reserved.contains(key.0, key.1)
+    }
+
     /// Returns the service that publishes the port on an overlapping address.
     fn conflict(&self, key: &PortKey) -> Option<String> {
+        self.count_step();
         let (protocol, number, address) = *key;
-        let range = (protocol, number, None)..=(protocol, number, Some(IpAddr::from([u16::MAX; 8])));
+        let wildcard = (protocol, number, None);
+        let pending = if address.is_some() {
+            self.ports.get(&wildcard).or_else(|| self.ports.get(key))
+        } else {
+            let all = wildcard..=(protocol, number, Some(IpAddr::from([u16::MAX; 8])));
+            self.ports.range(all).next().map(|(_, owner)| owner)
+        };
         let overlaps = |other: &Option<IpAddr>| other.is_none() || address.is_none() || *other == address;
-        let pending = self.ports.range(range).find(|((_, _, other), _)| overlaps(other));
         let stored = || {
-            let mut publishers = self.state.publishers(protocol, number);
-            publishers.find(|(service, other)| !self.decided.contains(&service.id) && overlaps(other))
+            self.state
+                .publishers(protocol, number)
+                .filter(|(service, _)| !self.decided.contains(&service.id))
+                .inspect(|_| self.count_step())
+                .find(|(_, other)| overlaps(other))
         };
         pending
-            .map(|(_, (_, owner))| owner.clone())
+            .cloned()
             .or_else(|| stored().map(|(service, _)| service.object()))
+    }
+
+    fn count_step(&self) {
+        self.steps.set(self.steps.get() + 1);
+    }
+
+    /// Ends a request whose searches defeat `skips`, such as one that scans a full range for thousands of addresses.
+    fn check_steps(&self, object: &str) -> Result<(), ApiError> {
+        if self.steps.get() <= ALLOCATION_STEPS_MAX {
+            return Ok(());
+        }
+        let reason =
+            format!("the search for free ports and addresses exceeds the limit of {ALLOCATION_STEPS_MAX} candidates");
+        Err(ApiError::new(ErrorCode::Exhausted, object, reason)
+            .hint("specify published ports explicitly, or apply fewer services at once"))
     }
 
     fn claim_port(&mut self, object: &str, id: ServiceId, key: PortKey) -> Result<(), ApiError> {
@@ -146,7 +216,8 @@ impl<'a> AddressAllocator<'a> {
                 ApiError::new(ErrorCode::Conflict, object, reason).hint("publish another port, or delete that service")
             );
         }
-        self.ports.insert(key, (id, object.to_string()));
+        self.ports.insert(key, object.to_string());
+        self.claimed.entry(id).or_default().push(key);
         Ok(())
     }
 
@@ -288,6 +359,7 @@ impl<'a> AddressAllocator<'a> {
         let vip = (start..pool.size())
             .chain(1..start)
             .filter_map(|index| pool.address(index))
+            .inspect(|_| self.count_step())
             .find(|one| !self.vips.contains(one) && self.state.claimants_of_vip((*one).into()).next().is_none())
             .ok_or_else(|| {
                 ApiError::new(
@@ -297,6 +369,7 @@ impl<'a> AddressAllocator<'a> {
                 )
                 .hint("use `endpoint_mode: dnsrr`, or delete services that are not needed")
             })?;
+        self.check_steps(object)?;
         self.vips.insert(vip);
         Ok(vip)
     }
@@ -419,5 +492,46 @@ mod tests {
         assert_eq!(refused.code, ErrorCode::Exhausted);
         taken.vips.remove(&Ipv4Addr::new(10, 96, 0, 2));
         assert_eq!(taken.allocate_vip("s"), Ok(Ipv4Addr::new(10, 96, 0, 2)));
+    }
+
+    fn ranged(first: u16, host_ip: Option<&str>) -> PortSpec {
+        PortSpec {
+            published_last: Some(30_000),
+            ..port(Some(first), host_ip)
+        }
+    }
+
+    #[test]
+    fn overlapping_ranges_are_allocated_in_linear_time() {
+        let state = State::default();
+        let mut taken = empty(&state);
+        let ports: Vec<PortSpec> = (0..6000).map(|index| ranged(10_000 + index / 2, None)).collect();
+        for _ in 0..2 {
+            let given = taken.ports("a", ServiceId(1), &ports).expect("free ports");
+            assert!(given.iter().filter_map(|port| port.published).eq(10_000..16_000));
+        }
+        assert!(taken.steps.get() < 10 * ports.len(), "{:?}", taken.steps);
+    }
+
+    #[test]
+    fn released_port_is_found_again() {
+        let state = State::default();
+        let mut taken = empty(&state);
+        let one = [ranged(10_000, None)];
+        for id in [1, 2] {
+            taken.ports("a", ServiceId(id), &one).expect("a free port");
+        }
+        taken.ports("a", ServiceId(1), &[]).expect("nothing to allocate");
+        let given = taken.ports("c", ServiceId(3), &one).expect("a free port");
+        assert_eq!(given[0].published, Some(10_000));
+    }
+
+    #[test]
+    fn search_ends_at_the_step_limit() {
+        let state = State::default();
+        let mut taken = empty(&state);
+        taken.steps.set(ALLOCATION_STEPS_MAX);
+        let refused = taken.ports("a", ServiceId(1), &[ranged(10_000, Some("10.0.0.1"))]);
+        assert_eq!(refused.expect_err("no steps are left").code, ErrorCode::Exhausted);
     }
 }

@@ -41,23 +41,26 @@ pub(super) fn check_ingress<'a>(
     }
     let others = state.all_claimants().filter(|one| !decided.contains_key(&one.id));
     let relevant: Vec<Claimant<'_>> = decided.values().copied().chain(others).filter(is_relevant).collect();
+    let all_routed: Vec<Claimant<'_>> = relevant.iter().copied().filter(|one| has_rules(*one)).collect();
+    let is_new = |one: &Claimant<'_>| !state.claimant(one.id).is_some_and(has_rules);
+    let newly_routed: Vec<Claimant<'_>> = all_routed.iter().copied().filter(is_new).collect();
     for publisher in &relevant {
         let (now, before) = (published(*publisher), state.claimant(publisher.id).map(published));
         let Some(first) = now.first() else { continue };
         let new = now.difference(&before.unwrap_or_default()).next().copied();
-        for routed in relevant.iter().filter(|one| has_rules(**one) && one.id != publisher.id) {
-            if let Some(port) = new {
-                let owner = routed.object();
-                let reason = format!("port {port}/tcp is the ingress port that serves the rules of {owner}");
-                return Err(ApiError::new(ErrorCode::Conflict, publisher.object(), reason)
-                    .hint("give it an ingress rule as well (x-gantry.ingress), or publish another port"));
-            }
-            if !state.claimant(routed.id).is_some_and(has_rules) {
-                let owner = publisher.object();
-                let reason = format!("its ingress rules would receive no requests: {owner} publishes port {first}");
-                return Err(ApiError::new(ErrorCode::Conflict, routed.object(), reason)
-                    .hint("have that service publish another port, or give it an ingress rule instead"));
-            }
+        if let Some(port) = new
+            && let Some(routed) = all_routed.iter().find(|one| one.id != publisher.id)
+        {
+            let owner = routed.object();
+            let reason = format!("port {port}/tcp is the ingress port that serves the rules of {owner}");
+            return Err(ApiError::new(ErrorCode::Conflict, publisher.object(), reason)
+                .hint("give it an ingress rule as well (x-gantry.ingress), or publish another port"));
+        }
+        if let Some(routed) = newly_routed.iter().find(|one| one.id != publisher.id) {
+            let owner = publisher.object();
+            let reason = format!("its ingress rules would receive no requests: {owner} publishes port {first}");
+            return Err(ApiError::new(ErrorCode::Conflict, routed.object(), reason)
+                .hint("have that service publish another port, or give it an ingress rule instead"));
         }
     }
     Ok(())

@@ -10,7 +10,9 @@ use gantry_state::{Claimant, State};
 pub struct RouteAllocator<'a> {
     state: &'a State,
     /// Routes of the services being admitted.
-    rules: BTreeMap<(HostPattern, PathPattern), (ServiceId, String)>,
+    rules: BTreeMap<(HostPattern, PathPattern), String>,
+    /// The keys of `rules` by service.
+    claimed: BTreeMap<ServiceId, Vec<(HostPattern, PathPattern)>>,
     /// Services whose stored rules no longer count.
     released: BTreeSet<ServiceId>,
 }
@@ -21,6 +23,7 @@ impl<'a> RouteAllocator<'a> {
         Self {
             state,
             rules: BTreeMap::new(),
+            claimed: BTreeMap::new(),
             released: BTreeSet::new(),
         }
     }
@@ -41,7 +44,9 @@ impl<'a> RouteAllocator<'a> {
         id: ServiceId,
         rules: impl IntoIterator<Item = &'b IngressRule>,
     ) -> Result<(), ApiError> {
-        self.rules.retain(|_, owner| owner.0 != id);
+        for key in self.claimed.remove(&id).unwrap_or_default() {
+            self.rules.remove(&key);
+        }
         self.released.insert(id);
         for rule in rules {
             if let Some(owner) = self.owner(rule) {
@@ -54,7 +59,8 @@ impl<'a> RouteAllocator<'a> {
                 return Err(ApiError::new(ErrorCode::Conflict, object, reason).hint(hint));
             }
             let key = (rule.host.clone(), rule.path.clone());
-            self.rules.insert(key, (id, object.to_string()));
+            self.claimed.entry(id).or_default().push(key.clone());
+            self.rules.insert(key, object.to_string());
         }
         Ok(())
     }
@@ -62,7 +68,7 @@ impl<'a> RouteAllocator<'a> {
     fn owner(&self, rule: &IngressRule) -> Option<String> {
         let pending = self.rules.get(&(rule.host.clone(), rule.path.clone()));
         let holds = |holder: &Claimant<'_>| !holder.is_deleting() && !self.released.contains(&holder.id);
-        pending.map(|(_, owner)| owner.clone()).or_else(|| {
+        pending.cloned().or_else(|| {
             let mut stored = self.state.claimants_of_route(&rule.host, &rule.path);
             stored.find(holds).map(Claimant::object)
         })

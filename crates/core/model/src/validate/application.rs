@@ -8,7 +8,9 @@ use super::field::{Field, collect};
 use super::object::check_labels;
 use super::service::check_service;
 use crate::Name;
-use crate::limits::{APPLICATION_REPLICAS_MAX, DECLARATIONS_MAX, PORTS_MAX, REPLICAS_MAX, SERVICES_MAX};
+use crate::limits::{
+    APPLICATION_REPLICAS_MAX, DECLARATIONS_MAX, PORT_BINDINGS_MAX, PORTS_MAX, REPLICAS_MAX, SERVICES_MAX,
+};
 use crate::spec::{Application, ContainerSpec, DataKind, PortMode, PortSpec, Protocol, ServiceSpec};
 
 impl Application {
@@ -151,6 +153,12 @@ fn distinct_ports(at: Field<'_>, application: &Application) {
                 continue;
             };
             let others = taken.entry((published, port.protocol)).or_default();
+            if others.len() >= PORT_BINDINGS_MAX {
+                return at.key(name.as_str()).key("ports").index(index).reject(format_args!(
+                    "port {published}/{} is published more than {PORT_BINDINGS_MAX} times",
+                    port.protocol
+                ));
+            }
             let conflict = others.iter().find(|(other, theirs)| {
                 let on_different_nodes = port.mode == PortMode::Host && theirs.mode == PortMode::Host && *other != name;
                 !on_different_nodes && overlap(port.host_ip, theirs.host_ip)

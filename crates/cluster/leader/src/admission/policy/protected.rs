@@ -15,6 +15,9 @@ use crate::admission::data::{kind_name, routes_serving};
 
 pub(super) const HINT: &str = "this requires the permission 'use hostaccess'; ask an administrator";
 
+/// With more mounted volumes than this, it is cheaper to skip unprotected services than to compare their volumes.
+const VOLUMES_COMPARED_MAX: usize = 16;
+
 /// Fails if the service is protected, or the given revision of it violates the level.
 pub(super) fn check(
     state: &State,
@@ -89,6 +92,9 @@ pub(super) fn check_dependencies(
         }
     }
     for service in state.services_in(namespace) {
+        if mounted.len() > VOLUMES_COMPARED_MAX && check(state, service, level, None).is_ok() {
+            continue;
+        }
         let specs = live_specs(state, service, None);
         let shared = specs
             .iter()

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use gantry_model::DataId;
 use gantry_model::object::DataRecord;
-use gantry_model::spec::{ContainerSpec, DataMount};
+use gantry_model::spec::{ContainerSpec, DataMount, MountedSize};
 
 use crate::drivers::{FileKind, InjectedFile};
 use crate::engine::resolver;
@@ -42,6 +42,16 @@ pub enum DataError {
         /// Its name.
         source_name: String,
         /// What is missing.
+        reason: String,
+    },
+    /// Its files exceed the limit, together with those of the earlier mounts.
+    #[error("{kind} '{source_name}' {reason}")]
+    TooLarge {
+        /// Config or secret.
+        kind: &'static str,
+        /// Its name.
+        source_name: String,
+        /// The limit.
         reason: String,
     },
 }
@@ -180,12 +190,13 @@ pub(crate) fn resolv_conf(container: &ContainerSpec, info: HostInfo<'_>) -> Stri
 /// Returns the configs and secrets of a container.
 ///
 /// # Errors
-/// Fails if one of them is not available on the node.
+/// Fails if one of them is not available on the node, or they are too large together.
 pub fn data(
     container: &ContainerSpec,
     available: &BTreeMap<DataId, DataRecord>,
 ) -> Result<Vec<InjectedFile>, DataError> {
-    let info = |kind: &'static str, mount: &DataMount| {
+    let mut size = MountedSize::default();
+    let mut info = |kind: &'static str, mount: &DataMount| {
         let source_name = mount.source.to_string();
         let Some(id) = mount.id else {
             return Err(DataError::NoVersion { kind, source_name });
@@ -195,6 +206,11 @@ pub fn data(
         };
         let selected = mount.files(&record.data);
         let selected = selected.map_err(|reason| DataError::MissingKey {
+            kind,
+            source_name: source_name.clone(),
+            reason,
+        })?;
+        size.add_files(&selected).map_err(|reason| DataError::TooLarge {
             kind,
             source_name,
             reason,
@@ -209,11 +225,11 @@ pub fn data(
         });
         Ok(files.collect::<Vec<InjectedFile>>())
     };
-    let configs = container.configs.iter().map(|mount| info("config", mount));
-    let secrets = container.secrets.iter().map(|mount| info("secret", mount));
+    let configs = container.configs.iter().map(|mount| ("config", mount));
+    let secrets = container.secrets.iter().map(|mount| ("secret", mount));
     let mut files = Vec::new();
-    for mounted in configs.chain(secrets) {
-        files.extend(mounted?);
+    for (kind, mount) in configs.chain(secrets) {
+        files.extend(info(kind, mount)?);
     }
     Ok(files)
 }

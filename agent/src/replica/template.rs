@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
+use gantry_model::limits::EXPANSION_BYTES_MAX;
 use gantry_model::spec::{ContainerSpec, Delivery, MountKind};
 
 /// The values of the placeholders.
@@ -28,31 +29,35 @@ pub enum TemplateError {
     /// The placeholder has a reserved prefix but an unknown field.
     #[error("unknown template '{{{{{0}}}}}' in {1}: expected a field of .Service, .Task or .Node")]
     Unknown(String, String),
+    /// The values of a container's placeholders are too large together.
+    #[error("templates expand to more than {max} bytes in {0}", max = EXPANSION_BYTES_MAX)]
+    TooLarge(String),
 }
 
 impl TemplateContext<'_> {
     /// Returns the container spec with its templates expanded.
     ///
     /// # Errors
-    /// Fails on an unknown placeholder.
+    /// Fails on an unknown placeholder, or if the values are too large.
     pub fn expand_container(&self, container: &ContainerSpec) -> Result<ContainerSpec, TemplateError> {
         let mut expanded = container.clone();
+        let mut inserted = 0;
         for (name, value) in expanded.environment.iter_mut() {
             if let Some(text) = value {
-                *text = self.expand(text, &format!("variable {name}"))?;
+                *text = self.expand(text, &format!("variable {name}"), &mut inserted)?;
             }
         }
         if let Some(hostname) = &mut expanded.hostname {
-            *hostname = self.expand(hostname, "the hostname")?;
+            *hostname = self.expand(hostname, "the hostname", &mut inserted)?;
         }
         for mount in &mut expanded.mounts {
             let location = format!("mount {}", mount.target);
-            mount.target = self.expand(&mount.target, &location)?;
+            mount.target = self.expand(&mount.target, &location, &mut inserted)?;
             match &mut mount.kind {
-                MountKind::Bind { source, .. } => *source = self.expand(source, &location)?,
+                MountKind::Bind { source, .. } => *source = self.expand(source, &location, &mut inserted)?,
                 MountKind::Volume { node_name, subpath, .. } => {
                     for text in [node_name, subpath].into_iter().flatten() {
-                        *text = self.expand(text, &location)?;
+                        *text = self.expand(text, &location, &mut inserted)?;
                     }
                 }
                 MountKind::Tmpfs { .. } => {}
@@ -60,23 +65,26 @@ impl TemplateContext<'_> {
         }
         for mount in expanded.project_mounts.iter_mut() {
             if let Delivery::Copy { target, .. } = &mut mount.delivery {
-                *target = self.expand(target, &format!("mount {target}"))?;
+                *target = self.expand(target, &format!("mount {target}"), &mut inserted)?;
             }
         }
         Ok(expanded)
     }
 
-    /// Replaces the placeholders in `text`. `location` identifies the text in errors.
-    ///
-    /// # Errors
-    /// Fails on an unknown placeholder.
-    pub fn expand(&self, text: &str, location: &str) -> Result<String, TemplateError> {
+    /// Replaces the placeholders in `text`, and adds the length of their values to `inserted`. `location` identifies the text in errors.
+    fn expand(&self, text: &str, location: &str, inserted: &mut usize) -> Result<String, TemplateError> {
         let mut out = String::with_capacity(text.len());
         let mut rest = text;
         while let Some((before, inner, after)) = next_braces(rest) {
             out.push_str(before);
             match self.value(inner) {
-                Some(value) => out.push_str(&value),
+                Some(value) => {
+                    *inserted += value.len();
+                    if *inserted > EXPANSION_BYTES_MAX {
+                        return Err(TemplateError::TooLarge(location.to_string()));
+                    }
+                    out.push_str(&value);
+                }
                 None if is_reserved(inner) => {
                     return Err(TemplateError::Unknown(inner.to_string(), location.to_string()));
                 }
@@ -153,7 +161,7 @@ mod tests {
             node: &node,
             architecture: "amd64",
         };
-        values.expand(text, "variable X")
+        values.expand(text, "variable X", &mut 0)
     }
 
     #[test]
@@ -194,5 +202,11 @@ mod tests {
             error.to_string(),
             "unknown template '{{.Task.Slott}}' in variable X: expected a field of .Service, .Task or .Node"
         );
+    }
+
+    #[test]
+    fn expansion_is_limited() {
+        let text = "{{.Service.Labels.tier}}".repeat(EXPANSION_BYTES_MAX / "front".len() + 1);
+        assert_eq!(expand(&text), Err(TemplateError::TooLarge("variable X".to_string())));
     }
 }

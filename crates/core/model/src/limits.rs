@@ -43,6 +43,12 @@ pub const CONTAINERS_MAX: usize = 64;
 pub const HOOKS_MAX: usize = 64;
 /// Items of a list that the leader evaluates per node or per pass: constraints, affinities, tolerations, networks, schedules.
 pub const RULES_MAX: usize = 256;
+/// Values that placeholders such as `{{.Service.Labels.KEY}}` insert into a spec, in bytes.
+pub const EXPANSION_BYTES_MAX: usize = 256 << 10;
+/// Files that the configs and secrets of one replica create. Every mount has its own copies on the node.
+pub const MOUNTED_FILES_MAX: usize = 4096;
+/// Paths and contents of those files together, in bytes.
+pub const MOUNTED_BYTES_MAX: usize = 16 << 20;
 /// Finished runs that a cron job keeps, per outcome. Each run is a stored service.
 pub const CRON_HISTORY_MAX: u32 = 1000;
 

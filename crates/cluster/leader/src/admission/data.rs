@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{DataRecord, Service};
 use gantry_model::resource::{DataEntries, DataObject, Kind, Resource, ResourceKey, Spec, single_entry};
-use gantry_model::spec::{Application, DataKind, DataSpec, ServiceSpec};
+use gantry_model::spec::{Application, DataKind, DataSpec, MountedSize, ServiceSpec};
 use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, Timestamp};
 use gantry_state::{Claimant, Key, Object, Op, State};
 
@@ -249,7 +249,7 @@ fn stored_now<'a>(builder: &'a TransactionBuilder<'_>) -> BTreeMap<DataId, &'a R
     stored
 }
 
-/// Checks that the mounts of the services in the transaction refer to existing versions and keys.
+/// Checks that the mounts of the services in the transaction refer to existing versions and keys, and are not too large.
 pub(super) fn check_mounts(builder: &TransactionBuilder<'_>) -> Result<(), ApiError> {
     let stored = stored_now(builder);
     let entries = |id: DataId| match stored.get(&id) {
@@ -257,13 +257,18 @@ pub(super) fn check_mounts(builder: &TransactionBuilder<'_>) -> Result<(), ApiEr
         None => builder.state.data(id).map(|record| record.data.clone()),
     };
     for service in builder.services().filter(|service| !service.deleting) {
+        let mut size = MountedSize::default();
         for container in service.spec.containers() {
             let configs = container.configs.iter().map(|mount| ("config", mount));
             for (kind, mount) in configs.chain(container.secrets.iter().map(|mount| ("secret", mount))) {
                 let Some(id) = mount.id else { continue };
-                let (reason, hint) = match entries(id).map(|entries| mount.files(&entries).err()) {
-                    Some(None) => continue,
-                    Some(Some(reason)) => (
+                let entries = entries(id);
+                let (reason, hint) = match entries.as_ref().map(|entries| mount.files(entries)) {
+                    Some(Ok(files)) => match size.add_files(&files) {
+                        Ok(()) => continue,
+                        Err(reason) => (reason, "mount it fewer times, or move large files into an image"),
+                    },
+                    Some(Err(reason)) => (
                         reason,
                         "select an existing key with x-gantry.key, or set x-gantry.directory",
                     ),

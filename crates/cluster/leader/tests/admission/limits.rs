@@ -108,3 +108,26 @@ fn the_services_that_share_a_volume_are_limited() {
     let refused = admission::apply(&cluster.state, &cluster.env, &shop, false).expect_err("one too many");
     assert!(refused.reason.contains("too many services"), "{refused}");
 }
+
+#[test]
+fn every_mount_of_a_secret_counts_against_the_size_limit() {
+    let mut web = token_user();
+    let mounts = &mut web.template.containers[0].spec.secrets;
+    let mount = mounts[0].clone();
+    mounts.extend((0..50).map(|number| DataMount {
+        target: format!("/copy/{number}"),
+        ..mount.clone()
+    }));
+    let with = |services: &[(&str, ServiceSpec)], bytes: usize| {
+        let mut shop = application(services);
+        shop.secrets.insert(name("token"), secret(&"x".repeat(bytes)));
+        shop
+    };
+    let mut cluster = Cluster::new();
+    cluster.apply(&with(&[("web", web.clone())], 10));
+    // The second one only rotates the secret.
+    for shop in [with(&[("web", web)], 400_000), with(&[("other", spec())], 400_000)] {
+        let refused = admission::apply(&cluster.state, &cluster.env, &shop, false).expect_err("20 MB are mounted");
+        assert!(refused.reason.contains("limit of 16 MiB"), "{refused}");
+    }
+}

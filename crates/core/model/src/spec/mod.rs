@@ -43,7 +43,9 @@ pub use ingress::{
 };
 pub use job::JobSpec;
 pub use local_data::{LocalKind, anonymous_prefix, anonymous_service_prefix, anonymous_volume, is_anonymous_volume};
-pub use mount::{DataItems, DataMount, Mount, MountKind, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice};
+pub use mount::{
+    DataItems, DataMount, Mount, MountKind, MountedSize, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice,
+};
 pub use placement::{
     Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, PREFERENCES_MAX, PRIORITY_MAX, Placement,
     PlacementError, Preference, Rebalance, ServiceAffinity, ServiceAffinityRule, Strategy, Taint, TaintEffect,

@@ -291,6 +291,36 @@ impl DataMount {
     }
 }
 
+/// The total size of the files that mounts of configs and secrets create.
+#[derive(Debug, Default)]
+pub struct MountedSize {
+    files: usize,
+    bytes: usize,
+}
+
+impl MountedSize {
+    /// Adds the result of [`DataMount::files`].
+    ///
+    /// # Errors
+    /// Returns the reason if the total exceeds a limit.
+    pub fn add_files(&mut self, files: &[(String, &Bytes64)]) -> Result<(), String> {
+        use crate::limits::{MOUNTED_BYTES_MAX, MOUNTED_FILES_MAX};
+
+        self.files += files.len();
+        self.bytes += files
+            .iter()
+            .map(|(path, content)| path.len() + content.0.len())
+            .sum::<usize>();
+        if self.files <= MOUNTED_FILES_MAX && self.bytes <= MOUNTED_BYTES_MAX {
+            return Ok(());
+        }
+        Err(format!(
+            "exceeds the limit of {} MiB in {MOUNTED_FILES_MAX} files for the mounted configs and secrets of a replica",
+            MOUNTED_BYTES_MAX >> 20
+        ))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

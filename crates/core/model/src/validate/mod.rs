@@ -6,6 +6,7 @@
 
 mod application;
 mod container;
+mod expansion;
 mod field;
 mod frontend;
 mod object;

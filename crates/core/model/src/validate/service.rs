@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Violations;
+use super::expansion::check_expansion;
 use super::field::{Field, collect};
 use super::template::check_template;
 use crate::limits::{
@@ -32,6 +33,7 @@ impl ServiceSpec {
 pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     mode(at.key("mode"), spec.mode);
     check_template(at.key("template"), &spec.template);
+    check_expansion(at, spec);
     image_pull(at.key("image_pull"), spec);
     placement(at.key("placement"), &spec.placement);
     restart(at.key("restart"), spec);

@@ -127,3 +127,18 @@ fn a_cycle_at_the_end_of_the_longest_chain_is_found() {
         ["services.s9999.depends_on.s9999: services depend on each other in a cycle: s9999 → s9999"]
     );
 }
+
+#[test]
+fn template_expansion_is_limited() {
+    for placeholder in ["{{.Service.Labels.a}}", "{{ index .Service.Labels \"a\" }}"] {
+        for (count, expected) in [(2, 0), (3, 1)] {
+            let mut spec = first(json!({ "spec": { "environment": { "A": placeholder.repeat(count) } } }));
+            spec["labels"] = json!({ "a": "x".repeat(100_000) });
+            assert_eq!(
+                violations(json!({ "web": spec })).len(),
+                expected,
+                "{count} times {placeholder}"
+            );
+        }
+    }
+}

@@ -82,6 +82,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         term_started: Default::default(),
         warmup: Default::default(),
         pending_audit: Default::default(),
+        isolation: Default::default(),
         peer_builds,
     });
 

@@ -6,7 +6,7 @@ use gantry_leader::admission::{Decision, policy, pulls};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State};
 
-use super::Context;
+use super::{Context, Cost};
 use crate::call::Call;
 
 /// Maximum number of attempts. Each failed precondition means that another write succeeded, so the cluster makes
@@ -29,7 +29,14 @@ impl Context {
     /// # Errors
     /// Returns errors from `decide`, the policy or the write, and [`ErrorCode::Conflict`] if every attempt conflicts with another
     /// write.
-    pub async fn commit<F>(&self, mut decide: F) -> Result<Committed, ApiError>
+    pub async fn commit<F>(&self, decide: F) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError>,
+    {
+        self.commit_checked(Cost::of_caller(), decide).await
+    }
+
+    async fn commit_checked<F>(&self, cost: Cost, mut decide: F) -> Result<Committed, ApiError>
     where
         F: FnMut(&State) -> Result<Decision, ApiError>,
     {
@@ -46,7 +53,7 @@ impl Context {
             }
             Ok(decision)
         };
-        let committed = self.commit_unchecked(admit).await?;
+        let committed = self.commit_with_retries(cost, admit).await?;
         if let (Some(call), Some(Op::Audit(_))) = (&call, committed.decision.transaction.ops.last()) {
             call.is_recorded.store(true, Ordering::Relaxed);
         }
@@ -57,37 +64,61 @@ impl Context {
     ///
     /// # Errors
     /// See [`Self::commit`].
-    pub async fn commit_unless<F>(&self, is_dry_run: bool, mut decide: F) -> Result<Committed, ApiError>
+    pub async fn commit_unless<F>(&self, is_dry_run: bool, decide: F) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError>,
+    {
+        self.commit_at_cost(Cost::of_caller(), is_dry_run, decide).await
+    }
+
+    /// Like [`Self::commit_unless`], for a request whose cost is known.
+    pub(crate) async fn commit_at_cost<F>(
+        &self,
+        cost: Cost,
+        is_dry_run: bool,
+        mut decide: F,
+    ) -> Result<Committed, ApiError>
     where
         F: FnMut(&State) -> Result<Decision, ApiError>,
     {
         if !is_dry_run {
-            return self.commit(decide).await;
+            return self.commit_checked(cost, decide).await;
         }
         let state = self.raft.linearizable().await?;
-        let mut decision = decide(&state)?;
-        pulls::keep_tags(&state, &mut decision, || {
-            Call::current().is_some_and(|call| call.may_move_tags(&state))
-        });
-        let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
-        policy::check_write(&state, &mut decision.transaction, has_host_access)?;
+        let admit = || -> Result<Decision, ApiError> {
+            let mut decision = decide(&state)?;
+            pulls::keep_tags(&state, &mut decision, || {
+                Call::current().is_some_and(|call| call.may_move_tags(&state))
+            });
+            let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
+            policy::check_write(&state, &mut decision.transaction, has_host_access)?;
+            Ok(decision)
+        };
+        let decision = self.isolation.run(cost, admit).await?;
         let revision = state.revision();
         Ok(Committed { decision, revision })
     }
 
     /// Like [`Self::commit`], without Pod Security, quotas and audit. Only for the leader's own writes to services, which must
     /// also succeed for protected ones.
-    pub(crate) async fn commit_unchecked<F>(&self, mut decide: F) -> Result<Committed, ApiError>
+    pub(crate) async fn commit_unchecked<F>(&self, decide: F) -> Result<Committed, ApiError>
     where
         F: FnMut(&State) -> Result<Decision, ApiError>,
     {
-        if let Some(committed) = self.commit_as_leader(&mut decide).await? {
+        self.commit_with_retries(Cost::Low, decide).await
+    }
+
+    async fn commit_with_retries<F>(&self, cost: Cost, mut decide: F) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError>,
+    {
+        if let Some(committed) = self.commit_as_leader(cost, &mut decide).await? {
             return Ok(committed);
         }
         let mut last = String::new();
         for _ in 0..ATTEMPTS_MAX {
             let state = self.raft.linearizable().await?;
-            let decision = decide(&state)?;
+            let decision = self.isolation.run(cost, || decide(&state)).await?;
             if decision.transaction.ops.is_empty() {
                 return Ok(Committed {
                     decision,
@@ -116,15 +147,14 @@ impl Context {
     /// `None` if nothing was written, since a no-op or an error is then based on an unconfirmed view.
     async fn commit_as_leader(
         &self,
+        cost: Cost,
         decide: impl FnOnce(&State) -> Result<Decision, ApiError>,
     ) -> Result<Option<Committed>, ApiError> {
         let Some((state, term)) = self.raft.as_leader().await else {
             return Ok(None);
         };
-        let Some(decision) = decide(&state)
-            .ok()
-            .filter(|decision| !decision.transaction.ops.is_empty())
-        else {
+        let decided = self.isolation.run(cost, || decide(&state)).await;
+        let Some(decision) = decided.ok().filter(|decision| !decision.transaction.ops.is_empty()) else {
             return Ok(None);
         };
         let write = decision.transaction.clone().requiring(Precondition::Term(term));

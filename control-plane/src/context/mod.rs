@@ -4,6 +4,7 @@
 
 mod audit;
 mod commit;
+mod isolation;
 mod peer_builds;
 
 use std::sync::Arc;
@@ -18,6 +19,8 @@ use gantry_state::State;
 use tokio::sync::watch;
 
 use self::audit::PendingAudit;
+pub(crate) use self::isolation::Cost;
+use self::isolation::Isolation;
 pub use self::peer_builds::{Build, PeerBuilds};
 use crate::term_state::{TermHandle, Warmup};
 
@@ -41,6 +44,8 @@ pub struct Context {
     pub warmup: Warmup,
     /// The audit records that wait for the next batch.
     pub pending_audit: PendingAudit,
+    /// Runs expensive decisions off the async workers.
+    pub isolation: Isolation,
     /// What the other servers run, as far as this one has learned it as leader.
     pub peer_builds: Arc<PeerBuilds>,
 }

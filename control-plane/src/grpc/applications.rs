@@ -7,19 +7,39 @@ use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::{Convert, api};
 use gantry_state::State;
+use prost::Message;
 
 use super::wire;
 use crate::call::Call;
-use crate::context::Context;
+use crate::context::{Context, Cost};
 use crate::registry::resolve_cluster_reference;
 
 /// Number of retries, and their interval, when an external volume is unknown. Nodes report new volumes immediately.
 const VOLUME_RETRIES_MAX: u32 = 10;
 const VOLUME_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// An apply is expensive for any caller above this size in bytes, or this number of services.
+const LARGE_BYTES: usize = 64 << 10;
+const LARGE_SERVICES: usize = 64;
+
+/// An apply can be cheap for any caller up to this size in bytes and number of services, in a namespace with this many services.
+const SMALL_BYTES: usize = 4 << 10;
+const SMALL_SERVICES: usize = 4;
+const SMALL_NAMESPACE_SERVICES: usize = 256;
+
 /// Serves `Cluster.Apply`.
 pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api::ApplyReply, ApiError> {
-    let application = decode(context, request.application)?;
+    let bytes = request.encoded_len();
+    let application = if bytes > LARGE_BYTES {
+        let message = request.application;
+        context
+            .isolation
+            .run(Cost::High, move || decode(context, message))
+            .await?
+    } else {
+        decode(context, request.application)?
+    };
+    let cost = estimate_cost(context, &application, bytes, request.prune);
     let mut retries = 0;
     let committed = loop {
         let mut missing_volume = None;
@@ -29,7 +49,7 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
                 missing_volume = admission::lacks_volume(state, &application, problem).then(|| problem.clone());
             })
         };
-        let outcome = context.commit_unless(request.dry_run, decide).await;
+        let outcome = context.commit_at_cost(cost, request.dry_run, decide).await;
         match outcome {
             Err(problem) if missing_volume.as_ref() == Some(&problem) && retries < VOLUME_RETRIES_MAX => retries += 1,
             committed => break committed?,
@@ -40,6 +60,35 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
         changes: wire::changes(&committed.decision.changes),
         revision: committed.revision,
     })
+}
+
+/// Estimates the cost of admitting an application from a request of `bytes`.
+fn estimate_cost(context: &Context, application: &Application, bytes: usize, prune: bool) -> Cost {
+    let services = &application.services;
+    if bytes > LARGE_BYTES || services.len() > LARGE_SERVICES {
+        return Cost::High;
+    }
+    // These are compared with other services, so their cost does not depend on the request alone.
+    let is_independent = |spec: &ServiceSpec| {
+        let mut containers = spec.containers();
+        spec.ports.is_empty()
+            && spec.ingress.is_empty()
+            && containers.all(|one| one.mounts.is_empty() && one.project_mounts.is_empty())
+    };
+    let is_small = || {
+        let state = context.raft.state();
+        let stored = state
+            .services_in(&application.namespace)
+            .take(SMALL_NAMESPACE_SERVICES + 1)
+            .count();
+        bytes <= SMALL_BYTES && services.len() <= SMALL_SERVICES && stored <= SMALL_NAMESPACE_SERVICES
+    };
+    let has_data = !application.configs.is_empty() || !application.secrets.is_empty();
+    if Cost::of_caller() == Cost::Low || (!prune && !has_data && services.values().all(is_independent) && is_small()) {
+        Cost::Low
+    } else {
+        Cost::High
+    }
 }
 
 /// Decodes an application and resolves its images.

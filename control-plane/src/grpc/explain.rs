@@ -15,7 +15,7 @@ use gantry_state::{Key, State};
 
 use super::{conditions, find, members};
 use crate::access::qualify;
-use crate::context::Context;
+use crate::context::{Context, Cost};
 use crate::session::report;
 
 /// Upper bound of the headroom search, in replicas.
@@ -45,44 +45,51 @@ pub async fn explain_via_leader(context: &Context, request: ExplainRequest) -> R
 /// Fails if no object matches the name.
 pub async fn explain(context: &Context, request: &ExplainRequest) -> Result<ExplainReply, ApiError> {
     let state = context.raft.linearizable().await?;
+    context
+        .isolation
+        .run(Cost::High, || explain_in(context, &state, request))
+        .await
+}
+
+fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Result<ExplainReply, ApiError> {
     if !request.node.is_empty() {
-        return Ok(explain_node(context, &state, find::node(&state, &request.node)?));
+        return Ok(explain_node(context, state, find::node(state, &request.node)?));
     }
-    let target = match find::service(&state, &request.namespace, &request.object) {
+    let target = match find::service(state, &request.namespace, &request.object) {
         Ok(service) => Target::Service(service.id),
-        Err(no_service) => match find::replicas(&state, &request.namespace, &request.object) {
+        Err(no_service) => match find::replicas(state, &request.namespace, &request.object) {
             Ok(replicas) => Target::Replica(find::current(&replicas).ok_or(no_service)?.id),
             Err(ambiguous) if ambiguous.code != ErrorCode::NotFound => return Err(ambiguous),
             // A node's explanation covers all namespaces.
             Err(no_replica) if !qualify(&request.namespace, &request.object).0.is_empty() => return Err(no_replica),
-            Err(no_replica) => match find::node(&state, &request.object) {
-                Ok(node) => return Ok(explain_node(context, &state, node)),
+            Err(no_replica) => match find::node(state, &request.object) {
+                Ok(node) => return Ok(explain_node(context, state, node)),
                 Err(_) => return Err(no_replica),
             },
         },
     };
-    let explanation = gantry_reconcile::explain(&state, target)
+    let explanation = gantry_reconcile::explain(state, target)
         .ok_or_else(|| ApiError::new(ErrorCode::NotFound, request.object.clone(), "no longer exists"))?;
     let mut reasons = explanation.reasons;
     if let Target::Service(id) = target
         && let Some(service) = state.service(id)
     {
-        reasons.extend(describe_headroom(&state, service, context.env.now()));
+        reasons.extend(describe_headroom(state, service, context.env.now()));
         reasons.extend(describe_missing_certificate(service, context.env.now()));
     }
     let replicas = explanation.replicas.iter().filter_map(|id| state.replica(*id));
     reasons.extend(
         replicas
             .clone()
-            .filter_map(|replica| describe_pending_drain(context, &state, replica)),
+            .filter_map(|replica| describe_pending_drain(context, state, replica)),
     );
     let probe = request
         .nodes
-        .then(|| probe_request(&state, target, context.env.now()))
+        .then(|| probe_request(state, target, context.env.now()))
         .flatten();
     let mut reply = ExplainReply {
         failure: String::new(),
-        nodes: probe.map_or_else(Vec::new, |probe| verdicts(context, &state, &probe)),
+        nodes: probe.map_or_else(Vec::new, |probe| verdicts(context, state, &probe)),
         object: explanation.object,
         summary: explanation.summary,
         reasons,
@@ -94,7 +101,7 @@ pub async fn explain(context: &Context, request: &ExplainRequest) -> Result<Expl
         Target::Replica(id) => state.replica(id).and_then(|replica| state.service(replica.service)),
     };
     if let Some(service) = service {
-        conditions::add_for_service(&mut reply, &state, service);
+        conditions::add_for_service(&mut reply, state, service);
     }
     Ok(reply)
 }

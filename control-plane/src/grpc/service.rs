@@ -28,7 +28,7 @@ use super::{
 };
 use crate::access::qualify;
 use crate::call::Call;
-use crate::context::Context;
+use crate::context::{Context, Cost};
 use crate::identities;
 use crate::registry::resolve_cluster_reference;
 use gantry_leader::admission::{self, Decision, ServiceEdit};
@@ -227,7 +227,8 @@ impl Cluster for ClusterService {
     async fn plan(&self, request: Request<PlanRequest>) -> RpcResult<PlanReply> {
         let request = request.into_inner();
         let state = self.state().await?;
-        self.dry_run(&state, request).map(Response::new).map_err(to_status)
+        let planned = self.context.isolation.run(Cost::High, || self.dry_run(&state, request));
+        planned.await.map(Response::new).map_err(to_status)
     }
 
     async fn delete(&self, request: Request<DeleteServicesRequest>) -> RpcResult<api::DeleteServicesReply> {

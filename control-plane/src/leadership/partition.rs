@@ -118,6 +118,7 @@ impl Server {
             term_started: Default::default(),
             warmup: Default::default(),
             pending_audit: Default::default(),
+            isolation: Default::default(),
             peer_builds: Default::default(),
         });
         let stop = CancellationToken::new();

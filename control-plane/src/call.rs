@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_model::audit::AuditRecord;
+use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::{Op, State, Transaction};
 
 tokio::task_local! {
@@ -26,6 +27,8 @@ pub struct Call {
     pub is_shared_only: bool,
     /// The call's audit record, with the outcome `Allowed`; `None` if the call is only audited when it is denied.
     pub audit: Option<AuditRecord>,
+    /// The namespace in the call's audit record; `None` if the call is only audited when it is denied.
+    pub audited_namespace: Option<String>,
     /// Whether the audit record has been committed.
     pub is_recorded: AtomicBool,
 }
@@ -47,6 +50,19 @@ impl Call {
     pub fn may_move_tags(&self, state: &State) -> bool {
         let update = Attributes::new(verb::UPDATE, resource::IMAGES, Scope::Cluster);
         self.principal.is_in(GROUP_MASTERS) || Authorizer::new(state.rbac()).allows(&self.principal, &update)
+    }
+
+    /// Checks that the object that a handler has looked up is in the namespace of the audit record.
+    ///
+    /// # Errors
+    /// Fails if the name has come to denote another object since the call was admitted.
+    pub fn check_audited(&self, namespace: &Name, object: String) -> Result<(), ApiError> {
+        match &self.audited_namespace {
+            Some(audited) if audited != namespace.as_str() => {
+                Err(ApiError::new(ErrorCode::Conflict, object, "was created during the request").hint("try again"))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Adds the audit record to the call's first write, so that both are committed atomically.

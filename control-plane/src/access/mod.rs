@@ -31,6 +31,7 @@ use tonic::{Code, Status};
 
 use crate::call::Call;
 use crate::context::Context;
+use crate::grpc::find;
 use grant::{Grant, OpenCall};
 use identity::{Credential, Identity};
 use requests::Requirement;
@@ -119,6 +120,9 @@ impl Layer {
         let (requirement, request) = requirement(&method.rule, &identity, auditor.audit, request).await?;
         auditor.describe(&requirement);
         let (identity, grant) = self.authorize(&credential, &requirement, method.audit).await?;
+        if requirement.is_reference && auditor.audit != Audit::Read {
+            self.resolve_target(&mut auditor.record).await?;
+        }
         let admitted = Admitted {
             credential,
             identity,
@@ -163,6 +167,25 @@ impl Layer {
         decide(&state)
     }
 
+    /// Replaces a short name or an id in the record by the namespace and name that it denotes. A lookup can scan all replicas,
+    /// so only authorized calls get one.
+    async fn resolve_target(&self, record: &mut AuditRecord) -> Result<(), Status> {
+        let state = match record.namespace.is_empty() {
+            true => self.linearizable().await?,
+            false => self.context.raft.state(),
+        };
+        if let Ok(service) = find::service(&state, &record.namespace, &record.name) {
+            (record.namespace, record.name) = (service.namespace.to_string(), service.name.to_string());
+        } else if record.resource == gantry_auth::resource::REPLICAS_EXEC
+            && let Ok(replicas) = find::replicas(&state, &record.namespace, &record.name)
+            && let Some(replica) = find::current(&replicas)
+        {
+            record.namespace = replica.namespace.to_string();
+            record.name = gantry_reconcile::replica_name(&state, replica);
+        }
+        Ok(())
+    }
+
     async fn linearizable(&self) -> Result<State, Status> {
         let state = self.context.raft.linearizable().await;
         state.map_err(|error| from_error(&error.into()))
@@ -186,6 +209,7 @@ impl Layer {
             has_host_access: grant.has_host_access,
             is_shared_only: grant.is_shared_only,
             audit: (auditor.audit == Audit::Write).then(|| auditor.record.clone().bounded()),
+            audited_namespace: (auditor.audit != Audit::Read).then(|| auditor.record.namespace.clone()),
             is_recorded: AtomicBool::new(false),
         });
         auditor.call = Some(call.clone());

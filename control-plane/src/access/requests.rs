@@ -31,6 +31,8 @@ pub struct Requirement {
     pub permissions: Vec<Attributes>,
     /// The target as the caller named it, for the audit log. It may be an id or a prefix.
     pub target: String,
+    /// Whether the handler resolves the target through `grpc::find`, so that it may be in any namespace of the permission.
+    pub is_reference: bool,
     /// Whether the call stores nothing.
     pub is_dry_run: bool,
     /// Whether the caller needs none of the permissions, because the call concerns only the caller.
@@ -61,6 +63,11 @@ impl Requirement {
 
     fn targeting(mut self, target: &str) -> Self {
         self.target = target.to_string();
+        self
+    }
+
+    fn by_reference(mut self) -> Self {
+        self.is_reference = true;
         self
     }
 }
@@ -135,7 +142,8 @@ fn application(application: &api::Application, prune: bool) -> Derived {
         rules.push(IngressRule::from_proto(rule.clone()).map_err(|error| error.within("ingress"))?);
     }
     add_certificates(&mut requirement, &application.namespace, rules.iter());
-    Ok(requirement)
+    let services: BTreeSet<&str> = application.services.keys().map(String::as_str).collect();
+    Ok(requirement.targeting(&Vec::from_iter(services).join(",")))
 }
 
 pub fn apply(message: Bytes, _: &Identity) -> Derived {
@@ -182,7 +190,7 @@ macro_rules! service_updates {
     ($($function:ident: $request:ident, $resource:ident;)*) => {$(
         pub fn $function(message: Bytes, _: &Identity) -> Derived {
             let request: api::$request = decode(message)?;
-            Ok(on_service(UPDATE, $resource, qualify(&request.namespace, &request.service)))
+            Ok(on_service(UPDATE, $resource, qualify(&request.namespace, &request.service)).by_reference())
         }
     )*};
 }
@@ -221,7 +229,9 @@ pub fn exec(message: Bytes, _: &Identity) -> Derived {
         return Err(missing_start("exec"));
     };
     let (namespace, name) = qualify(&start.namespace, &start.replica);
-    Ok(Requirement::new(CREATE, REPLICAS_EXEC, Scope::of(namespace)).targeting(name))
+    Ok(Requirement::new(CREATE, REPLICAS_EXEC, Scope::of(namespace))
+        .targeting(name)
+        .by_reference())
 }
 
 /// Adding an image is shared; changing what a name refers to is not.

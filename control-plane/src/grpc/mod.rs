@@ -9,7 +9,7 @@ mod deletion;
 mod discovery;
 mod events;
 mod explain;
-mod find;
+pub(crate) mod find;
 mod lists;
 mod logs;
 mod members;

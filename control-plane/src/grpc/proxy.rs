@@ -78,7 +78,9 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
         privileged: start.privileged,
         sets_user: !start.user.is_empty(),
     };
-    check_exec(&state, replica, options, wire::caller()?.has_host_access)?;
+    let call = wire::caller()?;
+    call.check_audited(&replica.namespace, replica.object())?;
+    check_exec(&state, replica, options, call.has_host_access)?;
     let mut client = agent(context, node_of(&state, replica)?);
     let start = ExecStart {
         replica: replica.id.to_string(),

@@ -81,6 +81,7 @@ impl ClusterService {
             .context
             .commit(|state| {
                 let service = find::service(state, namespace, name)?;
+                super::wire::caller()?.check_audited(&service.namespace, service.object())?;
                 if service.deleting {
                     return Err(ApiError::new(ErrorCode::Conflict, service.object(), "is being deleted"));
                 }

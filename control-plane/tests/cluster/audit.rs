@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use gantry_proto::api::access_client::AccessClient;
-use gantry_proto::api::{AuditOutcome, AuditRecord, Kind, ListAuditRecordsRequest};
+use gantry_proto::api::{
+    AuditOutcome, AuditRecord, ExecInput, ExecStart, Kind, ListAuditRecordsRequest, ScaleServiceRequest, exec_input,
+};
 use gantry_rpc::Idempotency;
 use tonic::Code;
 
+use crate::agent::IMAGE;
 use crate::client::{code, dry_run, role, user};
 use crate::servers::{Cluster, DEADLINE};
+use crate::services::{application, request, with_agents};
 
 const ANONYMOUS: &str = "system:anonymous";
 
@@ -182,4 +186,40 @@ async fn records_survive_the_loss_of_the_leader() {
         })
         .await;
     assert_eq!(cluster.audit("alice").await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_names_and_ids_are_recorded_with_their_namespace() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let eve = cluster.add_user("eve", "admin", "").await;
+    eve.cluster()
+        .apply(request(&application(2, IMAGE)))
+        .await
+        .expect("applied");
+    let scale = ScaleServiceRequest {
+        service: "web".into(),
+        replicas: 1,
+        ..Default::default()
+    };
+    eve.cluster().scale_service(scale).await.expect("scaled");
+    let replica = cluster.ready(1).await.into_iter().find(|one| one.is_endpoint());
+    let replica = replica.expect("one is ready");
+    let start = ExecStart {
+        replica: replica.id.to_string(),
+        ..Default::default()
+    };
+    let input = Some(exec_input::Input::Start(start));
+    // The record precedes the call to the agent, whatever its result.
+    let _ = eve.cluster().exec(futures::stream::iter([ExecInput { input }])).await;
+
+    let records = cluster.audit("eve").await;
+    let exec = format!("shop/{}", replica.name());
+    for (method, expected) in [
+        ("/Apply", "shop/web"),
+        ("/ScaleService", "shop/web"),
+        ("/Exec", exec.as_str()),
+    ] {
+        let record = records.iter().find(|one| one.method.ends_with(method)).expect(method);
+        assert_eq!(format!("{}/{}", record.namespace, record.name), expected, "{method}");
+    }
 }

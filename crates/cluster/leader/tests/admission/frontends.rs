@@ -274,6 +274,15 @@ fn editor_cannot_capture_hosts_low_ports_or_protected_frontends() {
     let mut decision = admission::apply(&cluster.state, &cluster.env, &intruder, false).expect("it is valid");
     assert!(check_write(&cluster.state, &mut decision.transaction, EDITOR).is_err());
 
+    for (replicas, is_allowed) in [(0, true), (9, false)] {
+        let scaled = admission::scale(&cluster.state, &cluster.env, &cluster.service("blue"), replicas);
+        let mut transaction = scaled.expect("it is valid").transaction;
+        assert_eq!(
+            check_write(&cluster.state, &mut transaction, EDITOR).is_ok(),
+            is_allowed
+        );
+    }
+
     let mut privileged = workload("red");
     privileged.template.containers[0].spec.privileged = true;
     cluster.apply(&application(&[("red", privileged)]));

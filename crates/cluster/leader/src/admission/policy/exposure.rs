@@ -5,6 +5,7 @@
 
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, PodSecurityLevel, selects};
+use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::{Claimant, Source, State};
 
@@ -32,6 +33,12 @@ pub(super) fn check_claimant(state: &State, written: Claimant<'_>, level: PodSec
 
 /// Checks that no protected frontend or route leads to a service that a caller without host access stores.
 pub(super) fn check_service(state: &State, service: &Service, level: PodSecurityLevel) -> Result<(), ApiError> {
+    if state
+        .service(service.id)
+        .is_some_and(|stored| is_scale_in(&stored.spec, &service.spec))
+    {
+        return Ok(());
+    }
     for frontend in state.stored_claimants(Kind::Frontend, &service.namespace) {
         if let Source::Frontend(spec) = frontend.source
             && selects(&spec.selector, &service.name, &service.spec.template.labels)
@@ -41,6 +48,20 @@ pub(super) fn check_service(state: &State, service: &Service, level: PodSecurity
         }
     }
     check_routes_to(state, &service.namespace, &service.name, level)
+}
+
+/// Returns whether the only change is a lower replica count, which puts nothing new behind a frontend.
+fn is_scale_in(stored: &ServiceSpec, written: &ServiceSpec) -> bool {
+    let (Mode::Replicated { replicas: before }, Mode::Replicated { replicas: after }) = (stored.mode, written.mode)
+    else {
+        return false;
+    };
+    after < before
+        && *written
+            == ServiceSpec {
+                mode: written.mode,
+                ..stored.clone()
+            }
 }
 
 fn check_routes_to(state: &State, namespace: &Name, frontend: &Name, level: PodSecurityLevel) -> Result<(), ApiError> {

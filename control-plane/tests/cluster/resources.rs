@@ -210,3 +210,15 @@ async fn built_in_roles_and_access_tokens_cannot_be_written() {
             .is_err()
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn label_keys_must_be_selectable() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    for key in ["a,b", "a=b", "!a", "a b", "a(b"] {
+        let created = admin.create(labelled(reader("shop", "a"), key, "x")).await;
+        assert_eq!(code(created), Code::InvalidArgument, "{key}");
+    }
+    let valid = labelled(reader("shop", "a"), "example.com/tier", "x");
+    admin.create(valid).await.expect("created");
+}

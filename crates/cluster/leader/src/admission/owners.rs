@@ -28,6 +28,7 @@ pub struct Cursor(Option<(Uid, Key)>);
 /// # Errors
 /// Fails if a finalizer is added to a deleted object, or the uid of a new owner is not that of the named object.
 pub fn check(state: &State, object: &str, stored: Option<&ObjectMeta>, requested: &ObjectMeta) -> Result<(), ApiError> {
+    check_label_keys(object, stored, requested)?;
     let invalid = |field: &str, reason: String| ApiError {
         fields: [(field.to_string(), reason.clone())].into(),
         ..ApiError::new(ErrorCode::Invalid, object, format!("{field}: {reason}"))
@@ -59,6 +60,18 @@ pub fn check(state: &State, object: &str, stored: Option<&ObjectMeta>, requested
                 owner.uid, owner.name
             );
             return Err(invalid("metadata.owners", reason));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a new label key that no selector can express. Stored keys, such as those of a Compose file, may stay.
+fn check_label_keys(object: &str, stored: Option<&ObjectMeta>, requested: &ObjectMeta) -> Result<(), ApiError> {
+    let is_syntax = |character: char| character.is_whitespace() || ",=!()".contains(character);
+    for key in requested.labels.keys() {
+        if key.contains(is_syntax) && !stored.is_some_and(|stored| stored.labels.contains_key(key)) {
+            let reason = format!("invalid label key {key:?}: must not contain whitespace or any of , = ! ( )");
+            return Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("use another key, or an annotation"));
         }
     }
     Ok(())

@@ -429,7 +429,11 @@ fn grpcurl_discovers_and_calls_the_api() {
     assert_eq!(parse(call("", "gantry.api.v1.Access/WhoAmI"))["user"], "ci");
     let _ = admin(&cluster, "namespace update team --max-replicas 4").ok();
     let listed = parse(call(r#"-d {"kind":"KIND_NAMESPACE"}"#, "gantry.api.v1.Resources/List"));
-    assert_eq!(listed["resources"][0]["namespace"]["quota"]["replicas"], "4");
+    let mut namespaces = listed["resources"].as_array().into_iter().flatten();
+    let team = namespaces
+        .find(|one| one["metadata"]["name"] == "team")
+        .expect("it is listed");
+    assert_eq!(team["namespace"]["quota"]["replicas"], "4");
     assert_fails(
         call(r#"-d {"kind":"KIND_USER"}"#, "gantry.api.v1.Resources/List"),
         "PermissionDenied",

@@ -14,12 +14,19 @@ use gantry_state::State;
 
 use super::find;
 
-/// Returns the namespaces that have services, settings, roles or bindings. Empty `only` selects all.
-pub fn namespaces(state: &State, only: &str) -> ListNamespacesReply {
-    let mut summaries: BTreeMap<&Name, NamespaceSummary> = BTreeMap::new();
+/// Returns the names of the namespaces that have services, settings, roles or bindings. Empty `only` selects all.
+pub fn namespace_names<'a>(state: &'a State, only: &str) -> BTreeSet<&'a Name> {
     let configured = state.resources(Kind::Namespace).map(|resource| &resource.metadata.name);
     let with_rbac = state.rbac().filter_map(|resource| resource.metadata.namespace.as_ref());
-    for name in configured.chain(with_rbac).filter(|name| find::is_within(name, only)) {
+    let with_services = find::services_within(state, only).into_iter().map(|one| &one.namespace);
+    let all = configured.chain(with_rbac).chain(with_services);
+    all.filter(|name| find::is_within(name, only)).collect()
+}
+
+/// Returns a summary of each of [`namespace_names`].
+pub fn namespaces(state: &State, only: &str) -> ListNamespacesReply {
+    let mut summaries: BTreeMap<&Name, NamespaceSummary> = BTreeMap::new();
+    for name in namespace_names(state, only) {
         summaries.entry(name).or_default();
     }
     for service in find::services_within(state, only) {

@@ -63,7 +63,7 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
     let (events, receiver) = mpsc::channel(BATCH_MAX);
     let mut watch = Watch {
         context: context.clone(),
-        selection: selection.without_declared_networks(),
+        selection: selection.without_implicit(),
         version: view.version,
         is_shared_only: view.is_shared_only,
         bookmark_interval: Duration::from_millis(u64::from(interval_ms)),

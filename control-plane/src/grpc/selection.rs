@@ -8,7 +8,7 @@ use std::sync::Arc;
 use gantry_auth::built_in_role;
 use gantry_leader::admission::networks;
 use gantry_model::object::Service;
-use gantry_model::resource::{BUILT_IN_ROLES, GenericType, LabelSelector, Resource, ResourceKey, Spec};
+use gantry_model::resource::{BUILT_IN_ROLES, GenericType, LabelSelector, NamespaceSpec, Resource, ResourceKey, Spec};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId};
 use gantry_proto::api;
 use gantry_raft::Topic;
@@ -17,8 +17,8 @@ use gantry_state::{Key, Object, State, Stored, Table};
 use prost::Message;
 use tonic::Status;
 
-use super::find;
 use super::views::{self, Place, View};
+use super::{find, lists};
 
 /// A page ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
 pub const PAGE_BYTES: usize = 2 << 20;
@@ -35,7 +35,7 @@ pub struct Selection {
     node: Option<NodeId>,
     generic_type: Option<GenericType>,
     has_secret_values: bool,
-    has_declared_networks: bool,
+    has_implicit: bool,
 }
 
 /// The position of a resource in a list: that of its object, and its name.
@@ -88,7 +88,7 @@ impl Selection {
             node,
             generic_type: None,
             has_secret_values: false,
-            has_declared_networks: true,
+            has_implicit: true,
         })
     }
 
@@ -103,9 +103,9 @@ impl Selection {
         Ok(self)
     }
 
-    /// Omits the networks that are not stored. The history has no record of their deletion, so a watch could not report it.
-    pub fn without_declared_networks(mut self) -> Self {
-        self.has_declared_networks = false;
+    /// Omits the networks and namespaces that are not stored. The history has no record of their deletion, so a watch could not report it.
+    pub fn without_implicit(mut self) -> Self {
+        self.has_implicit = false;
         self
     }
 
@@ -303,7 +303,7 @@ fn service_in_name(kind: api::Kind, name: &str) -> &str {
     name.rsplitn(parts, '.').last().unwrap_or(name)
 }
 
-/// Returns the built-in roles, or the networks that only services declare. Their version is 0.
+/// Returns the built-in roles, the networks that only services declare, or the namespaces without settings. Their version is 0.
 fn unstored(state: &State, selection: &Selection) -> Vec<Stored> {
     let role = |name: &str| {
         let spec = Spec::Role(built_in_role(name)?.clone());
@@ -311,7 +311,13 @@ fn unstored(state: &State, selection: &Selection) -> Vec<Stored> {
     };
     let resources: Vec<Resource> = match selection.kind {
         api::Kind::Role => BUILT_IN_ROLES.into_iter().filter_map(role).collect(),
-        api::Kind::Network if selection.has_declared_networks => networks::declared(state),
+        api::Kind::Network if selection.has_implicit => networks::declared(state),
+        api::Kind::Namespace if selection.has_implicit => {
+            let names = lists::namespace_names(state, &selection.name).into_iter();
+            let implicit = names.filter(|name| state.namespace(name).is_none());
+            let resource = |name: &Name| Resource::new(None, name.clone(), Spec::Namespace(NamespaceSpec::default()));
+            implicit.map(resource).collect()
+        }
         _ => Vec::new(),
     };
     let objects = resources.into_iter().map(|resource| Arc::new(Object::from(resource)));

@@ -222,3 +222,16 @@ async fn label_keys_must_be_selectable() {
     let valid = labelled(reader("shop", "a"), "example.com/tier", "x");
     admin.create(valid).await.expect("created");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn namespace_without_settings_is_served_with_version_0() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    assert_eq!(code(admin.get(Kind::Namespace, "", "shop").await), Code::NotFound);
+    admin.create(reader("shop", "a")).await.expect("created");
+    let implicit = admin.get(Kind::Namespace, "", "shop").await.expect("it exists");
+    assert_eq!(metadata(&implicit).resource_version, 0);
+    assert_eq!(cluster.list(Kind::Namespace).await.len(), 1);
+    admin.create(implicit).await.expect("stored");
+    assert_eq!(cluster.list(Kind::Namespace).await.len(), 1);
+}

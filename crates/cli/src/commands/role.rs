@@ -1,7 +1,7 @@
 //! `gantry role`: manages roles and role bindings, in the namespace given with `-n` or else in the whole cluster.
 
 use clap::{Args, Subcommand};
-use gantry_auth::verb;
+use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_model::resource::{
     API_GROUP, BUILT_IN_ROLES, Kind, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject,
@@ -87,6 +87,9 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 }
 
 async fn create(global: &Global, client: &Client, args: CreateArgs) -> Outcome {
+    for warning in unknown_terms(&args.verbs, &args.resources) {
+        output::note(&format!("warning: {warning}"));
+    }
     let rules = vec![Rule {
         api_groups: vec![API_GROUP.to_string()],
         resources: args.resources,
@@ -95,6 +98,28 @@ async fn create(global: &Global, client: &Client, args: CreateArgs) -> Outcome {
     }];
     let role = Resource::new(selected_namespace(global)?, args.name, Spec::Role(RoleSpec { rules }));
     create_and_show(global, client, &role).await
+}
+
+/// Describes the verbs and resources that no request needs. They are not errors, because a newer server may know them.
+fn unknown_terms(verbs: &[String], resources: &[String]) -> Vec<String> {
+    let mut known = resource::ALL.to_vec();
+    known.extend(Kind::ALL.map(Kind::plural));
+    known.sort_unstable();
+    known.dedup();
+    let mut warnings = Vec::new();
+    for (noun, terms, known) in [("verb", verbs, verb::ALL), ("resource", resources, known.as_slice())] {
+        for term in terms {
+            let subresource = term.strip_prefix('*').filter(|rest| rest.starts_with('/'));
+            let is_match = |name: &&str| *name == term.as_str() || subresource.is_some_and(|rest| name.ends_with(rest));
+            if term != "*" && !known.iter().any(is_match) {
+                warnings.push(format!(
+                    "unknown {noun} '{term}' grants nothing; expected one of {}",
+                    known.join(", ")
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 async fn bind(global: &Global, client: &Client, args: BindArgs) -> Outcome {
@@ -265,4 +290,18 @@ fn selected_namespace(global: &Global) -> Result<Option<Name>, ApiError> {
 /// Parses the name of `object`.
 pub(super) fn parse_name(object: &str, text: &str) -> Result<Name, ApiError> {
     Name::new(text).map_err(|error| ApiError::new(ErrorCode::Invalid, object, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unknown_verbs_and_resources_cause_warnings() {
+        let verbs = ["get", "*", "gte"].map(String::from);
+        let resources = ["routes", "replicas/log", "*/scale", "*", "servces"].map(String::from);
+        let warnings = unknown_terms(&verbs, &resources);
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].contains("verb 'gte'") && warnings[1].contains("resource 'servces'"));
+    }
 }

@@ -24,6 +24,8 @@ use crate::output::{self, Column, InspectedObject, Table, age};
 pub enum Command {
     /// Create one from files or standard input
     Create(CreateArgs),
+    /// Change keys or labels, and roll out the services that mount the content
+    Update(UpdateArgs),
     /// List them
     Ls(ListArgs),
     /// Display detailed information; the values of a secret are never shown
@@ -48,6 +50,28 @@ pub struct CreateArgs {
     name: String,
     /// File with the content, or - for standard input
     #[arg(required_unless_present = "from_file", conflicts_with = "from_file")]
+    file: Option<String>,
+}
+
+// Arguments of `update`.
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    /// Add or change metadata
+    #[arg(short, long, value_name = "KEY[=VALUE]")]
+    label: Vec<String>,
+    /// Add or replace a key with the content of a file
+    #[arg(long, value_name = "KEY=FILE")]
+    from_file: Vec<String>,
+    /// Remove a key
+    #[arg(long, value_name = "KEY")]
+    remove_key: Vec<String>,
+    /// Name, or NAMESPACE/NAME
+    name: String,
+    /// File with the new content of the only key, or - for standard input
+    #[arg(
+        required_unless_present_any = ["from_file", "remove_key", "label"],
+        conflicts_with_all = ["from_file", "remove_key"]
+    )]
     file: Option<String>,
 }
 
@@ -84,6 +108,12 @@ pub async fn run(global: &Global, kind: DataKind, command: &Command) -> Outcome 
             client.create_resource(&requested(global, kind, args)?).await?;
             Ok(output::emit(&format!("{}\n", args.name))?)
         }
+        Command::Update(args) => {
+            let (mut resource, version) = get(global, &client, kind.into(), &args.name).await?;
+            edit(&mut resource, kind, args)?;
+            client.update_resource(&resource, version).await?;
+            Ok(output::emit(&format!("{}\n", args.name))?)
+        }
         Command::Ls(args) => list(global, &client, kind.into(), args).await,
         Command::Inspect(args) => {
             let lookup = async |name: &String| details(global, &client, kind.into(), name).await;
@@ -117,16 +147,9 @@ fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resou
     if kind == DataKind::Config && args.data_type.is_some() {
         return Err(ApiError::new(ErrorCode::Invalid, "--type", "only a secret has a type"));
     }
-    let mut data = BTreeMap::new();
+    let mut data = read_keys(&args.from_file, kind)?;
     if let Some(path) = &args.file {
         data.insert(DEFAULT_DATA_KEY.to_string(), read(path, kind)?);
-    }
-    for entry in &args.from_file {
-        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, format!("--from-file {entry}"), reason);
-        let (key, path) = entry.split_once('=').ok_or_else(|| invalid("expected KEY=FILE"))?;
-        if data.insert(key.to_string(), read(path, kind)?).is_some() {
-            return Err(invalid("the key is given twice"));
-        }
     }
     let object = DataObject {
         data_type: args.data_type.clone().unwrap_or_default(),
@@ -136,6 +159,48 @@ fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resou
     let mut resource = Resource::new(Some(namespace), name, Spec::of_data(kind, object));
     resource.metadata.labels = labels(&args.label)?;
     Ok(resource)
+}
+
+/// Applies the arguments of `update` to a stored config or secret.
+fn edit(resource: &mut Resource, kind: DataKind, args: &UpdateArgs) -> Result<(), ApiError> {
+    let name = resource.key().to_string();
+    let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, name.as_str(), reason);
+    let (_, stored) = resource.data().ok_or_else(|| invalid("has no keys"))?;
+    let mut data = BTreeMap::clone(&stored.data);
+    if let Some(path) = &args.file {
+        let count = data.len();
+        let Some(content) = data.values_mut().next().filter(|_| count == 1) else {
+            return Err(invalid("does not have exactly one key").hint("use --from-file KEY=FILE"));
+        };
+        *content = read(path, kind)?;
+    }
+    for key in &args.remove_key {
+        if data.remove(key).is_none() {
+            return Err(invalid(&format!("has no key '{key}'")));
+        }
+    }
+    data.extend(read_keys(&args.from_file, kind)?);
+    let object = DataObject {
+        data_type: stored.data_type.clone(),
+        data: Arc::new(data),
+        version: None,
+    };
+    resource.spec = Spec::of_data(kind, object);
+    resource.metadata.labels.extend(labels(&args.label)?);
+    Ok(())
+}
+
+/// Reads the files of `--from-file` options.
+fn read_keys(entries: &[String], kind: DataKind) -> Result<BTreeMap<String, Bytes64>, ApiError> {
+    let mut data = BTreeMap::new();
+    for entry in entries {
+        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, format!("--from-file {entry}"), reason);
+        let (key, path) = entry.split_once('=').ok_or_else(|| invalid("expected KEY=FILE"))?;
+        if data.insert(key.to_string(), read(path, kind)?).is_some() {
+            return Err(invalid("the key is given twice"));
+        }
+    }
+    Ok(data)
 }
 
 fn read(path: &str, kind: DataKind) -> Result<Bytes64, ApiError> {
@@ -173,13 +238,17 @@ async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> 
     Ok(())
 }
 
-async fn details(global: &Global, client: &Client, kind: Kind, text: &str) -> Result<Vec<InspectedObject>, ApiError> {
+async fn get(global: &Global, client: &Client, kind: Kind, text: &str) -> Result<(Resource, u64), ApiError> {
     let (namespace, name) = qualified(global, kind, text)?;
     let found = client.get_resource(kind, namespace.as_str(), name.as_str()).await?;
     let not_found = || ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found");
-    let (resource, _) = found.ok_or_else(not_found)?;
+    found.ok_or_else(not_found)
+}
+
+async fn details(global: &Global, client: &Client, kind: Kind, text: &str) -> Result<Vec<InspectedObject>, ApiError> {
+    let (resource, _) = get(global, client, kind, text).await?;
     Ok(vec![InspectedObject {
-        name: name.to_string(),
+        name: resource.metadata.name.to_string(),
         json: to_json(&resource),
         docker: docker(&resource),
     }])
@@ -201,14 +270,51 @@ fn to_json(resource: &Resource) -> Value {
     json
 }
 
-/// Returns a config or secret with Docker's field names.
+/// Returns a config or secret with Docker's field names, and with its namespace and keys.
 fn docker(resource: &Resource) -> Value {
     let metadata = &resource.metadata;
-    json!({
+    let mut json = json!({
         "ID": metadata.uid,
+        "Namespace": metadata.namespace,
+        "Keys": keys(resource),
         "Name": metadata.name,
         "Labels": metadata.labels,
         "CreatedAt": age::precise(metadata.created_at),
         "Spec": { "Name": metadata.name, "Labels": metadata.labels },
-    })
+    });
+    if let Some((DataKind::Config, config)) = resource.data() {
+        json["Data"] = json!(*config.data);
+    }
+    json
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_keeps_other_keys_and_inspect_shows_no_secret_value() {
+        for kind in [DataKind::Config, DataKind::Secret] {
+            let object = DataObject {
+                data_type: String::new(),
+                data: Arc::new(["a", "b"].map(|key| (key.to_string(), Bytes64(vec![1]))).into()),
+                version: None,
+            };
+            let name = Name::new("shop").expect("valid name");
+            let mut resource = Resource::new(Some(name.clone()), name, Spec::of_data(kind, object));
+            let args = UpdateArgs {
+                label: Vec::new(),
+                from_file: vec!["c=/dev/null".to_string()],
+                remove_key: vec!["a".to_string()],
+                name: String::new(),
+                file: None,
+            };
+            edit(&mut resource, kind, &args).expect("valid");
+            let shown = docker(&resource);
+            assert_eq!(shown["Keys"], json!(["b", "c"]));
+            assert_eq!(shown["Namespace"], "shop");
+            assert_eq!(shown["Data"].is_null(), kind == DataKind::Secret);
+            assert!(edit(&mut resource, kind, &args).is_err(), "the key is already removed");
+        }
+    }
 }

@@ -79,6 +79,7 @@ fn selected_replicas_change_without_a_failed_request() {
         assert_ne!(result.code, 0, "{url} must not be reachable: {result:?}");
     }
     assert_eq!(run(&cluster, "frontend ls -o name"), "client\nweb\n");
+    assert!(run(&cluster, "ingress ls").contains("shop/web"));
     let error = cluster.gantry(&["frontend", "rm", "shop/client"]).fails_with(1);
     assert!(error.contains("owned by service shop/client"), "{error}");
 

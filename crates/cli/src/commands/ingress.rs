@@ -1,17 +1,20 @@
 //! `gantry ingress`: HTTP routing rules and request statistics.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::System;
 use gantry_model::object::NodeStatus;
+use gantry_model::resource::{Kind, RouteRule, Spec};
 use gantry_model::spec::{IngressRedirect, IngressRule, IngressTls};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{Empty, IngressReportReply};
 use serde_json::json;
 
 use super::daemon::LogArgs;
+use super::role::namespace_of;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Column, Table};
@@ -19,7 +22,7 @@ use crate::output::{self, Column, Table};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Command {
-    /// List the ingress rules of all services
+    /// List the ingress rules of all services and routes
     Ls,
     /// Show request counts and latencies per node and rule
     Stats(StatsArgs),
@@ -65,20 +68,33 @@ async fn list(global: &Global) -> Outcome {
         Column::wide("TIMEOUT"),
         Column::wide("RETRIES"),
     ]);
+    let mut owned = BTreeSet::new();
     for service in client.services(&global.namespace()).await? {
         let name = format!("{}/{}", service.namespace, service.name);
         for rule in &service.spec.ingress {
-            let cells = [
-                rule.host.to_string(),
-                rule.path.to_string(),
-                name.clone(),
-                target(rule),
-                rule.tls.as_ref().map_or_else(|| "-".to_string(), certificate),
-                rule.sticky.clone().unwrap_or_else(|| "-".to_string()),
-                rule.timeout.to_string(),
-                rule.retries.to_string(),
-            ];
+            let cells = cells(&name, rule, rule.tls.as_ref().map(certificate));
             table.push(rule.to_string(), cells, json!({ "service": name, "rule": rule }));
+            owned.insert(name.clone());
+        }
+    }
+    let routes = match client.list_resources(Kind::Route, &global.namespace()).await {
+        Err(problem) if problem.code == ErrorCode::Denied => {
+            output::note("warning: only the rules of services are shown, because you may not list routes");
+            Vec::new()
+        }
+        routes => routes?,
+    };
+    for route in &routes {
+        let Spec::Route(spec) = &route.spec else { continue };
+        let namespace = namespace_of(route);
+        if owned.contains(&format!("{namespace}/{}", route.metadata.name)) {
+            continue;
+        }
+        for RouteRule { frontend, rule } in &spec.rules {
+            let name = format!("{namespace}/{frontend}");
+            let secret = rule.tls.as_ref().map(|tls| tls.secret.source.to_string());
+            let json = json!({ "service": name, "route": route.metadata.name, "rule": rule });
+            table.push(rule.to_string(), cells(&name, rule, secret), json);
         }
     }
     output::list(
@@ -87,6 +103,19 @@ async fn list(global: &Global) -> Outcome {
         "no ingress rules found; add one with `x-gantry: {ingress: [{host: …, port: …}]}`",
     )?;
     Ok(())
+}
+
+fn cells(frontend: &str, rule: &IngressRule, secret: Option<String>) -> [String; 8] {
+    [
+        rule.host.to_string(),
+        rule.path.to_string(),
+        frontend.to_string(),
+        target(rule),
+        secret.unwrap_or_else(|| "-".to_string()),
+        rule.sticky.clone().unwrap_or_else(|| "-".to_string()),
+        rule.timeout.to_string(),
+        rule.retries.to_string(),
+    ]
 }
 
 /// Returns the name of the certificate's secret, or `pending` if it has not been issued yet.

@@ -80,6 +80,7 @@ fn selected_replicas_change_without_a_failed_request() {
     }
     assert_eq!(run(&cluster, "frontend ls -o name"), "client\nweb\n");
     assert!(run(&cluster, "ingress ls").contains("shop/web"));
+    assert!(run(&cluster, "explain shop/site").contains("ready endpoint"));
     let error = cluster.gantry(&["frontend", "rm", "shop/client"]).fails_with(1);
     assert!(error.contains("owned by service shop/client"), "{error}");
 

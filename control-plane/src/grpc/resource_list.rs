@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 
 use gantry_leader::admission::resources;
+use gantry_leader::dispatch::EndpointStatus;
 use gantry_model::resource::{Kind, ResourceKey};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::api;
 use gantry_rpc::status::from_error;
+use gantry_state::{Claimant, State};
 use prost::Message;
 use sha2::{Digest, Sha256};
 use tonic::Status;
@@ -54,7 +56,7 @@ fn current(view: &View, request: &api::GetRequest) -> Result<api::Resource, ApiE
     let page = selection.page(view, &BTreeMap::new(), &Position::default(), 1);
     let mut found = page.resources.into_iter();
     if let Some((_, resource)) = found.find(|((place, _), _)| place.namespace == namespace) {
-        return Ok(resource);
+        return Ok(with_endpoints(&view.state, resource));
     }
     if let Ok(stored) = Kind::try_from(kind) {
         resources::find(
@@ -98,6 +100,7 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
             has_more = true;
             break;
         }
+        let resource = with_endpoints(&view.state, resource);
         bytes += resource.encoded_len();
         last = position;
         response.resources.push(resource);
@@ -109,6 +112,34 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
         response.next_page_token = format!("{}/{query}/{namespace}/{ordinal}/{length}/{group}{name}", view.version);
     }
     Ok(response)
+}
+
+/// Adds where a frontend or route leads.
+fn with_endpoints(state: &State, mut resource: api::Resource) -> api::Resource {
+    let encode = |status: EndpointStatus| api::EndpointStatus {
+        ready: u32::try_from(status.ready).unwrap_or(u32::MAX),
+        problem: status.problem.unwrap_or_default(),
+    };
+    let statuses = endpoint_statuses(state, &resource).unwrap_or_default();
+    resource.endpoints = statuses.into_iter().map(encode).collect();
+    resource
+}
+
+/// Returns `None` for other kinds, and for a route that has changed since the version of the list.
+fn endpoint_statuses(state: &State, resource: &api::Resource) -> Option<Vec<EndpointStatus>> {
+    let kind = match resource.spec {
+        Some(api::resource::Spec::Frontend(_)) => Kind::Frontend,
+        Some(api::resource::Spec::Route(_)) => Kind::Route,
+        _ => return None,
+    };
+    let metadata = resource.metadata.as_ref()?;
+    let (namespace, name) = (Name::new(&metadata.namespace).ok()?, Name::new(&metadata.name).ok()?);
+    let owner = || state.service_named(&namespace, &name).map(Claimant::from);
+    let claimant = state.stored_claimant(kind, &namespace, &name).or_else(owner)?;
+    if kind == Kind::Frontend {
+        return Some(vec![EndpointStatus::of_frontend(state, claimant.frontend()?)]);
+    }
+    (state.modified(&claimant.key()) == metadata.resource_version).then(|| EndpointStatus::of_rules(state, claimant))
 }
 
 /// Returns the version of the list, which is 0 for its first page, and the position of the previous page's last resource.
@@ -147,10 +178,10 @@ fn query_digest(request: &api::ListRequest) -> String {
 mod tests {
     use std::sync::Arc;
 
+    use gantry_model::Timestamp;
     use gantry_model::resource::{Resource, RoleSpec, Spec};
-    use gantry_model::{Name, Timestamp};
     use gantry_raft::ResourceHistory;
-    use gantry_state::{Op, State, Transaction};
+    use gantry_state::{Op, Transaction};
 
     use super::*;
 

@@ -4,13 +4,15 @@
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
-use gantry_model::ApiError;
 use gantry_model::object::Replica;
+use gantry_model::resource::Kind;
+use gantry_model::{ApiError, ErrorCode, plural};
 use gantry_proto::Convert;
 use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
 use gantry_rpc::Idempotency;
 use serde_json::json;
 
+use super::frontend::problems;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
@@ -19,7 +21,7 @@ use crate::output::{self, style};
 // Arguments of `gantry explain`.
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
-    /// Service, SERVICE.SLOT, replica ID or node
+    /// Service, SERVICE.SLOT, replica ID, node, frontend or route
     #[arg(add = ArgValueCompleter::new(complete::replicas))]
     object: String,
     /// Show for each node whether the pending replica (or one more) fits, and if not, why
@@ -42,7 +44,13 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
             let request = request.clone();
             async move { cluster.explain(request).await }
         })
-        .await?;
+        .await;
+    let reply = match reply {
+        Err(problem) if problem.code == ErrorCode::NotFound => {
+            explain_endpoints(&client, &request).await.ok_or(problem)?
+        }
+        reply => reply?,
+    };
     let replicas = Vec::<Replica>::from_proto(reply.replicas.clone()).map_err(ApiError::from)?;
     let mut json = json!({
         "object": reply.object, "summary": reply.summary, "reasons": reply.reasons,
@@ -54,6 +62,32 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
     }
     output::object(global.output, &reply.object, &json, || text(&reply, style::on_stdout()))?;
     Ok(())
+}
+
+/// Explains the frontend, or else the route, that the request names. Returns `None` unless the caller can list exactly one.
+async fn explain_endpoints(client: &Client, request: &ExplainRequest) -> Option<ExplainReply> {
+    for kind in [Kind::Frontend, Kind::Route] {
+        let mut found = client.list_with_endpoints(kind, &request.namespace).await.ok()?;
+        found.retain(|(resource, _)| resource.metadata.name.as_str() == request.object);
+        let [(resource, endpoints)] = found.as_slice() else {
+            continue;
+        };
+        let ready = endpoints.iter().map(|one| one.ready).min()?;
+        let reasons: Vec<String> = problems(endpoints).into_iter().map(String::from).collect();
+        let hint = match (reasons.is_empty(), ready) {
+            (false, _) => format!("run `gantry {kind} inspect` to check its settings"),
+            (true, 0) => "run `gantry ps` to see why no replica is ready".to_string(),
+            (true, _) => String::new(),
+        };
+        return Some(ExplainReply {
+            object: resource.key().to_string(),
+            summary: plural(ready, "ready endpoint"),
+            reasons,
+            hint,
+            ..ExplainReply::default()
+        });
+    }
+    None
 }
 
 fn text(reply: &ExplainReply, colored: bool) -> String {

@@ -1,10 +1,13 @@
 //! `gantry frontend`: manages frontends, which give a name and ports to the replicas that have certain labels.
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use gantry_client::Client;
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, OwnerKind, Resource, Spec};
 use gantry_model::spec::{Balance, EndpointMode, PortMapping, PortMode, PortSpec, Protocol};
 use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_proto::api::EndpointStatus;
 use serde_json::{Value, json};
 
 use super::role::{namespace_of, parse_name, show};
@@ -80,7 +83,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
                 spec.selector = selector.into_iter().collect();
             }
             client.update_resource(&resource, version).await?;
-            show(global, &resource, &to_json(&resource), "updated")
+            show_stored(global, &client, resource, "updated").await
         }
         Command::Ls => list(global, &client).await,
         Command::Inspect { names } => inspect(global, &client, Kind::Frontend, &names).await,
@@ -156,26 +159,48 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         "VIRTUAL IP",
         "PORTS",
         "PUBLISHED",
+        "ENDPOINTS",
         "OWNER",
     ];
     let mut table = Table::new(columns.map(Column::new).into());
-    for resource in client.list_resources(Kind::Frontend, &global.namespace()).await? {
+    let frontends = client.list_with_endpoints(Kind::Frontend, &global.namespace()).await?;
+    for (resource, endpoints) in &frontends {
         let Spec::Frontend(spec) = &resource.spec else { continue };
         let vips = spec.status.networks.values().filter_map(|network| network.vip);
         let ports = spec.ports.iter();
         let cells = [
             resource.metadata.name.to_string(),
-            namespace_of(&resource).to_string(),
+            namespace_of(resource).to_string(),
             cell(spec.selector.iter().map(|(key, value)| format!("{key}={value}"))),
             cell(vips.map(|vip| vip.to_string())),
             cell(ports.map(|one| format!("{}->{}/{}", one.port, one.target, one.protocol))),
             cell(spec.status.published.iter().map(PortSpec::to_string)),
-            owner(&resource),
+            ready(endpoints.first()),
+            owner(resource),
         ];
-        table.push(resource.metadata.name.as_str(), cells, to_json(&resource));
+        table.push(resource.metadata.name.as_str(), cells, to_json(resource, endpoints));
     }
     output::list(global.output, &table, "no frontends found")?;
+    warn(frontends.iter().flat_map(|(_, endpoints)| endpoints));
     Ok(())
+}
+
+/// Returns the number of endpoints as a table cell. An older server does not report it.
+pub(super) fn ready(status: Option<&EndpointStatus>) -> String {
+    cell(status.into_iter().map(|one| one.ready.to_string()))
+}
+
+/// Returns the distinct reasons why frontends or rules lead nowhere.
+pub(super) fn problems<'a>(endpoints: impl IntoIterator<Item = &'a EndpointStatus>) -> BTreeSet<&'a str> {
+    let all = endpoints.into_iter().map(|one| one.problem.as_str());
+    all.filter(|problem| !problem.is_empty()).collect()
+}
+
+/// Prints each of [`problems`] as a warning.
+pub(super) fn warn<'a>(endpoints: impl IntoIterator<Item = &'a EndpointStatus>) {
+    for problem in problems(endpoints) {
+        output::note(&format!("warning: {problem}"));
+    }
 }
 
 fn cell(parts: impl Iterator<Item = String>) -> String {
@@ -193,14 +218,16 @@ pub(super) fn owner(resource: &Resource) -> String {
     cell(services.map(|one| format!("service {}", one.name)))
 }
 
-/// Returns the fields of a frontend or route, with its metadata.
-pub(super) fn to_json(resource: &Resource) -> Value {
+/// Returns the fields of a frontend or route, with its metadata and endpoints.
+pub(super) fn to_json(resource: &Resource, endpoints: &[EndpointStatus]) -> Value {
     let mut json = match &resource.spec {
         Spec::Frontend(spec) => json!(spec),
         Spec::Route(spec) => json!(spec),
         _ => json!({}),
     };
     json["metadata"] = json!(resource.metadata);
+    let status = |one: &EndpointStatus| json!({ "ready": one.ready, "problem": one.problem });
+    json["endpoints"] = endpoints.iter().map(status).collect();
     json
 }
 
@@ -220,28 +247,42 @@ pub(super) fn qualified(global: &Global, kind: Kind, text: &str) -> Result<(Name
 async fn get(global: &Global, client: &Client, kind: Kind, text: &str) -> Result<(Resource, u64), ApiError> {
     let (namespace, name) = qualified(global, kind, text)?;
     let found = client.get_resource(kind, namespace.as_str(), name.as_str()).await?;
-    found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found"))
+    found.ok_or_else(|| not_found(kind, &namespace, &name))
+}
+
+fn not_found(kind: Kind, namespace: &Name, name: &Name) -> ApiError {
+    ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found")
 }
 
 /// Creates a frontend or route and prints it as stored.
 pub(super) async fn create(global: &Global, client: &Client, resource: Resource) -> Outcome {
     client.create_resource(&resource).await?;
+    show_stored(global, client, resource, "created").await
+}
+
+/// Prints a written frontend or route as stored, and warns if it leads nowhere.
+async fn show_stored(global: &Global, client: &Client, resource: Resource, action: &str) -> Outcome {
     let name = resource.metadata.name.as_str();
     let stored = client
-        .get_resource(resource.kind(), namespace_of(&resource), name)
+        .get_with_endpoints(resource.kind(), namespace_of(&resource), name)
         .await?;
-    let stored = stored.map_or(resource, |(stored, _)| stored);
-    show(global, &stored, &to_json(&stored), "created")
+    let (stored, endpoints) = stored.unwrap_or((resource, Vec::new()));
+    warn(&endpoints);
+    show(global, &stored, &to_json(&stored, &endpoints), action)
 }
 
 /// Prints frontends or routes in full.
 pub(super) async fn inspect(global: &Global, client: &Client, kind: Kind, names: &[String]) -> Outcome {
     let mut objects = Vec::new();
-    for name in names {
-        let (resource, _) = get(global, client, kind, name).await?;
+    for text in names {
+        let (namespace, name) = qualified(global, kind, text)?;
+        let found = client
+            .get_with_endpoints(kind, namespace.as_str(), name.as_str())
+            .await?;
+        let (resource, endpoints) = found.ok_or_else(|| not_found(kind, &namespace, &name))?;
         objects.push(InspectedObject {
             name: resource.metadata.name.to_string(),
-            json: to_json(&resource),
+            json: to_json(&resource, &endpoints),
             docker: Value::Null,
         });
     }

@@ -6,7 +6,7 @@ use gantry_model::Name;
 use gantry_model::resource::{Kind, Resource, RouteRule, RouteSpec, Spec};
 use gantry_model::spec::{HostPattern, IngressRedirect, IngressRule, IngressTls, PathPattern, SecretRef};
 
-use super::frontend::{create, inspect, owner, qualified, remove, to_json};
+use super::frontend::{create, inspect, owner, qualified, ready, remove, to_json, warn};
 use super::ingress::target;
 use super::role::namespace_of;
 use crate::args::Global;
@@ -103,28 +103,32 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         "FRONTEND",
         "TARGET",
         "TLS",
+        "ENDPOINTS",
         "OWNER",
     ];
     let mut table = Table::new(columns.map(Column::new).into());
-    for resource in client.list_resources(Kind::Route, &global.namespace()).await? {
+    let routes = client.list_with_endpoints(Kind::Route, &global.namespace()).await?;
+    for (resource, endpoints) in &routes {
         let Spec::Route(spec) = &resource.spec else { continue };
-        for RouteRule { frontend, rule } in &spec.rules {
+        for (index, RouteRule { frontend, rule }) in spec.rules.iter().enumerate() {
             let secret = rule.tls.as_ref().map(|tls| tls.secret.source.to_string());
             let cells = [
                 resource.metadata.name.to_string(),
-                namespace_of(&resource).to_string(),
+                namespace_of(resource).to_string(),
                 rule.host.to_string(),
                 rule.path.to_string(),
                 frontend.to_string(),
                 target(rule),
                 secret.unwrap_or_else(|| "-".to_string()),
-                owner(&resource),
+                ready(endpoints.get(index)),
+                owner(resource),
             ];
-            let mut json = to_json(&resource);
+            let mut json = to_json(resource, endpoints.get(index..=index).unwrap_or_default());
             json["rules"] = serde_json::json!([{ "frontend": frontend, "rule": rule }]);
             table.push(resource.metadata.name.as_str(), cells, json);
         }
     }
     output::list(global.output, &table, "no routes found")?;
+    warn(routes.iter().flat_map(|(_, endpoints)| endpoints));
     Ok(())
 }

@@ -30,6 +30,8 @@ use crate::worker::Worker;
 pub(crate) enum ForwardError {
     #[error("no replica is ready")]
     NoReplica,
+    #[error("the frontend does not have the port of this route")]
+    NoPort,
     #[error("no replica is reachable")]
     Unreachable,
     #[error("the replica closed the connection before responding")]
@@ -89,11 +91,13 @@ pub(crate) async fn forward(
         };
         // If all replicas have been tried, one of them may have recovered.
         let any_replica = || matched.balancer.pick(BackendHint { tried: &[], ..hint });
-        let upstream = matched
-            .balancer
-            .pick(hint)
-            .or_else(any_replica)
-            .ok_or(ForwardError::NoReplica)?;
+        let upstream = matched.balancer.pick(hint).or_else(any_replica);
+        let Some(upstream) = upstream else {
+            return Err(match matched.route.rule.port {
+                Some(_) => ForwardError::NoReplica,
+                None => ForwardError::NoPort,
+            });
+        };
         let lease = Lease::new(Rc::clone(&upstream), Rc::clone(&worker.clock), limits.idle_per_replica);
         let attempt = Attempt {
             upstream: &upstream,

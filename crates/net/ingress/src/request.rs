@@ -302,7 +302,7 @@ fn bad_request(request: &Parts, error: TargetError) -> Response<ServerBody> {
 
 fn error_response(error: &ForwardError) -> Response<ServerBody> {
     let status = match error {
-        ForwardError::NoReplica => StatusCode::SERVICE_UNAVAILABLE,
+        ForwardError::NoReplica | ForwardError::NoPort => StatusCode::SERVICE_UNAVAILABLE,
         ForwardError::Unreachable | ForwardError::Broken => StatusCode::BAD_GATEWAY,
         ForwardError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         ForwardError::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,

@@ -52,6 +52,28 @@ impl Client {
         namespace: &str,
         name: &str,
     ) -> Result<Option<(Resource, u64)>, ApiError> {
+        let Some(found) = self.get_message(kind, namespace, name).await? else {
+            return Ok(None);
+        };
+        let version = found.resource_version();
+        Ok(Some((Resource::try_from(found)?, version)))
+    }
+
+    /// Returns a frontend or route and where it leads, or `None` if it does not exist.
+    pub async fn get_with_endpoints(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<(Resource, Vec<api::EndpointStatus>)>, ApiError> {
+        let Some(mut found) = self.get_message(kind, namespace, name).await? else {
+            return Ok(None);
+        };
+        let endpoints = std::mem::take(&mut found.endpoints);
+        Ok(Some((Resource::try_from(found)?, endpoints)))
+    }
+
+    async fn get_message(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<api::Resource>, ApiError> {
         let request = api::GetRequest {
             kind: api::Kind::from(kind).into(),
             namespace: namespace.to_string(),
@@ -62,10 +84,7 @@ impl Client {
             client.get(request).await
         });
         match reply.await {
-            Ok(found) => {
-                let version = found.resource_version();
-                Ok(Some((Resource::try_from(found)?, version)))
-            }
+            Ok(found) => Ok(Some(found)),
             Err(error) if error.code == ErrorCode::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -73,6 +92,16 @@ impl Client {
 
     /// Returns the resources of a kind in a namespace, or all of them if it is empty. The values of secrets are empty.
     pub async fn list_resources(&self, kind: Kind, namespace: &str) -> Result<Vec<Resource>, ApiError> {
+        let listed = self.list_with_endpoints(kind, namespace).await?;
+        Ok(listed.into_iter().map(|(resource, _)| resource).collect())
+    }
+
+    /// Like [`Self::list_resources`], and returns where each frontend or route leads.
+    pub async fn list_with_endpoints(
+        &self,
+        kind: Kind,
+        namespace: &str,
+    ) -> Result<Vec<(Resource, Vec<api::EndpointStatus>)>, ApiError> {
         let mut request = api::ListRequest {
             kind: api::Kind::from(kind).into(),
             namespace: namespace.to_string(),
@@ -89,7 +118,8 @@ impl Client {
                 if let Some(api::resource::Spec::Secret(secret)) = &mut message.spec {
                     secret.redacted = false;
                 }
-                resources.push(Resource::try_from(message)?);
+                let endpoints = std::mem::take(&mut message.endpoints);
+                resources.push((Resource::try_from(message)?, endpoints));
             }
             if page.next_page_token.is_empty() {
                 return Ok(resources);

@@ -25,6 +25,7 @@ impl api::Resource {
             metadata: Some(api::ObjectMeta::new(&resource.metadata, resource_version)),
             spec: Some(encode_spec(&resource.spec)),
             service_status: None,
+            endpoints: Vec::new(),
         }
     }
 

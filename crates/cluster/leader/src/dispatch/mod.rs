@@ -5,6 +5,7 @@
 mod acks;
 mod assignments;
 mod cache;
+mod endpoint_status;
 mod frontends;
 mod hashes;
 mod ingress;
@@ -18,6 +19,7 @@ mod subscriptions;
 pub use acks::Acknowledgements;
 pub use assignments::common_assignment;
 pub use cache::Cache;
+pub use endpoint_status::EndpointStatus;
 pub(crate) use ingress::runs_on as runs_ingress;
 pub use peers::Page;
 pub use sent::HashedAssignment;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_leader::admission::policy::check_write;
 use gantry_leader::admission::resources;
-use gantry_leader::dispatch::{Subscriptions, common_assignment};
+use gantry_leader::dispatch::{EndpointStatus, Subscriptions, common_assignment};
 use gantry_leader::{NodeInfo, register};
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
@@ -376,4 +376,32 @@ fn an_older_agent_is_refused_while_frontends_are_in_use() {
         .expect("it is valid");
     let refused = refusal(&cluster).expect("a frontend uses the feature");
     assert!(refused.reason.contains("shop/web"), "{refused}");
+}
+
+#[test]
+fn endpoint_status_says_why_a_route_leads_nowhere() {
+    let mut cluster = Cluster::with_two_colors();
+    let id = cluster
+        .store(&route("shop/site", "shop.test", "web"), ADMIN)
+        .expect("valid");
+    let status = |cluster: &Cluster| {
+        let route = cluster.state.claimant(id).expect("it is stored");
+        let status = EndpointStatus::of_rules(&cluster.state, route).remove(0);
+        format!("{}: {}", status.ready, status.problem.unwrap_or_default())
+    };
+    assert_eq!(status(&cluster), "0: frontend shop/web does not exist");
+    for (app, network, port, expected) in [
+        ("web", "shop_default", 80, "2: "),
+        ("web", "shop_default", 81, "has no TCP port 80"),
+        ("wbe", "shop_default", 80, "matches no service"),
+        ("web", "shop_other", 80, "is attached to network shop_other"),
+    ] {
+        let mut web = frontend("shop/web", ("app", app), None);
+        if let Spec::Frontend(spec) = &mut web.spec {
+            spec.networks[0].name = network.to_string();
+            spec.ports[0].port = port;
+        }
+        cluster.store(&web, ADMIN).expect("valid");
+        assert!(status(&cluster).ends_with(expected), "{}", status(&cluster));
+    }
 }

@@ -1,0 +1,93 @@
+//! Where frontends and routes lead, and why they lead nowhere.
+
+use gantry_model::Name;
+use gantry_model::spec::{IngressRule, Protocol};
+use gantry_state::{Backend, Claimant, Frontend, Source, State};
+
+use super::frontends;
+
+/// Where a frontend or a rule of a route currently leads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndpointStatus {
+    /// The number of replicas that receive its traffic.
+    pub ready: usize,
+    /// Why no replica can receive its traffic, even if all are ready.
+    pub problem: Option<String>,
+}
+
+impl EndpointStatus {
+    /// Returns the status of a frontend.
+    #[must_use]
+    pub fn of_frontend(state: &State, frontend: Frontend<'_>) -> Self {
+        Self {
+            ready: frontends::assignment(state, frontend).endpoints.len(),
+            problem: selector_problem(state, frontend),
+        }
+    }
+
+    /// Returns the status of each rule of a stored route or a service.
+    #[must_use]
+    pub fn of_rules(state: &State, route: Claimant<'_>) -> Vec<Self> {
+        let of_rule = |(name, rule)| Self::of_rule(state, route, name, rule);
+        route.routed().map(of_rule).collect()
+    }
+
+    fn of_rule(state: &State, route: Claimant<'_>, name: &Name, rule: &IngressRule) -> Self {
+        let broken = |reason: &str| Self {
+            ready: 0,
+            problem: Some(format!("frontend {}/{name} {reason}", route.namespace)),
+        };
+        let frontend = match route.source {
+            Source::Service(_) => route.frontend(),
+            Source::Frontend(_) | Source::Route(_) => state.frontend_named(route.namespace, name),
+        };
+        let Some(frontend) = frontend else {
+            return broken("does not exist");
+        };
+        let mut status = Self::of_frontend(state, frontend);
+        let mut mappings = frontend.vip_ports.iter();
+        match rule.port {
+            // A redirect needs no replica.
+            None => status.problem = None,
+            Some(port) => {
+                if !frontend.vip_ports.is_empty()
+                    && !mappings.any(|one| (one.protocol, one.port) == (Protocol::Tcp, port))
+                {
+                    return broken(&format!("has no TCP port {port}"));
+                }
+            }
+        }
+        status
+    }
+}
+
+fn selector_problem(state: &State, frontend: Frontend<'_>) -> Option<String> {
+    let Backend::Selector(selector) = frontend.backend else {
+        return None;
+    };
+    let (namespace, name) = (frontend.namespace, frontend.name);
+    let mut revisions = state.selected_revisions(namespace, selector);
+    // Revisions that are only retained for a rollback have no replicas.
+    revisions.retain(|revision| {
+        state
+            .service(revision.service)
+            .is_some_and(|one| one.revision == revision.number)
+            || state
+                .replicas_of(revision.service)
+                .any(|one| one.revision == revision.number && one.is_active())
+    });
+    if revisions.is_empty() {
+        return Some(format!(
+            "the selector of frontend {namespace}/{name} matches no service"
+        ));
+    }
+    let mut attachments = revisions.iter().flat_map(|revision| &revision.spec.networks);
+    if attachments.any(|(key, one)| frontend.networks.contains_key(&one.name_in(namespace, key))) {
+        return None;
+    }
+    let networks: Vec<&str> = frontend.networks.iter().map(|(network, _)| network.as_str()).collect();
+    Some(format!(
+        "no service that frontend {namespace}/{name} selects is attached to network {}",
+        networks.join(" or ")
+    ))
+}

@@ -1,0 +1,9 @@
+//! Follows the pages in `docs/operations/`. Tests that are ignored as `long` run in `tests/run long`.
+
+// Installation and upgrades.
+
+// Backup and recovery.
+
+// Keys.
+
+// Monitoring.

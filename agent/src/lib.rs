@@ -26,6 +26,7 @@ mod engine;
 mod facts;
 mod grpc;
 mod host_ports;
+mod http;
 mod identity;
 mod ingress;
 mod lease;
@@ -54,7 +55,7 @@ use gantry_image_store::Store;
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::api::engine_server::EngineServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
-use gantry_rpc::{Channels, Credentials, ServerPool, WithLimits};
+use gantry_rpc::{Channels, Credentials, ServeOptions, ServerPool, WithLimits};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -194,6 +195,7 @@ impl Agent {
             ingress: NodeIngress::new(&config),
             lease: Lease::open(&config.run_dir),
             firewall: Notify::new(),
+            has_session: Default::default(),
             versions: config.versions,
             dynamic_info: watch::Sender::new(NodeDynamicInfo {
                 tunnels,
@@ -361,6 +363,10 @@ impl Agent {
         scope: &CancellationToken,
     ) {
         let versions = self.shared.versions;
+        let options = ServeOptions {
+            paths: http::paths(&self.shared),
+            ..ServeOptions::default()
+        };
         let service = NodeService {
             shared: self.shared,
             containers: self.containers,
@@ -383,7 +389,7 @@ impl Agent {
         let (own, remote) = (scope.clone(), scope.clone());
         tasks.spawn(self.socket.serve(routes.clone(), own));
         tasks.spawn(async move {
-            gantry_rpc::serve(listener, credentials, routes, remote).await;
+            gantry_rpc::serve_with_options(listener, credentials, routes, options, remote).await;
             Ok(())
         });
         let (naming, ends) = (service.clone(), scope.clone());

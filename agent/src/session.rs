@@ -10,6 +10,7 @@ mod verification;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use gantry_model::ErrorCode;
 use gantry_model::object::NodeFacts;
@@ -174,7 +175,10 @@ impl Session {
             "session opened"
         );
         let mut stream = SessionStream::new(self, &mut link, dynamic_info);
-        let Some(loss) = stream.run(hello_ms).await else {
+        self.shared.has_session.store(true, Ordering::Relaxed);
+        let loss = stream.run(hello_ms).await;
+        self.shared.has_session.store(false, Ordering::Relaxed);
+        let Some(loss) = loss else {
             return ControlFlow::Break(());
         };
         drop(stream);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment};
@@ -40,6 +41,8 @@ pub struct Shared {
     pub dynamic_info: watch::Sender<NodeDynamicInfo>,
     /// Notified when the host firewall changes, since it may now drop inbound traffic.
     pub firewall: Notify,
+    /// Whether a session with the leader is open.
+    pub has_session: AtomicBool,
     /// The cluster versions that the agent supports.
     pub versions: VersionRange,
 }

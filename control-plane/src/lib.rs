@@ -18,6 +18,7 @@ mod config;
 mod context;
 mod enrollment;
 mod grpc;
+mod http;
 mod identities;
 mod init;
 mod join;

@@ -96,6 +96,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
+            paths: crate::http::paths(&context),
         },
         stop.clone(),
     ));

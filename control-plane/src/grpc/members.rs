@@ -9,9 +9,8 @@ use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus};
-use gantry_raft::{Member, Voting};
+use gantry_raft::{Health, Member, Voting};
 use gantry_rpc::{Remote, WithLimits};
-use gantry_state::State;
 use tonic::transport::Channel;
 
 use super::version;
@@ -24,32 +23,23 @@ const VOTERS_AUTOMATIC_MAX: usize = 5;
 /// How long a server waits for the leader before responding from its local state.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the cluster status from the leader, the only server that knows which servers are reachable. Falls back to
-/// the local view if the leader is unavailable. That view omits a leader that cannot confirm a read, because a follower
-/// remembers its last leader until another is elected.
-///
-/// # Errors
-/// Fails if this server is no longer a cluster member.
-pub async fn status_via_leader(context: &Context) -> Result<ClusterStatusReply, ApiError> {
-    if let Some(mut leader) = leader(context) {
-        let pending_reply = leader.cluster_status(Empty {});
-        if let Ok(Ok(reply)) = tokio::time::timeout(LEADER_TIMEOUT, pending_reply).await {
-            return Ok(reply.into_inner());
-        }
+/// How long a status request waits for a quorum. It covers the election after a leader has died.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A follower lags if it takes longer to store the entries that were committed before the status request.
+const LAG_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns the cluster status from the leader, the only server that knows which servers are reachable. Falls back to the local view,
+/// in which the other servers are unknown.
+pub async fn status_via_leader(context: &Context) -> ClusterStatusReply {
+    let health = context.raft.health(QUORUM_TIMEOUT).await;
+    if health.has_quorum()
+        && let Some(mut leader) = leader(context)
+        && let Ok(Ok(reply)) = tokio::time::timeout(QUORUM_TIMEOUT, leader.cluster_status(Empty {})).await
+    {
+        return reply.into_inner();
     }
-    if let Some(state) = confirmed_state(context).await {
-        return Ok(describe(context, &state));
-    }
-    let mut reply = describe(context, &context.raft.state());
-    let own = context.server.to_string();
-    if reply.leader != own {
-        reply.leader.clear();
-        for server in &mut reply.servers {
-            server.leader = false;
-            server.reachable = server.id == own;
-        }
-    }
-    Ok(reply)
+    describe(context, health).await
 }
 
 /// Returns a client for the leader, unless this server is the leader or none is known.
@@ -62,40 +52,38 @@ pub(super) fn leader(context: &Context) -> Option<ClusterClient<Channel>> {
 
 /// Returns this server's view of the cluster status. Responds promptly even without a leader, because a removed server
 /// never sees one again.
-///
-/// # Errors
-/// Currently infallible.
-pub async fn status(context: &Context) -> Result<ClusterStatusReply, ApiError> {
-    let state = confirmed_state(context).await.unwrap_or_else(|| context.raft.state());
-    Ok(describe(context, &state))
+pub async fn status(context: &Context) -> ClusterStatusReply {
+    describe(context, context.raft.health(LEADER_TIMEOUT).await).await
 }
 
-async fn confirmed_state(context: &Context) -> Option<State> {
-    let read = tokio::time::timeout(LEADER_TIMEOUT, context.raft.linearizable()).await;
-    read.ok()?.ok()
-}
-
-fn describe(context: &Context, state: &State) -> ClusterStatusReply {
-    let members = context.raft.members();
-    let leadership = context.raft.leadership().borrow().clone();
-    let leader = leadership.leader.map(|leader| leader.id);
+async fn describe(context: &Context, health: Health) -> ClusterStatusReply {
+    let leader = health.leader;
+    let is_leader = leader == Some(context.server);
+    let lagging = match is_leader {
+        true => context.raft.lagging(LAG_TIMEOUT).await,
+        false => Vec::new(),
+    };
+    let (state, members) = (context.raft.state(), context.raft.members());
     let server = |member: &Member| {
-        let build = if member.id == context.server {
+        let is_own = member.id == context.server;
+        // A leader that has lost its quorum still has its last observations.
+        let reachable = member.reachable.filter(|_| is_leader).or(is_own.then_some(true));
+        let matched = member.matched.filter(|_| is_leader);
+        let build = if is_own {
             Some(Build::own(context.raft.versions()))
         } else {
             // A server that does not respond may have been replaced by another release.
-            context
-                .peer_builds
-                .get(member.id)
-                .filter(|_| member.reachable == Some(true))
+            context.peer_builds.get(member.id).filter(|_| reachable == Some(true))
         };
         ServerStatus {
             id: member.id.to_string(),
             address: member.address.clone(),
             voter: member.voting == Voting::Voter,
             leader: Some(member.id) == leader,
-            matched: member.matched.unwrap_or_default(),
-            reachable: member.reachable.unwrap_or(true),
+            matched: matched.unwrap_or_default(),
+            reachable: reachable == Some(true),
+            unknown: reachable.is_none(),
+            lagging: lagging.contains(&member.id) || (is_own && health.lag > 0),
             cluster_versions: build.as_ref().map(|build| build.versions.to_proto()),
             release: build.map(|build| build.release).unwrap_or_default(),
         }
@@ -106,9 +94,9 @@ fn describe(context: &Context, state: &State) -> ClusterStatusReply {
     ClusterStatusReply {
         name: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
         leader: leader.map(|id| id.to_string()).unwrap_or_default(),
-        term: leadership.term,
+        term: members.term,
         version: state.cluster_version().map_or(0, |version| version.0),
-        available_version: version::available(state, &servers).map(|version| version.0),
+        available_version: version::available(&state, &servers).map(|version| version.0),
         servers,
         applied: state.revision(),
         nodes_ready: count(counts.nodes_ready),
@@ -125,6 +113,8 @@ fn describe(context: &Context, state: &State) -> ClusterStatusReply {
 /// Fails if the server is unknown or Raft rejects the change.
 pub async fn change(context: &Context, request: &ChangeServerRequest) -> Result<ClusterStatusReply, ApiError> {
     let raft = &context.raft;
+    // Reports a lost quorum as such, and finds a server that has just been added.
+    raft.linearizable().await?;
     match request.action() {
         Action::Unspecified => {
             return Err(ApiError::new(
@@ -133,25 +123,22 @@ pub async fn change(context: &Context, request: &ChangeServerRequest) -> Result<
                 "no action specified",
             ));
         }
-        Action::Promote => raft.promote(find(context, &request.server).await?).await?,
-        Action::Demote => raft.demote(find(context, &request.server).await?).await?,
+        Action::Promote => raft.promote(find(context, &request.server)?).await?,
+        Action::Demote => raft.demote(find(context, &request.server)?).await?,
         Action::Remove => {
-            let removed = find(context, &request.server).await?;
+            let removed = find(context, &request.server)?;
             remove(context, removed).await?;
             // A server that removes itself may never receive the new membership, and clients save this list.
-            let mut reply = status(context).await?;
+            let mut reply = status_via_leader(context).await;
             let id = removed.to_string();
             reply.servers.retain(|server| server.id != id);
             return Ok(reply);
         }
         Action::TransferLeader if request.server.is_empty() => raft.transfer_leader(None).await?,
-        Action::TransferLeader => {
-            raft.transfer_leader(Some(find(context, &request.server).await?))
-                .await?
-        }
+        Action::TransferLeader => raft.transfer_leader(Some(find(context, &request.server)?)).await?,
         Action::Add => add(context, request).await?,
     }
-    status(context).await
+    Ok(status_via_leader(context).await)
 }
 
 /// Removes a server from the Raft membership and then revokes its identity.
@@ -188,19 +175,8 @@ async fn add(context: &Context, request: &ChangeServerRequest) -> Result<(), Api
     Ok(())
 }
 
-/// Finds a server by ID, ID prefix or address. On a miss, retries after a linearizable read, because the server may
-/// have just been added.
-async fn find(context: &Context, name: &str) -> Result<ServerId, ApiError> {
-    match lookup(context, name) {
-        Err(problem) if problem.code == ErrorCode::NotFound => {
-            context.raft.linearizable().await?;
-            lookup(context, name)
-        }
-        found => found,
-    }
-}
-
-fn lookup(context: &Context, name: &str) -> Result<ServerId, ApiError> {
+/// Finds a server by ID, ID prefix or address.
+fn find(context: &Context, name: &str) -> Result<ServerId, ApiError> {
     let members = context.raft.members();
     let is_match = |member: &&Member| {
         let id = member.id.to_string();

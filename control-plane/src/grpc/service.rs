@@ -338,16 +338,10 @@ impl Cluster for ClusterService {
     }
 
     async fn cluster_status(&self, request: Request<Empty>) -> RpcResult<ClusterStatusReply> {
-        if !is_forwarded(&request) {
-            return members::status_via_leader(&self.context)
-                .await
-                .map(Response::new)
-                .map_err(to_status);
-        }
-        members::status(&self.context)
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        Ok(Response::new(match is_forwarded(&request) {
+            true => members::status(&self.context).await,
+            false => members::status_via_leader(&self.context).await,
+        }))
     }
 
     async fn get_cluster_config(&self, _: Request<Empty>) -> RpcResult<api::ClusterConfig> {

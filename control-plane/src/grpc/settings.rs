@@ -21,7 +21,7 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
     let raise = match request.version {
         Some(target) => Some((
             ClusterVersion(target),
-            members::status_via_leader(context).await?.servers,
+            members::status_via_leader(context).await.servers,
         )),
         None => None,
     };

@@ -112,5 +112,6 @@ async fn status_names_no_leader_without_a_majority() {
     let status = cluster.until(|status| status.leader.is_empty()).await;
     for server in &status.servers {
         assert_eq!((server.leader, server.reachable), (false, server.address == address));
+        assert_eq!(server.unknown, server.address != address);
     }
 }

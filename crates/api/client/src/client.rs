@@ -4,6 +4,7 @@ mod access;
 mod cluster;
 mod events;
 mod objects;
+mod servers;
 mod watch;
 
 use gantry_env::{Env, System};

@@ -58,7 +58,7 @@ impl Caller {
     /// body is read. The registry itself checks the credentials of callers without a certificate, also before it reads
     /// a body.
     pub(crate) fn rejection(&self, path: &str, revocations: &Revocations, has_access_layer: bool) -> Option<Response> {
-        let is_registry = path == "/v2" || path.starts_with("/v2/");
+        let is_registry = crate::http::is_registry(path);
         match &self.peer {
             _ if has_access_layer && !is_registry => None,
             Some(peer) if !revocations.contains(&peer.id) => None,
@@ -71,6 +71,12 @@ impl Caller {
             None if is_registry || path == ENROLL_PATH => None,
             None => Some(status::no_certificate().into_http()),
         }
+    }
+
+    /// Like [`Caller::rejection`], for a plain HTTP path.
+    pub(crate) fn plain_rejection(&self, revocations: &Revocations) -> Option<Response> {
+        let peer = self.peer.as_ref().filter(|peer| revocations.contains(&peer.id))?;
+        Some((StatusCode::FORBIDDEN, format!("{}\n", revoked(peer))).into_response())
     }
 }
 

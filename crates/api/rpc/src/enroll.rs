@@ -52,8 +52,10 @@ pub async fn enroll(servers: &[String], token: &str, name: &str, policy: RetryPo
 async fn enroll_once(servers: &[String], token: &Token, name: &str) -> Result<Enrolled, ApiError> {
     let mut last = ApiError::new(ErrorCode::Invalid, "join", "no server address was given")
         .hint("specify the address of any server as HOST:PORT");
+    let mut not_ready = None;
     for address in servers {
         match enroll_at(address, token, name).await {
+            Err(EnrollFailure::NotReady(problem)) => not_ready = Some(problem),
             Err(EnrollFailure::Transient(problem)) => last = problem,
             Err(EnrollFailure::OtherCluster(problem)) if last.code != ErrorCode::Unavailable => last = problem,
             Err(EnrollFailure::OtherCluster(_)) => {}
@@ -61,13 +63,15 @@ async fn enroll_once(servers: &[String], token: &Token, name: &str) -> Result<En
             Ok(enrolled) => return Ok(enrolled),
         }
     }
-    Err(last)
+    Err(not_ready.unwrap_or(last))
 }
 
 /// Why enrolment at one server failed.
 enum EnrollFailure {
-    /// The server is unreachable, or its cluster is not ready.
+    /// The server is unreachable.
     Transient(ApiError),
+    /// The server responded that its cluster is not ready, which explains more than the unreachable servers do.
+    NotReady(ApiError),
     /// The server belongs to a different cluster than the token. Retrying will not help, but another address may.
     OtherCluster(ApiError),
     /// The right cluster rejected the request.
@@ -92,6 +96,9 @@ impl From<ApiError> for EnrollFailure {
 
 fn classify_failure(status: &Status, object: &str) -> EnrollFailure {
     let problem = status::to_error(status, object);
+    if problem.code == ErrorCode::Unavailable && status::is_from_peer(status) {
+        return EnrollFailure::NotReady(problem);
+    }
     if !status::is_foreign_ca(status) {
         return EnrollFailure::from(problem);
     }

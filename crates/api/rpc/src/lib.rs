@@ -1,8 +1,8 @@
 //! Connections between members and from clients: gRPC over HTTP/2 and TLS 1.3 with certificates from the cluster CA,
 //! plus HTTP/1.1 for clients of the image registry.
 //!
-//! **Invariant:** every connection is encrypted. A caller without a certificate can reach only enrolment and the
-//! registry, and a revoked caller nothing; this is decided before a request body is read. A server's listener leaves
+//! **Invariant:** every connection is encrypted. A caller without a certificate can reach only enrolment, the registry
+//! and the paths of [`http`], and a revoked caller nothing; this is decided before a request body is read. A server's listener leaves
 //! that decision on gRPC calls to its access layer, which also accepts bearer tokens.
 //! **Invariant:** only [`status`] converts between errors and status codes.
 //! Out of scope: service implementations (`control-plane`, `agent`), and who may be issued a certificate.
@@ -14,6 +14,7 @@ mod compatibility;
 mod connect;
 mod credentials;
 mod enroll;
+pub mod http;
 mod limits;
 mod pool;
 pub mod renewal;

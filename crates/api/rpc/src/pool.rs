@@ -100,13 +100,15 @@ impl ServerPool {
     /// itself counts as a response; an unreachable or leaderless server does not.
     ///
     /// # Errors
-    /// Returns the responding server's error, or that of the last server tried.
+    /// Returns the responding server's error, or that of the last server tried. An error that a server sent takes precedence over
+    /// connection failures, so that a lost quorum is not reported as a network problem.
     pub async fn call<T, F, Fut>(&self, idempotency: Idempotency, call: F) -> Result<T, ApiError>
     where
         F: Fn(Channel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let mut last = self.no_address();
+        let mut sent_by_server = None;
         let started = System.monotonic();
         for round in 0..ROUNDS_MAX {
             if System.monotonic().0.saturating_sub(started.0) > ROUNDS_MS_MAX {
@@ -130,6 +132,9 @@ impl ServerPool {
                             return Err(last);
                         }
                         should_retry |= !unsent;
+                        if status::is_from_peer(&status) {
+                            sent_by_server = Some(last.clone());
+                        }
                     }
                     Err(_) if idempotency == Idempotency::NonIdempotent => return Err(timeout(&address)),
                     Err(_) => last = timeout(&address),
@@ -141,7 +146,7 @@ impl ServerPool {
                 break;
             }
         }
-        Err(last)
+        Err(sent_by_server.unwrap_or(last))
     }
 
     /// Returns a channel to a currently reachable server, for calls whose input can be sent only once.
@@ -172,7 +177,9 @@ impl ServerPool {
             .collect()
     }
 
-    fn no_address(&self) -> ApiError {
+    /// Returns the error for an empty pool.
+    #[must_use]
+    pub fn no_address(&self) -> ApiError {
         ApiError::new(ErrorCode::Invalid, "cluster", "no server address is known")
             .hint("specify one with --server HOST:PORT")
     }

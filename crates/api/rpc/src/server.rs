@@ -52,6 +52,8 @@ pub struct ServeOptions {
     /// The routes authenticate every gRPC call themselves, so they also receive those of anonymous and revoked callers. Such
     /// connections still count as unauthenticated.
     pub has_access_layer: bool,
+    /// The plain HTTP paths; see [`crate::http`].
+    pub paths: axum::Router,
 }
 
 #[derive(Clone)]
@@ -59,6 +61,7 @@ struct Shared {
     has_access_layer: bool,
     credentials: Credentials,
     router: axum::Router,
+    paths: axum::Router,
     /// Starts a graceful shutdown: no new calls, but running calls may finish.
     shutdown: CancellationToken,
     /// Aborts all remaining calls.
@@ -111,6 +114,7 @@ pub async fn serve_with_options(
         anonymous: ConnectionTable::new((pending_handshakes_max() / 2).min(ANONYMOUS_MAX)),
         credentials,
         router: routes.prepare().into_axum_router(),
+        paths: options.paths,
         shutdown,
         abort: CancellationToken::new(),
     };
@@ -308,9 +312,16 @@ async fn serve_connection(
     let remote = caller.remote;
     let speaks_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
     let (router, revocations) = (shared.router.clone(), shared.credentials.revocations().clone());
-    let has_access_layer = shared.has_access_layer;
+    let (paths, has_access_layer) = (shared.paths.clone(), shared.has_access_layer);
     let service = service_fn(move |mut request: Request<Incoming>| {
-        if let Some(rejection) = caller.rejection(request.uri().path(), &revocations, has_access_layer) {
+        let (router, rejection) = match crate::http::is_plain(&request) {
+            true => (&paths, caller.plain_rejection(&revocations)),
+            false => (
+                &router,
+                caller.rejection(request.uri().path(), &revocations, has_access_layer),
+            ),
+        };
+        if let Some(rejection) = rejection {
             return Either::Left(std::future::ready(Ok(rejection)));
         }
         request.extensions_mut().insert(caller.clone());

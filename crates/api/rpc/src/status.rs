@@ -348,6 +348,11 @@ pub fn is_unsent(status: &Status) -> bool {
     connect_failure(status).is_some()
 }
 
+/// Returns whether the peer sent this error, as opposed to a failure of the connection.
+pub(crate) fn is_from_peer(status: &Status) -> bool {
+    from_details(status).is_some()
+}
+
 /// Returns whether the peer presented a certificate from an unexpected CA.
 pub(crate) fn is_foreign_ca(status: &Status) -> bool {
     connect_failure(status).is_some_and(ConnectFailure::is_foreign_ca)

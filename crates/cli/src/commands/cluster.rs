@@ -14,7 +14,7 @@ use gantry_model::{ApiError, DurationMs, Encryption, ErrorCode};
 use gantry_pki::Token;
 use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
-use gantry_proto::api::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus, UpdateClusterRequest};
+use gantry_proto::api::{ChangeServerRequest, ClusterStatusReply, ServerStatus, UpdateClusterRequest};
 use gantry_rpc::{Idempotency, RetryPolicy, enroll};
 use serde_json::json;
 
@@ -35,7 +35,7 @@ pub enum Command {
     Init(InitArgs),
     /// Obtain a client identity using a user's or an admin's join token
     Join(JoinArgs),
-    /// Show the servers, the leader, versions and object counts
+    /// Show the servers, the leader, versions and object counts; fails without a quorum
     Status,
     /// Update cluster settings and print the result
     Update(UpdateArgs),
@@ -339,13 +339,16 @@ async fn user_name(global: &Global, id: &str) -> Option<String> {
 }
 
 async fn status(global: &Global) -> Outcome {
-    let client = Client::open(global).await?;
-    let reply = client
-        .call(Idempotency::Idempotent, |mut cluster| async move {
-            cluster.cluster_status(Empty {}).await
-        })
-        .await?;
-    show(global, &reply)
+    let reply = Client::open(global).await?.status().await?;
+    show(global, &reply)?;
+    if !reply.leader.is_empty() {
+        return Ok(());
+    }
+    let reason = "no quorum: no server that responds has a leader with a majority of the servers";
+    let hint = "bring back a majority of the servers; `gantry doctor` shows why they do not respond";
+    Err(ApiError::new(ErrorCode::Unavailable, "cluster", reason)
+        .hint(hint)
+        .into())
 }
 
 async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
@@ -376,26 +379,45 @@ async fn change_server(global: &Global, request: ChangeServerRequest) -> Outcome
             async move { cluster.change_server(request).await }
         })
         .await?;
+    // A server that has removed itself no longer reaches the leader.
+    if reply.leader.is_empty()
+        && let Ok(current) = client.status().await
+        && !current.leader.is_empty()
+    {
+        return show(global, &current);
+    }
     show(global, &reply)
 }
 
 fn show(global: &Global, reply: &ClusterStatusReply) -> Outcome {
     Context::from_status(reply).update_servers(&Config::from(global));
+    output::object(global.output, &reply.name, &status_json(reply), || format_status(reply))?;
+    Ok(())
+}
+
+pub(super) fn status_json(reply: &ClusterStatusReply) -> serde_json::Value {
     let servers: Vec<_> = reply.servers.iter().map(server_json).collect();
-    let json = json!({
-        "name": reply.name, "leader": reply.leader, "term": reply.term, "applied": reply.applied,
+    json!({
+        "name": reply.name, "quorum": !reply.leader.is_empty(), "leader": reply.leader, "term": reply.term, "applied": reply.applied,
         "servers": servers, "version": reply.version, "available_version": reply.available_version,
         "nodes_ready": reply.nodes_ready, "nodes_down": reply.nodes_down, "services": reply.services,
         "replicas_running": reply.replicas_running, "replicas_desired": reply.replicas_desired,
-    });
-    output::object(global.output, &reply.name, &json, || format_status(reply))?;
-    Ok(())
+    })
+}
+
+const fn server_state(server: &ServerStatus) -> &'static str {
+    match (server.unknown, server.reachable, server.lagging) {
+        (true, _, _) => "unknown",
+        (false, false, _) => "unreachable",
+        (false, true, true) => "lagging",
+        (false, true, false) => "reachable",
+    }
 }
 
 fn server_json(server: &ServerStatus) -> serde_json::Value {
     json!({
         "id": server.id, "address": server.address, "voter": server.voter, "leader": server.leader,
-        "matched": server.matched, "reachable": server.reachable,
+        "matched": server.matched, "reachable": server.reachable, "status": server_state(server),
         "release": server.release, "cluster_versions": cluster_versions(server),
     })
 }
@@ -406,7 +428,7 @@ fn cluster_versions(server: &ServerStatus) -> Option<VersionRange> {
 
 fn format_status(reply: &ClusterStatusReply) -> String {
     let leader = match reply.leader.as_str() {
-        "" => "no leader: a majority of servers is unreachable, so the cluster cannot accept changes".to_string(),
+        "" => "no quorum and no leader; last known state".to_string(),
         leader => format!("leader {leader}, term {}", reply.term),
     };
     let mut table = Table::new(vec![
@@ -423,12 +445,6 @@ fn format_status(reply: &ClusterStatusReply) -> String {
             (false, true) => "voter",
             (false, false) => "learner",
         };
-        let status = match (server.reachable, reply.leader.is_empty()) {
-            (true, _) => "reachable",
-            (false, false) => "unreachable",
-            // Only a leader tracks the other servers.
-            (false, true) => "unknown",
-        };
         let log = if server.matched == 0 {
             String::new()
         } else {
@@ -438,7 +454,7 @@ fn format_status(reply: &ClusterStatusReply) -> String {
             server.id.clone(),
             server.address.clone(),
             role.into(),
-            status.into(),
+            server_state(server).into(),
             log,
             cluster_versions(server)
                 .map(|versions| output::version(&server.release, versions))
@@ -477,6 +493,8 @@ mod tests {
             leader,
             matched,
             reachable,
+            unknown: id == "dd",
+            lagging: id == "cc",
             release: "0.1.0".to_string(),
             cluster_versions: reachable.then_some(gantry_proto::api::VersionRange { min: 1, max: 2 }),
         };
@@ -484,7 +502,12 @@ mod tests {
             name: "prod".to_string(),
             leader: "aa".to_string(),
             term: 3,
-            servers: vec![server("aa", true, true, true, 12), server("bb", false, false, false, 0)],
+            servers: vec![
+                server("aa", true, true, true, 12),
+                server("bb", false, false, false, 0),
+                server("cc", false, true, true, 3),
+                server("dd", false, true, false, 0),
+            ],
             applied: 12,
             nodes_ready: 2,
             nodes_down: 1,
@@ -504,6 +527,8 @@ Replicas   7 of 9 ready
 SERVER   ADDRESS   ROLE      STATUS        LOG   VERSION
 aa       aa:7600   leader    reachable     12    0.1.0 (1-2)
 bb       bb:7600   learner   unreachable   -     -
+cc       cc:7600   voter     lagging       3     0.1.0 (1-2)
+dd       dd:7600   voter     unknown       -     -
 ";
         assert_eq!(format_status(&reply), expected);
     }

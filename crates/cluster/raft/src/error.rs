@@ -65,7 +65,7 @@ pub enum OpenError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Definitely not applied: no leader with a quorum was found in time.
-    #[error("no leader with a majority of the servers was found within {waited_ms} ms")]
+    #[error("no quorum: no leader with a majority of the servers was found within {waited_ms} ms")]
     NoLeader {
         /// Time waited.
         waited_ms: u64,
@@ -100,7 +100,7 @@ pub enum ProposeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No leader confirmed its leadership with a quorum.
-    #[error("no leader confirmed the read with a majority of the servers within {waited_ms} ms")]
+    #[error("no quorum: no leader confirmed the read with a majority of the servers within {waited_ms} ms")]
     NoLeader {
         /// Time waited.
         waited_ms: u64,
@@ -183,7 +183,7 @@ impl OpenError {
 
 const REJOIN: &str =
     "move the directory away and rejoin the cluster, or restore it from a backup if this is the only server";
-const QUORUM: &str = "see `gantry cluster status` and bring back a majority of the servers";
+const QUORUM: &str = "bring back a majority of the servers; `gantry doctor` shows which do not respond";
 const RESTART: &str = "see the log of this server and restart it";
 
 impl From<OpenError> for ApiError {

@@ -22,6 +22,7 @@ mod fast_failover;
 mod feed;
 #[cfg(test)]
 mod golden;
+mod health;
 mod leader;
 mod leadership;
 mod log_cache;
@@ -49,6 +50,7 @@ pub mod wire;
 pub use dir::{check_version, lock_file};
 pub use error::{ChangeError, HandleError, OpenError, ProposeError, ReadError};
 pub use feed::{ChangeFeed, FEED_UPDATES_MAX, FeedError, Update};
+pub use health::Health;
 pub use leadership::{Leader, Leadership};
 pub use log_store::DiskStats;
 pub use members::{Member, Members, Voting};

@@ -86,7 +86,7 @@ impl Replicated {
     }
 
     /// Returns an index that a majority confirmed after this call. Concurrent callers share one round.
-    async fn confirmed(&self) -> ReadIndexResult {
+    pub(crate) async fn confirmed(&self) -> ReadIndexResult {
         let (receiver, should_run) = self.inner.read_batcher.join();
         if should_run {
             // Run in a separate task, so that a cancelled caller does not block the others.

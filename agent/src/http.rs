@@ -1,0 +1,22 @@
+//! The plain HTTP paths of an agent. See `docs/operations/health.md`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::Router;
+
+use crate::shared::Shared;
+
+/// Returns the route table. Callers need no certificate to reach it.
+pub(crate) fn paths(shared: &Arc<Shared>) -> Router {
+    let probed = Arc::clone(shared);
+    gantry_rpc::http::probes(move || std::future::ready(ready(&probed)))
+}
+
+/// An agent is ready while it receives assignments. Its replicas run either way.
+fn ready(shared: &Shared) -> Result<(), &'static str> {
+    match shared.has_session.load(Ordering::Relaxed) {
+        true => Ok(()),
+        false => Err("no session with a leader"),
+    }
+}

@@ -1,0 +1,90 @@
+//! Calls to individual servers, which work without a quorum.
+
+use std::time::Duration;
+
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::cluster_client::ClusterClient;
+use gantry_proto::api::{ClusterStatusReply, Empty};
+use gantry_rpc::{BearerChannel, Remote, WithLimits, status};
+use tokio::task::JoinSet;
+use tonic::{Response, Status};
+
+use super::{Client, is_transient};
+
+/// Covers a connection, a server's wait for a quorum, and its request to the leader.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl Client {
+    /// Returns the addresses of the servers that this client knows.
+    #[must_use]
+    pub fn servers(&self) -> Vec<String> {
+        self.pool.addresses().to_vec()
+    }
+
+    /// Sends a request to one server, once.
+    ///
+    /// # Errors
+    /// Returns the server's error, or why it did not respond.
+    pub async fn call_server<T, F, Fut>(&self, address: &str, timeout: Duration, call: F) -> Result<T, ApiError>
+    where
+        F: FnOnce(ClusterClient<BearerChannel>) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let cluster = ClusterClient::new(self.bearer.attach(self.pool.channel(address))).with_limits();
+        let object = Remote::AnyServer.object(address);
+        match tokio::time::timeout(timeout, call(cluster)).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(failure)) => Err(status::to_error(&failure, &object)),
+            Err(_) => {
+                let reason = format!("no response within {} s", timeout.as_secs());
+                Err(ApiError::new(ErrorCode::Timeout, object, reason))
+            }
+        }
+    }
+
+    /// Asks all servers at once and returns the first status that has a leader, since one server may be cut off while the others work.
+    /// If none has, returns the newest status, with the servers as this client reached them.
+    ///
+    /// # Errors
+    /// Fails if no server returns a status.
+    pub async fn status(&self) -> Result<ClusterStatusReply, ApiError> {
+        let mut calls = JoinSet::new();
+        for address in self.servers() {
+            let client = self.clone();
+            calls.spawn(async move {
+                let call =
+                    |mut cluster: ClusterClient<BearerChannel>| async move { cluster.cluster_status(Empty {}).await };
+                let result = client.call_server(&address, STATUS_TIMEOUT, call).await;
+                (address, result)
+            });
+        }
+        let (mut replies, mut failures) = (Vec::new(), Vec::new());
+        while let Some(Ok((address, result))) = calls.join_next().await {
+            match result {
+                Ok(reply) if !reply.leader.is_empty() => return Ok(reply),
+                Ok(reply) => replies.push(reply),
+                Err(problem) => failures.push((address, problem)),
+            }
+        }
+        let Some(mut newest) = replies.iter().max_by_key(|reply| reply.applied).cloned() else {
+            // A refusal explains more than a connection failure.
+            let first = failures
+                .into_iter()
+                .map(|(_, problem)| problem)
+                .min_by_key(is_transient);
+            return Err(first.unwrap_or_else(|| self.pool.no_address()));
+        };
+        for server in &mut newest.servers {
+            let mut views = replies.iter().flat_map(|reply| &reply.servers);
+            if let Some(own) = views.find(|view| view.id == server.id && view.reachable) {
+                server.clone_from(own);
+            } else if failures
+                .iter()
+                .any(|(address, problem)| *address == server.address && is_transient(problem))
+            {
+                server.unknown = false;
+            }
+        }
+        Ok(newest)
+    }
+}

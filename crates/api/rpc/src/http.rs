@@ -1,0 +1,42 @@
+//! The plain HTTP paths of servers and agents: everything that is neither gRPC nor the registry.
+//!
+//! **Invariant:** these paths bypass the access layer, so a handler that reveals more than a health status must authenticate its
+//! caller. A revoked certificate never reaches them.
+
+use axum::Router;
+use axum::routing::get;
+use hyper::header::CONTENT_TYPE;
+use hyper::{Request, StatusCode};
+
+/// Returns a router with `/healthz`, which succeeds while the process serves requests, and `/readyz`, which fails with 503 and
+/// the reason that `ready` returns. Other paths are 404.
+pub fn probes<F, Fut>(ready: F) -> Router
+where
+    F: Fn() -> Fut + Clone + Send + Sync + 'static,
+    Fut: Future<Output = Result<(), &'static str>> + Send + 'static,
+{
+    let readyz = move || {
+        let readiness = ready();
+        async move {
+            match readiness.await {
+                Ok(()) => (StatusCode::OK, "ok\n".to_string()),
+                Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+            }
+        }
+    };
+    Router::new()
+        .route("/healthz", get(|| async { "ok\n" }))
+        .route("/readyz", get(readyz))
+}
+
+/// Returns whether a request is for the plain HTTP paths. gRPC reports its errors with status 200, which a load balancer would take
+/// for success.
+pub(crate) fn is_plain<B>(request: &Request<B>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    !is_grpc && !is_registry(request.uri().path())
+}
+
+pub(crate) fn is_registry(path: &str) -> bool {
+    path == "/v2" || path.starts_with("/v2/")
+}

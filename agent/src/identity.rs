@@ -67,10 +67,11 @@ async fn join(config: &AgentConfig, disk: &Disk, name: &str) -> Result<Member, A
     let Some(join) = &config.join else {
         return Err(
             ApiError::new(ErrorCode::Invalid, "agent", "no identity and no join token")
-                .hint("start the agent with --join HOST:PORT --token TOKEN; create a token with `gantry cluster token create agent`"),
+                .hint("start the agent with --join HOST:PORT --token-file FILE; create a token with `gantry cluster token create agent`"),
         );
     };
-    let enrolled = enroll(&join.servers, &join.token, name, RetryPolicy::DAEMON).await?;
+    let enrolling = enroll(&join.servers, &join.token, name, RetryPolicy::DAEMON);
+    let enrolled = gantry_rpc::systemd::supervised("joining the cluster", || async {}, enrolling).await?;
     let (identity, dir) = (enrolled.identity.clone(), disk.identity());
     let mut servers = enrolled.servers;
     if servers.is_empty() {

@@ -118,7 +118,7 @@ pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(),
     let joined = shutdown.run_until_cancelled(identity::establish(&config, &disk, &name));
     let Some(member) = joined.await else { return Ok(()) };
     let agent = Agent::assemble(config, disk, name, member?, shutdown).await?;
-    agent.run(listener).await
+    gantry_rpc::systemd::supervised("running", || async {}, agent.run(listener)).await
 }
 
 async fn listen(address: SocketAddr) -> Result<TcpListener, ApiError> {

@@ -14,7 +14,7 @@ use gantry_proto::api::enrollment_server::EnrollmentServer;
 use gantry_proto::api::resources_server::ResourcesServer;
 use gantry_proto::internal::raft_server::RaftServer;
 use gantry_raft::{Options, Replicated};
-use gantry_rpc::{AgentRuntime, Channels, Credentials, ENROLL_BYTES_MAX, ServeOptions, WithLimits};
+use gantry_rpc::{AgentRuntime, Channels, Credentials, ENROLL_BYTES_MAX, ServeOptions, WithLimits, systemd};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_exiting_process;
 use tokio::net::TcpListener;
@@ -125,7 +125,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         Err(revocation::removed(&context).await)
     };
     let outcome = tokio::select! {
-        outcome = membership => outcome,
+        outcome = systemd::supervised("running", || context.raft.progress(), membership) => outcome,
         () = shutdown.cancelled() => Ok(()),
         reason = context.raft.stopped() => match gantry_raft::check_version(&raft_dir, config.versions) {
             Ok(()) => Err(store_failed(&config.data_dir, &reason)),
@@ -176,10 +176,11 @@ async fn identity(config: &ServerConfig) -> Result<Identity, ApiError> {
     let join = config.join.as_ref().ok_or_else(|| {
         let object = config.data_dir.display().to_string();
         ApiError::new(ErrorCode::NotFound, object, "contains no server identity").hint(
-            "start a new cluster with `gantry cluster init`, or join one with `gantry server --join ADDRESS --token TOKEN`",
+            "start a new cluster with `gantry cluster init`, or join one with `gantry server --join ADDRESS --token-file FILE`",
         )
     })?;
-    let identity = join::enroll(join, &config.advertise).await?;
+    let enrolling = join::enroll(join, &config.advertise);
+    let identity = systemd::supervised("joining the cluster", || async {}, enrolling).await?;
     identity.save(&dir)?;
     Ok(identity)
 }

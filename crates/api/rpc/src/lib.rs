@@ -23,6 +23,7 @@ mod revocations;
 mod server;
 pub mod session;
 pub mod status;
+pub mod systemd;
 mod tls;
 pub mod udp_heartbeat;
 mod unauthenticated;

@@ -43,6 +43,22 @@ impl Replicated {
         }
     }
 
+    /// Completes once the Raft task has handled a request and, if committed entries are waiting, one of them is applied. Needs no
+    /// other server.
+    pub async fn progress(&self) {
+        // A stopped Raft is reported by `Replicated::stopped`.
+        drop(self.is_member().await);
+        let applied = || {
+            self.inner
+                .metrics(|metrics| metrics.last_applied.as_ref().map(|id| id.index))
+        };
+        let committed = self
+            .inner
+            .metrics(|metrics| metrics.local_committed.as_ref().map(|id| id.index));
+        let (before, mut metrics) = (applied(), self.inner.raft.metrics());
+        while before < committed && applied() == before && metrics.changed().await.is_ok() {}
+    }
+
     /// Returns the servers that respond, but do not store the entries committed so far within `timeout`. Only the leader knows them.
     pub async fn lagging(&self, timeout: Duration) -> Vec<ServerId> {
         let committed = self.shared_state().revision();

@@ -60,7 +60,7 @@ pub struct AgentConfig {
 pub struct Join {
     /// Server addresses, as `host:port`.
     pub servers: Vec<String>,
-    /// The join token.
+    /// The join token. May be empty if the agent has an identity.
     pub token: String,
 }
 

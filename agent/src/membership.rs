@@ -71,7 +71,7 @@ pub(crate) fn token_id(config: &AgentConfig) -> Option<String> {
 
 /// Returns whether a join token is configured that the agent did not have as a member.
 pub(crate) fn has_new_token(config: &AgentConfig, disk: &Disk) -> bool {
-    config.join.is_some() && token_id(config) != load(disk, TOKEN_FILE)
+    config.join.as_ref().is_some_and(|join| !join.token.is_empty()) && token_id(config) != load(disk, TOKEN_FILE)
 }
 
 /// Records the token that the agent has as a member.

@@ -48,16 +48,22 @@ class Gantry:
             self.start_server(host)
         self.until_complete()
 
+    def token_file(self, role):
+        path = self.directory / f"{role}.token"
+        if not path.exists() or path.read_text() != self.tokens[f"{role}_token"]:
+            path.write_text(self.tokens[f"{role}_token"])
+        return path
+
     def start_server(self, host):
         address = f"10.77.0.{host[1:]}:7600"
         command = [binary(), "server", "--advertise", address]
         if host != "h1":
-            command += ["--join", "10.77.0.1:7600", "--token", self.tokens["server_token"]]
+            command += ["--join", "10.77.0.1:7600", "--token-file", self.token_file("server")]
         self.servers[host] = self.lab.spawn(host, "server.log", command)
 
     def start_agent(self):
         parent = f"gantry-{self.lab.name}-h1"
-        command = [binary(), "agent", "--join", "10.77.0.1:7600", "--token", self.tokens["agent_token"]]
+        command = [binary(), "agent", "--join", "10.77.0.1:7600", "--token-file", self.token_file("agent")]
         self.lab.spawn("h1", "agent.log", command + ["--advertise", "10.77.0.1:7601", "--cgroup-parent", parent])
         until("the node is ready", lambda: any(node["status"] == "ready" for node in self.read("node", "ls")))
 

@@ -168,6 +168,18 @@ impl Cluster {
         self.tokens.borrow()[role].clone()
     }
 
+    /// Saves a token in a new file that every host can read, and returns its path for `--token-file`.
+    ///
+    /// # Panics
+    /// Panics if the file cannot be written.
+    #[must_use]
+    pub fn token_file(&self, token: &str) -> String {
+        let file = tempfile::NamedTempFile::new_in(self.dir()).expect("the file can be created");
+        let path = file.into_temp_path().keep().expect("the file can be kept");
+        std::fs::write(&path, token).expect("the token can be written");
+        path.to_string_lossy().into_owned()
+    }
+
     /// Starts or restarts the server on a host.
     pub fn start_server(&self, host: &str) {
         self.start_server_with(host, &[]);
@@ -176,7 +188,7 @@ impl Cluster {
     /// Starts the server on a host with extra `NAME=VALUE` environment variables.
     pub fn start_server_with(&self, host: &str, variables: &[&str]) {
         let address = format!("{}:7600", Lab::address(host));
-        let token = self.token("server");
+        let token = self.token_file(&self.token("server"));
         let binary = self.binary.borrow();
         let mut command = [&["env"], variables].concat();
         command.extend([
@@ -188,7 +200,7 @@ impl Cluster {
             &address,
         ]);
         if host != "h1" {
-            command.extend(["--join", "10.77.0.1:7600", "--token", &token]);
+            command.extend(["--join", "10.77.0.1:7600", "--token-file", &token]);
         }
         let process = self.lab.spawn(host, "server.log", &command);
         self.processes.borrow_mut().insert(format!("server {host}"), process);
@@ -202,7 +214,7 @@ impl Cluster {
     /// Starts the agent on a host from a different binary.
     pub fn start_agent_from(&self, host: &str, binary: &str) {
         let address = format!("{}:7601", Lab::address(host));
-        let token = self.token("agent");
+        let token = self.token_file(&self.token("agent"));
         let parent = format!("gantry-{}-{host}", self.lab.name());
         let servers = self.token("servers");
         let command = [
@@ -210,7 +222,7 @@ impl Cluster {
             "agent",
             "--join",
             &servers,
-            "--token",
+            "--token-file",
             &token,
             "--advertise",
             &address,

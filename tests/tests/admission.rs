@@ -133,9 +133,16 @@ fn the_configured_port_of_an_agent_cannot_be_published() {
             lease_s: 20,
         },
     );
-    let (binary, token) = (binary(), cluster.token("agent"));
+    let (binary, token) = (binary(), cluster.token_file(&cluster.token("agent")));
     let parent = format!("gantry-{}-h2", cluster.lab.name());
-    let mut agent = vec![binary.as_str(), "agent", "--join", "10.77.0.1:7600", "--token", &token];
+    let mut agent = vec![
+        binary.as_str(),
+        "agent",
+        "--join",
+        "10.77.0.1:7600",
+        "--token-file",
+        &token,
+    ];
     agent.extend(["--listen", "0.0.0.0:30000", "--advertise", "10.77.0.2:30000"]);
     agent.extend(["--name", "h2", "--cgroup-parent", &parent]);
     let _ = cluster.lab.spawn("h2", "agent.log", &agent);

@@ -41,12 +41,8 @@ fn deploy(cluster: &Cluster) {
     let _ = cluster.gantry(&["apply", "-f", &manifest, "--wait"]).ok();
 }
 
-fn token(cluster: &Cluster, role: &str) -> String {
-    cluster
-        .gantry(&["cluster", "token", "create", role])
-        .ok()
-        .trim()
-        .to_string()
+fn token_file(cluster: &Cluster, role: &str) -> String {
+    cluster.token_file(&cluster.gantry(&["cluster", "token", "create", role]).ok())
 }
 
 fn node(cluster: &Cluster, name: &str) -> Value {
@@ -160,8 +156,8 @@ fn a_revoked_admin_loses_its_streams_and_is_refused_by_every_listener() {
         "join",
         "--name",
         "alice",
-        "--token",
-        &token(&cluster, "admin"),
+        "--token-file",
+        &token_file(&cluster, "admin"),
         "10.77.0.1:7600",
     ];
     let _ = cluster.gantry(&[&context[..], &join].concat()).ok();
@@ -242,11 +238,16 @@ fn a_removed_node_stays_out_until_it_gets_a_new_token() {
     assert_refused_everywhere(&cluster, &identity, &["h1"], other);
 
     // A service manager restarts the agent with the original token, which is still valid.
-    let original = cluster.token("agent");
-    let error = cluster.gantry_on(&host, &["agent", "--join", "10.77.0.1:7600", "--token", &original]);
+    let original = cluster.token_file(&cluster.token("agent"));
+    let error = cluster.gantry_on(&host, &["agent", "--join", "10.77.0.1:7600", "--token-file", &original]);
     assert!(error.fails_with(1).contains("was removed"));
 
-    let join = ["--join", "10.77.0.1:7600", "--token", &token(&cluster, "agent")];
+    let join = [
+        "--join",
+        "10.77.0.1:7600",
+        "--token-file",
+        &token_file(&cluster, "agent"),
+    ];
     let agent = spawn_agent(&cluster, &host, "again.log", &join);
     cluster.until_nodes_ready(2);
     assert_ne!(node(&cluster, &host)["id"], before["id"]);
@@ -254,7 +255,12 @@ fn a_removed_node_stays_out_until_it_gets_a_new_token() {
     // A node that is removed while its agent is stopped joins again on the first start with a new token.
     agent.kill();
     let _ = cluster.gantry(&["node", "rm", "--force", &host]).ok();
-    let join = ["--join", "10.77.0.1:7600", "--token", &token(&cluster, "agent")];
+    let join = [
+        "--join",
+        "10.77.0.1:7600",
+        "--token-file",
+        &token_file(&cluster, "agent"),
+    ];
     let _ = spawn_agent(&cluster, &host, "again.log", &join);
     cluster.until_nodes_ready(2);
     let _ = cluster.gantry(&["node", "drain", other]).ok();

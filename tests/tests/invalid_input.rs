@@ -180,8 +180,8 @@ fn failed_join(cluster: &Cluster, token: &str) -> String {
         "/run/gantry/other",
         "--join",
         "10.77.0.1:7600",
-        "--token",
-        token,
+        "--token-file",
+        &cluster.token_file(token),
         "--name",
         "h9",
     ];

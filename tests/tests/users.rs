@@ -22,8 +22,8 @@ impl<'a> User<'a> {
     fn add(cluster: &'a Cluster, name: &str, options: &str) -> Self {
         let context = cluster.dir().join(name).display().to_string();
         let user = Self { cluster, context };
-        let token = add_user(cluster, name, options);
-        let joined = user.run(&format!("cluster join --token {token} {SERVER}")).ok();
+        let token = cluster.token_file(&add_user(cluster, name, options));
+        let joined = user.run(&format!("cluster join --token-file {token} {SERVER}")).ok();
         assert!(joined.contains(&format!(" as {name};")), "{joined}");
         user
     }
@@ -380,10 +380,10 @@ fn named_contexts_hold_separate_identities() {
     let cluster = start(0);
     let run = |line: &str| run_without_context(&cluster, &[], &binary(), line);
     for name in ["alice", "bob"] {
-        let token = add_user(&cluster, name, "--role view");
-        let _ = run(&format!("cluster join --context {name} --token {token} {SERVER}")).ok();
+        let token = cluster.token_file(&add_user(&cluster, name, "--role view"));
+        let _ = run(&format!("cluster join --context {name} --token-file {token} {SERVER}")).ok();
         assert_fails(
-            run(&format!("cluster join --context again --token {token} {SERVER}")),
+            run(&format!("cluster join --context again --token-file {token} {SERVER}")),
             "token",
         );
     }

@@ -88,7 +88,7 @@ async fn reject(context: &Context, known: &Node, source: IpAddr, detail: &str) -
     tracing::warn!(node = known.name, "{reason}");
     let hint = format!(
         "to add this machine as a new node, get a new token from `gantry cluster token create agent` and start the agent with \
-         `--join HOST:PORT --token TOKEN` and a name of its own{detail}"
+         `--join HOST:PORT --token-file FILE` and a name of its own{detail}"
     );
     Rejection::Duplicate.status(&ApiError::new(ErrorCode::Conflict, object, reason).hint(hint))
 }

@@ -153,7 +153,7 @@ fn with_ps_options(mut words: Vec<OsString>, from: usize) -> Vec<OsString> {
 }
 
 /// Returns the index of the command, which may follow global options.
-fn command_at(words: &[OsString]) -> usize {
+pub fn command_at(words: &[OsString]) -> usize {
     argument_at(words, 1)
 }
 

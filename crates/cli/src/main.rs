@@ -11,6 +11,7 @@
 mod args;
 mod commands;
 mod complete;
+mod config_file;
 mod docker_aliases;
 mod extract;
 mod failure;
@@ -46,7 +47,9 @@ fn main() -> ExitCode {
         exit_fast(code);
     }
     clap_complete::CompleteEnv::with_factory(Cli::command).complete();
-    let cli = match docker_aliases::parse(std::env::args_os()) {
+    let words = config_file::expand(std::env::args_os().collect())
+        .unwrap_or_else(|problem| exit_fast(Failure::from(problem).report()));
+    let cli = match docker_aliases::parse(words) {
         Ok(cli) if cli.global.namespace.is_some() && !cli.command.takes_namespace() => {
             let message = "-n/--namespace cannot be used with this command: its resources are not namespaced\n";
             exit_fast(report_usage(&clap::Error::raw(

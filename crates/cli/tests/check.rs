@@ -164,7 +164,8 @@ fn cluster_init_runs_once_and_saves_an_admin_context() {
     let output = gantry(dir.path(), &arguments);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert!(
-        stdout(&output).contains("gantry agent --join 127.0.0.1:1 --token GNTRY-1-agent-"),
+        stdout(&output).contains("gantry agent --join 127.0.0.1:1 --token-file FILE")
+            && stdout(&output).contains("GNTRY-1-agent-"),
         "{}",
         stdout(&output)
     );

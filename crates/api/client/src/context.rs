@@ -236,7 +236,7 @@ fn missing(dir: &Path) -> ApiError {
         "no cluster identity found",
     )
     .hint(
-        "create a cluster with `gantry cluster init`, join one with `gantry cluster join --token TOKEN HOST:PORT`, \
+        "create a cluster with `gantry cluster init`, join one with `gantry cluster join --token-file FILE HOST:PORT`, \
          or select another directory with --context",
     )
 }

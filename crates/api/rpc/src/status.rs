@@ -151,7 +151,7 @@ pub fn is_version_too_old(problem: &ApiError) -> bool {
 pub fn no_certificate() -> Status {
     let problem = ApiError::new(ErrorCode::Denied, "this client", "presented no cluster certificate");
     unauthenticated(&problem.hint(
-        "join first: `gantry cluster join --token TOKEN ADDRESS`, with a token from `gantry cluster token create`",
+        "join first: `gantry cluster join --token-file FILE ADDRESS`, with a token from `gantry cluster token create`",
     ))
 }
 
@@ -163,13 +163,17 @@ pub fn revoked(role: Role, id: &str) -> ApiError {
         Role::Admin | Role::User => (
             role.as_str(),
             "this identity is revoked",
-            "run `gantry cluster join --token TOKEN HOST:PORT`",
+            "run `gantry cluster join --token-file FILE HOST:PORT`",
         ),
-        Role::Agent => ("node", REMOVED, "start the agent with `--join HOST:PORT --token TOKEN`"),
+        Role::Agent => (
+            "node",
+            REMOVED,
+            "start the agent with `--join HOST:PORT --token-file FILE`",
+        ),
         Role::Server => (
             "server",
             REMOVED,
-            "start the server on an empty data directory with `--join HOST:PORT --token TOKEN`",
+            "start the server on an empty data directory with `--join HOST:PORT --token-file FILE`",
         ),
     };
     let hint = format!(

@@ -18,6 +18,10 @@ use crate::failure::Outcome;
 // Arguments of `gantry agent`.
 #[derive(Debug, Args)]
 pub struct AgentArgs {
+    /// Configuration file, whose keys are these flags [default: /etc/gantry/agent.yaml, if it exists]
+    // Read by `config_file` before the command line is parsed.
+    #[arg(long = "config", id = "config", value_name = "FILE")]
+    _config: Option<PathBuf>,
     /// Directory for persistent state (identity, images, volumes, logs)
     #[arg(long, value_name = "DIR", default_value = daemon::AGENT_DIR)]
     data_dir: PathBuf,
@@ -144,7 +148,7 @@ impl NodeArgs {
 /// Runs the agent until it receives a signal. Replicas keep running afterwards.
 pub async fn run(args: AgentArgs) -> Outcome {
     args.log.start()?;
-    let join = args.join.resolve(SERVER_PORT)?;
+    let join = args.join.resolve(SERVER_PORT, &args.data_dir)?;
     let advertise = args
         .advertise
         .map(|advertise| daemon::with_port(&advertise, args.listen.port()));

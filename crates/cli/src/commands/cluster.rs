@@ -130,9 +130,10 @@ pub struct UpdateArgs {
 // Arguments of `gantry cluster join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Join token from `gantry user add` or `gantry cluster token create admin`
-    #[arg(long, env = "GANTRY_TOKEN", hide_env_values = true)]
-    token: String,
+    /// File with a token from `gantry user add` or `gantry cluster token create admin`, or - for stdin [default: the value of
+    /// GANTRY_TOKEN]
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
     /// Name shown by `gantry cluster identity ls` [default: the hostname]
     #[arg(long)]
     name: Option<String>,
@@ -269,8 +270,9 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
         format!(
             "Cluster {} is ready to start; your identity is in {}.\n\n\
              Start its first server here:\n    gantry server{dir_flag} --advertise {advertise}\n\n\
-             Add agents, on this machine and others:\n    gantry agent --join {advertise} --token {}\n\n\
-             Add servers, on other machines:\n    gantry server --join {advertise} --token {}\n\n\
+             Add other machines over SSH with `gantry node add USER@HOST`, or save a token in a private file there.\n\n\
+             Agents, on this machine and others:\n    {}\n    gantry agent --join {advertise} --token-file FILE\n\n\
+             Servers, on other machines:\n    {}\n    gantry server --join {advertise} --token-file FILE\n\n\
              The tokens are valid for {}; create more with `gantry cluster token create`.\n",
             args.name,
             dir.display(),
@@ -283,12 +285,13 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
 }
 
 async fn join(global: &Global, args: &JoinArgs) -> Outcome {
-    let token: Token = args.token.parse().map_err(ApiError::from)?;
+    let secret = daemon::read_token(args.token_file.as_deref())?;
+    let token: Token = secret.parse().map_err(ApiError::from)?;
     if !matches!(token.role, Role::Admin | Role::User) {
         let role = token.role;
         let reason = format!("has role {role}, but this command requires a user or admin token");
         let hint = format!(
-            "use it to start the {role}: `gantry {role} --join {} --token TOKEN`",
+            "use it to start the {role}: `gantry {role} --join {} --token-file FILE`",
             args.servers[0]
         );
         return Err(ApiError::new(ErrorCode::Invalid, "join token", reason)
@@ -306,7 +309,7 @@ async fn join(global: &Global, args: &JoinArgs) -> Outcome {
         .collect();
     let retry = RetryPolicy::interactive(|problem| output::note(&format!("{problem}; retrying")));
     let name = args.name.clone().unwrap_or_else(daemon::host_name);
-    let enrolled = enroll(&servers, &args.token, &name, retry).await?;
+    let enrolled = enroll(&servers, &secret, &name, retry).await?;
     let context = Context {
         cluster: enrolled.cluster_name,
         servers: if enrolled.servers.is_empty() {

@@ -1,10 +1,12 @@
 //! Code shared by `server`, `agent` and `dev`: addresses, join tokens, logging and shutdown.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_pki::Identity;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -15,6 +17,8 @@ use crate::failure::file_error;
 pub const SERVER_DIR: &str = "/var/lib/gantry/server";
 /// Default data directory of an agent.
 pub const AGENT_DIR: &str = "/var/lib/gantry/agent";
+/// The environment variable that may hold a join token.
+const TOKEN_VARIABLE: &str = "GANTRY_TOKEN";
 /// Exit code after a forced shutdown, as shells report for SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
 
@@ -27,41 +31,52 @@ pub struct JoinArgs {
     /// Server addresses of the cluster to join
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub join: Vec<String>,
-    /// Join token from `gantry cluster token create`
-    #[arg(long, env = "GANTRY_TOKEN", hide_env_values = true, requires = "join")]
-    token: Option<String>,
-    /// Read the join token from a file, which keeps it out of the process list
-    #[arg(long, value_name = "FILE", conflicts_with = "token", requires = "join")]
+    /// File with a token from `gantry cluster token create`, or - for stdin [default: the value of GANTRY_TOKEN]
+    #[arg(long, value_name = "FILE", requires = "join")]
     token_file: Option<PathBuf>,
 }
 
 impl JoinArgs {
-    /// Returns the servers and the token if `--join` was given.
+    /// Returns the servers and the token if `--join` was given. A member that has joined needs no token, so its token may be empty.
     ///
     /// # Errors
     /// Fails if the token is missing or its file cannot be read.
-    pub fn resolve(&self, port: u16) -> Result<Option<(Vec<String>, String)>, ApiError> {
+    pub fn resolve(&self, port: u16, data_dir: &Path) -> Result<Option<(Vec<String>, String)>, ApiError> {
         if self.join.is_empty() {
             return Ok(None);
         }
         let servers = self.join.iter().map(|server| with_port(server, port)).collect();
-        let token = match (&self.token, &self.token_file) {
-            (Some(token), _) => {
-                if std::env::args_os().any(|argument| argument.to_string_lossy().contains(token.as_str())) {
-                    tracing::warn!("every local user can read the join token in the process list; use --token-file");
-                }
-                token.clone()
-            }
-            (None, Some(path)) => std::fs::read_to_string(path)
-                .map_err(|error| file_error("be read", path, &error))?
-                .trim()
-                .to_string(),
-            (None, None) => {
-                return Err(ApiError::new(ErrorCode::Invalid, "join", "a token is required")
-                    .hint("use --token or --token-file; create a token with `gantry cluster token create`"));
-            }
+        let has_joined = Identity::exists(&data_dir.join("identity"));
+        let token = match read_token(self.token_file.as_deref()) {
+            Err(problem) if has_joined && problem.code == ErrorCode::NotFound => String::new(),
+            token => token?,
         };
         Ok(Some((servers, token)))
+    }
+}
+
+/// Reads a join token from a file, from stdin for `-`, or else from `GANTRY_TOKEN`. No flag takes a token, because every local user
+/// can read a command line.
+///
+/// # Errors
+/// Returns [`ErrorCode::NotFound`] if there is no token.
+pub fn read_token(file: Option<&Path>) -> Result<String, ApiError> {
+    let (source, text) = match file {
+        Some(path) if path == Path::new("-") => (Path::new("stdin"), io::read_to_string(io::stdin())),
+        Some(path) => (path, std::fs::read_to_string(path)),
+        None => (
+            Path::new(TOKEN_VARIABLE),
+            Ok(std::env::var(TOKEN_VARIABLE).unwrap_or_default()),
+        ),
+    };
+    match text {
+        Ok(text) if !text.trim().is_empty() => Ok(text.trim().to_string()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("be read", source, &error)),
+        Ok(_) | Err(_) => {
+            let reason = format!("a token is required, but {} is missing or empty", source.display());
+            Err(ApiError::new(ErrorCode::NotFound, "join", reason)
+                .hint("save a token from `gantry cluster token create` in a file, and name it with --token-file"))
+        }
     }
 }
 
@@ -230,14 +245,19 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("token");
         std::fs::write(&path, "GNTRY-1-x\n").expect("written");
-        let mut args = JoinArgs {
+        let args = JoinArgs {
             join: vec!["alpha".to_string()],
-            token: None,
-            token_file: Some(path),
+            token_file: Some(path.clone()),
         };
-        let (servers, token) = args.resolve(7600).expect("valid").expect("join is requested");
+        let resolve = || args.resolve(7600, dir.path());
+        let (servers, token) = resolve().expect("valid").expect("join is requested");
         assert_eq!((servers[0].as_str(), token.as_str()), ("alpha:7600", "GNTRY-1-x"));
-        args.token_file = None;
-        assert!(args.resolve(7600).is_err());
+        std::fs::remove_file(&path).expect("removed");
+        assert!(resolve().is_err());
+
+        let identity = dir.path().join("identity");
+        std::fs::create_dir(&identity).expect("created");
+        std::fs::write(identity.join(gantry_pki::IDENTITY_FILE), "").expect("written");
+        assert_eq!(resolve(), Ok(Some((servers, String::new()))), "a member needs no token");
     }
 }

@@ -13,6 +13,10 @@ use crate::failure::Outcome;
 // Arguments of `gantry server`.
 #[derive(Debug, Args)]
 pub struct ServerArgs {
+    /// Configuration file, whose keys are these flags [default: /etc/gantry/server.yaml, if it exists]
+    // Read by `config_file` before the command line is parsed.
+    #[arg(long = "config", id = "config", value_name = "FILE")]
+    _config: Option<PathBuf>,
     /// Server data directory
     #[arg(long, value_name = "DIR", default_value = daemon::SERVER_DIR)]
     data_dir: PathBuf,
@@ -38,7 +42,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     args.log.start()?;
     gantry_pki::ensure_private_dir(&args.data_dir)?;
-    let join = args.join.resolve(SERVER_PORT)?;
+    let join = args.join.resolve(SERVER_PORT, &args.data_dir)?;
     let servers = join.as_ref().map(|(servers, _)| servers.clone()).unwrap_or_default();
     let config = ServerConfig {
         advertise: advertised(&args, &servers),

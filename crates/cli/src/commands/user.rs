@@ -126,7 +126,7 @@ fn show_token(global: &Global, args: &TokenArgs, reply: &CreateTokenResponse) ->
     let (token_type, usage) = match args.join {
         true => (
             "join",
-            "Use it once, with `gantry cluster join --token TOKEN HOST:PORT`",
+            "Use it once, with `gantry cluster join --token-file FILE HOST:PORT`",
         ),
         false => ("bearer", "Pass it in GANTRY_ACCESS_TOKEN"),
     };

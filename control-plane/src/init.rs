@@ -78,6 +78,8 @@ pub fn init(config: &InitConfig, env: &dyn Env) -> Result<InitReport, ApiError> 
             root: ca.to_root(),
             config: config.config.clone(),
             subnets_allocated: 0,
+            last_backup_at: None,
+            recovery: None,
             tunnels: Default::default(),
         },
         tokens: vec![server_record, agent_record],

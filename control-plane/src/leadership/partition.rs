@@ -196,6 +196,8 @@ async fn cluster(net: &Arc<Net>) -> Vec<Server> {
             ..ClusterConfig::default()
         },
         subnets_allocated: 1,
+        last_backup_at: None,
+        recovery: None,
         tunnels: Default::default(),
     };
     let objects = [Object::from(record), Object::from(node())];

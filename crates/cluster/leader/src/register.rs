@@ -291,6 +291,8 @@ mod tests {
                 ..ClusterConfig::default()
             },
             subnets_allocated: 0,
+            last_backup_at: None,
+            recovery: None,
             tunnels: Default::default(),
         };
         let mut state = State::default();

@@ -105,6 +105,8 @@ mod tests {
                 },
                 config: ClusterConfig::default(),
                 subnets_allocated: 0,
+                last_backup_at: None,
+                recovery: None,
                 tunnels: TunnelRotation::default(),
             };
             let mut fixture = Self {

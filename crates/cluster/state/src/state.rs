@@ -5,11 +5,11 @@ use std::sync::Arc;
 use gantry_model::audit::AuditRecord;
 use gantry_model::explain::Event;
 use gantry_model::object::{
-    ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, Replica, RevisionRecord, Service, ServiceStatus,
-    TagRecord, TokenRecord,
+    ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, Recovery, RecoveryHold, Replica, RevisionRecord,
+    Service, ServiceStatus, TagRecord, TokenRecord,
 };
 use gantry_model::spec::DataKind;
-use gantry_model::{DataId, Name, NodeId, QualifiedName, ReplicaId, ServiceId, TokenId};
+use gantry_model::{DataId, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp, TokenId};
 
 use crate::audit::AuditLog;
 use crate::history::History;
@@ -79,6 +79,25 @@ impl State {
         /// The cluster's record; absent before initialisation.
         cluster, Key::Cluster, Cluster, ClusterRecord, ()
     }
+
+    /// Returns when the newest backup was taken.
+    #[must_use]
+    pub fn last_backup_at(&self) -> Option<Timestamp> {
+        self.cluster()?.last_backup_at
+    }
+
+    /// Returns the last recovery.
+    #[must_use]
+    pub fn recovery(&self) -> Option<&Recovery> {
+        self.cluster()?.recovery.as_ref()
+    }
+
+    /// Returns the pause after a recovery, while it lasts.
+    #[must_use]
+    pub fn recovery_hold(&self) -> Option<&RecoveryHold> {
+        self.recovery()?.hold.as_ref()
+    }
+
     getter! {
         /// A node.
         node, Key::Node(id), Node, Node, (id: NodeId)

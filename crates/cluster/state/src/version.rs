@@ -163,8 +163,11 @@ impl Object {
             Self::Service(service) => service.spec.features().collect(),
             Self::Revision(revision) => revision.spec.features().collect(),
             Self::Resource(resource) => resource.kind().feature().into_iter().collect(),
-            Self::Cluster(_)
-            | Self::Node(_)
+            Self::Cluster(cluster) => {
+                let has_backups = cluster.last_backup_at.is_some() || cluster.recovery.is_some();
+                Vec::from_iter(has_backups.then_some(Feature::Backups))
+            }
+            Self::Node(_)
             | Self::Status(_)
             | Self::Replica(_)
             | Self::Data(_)

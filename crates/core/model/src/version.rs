@@ -67,6 +67,8 @@ pub enum Feature {
     GenericResources,
     /// Stored frontends and routes, and services without a frontend.
     Frontends,
+    /// The time of the last backup, and the record of a recovery.
+    Backups,
 }
 
 impl Feature {
@@ -83,6 +85,7 @@ impl Feature {
             Self::SharedVolumes => (2, "a shared volume"),
             Self::GenericResources => (2, "a generic resource"),
             Self::Frontends => (2, "a separate frontend or route"),
+            Self::Backups => (2, "a record of a backup or recovery"),
         }
     }
 

@@ -84,6 +84,8 @@ fn bootstrap_ops(now: Timestamp) -> Vec<Op> {
         },
         config: ClusterConfig::default(),
         subnets_allocated: 0,
+        last_backup_at: None,
+        recovery: None,
         tunnels: Default::default(),
     };
     let objects = [Object::from(cluster), Object::from(image), Object::Tag(tag)];

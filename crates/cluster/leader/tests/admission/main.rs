@@ -59,6 +59,8 @@ impl Cluster {
             },
             config: ClusterConfig::default(),
             subnets_allocated: 0,
+            last_backup_at: None,
+            recovery: None,
             tunnels: Default::default(),
         };
         let mut created = Self {

@@ -210,6 +210,8 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
                 ..ClusterConfig::default()
             },
             subnets_allocated: 1,
+            last_backup_at: None,
+            recovery: None,
             tunnels: Default::default(),
         }),
         Object::from(record::<Node>(json!({

@@ -281,6 +281,8 @@ fn cluster_strategy_is_the_default() {
             ..ClusterConfig::default()
         },
         subnets_allocated: 0,
+        last_backup_at: None,
+        recovery: None,
         tunnels: Default::default(),
     };
     for (own, expected) in [(None, [1, 2]), (Some(Strategy::Binpack), [1, 1])] {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::IngressNodes;
+use super::{IngressNodes, Recovery};
 use crate::net::Ipv4Net;
 use crate::spec::{Rebalance, Strategy};
 use crate::version::ClusterVersion;
@@ -26,6 +26,12 @@ pub struct ClusterRecord {
     /// Progress of the tunnel key rotation.
     #[serde(default)]
     pub tunnels: TunnelRotation,
+    /// When the newest backup that was written completely was taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup_at: Option<Timestamp>,
+    /// The last restore or forced new cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
 }
 
 /// The stored state of the tunnel key rotation.

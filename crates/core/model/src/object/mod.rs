@@ -8,6 +8,7 @@ mod image;
 mod ingress_nodes;
 mod node;
 mod pull;
+mod recovery;
 mod registry;
 mod replica;
 mod rollout;
@@ -28,6 +29,7 @@ pub use node::{
     distinct_devices,
 };
 pub use pull::{PendingImage, PullStatus};
+pub use recovery::{Recovery, RecoveryHold};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
 pub use replica::{Relocation, Replica, Slot};
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};

@@ -32,6 +32,7 @@ mod ingress;
 mod lease;
 mod limits;
 mod membership;
+mod metrics;
 mod outbox;
 mod probe;
 mod process;
@@ -363,8 +364,14 @@ impl Agent {
         scope: &CancellationToken,
     ) {
         let versions = self.shared.versions;
+        let sources = metrics::Sources {
+            shared: Arc::clone(&self.shared),
+            containers: self.containers.clone(),
+            credentials: self.credentials.clone(),
+            data_dir: self.data_dir.clone(),
+        };
         let options = ServeOptions {
-            paths: http::paths(&self.shared),
+            paths: http::paths(&self.shared).merge(metrics::paths(sources, self.servers.clone())),
             ..ServeOptions::default()
         };
         let service = NodeService {

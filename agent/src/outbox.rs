@@ -102,6 +102,12 @@ impl StatusOutbox {
         inner.removed.retain(|replica| wanted(*replica));
     }
 
+    /// Returns the replica's last reported status.
+    #[must_use]
+    pub fn observed(&self, replica: ReplicaId) -> Option<Observed> {
+        self.lock().observed.get(&replica).cloned()
+    }
+
     /// Returns the replica's last reported phase.
     #[must_use]
     pub fn phase(&self, replica: ReplicaId) -> Option<Phase> {

@@ -24,6 +24,7 @@ mod init;
 mod join;
 mod leadership;
 mod memory;
+mod metrics;
 mod node_images;
 mod node_volumes;
 mod peer;

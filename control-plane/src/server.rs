@@ -29,7 +29,7 @@ use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::registry::Registry;
 use crate::session::{self, RelayService, SessionService, UdpHeartbeats};
-use crate::{access, join, leadership, memory, renewal, revocation};
+use crate::{access, join, leadership, memory, metrics, renewal, revocation};
 
 /// Runs a server until `shutdown` is cancelled, then transfers leadership if it is the leader.
 ///
@@ -83,6 +83,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         warmup: Default::default(),
         pending_audit: Default::default(),
         isolation: Default::default(),
+        instruments: Default::default(),
         peer_builds,
     });
 
@@ -96,7 +97,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
-            paths: crate::http::paths(&context),
+            paths: crate::http::paths(&context).merge(metrics::paths(
+                &context,
+                credentials.clone(),
+                config.data_dir.clone(),
+            )),
         },
         stop.clone(),
     ));

@@ -116,6 +116,12 @@ impl Containers {
         self.inner.handle(replica)
     }
 
+    /// Returns the handle of a container that is being supervised. Opens none, so it cannot race with a restart or removal.
+    pub(crate) fn supervised(&self, container: ReplicaId) -> Option<Arc<Handle>> {
+        let handles = self.inner.handles.lock().unwrap_or_else(PoisonError::into_inner);
+        handles.get(&container).cloned()
+    }
+
     /// Creates the rootfs of a container that has never started, so that files can be copied.
     pub(crate) fn create_rootfs(&self, launch: &LaunchSpec) -> Result<(), ApiError> {
         let created = self.inner.create_rootfs(launch);

@@ -18,9 +18,11 @@ use gantry_lifecycle::{
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
 use gantry_model::{ApiError, ReplicaId, Timestamp};
+use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::{Mutex, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::prepare::prepare_container;
 use super::traffic::{self, DrainStatus};
@@ -306,7 +308,14 @@ impl Worker {
         let (container, lock) = (self.record.container(index).0.clone(), Arc::clone(&self.prepare_lock));
         self.tasks.spawn(async move {
             let _guard = lock.lock().await;
-            let launch = prepare_container(&shared, &item, &container).await;
+            let span = tracing::debug_span!(
+                target: SPAN_TARGET,
+                "prepare container",
+                gantry.namespace = %item.namespace,
+                gantry.replica = %item.name(),
+                gantry.container = %container.name,
+            );
+            let launch = prepare_container(&shared, &item, &container).instrument(span).await;
             Outcome::Prepared(index, launch.map(Arc::new))
         });
     }

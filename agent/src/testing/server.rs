@@ -16,9 +16,9 @@ use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
 use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AgentMessage, Assignments, Heartbeat, Holder, LocateImageReply, LocateImageRequest, PingReply, PingRequest,
-    RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest,
-    Welcome, agent_message, server_message,
+    AgentMessage, Assignments, AuthorizeScrapeReply, AuthorizeScrapeRequest, Heartbeat, Holder, LocateImageReply,
+    LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem,
+    SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
 };
 use gantry_rpc::{Credentials, WithLimits, status};
 use tokio::net::TcpListener;
@@ -291,6 +291,13 @@ impl Session for Server {
         let recorded: Vec<String> = created.into_iter().map(|named| named.reference).collect();
         state.names.extend(recorded.iter().cloned());
         Ok(Response::new(SyncImageNamesReply { recorded, removed }))
+    }
+
+    async fn authorize_scrape(
+        &self,
+        _: Request<AuthorizeScrapeRequest>,
+    ) -> Result<Response<AuthorizeScrapeReply>, Status> {
+        Ok(Response::new(AuthorizeScrapeReply::default()))
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {

@@ -39,9 +39,7 @@ impl Credential {
             return Ok(Self::Certificate(peer.clone()));
         }
         let header = headers.get(AUTHORIZATION).ok_or_else(status::no_certificate)?;
-        let parts = header.to_str().ok().and_then(|text| text.split_once(' '));
-        let token = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let secret = token.and_then(|(_, token)| AccessSecret::parse(token));
+        let secret = header.to_str().ok().and_then(AccessSecret::from_authorization);
         secret.map(Self::Bearer).ok_or_else(invalid_token)
     }
 

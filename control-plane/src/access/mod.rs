@@ -8,6 +8,7 @@ mod grant;
 mod identity;
 mod registry;
 mod requests;
+mod scrape;
 mod table;
 
 use std::sync::Arc;
@@ -26,11 +27,13 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::Caller;
 use gantry_rpc::status::from_error;
 use gantry_state::State;
+use gantry_telemetry::{SPAN_TARGET, continue_trace};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
+use tracing::{Instrument, Span, field};
 
 use crate::call::Call;
-use crate::context::Context;
+use crate::context::{Context, Instruments};
 use crate::grpc::find;
 use grant::{Grant, OpenCall};
 use identity::{Credential, Identity};
@@ -39,6 +42,7 @@ use table::{Audit, Method, Rule};
 
 pub use identity::certified;
 pub use requests::qualify;
+pub use scrape::{authorize_agent_scrape, authorize_scrape};
 
 /// Concurrent linearizable reads for credentials that the local state does not know. Any client can cause them.
 const UNKNOWN_CREDENTIAL_READS_MAX: usize = 8;
@@ -83,10 +87,36 @@ async fn intercept(LayerState(layer): LayerState<Arc<Layer>>, request: Request, 
     }
     let caller = caller.clone();
     let mut auditor = Auditor::new(&layer.context, &caller, request.uri().path());
-    let served = Box::pin(layer.serve(method, &caller, (request, next), &mut auditor)).await;
-    let response = served.unwrap_or_else(Status::into_http);
-    auditor.finish(&response);
+    let (env, label) = (&layer.context.env, Instruments::method(request.uri().path()));
+    let (started_us, span) = (env.monotonic_us(), call_span(label, &request));
+    let serving = Box::pin(layer.serve(method, &caller, (request, next), &mut auditor));
+    let response = serving.instrument(span.clone()).await.unwrap_or_else(Status::into_http);
+    // A call that fails before its first message has its status in the headers.
+    let code = response.headers().get("grpc-status");
+    let code = code.map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
+    auditor.finish(code);
+    span.record("rpc.grpc.status_code", code as i32);
+    if code != Code::Ok {
+        span.record("otel.status_code", "error");
+    }
+    let elapsed_us = env.monotonic_us().saturating_sub(started_us);
+    layer.context.instruments.record_call(label, code, elapsed_us);
     response
+}
+
+/// Returns the span of a call, with the attributes of OpenTelemetry's conventions for gRPC.
+fn call_span(method: &'static str, request: &Request) -> Span {
+    let span = tracing::debug_span!(
+        target: SPAN_TARGET,
+        "call",
+        otel.name = method,
+        otel.kind = "server",
+        otel.status_code = field::Empty,
+        rpc.system = "grpc",
+        rpc.grpc.status_code = field::Empty,
+    );
+    continue_trace(&span, request.headers());
+    span
 }
 
 impl Layer {
@@ -346,10 +376,9 @@ impl Auditor {
         Ok(())
     }
 
-    /// Takes the outcome from a response. A call that fails before its first message has its status in the headers.
-    fn finish(&mut self, response: &Response) {
-        let code = response.headers().get("grpc-status");
-        self.outcome = Some(match code.map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes())) {
+    /// Takes the outcome from the status of the response.
+    fn finish(&mut self, code: Code) {
+        self.outcome = Some(match code {
             Code::Ok => AuditOutcome::Allowed,
             Code::PermissionDenied | Code::Unauthenticated => AuditOutcome::Denied,
             _ => AuditOutcome::Failed,

@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use gantry_leader::admission::{Decision, policy, pulls};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State};
+use gantry_telemetry::SPAN_TARGET;
+use tracing::Instrument;
 
 use super::{Context, Cost};
 use crate::call::Call;
@@ -53,7 +55,8 @@ impl Context {
             }
             Ok(decision)
         };
-        let committed = self.commit_with_retries(cost, admit).await?;
+        let span = tracing::debug_span!(target: SPAN_TARGET, "commit");
+        let committed = self.commit_with_retries(cost, admit).instrument(span).await?;
         if let (Some(call), Some(Op::Audit(_))) = (&call, committed.decision.transaction.ops.last()) {
             call.is_recorded.store(true, Ordering::Relaxed);
         }

@@ -4,6 +4,7 @@
 
 mod audit;
 mod commit;
+mod instruments;
 mod isolation;
 mod peer_builds;
 
@@ -19,6 +20,7 @@ use gantry_state::State;
 use tokio::sync::watch;
 
 use self::audit::PendingAudit;
+pub use self::instruments::Instruments;
 pub(crate) use self::isolation::Cost;
 use self::isolation::Isolation;
 pub use self::peer_builds::{Build, PeerBuilds};
@@ -46,6 +48,8 @@ pub struct Context {
     pub pending_audit: PendingAudit,
     /// Runs expensive decisions off the async workers.
     pub isolation: Isolation,
+    /// The counters and histograms of `/metrics`.
+    pub instruments: Instruments,
     /// What the other servers run, as far as this one has learned it as leader.
     pub peer_builds: Arc<PeerBuilds>,
 }

@@ -119,6 +119,7 @@ impl Server {
             warmup: Default::default(),
             pending_audit: Default::default(),
             isolation: Default::default(),
+            instruments: Default::default(),
             peer_builds: Default::default(),
         });
         let stop = CancellationToken::new();

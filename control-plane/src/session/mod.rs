@@ -21,8 +21,9 @@ use gantry_model::version::Feature;
 use gantry_model::{ImageReference, NodeId};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AgentMessage, LocateImageReply, LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, ServerMessage,
-    SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
+    AgentMessage, AuthorizeScrapeReply, AuthorizeScrapeRequest, LocateImageReply, LocateImageRequest, PingReply,
+    PingRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server,
+    session_server,
 };
 use gantry_rpc::status::{from_error, unreachable_servers};
 use gantry_rpc::{Caller, WithLimits};
@@ -31,6 +32,7 @@ use tonic::codegen::http;
 use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::access::authorize_agent_scrape;
 use crate::context::Context;
 use crate::node_images;
 use crate::registry::{holder, holders, is_known, rendezvous_order, resolve_cluster_reference};
@@ -186,6 +188,17 @@ impl Session for SessionService {
         let state = self.0.context.raft.linearizable().await;
         let state = state.map_err(|error| from_error(&error.into()))?;
         Ok(Response::new(node_images::sync_names(&state, request.get_ref())))
+    }
+
+    async fn authorize_scrape(
+        &self,
+        request: Request<AuthorizeScrapeRequest>,
+    ) -> Result<Response<AuthorizeScrapeReply>, Status> {
+        agent_id(&request)?;
+        let agent = request.extensions().get::<Caller>().map(|caller| caller.remote);
+        let agent = agent.ok_or_else(|| Status::internal("the request has no source address"))?;
+        let reply = authorize_agent_scrape(&self.0.context, &request.get_ref().token, agent);
+        Ok(Response::new(reply))
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {

@@ -10,8 +10,10 @@ use gantry_model::object::NodeStatus;
 use gantry_model::{ApiError, DurationMs, ReplicaId};
 use gantry_raft::{ChangeFeed, FeedError, ProposeError, Proposed, Update};
 use gantry_state::{Op, Outcome, Transaction};
+use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tracing::Instrument;
 
 use super::announcement::announce_leader;
 use super::standby::{Prepared, Standby};
@@ -205,6 +207,7 @@ impl Driver {
     fn pump(&mut self) {
         let context = self.context.clone();
         let env = &context.env;
+        let started_us = env.monotonic_us();
         let clocks = Clocks {
             now: env.now(),
             monotonic: env.monotonic(),
@@ -241,13 +244,15 @@ impl Driver {
                 self.controller
                     .schedule_inline((&write, decided_at), clocks, volatile, &mut unused_id)
         {
-            self.send(combined, Some(reply));
+            self.send(combined, Some(reply), started_us);
         } else if let Some(transaction) = self.controller.propose(clocks, volatile, &mut unused_id) {
-            self.send(transaction, None);
+            self.send(transaction, None, started_us);
         }
     }
 
-    fn send(&mut self, transaction: Transaction, writer: Option<ReplySender>) {
+    fn send(&mut self, transaction: Transaction, writer: Option<ReplySender>, started_us: u64) {
+        let elapsed_us = self.context.env.monotonic_us().saturating_sub(started_us);
+        self.context.instruments.record_pass(&transaction, elapsed_us);
         debug_assert_eq!(
             self.controller.invariant_violations(&transaction),
             [],
@@ -263,7 +268,12 @@ async fn propose(
     transaction: Transaction,
     writer: Option<ReplySender>,
 ) -> Result<Proposed, ProposeError> {
-    let result = context.raft.propose(transaction).await;
+    let span =
+        tracing::debug_span!(target: SPAN_TARGET, "controller commit", gantry.operations = transaction.ops.len());
+    let started_us = context.env.monotonic_us();
+    let result = context.raft.propose(transaction).instrument(span).await;
+    let elapsed_us = context.env.monotonic_us().saturating_sub(started_us);
+    context.instruments.record_commit(elapsed_us);
     // Without a reply, the writer proposes its write again without the replicas, which may fit.
     let writer = writer.filter(|_| !matches!(result, Err(ProposeError::TooLarge { .. })));
     if let Some(writer) = writer {

@@ -128,7 +128,10 @@ fn members(table: &mut Table) {
     table.service = "gantry.internal.v1.Relay";
     table.add_empty("Open", NONE);
     table.service = "gantry.internal.v1.Session";
-    table.add_empty("Open Ping LocateImage RecordImages SyncImageNames", NODE);
+    table.add_empty(
+        "Open Ping LocateImage RecordImages SyncImageNames AuthorizeScrape",
+        NODE,
+    );
 }
 
 fn discovery(table: &mut Table) {

@@ -47,6 +47,8 @@ pub mod resource {
     pub const SECRETS: &str = "secrets";
     /// Events.
     pub const EVENTS: &str = "events";
+    /// The metrics of servers and agents, and their addresses for service discovery.
+    pub const METRICS: &str = "metrics";
     /// Image records and tags.
     pub const IMAGES: &str = "images";
     /// The content of images, through export or the registry.
@@ -88,6 +90,7 @@ pub mod resource {
         CONFIGS,
         SECRETS,
         EVENTS,
+        METRICS,
         IMAGES,
         IMAGES_CONTENT,
         BUILDS,

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 use gantry_model::resource::{Kind, RoleSpec, Rule, WILDCARD};
 
 use crate::resource::{
-    BUILDS, CLUSTER, CONFIGS, EVENTS, IMAGES, IMAGES_CONTENT, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC, REPLICAS_LOG,
-    SECRETS, SERVICES, SERVICES_SCALE,
+    BUILDS, CLUSTER, CONFIGS, EVENTS, IMAGES, IMAGES_CONTENT, METRICS, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC,
+    REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE,
 };
 use crate::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 
@@ -17,6 +17,7 @@ static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {
         REPLICAS_LOG,
         CONFIGS,
         EVENTS,
+        METRICS,
         Kind::Namespace.plural(),
         Kind::Volume.plural(),
         Kind::Frontend.plural(),

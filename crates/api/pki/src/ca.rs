@@ -11,7 +11,9 @@ use rcgen::{
 };
 use rustls_pki_types::{CertificateSigningRequestDer, ServerName};
 
-use crate::{CaDigest, Identity, KeyRequest, MEMBER_DOMAIN, PkiError, SERVER_NAME, certificate_der, member_name};
+use crate::{
+    AGENT_NAME, CaDigest, Identity, KeyRequest, MEMBER_DOMAIN, PkiError, SERVER_NAME, certificate_der, member_name,
+};
 
 /// Lifetime of the CA certificate: 20 years, like Swarm's root.
 pub const CA_LIFETIME: DurationMs = DurationMs::secs(20 * 365 * 24 * 3600);
@@ -246,8 +248,10 @@ fn member_params(subject: &Subject, validity: Validity, env: &dyn Env) -> Result
         .distinguished_name
         .push(DnType::OrganizationName, subject.role.as_str());
     let mut names = vec![member_name(subject.role, &subject.id)];
-    if subject.role == Role::Server {
-        names.push(SERVER_NAME.to_string());
+    match subject.role {
+        Role::Server => names.push(SERVER_NAME.to_string()),
+        Role::Agent => names.push(AGENT_NAME.to_string()),
+        Role::Admin | Role::User => {}
     }
     for name in names {
         params.subject_alt_names.push(SanType::DnsName(name.try_into()?));

@@ -31,6 +31,9 @@ pub use token::{CaDigest, TOKEN_PREFIX, Token, TokenError};
 /// The name in the certificate of every server.
 pub const SERVER_NAME: &str = "server.gantry";
 
+/// The name in the certificate of every agent, for clients such as Prometheus that verify one name for many hosts.
+pub(crate) const AGENT_NAME: &str = "agent.gantry";
+
 /// The DNS suffix of the names that identify members.
 pub(crate) const MEMBER_DOMAIN: &str = "gantry";
 

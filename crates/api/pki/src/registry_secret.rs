@@ -94,6 +94,13 @@ impl AccessSecret {
         parse(ACCESS_PREFIX, text).map(Self)
     }
 
+    /// Parses the value of an `Authorization` header with the scheme `Bearer`.
+    #[must_use]
+    pub fn from_authorization(header: &str) -> Option<Self> {
+        let (scheme, token) = header.split_once(' ')?;
+        Self::parse(token).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
+    }
+
     /// Returns the id of the token's record.
     #[must_use]
     pub const fn id(&self) -> TokenId {

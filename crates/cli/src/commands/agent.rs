@@ -147,7 +147,7 @@ impl NodeArgs {
 
 /// Runs the agent until it receives a signal. Replicas keep running afterwards.
 pub async fn run(args: AgentArgs) -> Outcome {
-    args.log.start()?;
+    let _traces = args.log.start("gantry-agent")?;
     let join = args.join.resolve(SERVER_PORT, &args.data_dir)?;
     let advertise = args
         .advertise

@@ -7,9 +7,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Identity;
+use gantry_telemetry::TraceExporter;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
 
 use crate::failure::file_error;
 
@@ -97,6 +100,9 @@ pub struct LogArgs {
     /// Log format
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
+    /// Export traces to an OpenTelemetry collector (OTLP over gRPC)
+    #[arg(long, value_name = "URL")]
+    otlp_endpoint: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -106,25 +112,33 @@ enum LogFormat {
 }
 
 impl LogArgs {
-    /// Starts logging to stderr.
+    /// Starts logging to stderr, and exporting the traces of `service` until the returned exporter is dropped.
     ///
     /// # Errors
-    /// Fails if the filter is invalid.
-    pub fn start(&self) -> Result<(), ApiError> {
+    /// Fails if the filter or the OTLP endpoint is invalid.
+    pub fn start(&self, service: &'static str) -> Result<Option<TraceExporter>, ApiError> {
         let filter = EnvFilter::try_new(directives(&self.log)).map_err(|error| {
             let reason = format!("invalid log filter: {error}");
             ApiError::new(ErrorCode::Invalid, format!("--log {}", self.log), reason)
         })?;
-        let builder = tracing_subscriber::fmt()
-            .with_env_filter(filter)
+        let log = tracing_subscriber::fmt::layer::<Registry>()
             // Otherwise a failed write is reported with `eprintln!`, which panics when the log is on a full disk.
             .log_internal_errors(false)
             .with_writer(std::io::stderr);
-        let started = match self.log_format {
-            LogFormat::Text => builder.with_ansi(crate::output::style::on_stderr()).try_init(),
-            LogFormat::Json => builder.json().try_init(),
-        };
-        started.map_err(|error| ApiError::new(ErrorCode::Internal, "log", error.to_string()))
+        let mut layers = vec![match self.log_format {
+            LogFormat::Text => log
+                .with_ansi(crate::output::style::on_stderr())
+                .with_filter(filter)
+                .boxed(),
+            LogFormat::Json => log.json().with_filter(filter).boxed(),
+        }];
+        let endpoint = self.otlp_endpoint.as_deref();
+        let exporter = endpoint.map(|endpoint| TraceExporter::start(endpoint, service, host_name()));
+        let exporter = exporter.transpose()?;
+        layers.extend(exporter.as_ref().map(TraceExporter::layer));
+        let started = tracing_subscriber::registry().with(layers).try_init();
+        started.map_err(|error| ApiError::new(ErrorCode::Internal, "log", error.to_string()))?;
+        Ok(exporter)
     }
 }
 

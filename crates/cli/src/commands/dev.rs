@@ -49,7 +49,7 @@ pub struct DevArgs {
 
 /// Runs the cluster until it receives a signal.
 pub async fn run(global: &Global, args: DevArgs) -> Outcome {
-    args.log.start()?;
+    let _traces = args.log.start("gantry-dev")?;
     let (server_dir, agent_dir) = (args.data_dir.join("server"), args.data_dir.join("agent"));
     let address = SocketAddr::new(args.address, SERVER_PORT).to_string();
     let mut global = select_context(global, &args.data_dir);

@@ -45,7 +45,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Ls => list(global).await,
         Command::Stats(args) => stats(global, args.node).await,
         Command::Serve(log) => {
-            log.start()?;
+            let _traces = log.start("gantry-ingress")?;
             serve().await
         }
     }

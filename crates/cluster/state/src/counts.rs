@@ -17,6 +17,8 @@ pub struct ClusterCounts {
     pub services: u64,
     /// Replicas that may receive traffic.
     pub replicas_running: u64,
+    /// Replicas that should run and have no node.
+    pub replicas_pending: u64,
     /// Services with one replica per node.
     per_node: u64,
     /// Total desired replicas of all other services.
@@ -53,7 +55,13 @@ impl ClusterCounts {
 
     fn count(&mut self, object: &Object, change: impl Fn(&mut u64, u64)) {
         match object {
-            Object::Replica(replica) => change(&mut self.replicas_running, replica.is_endpoint().into()),
+            Object::Replica(replica) => {
+                change(&mut self.replicas_running, replica.is_endpoint().into());
+                change(
+                    &mut self.replicas_pending,
+                    (replica.node.is_none() && replica.is_active()).into(),
+                );
+            }
             Object::Node(node) => match node.status {
                 NodeStatus::Ready => change(&mut self.nodes_ready, 1),
                 NodeStatus::Down => change(&mut self.nodes_down, 1),

@@ -10,6 +10,9 @@ const SUB_BUCKETS: u64 = 8;
 /// Covers 1 µs to 2^27 µs, which is over two minutes.
 const BUCKETS: usize = 8 * 25;
 
+/// The upper bounds of [`RouteReport::by_latency`], from about 1 ms to 17 s. Powers of two are also bounds of the finer buckets.
+pub const LATENCY_BOUNDS_US: [u64; 8] = [1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24];
+
 /// Counters of one route, shared by all workers.
 #[derive(Debug)]
 pub(crate) struct RouteStats {
@@ -81,6 +84,13 @@ impl RouteStats {
         let counts: Vec<u64> = self.buckets.iter().map(|count| count.load(Relaxed)).collect();
         let requests: u64 = counts.iter().sum();
         let quantile = |permille| Self::quantile_us(&counts, requests, permille);
+        let mut by_latency = [0_u64; LATENCY_BOUNDS_US.len() + 1];
+        for (index, count) in counts.iter().enumerate() {
+            if let Some(total) = by_latency.get_mut(LATENCY_BOUNDS_US.partition_point(|bound| *bound < upper(index))) {
+                *total += count;
+            }
+        }
+        let total_us = self.total_us.load(Relaxed);
         RouteReport {
             service: service.to_string(),
             host: host.clone(),
@@ -91,7 +101,9 @@ impl RouteStats {
             retries: self.retries.load(Relaxed),
             unserved: self.unserved.load(Relaxed),
             upgrades: self.upgrades.load(Relaxed),
-            mean_us: self.total_us.load(Relaxed).checked_div(requests).unwrap_or(0),
+            by_latency,
+            total_us,
+            mean_us: total_us.checked_div(requests).unwrap_or(0),
             p50_us: quantile(500),
             p99_us: quantile(990),
             p999_us: quantile(999),
@@ -147,6 +159,12 @@ pub struct RouteReport {
     pub unserved: u64,
     /// Upgraded connections, such as WebSocket.
     pub upgrades: u64,
+    /// Responses by time to first byte: up to each of [`LATENCY_BOUNDS_US`] and above the previous one, and then the rest.
+    #[serde(default)]
+    pub by_latency: [u64; LATENCY_BOUNDS_US.len() + 1],
+    /// Sum of the times to first byte, in microseconds.
+    #[serde(default)]
+    pub total_us: u64,
     /// Mean time to first byte, in microseconds.
     pub mean_us: u64,
     /// Median latency.
@@ -190,5 +208,9 @@ mod tests {
         assert!((500..=563).contains(&report.p50_us), "{report:?}");
         assert!((990..=1115).contains(&report.p99_us), "{report:?}");
         assert_eq!(report.mean_us, 500);
+        stats.record_response(200, 1024);
+        stats.record_response(200, 60_000_000);
+        let report = stats.report("shop/web", &HostPattern::Any, &PathPattern::all(), 3);
+        assert_eq!(report.by_latency, [1000, 1, 0, 0, 0, 0, 0, 0, 1]);
     }
 }

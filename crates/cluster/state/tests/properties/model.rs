@@ -94,6 +94,8 @@ fn check_counts(state: &State) -> Result<(), TestCaseError> {
         cluster_counts.replicas_running,
         state.replicas().filter(|one| one.is_endpoint()).count() as u64
     );
+    let pending = state.replicas().filter(|one| one.node.is_none() && one.is_active());
+    prop_assert_eq!(cluster_counts.replicas_pending, pending.count() as u64);
     let wanted = state.services().map(|service| match service.spec.mode {
         Mode::Replicated { replicas: count } | Mode::ReplicatedJob { completions: count, .. } => count.into(),
         Mode::Global | Mode::GlobalJob => nodes(NodeStatus::Ready),

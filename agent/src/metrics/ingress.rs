@@ -1,0 +1,90 @@
+//! The metrics of the node's HTTP ingress, from the report of its process.
+
+use gantry_ingress::{LATENCY_BOUNDS_US, Report, RouteReport};
+use gantry_telemetry::{Buckets, Labels, Scrape, Visibility};
+
+/// Adds what belongs to no namespace.
+pub(super) fn describe_totals(scrape: &mut Scrape, report: &Report) {
+    scrape.gauge(
+        "ingress_connections",
+        "Open client connections",
+        report.connections as f64,
+    );
+    scrape.gauge(
+        "ingress_problems",
+        "Errors that affect the ingress",
+        report.problems.len() as f64,
+    );
+    let rejected = report.rejected_connections as f64;
+    scrape.counter(
+        "ingress_rejected_connections",
+        "Connections rejected by a limit",
+        rejected,
+    );
+    scrape.counter(
+        "ingress_unrouted_requests",
+        "Requests that matched no route",
+        report.unrouted as f64,
+    );
+}
+
+/// Adds the series of the routes that have had a request. Every node has every route, and most see few of them.
+pub(super) fn describe_routes(scrape: &mut Scrape, report: &Report, visibility: &Visibility) {
+    let used = report.routes.iter().filter(|route| route.requests > 0);
+    let routes: Vec<(Labels, &RouteReport)> = used
+        .filter_map(|route| Some((labels(route, visibility)?, route)))
+        .collect();
+
+    let mut responses = Vec::new();
+    for (labels, route) in &routes {
+        for (class, count) in (1..).zip(route.by_class) {
+            responses.push(([labels.clone(), vec![("code", format!("{class}xx"))]].concat(), count));
+        }
+    }
+    let responses = scrape.rows(responses);
+    scrape.counters(
+        "ingress_requests",
+        "Requests by the class of their status",
+        &responses,
+        |count| Some(*count as f64),
+    );
+
+    let routes = scrape.rows(routes);
+    scrape.counters(
+        "ingress_retries",
+        "Requests retried on another replica",
+        &routes,
+        |route| Some(route.retries as f64),
+    );
+    scrape.counters(
+        "ingress_unserved_requests",
+        "Requests to which no replica responded",
+        &routes,
+        |route| Some(route.unserved as f64),
+    );
+    scrape.histograms(
+        "ingress_request_duration_seconds",
+        "Time to the first byte of a response",
+        &routes,
+        |route| {
+            let bounds = LATENCY_BOUNDS_US.into_iter().map(|us| us as f64 / 1e6);
+            Buckets {
+                sum: route.total_us as f64 / 1e6,
+                counts: bounds.chain([f64::INFINITY]).zip(route.by_latency).collect(),
+            }
+        },
+    );
+}
+
+/// Returns `None` if the caller may not read the route. The host and path are the rule's, so clients cannot add series.
+fn labels(route: &RouteReport, visibility: &Visibility) -> Option<Labels> {
+    let (namespace, service) = route.service.split_once('/')?;
+    visibility.includes(namespace).then(|| {
+        vec![
+            ("namespace", namespace.to_string()),
+            ("service", service.to_string()),
+            ("host", route.host.to_string()),
+            ("path", route.path.to_string()),
+        ]
+    })
+}

@@ -1,0 +1,85 @@
+//! `/metrics` of an agent. See `docs/operations/monitoring.md`.
+//!
+//! **Invariant:** nothing is sampled between scrapes.
+//! Out of scope: standalone containers, which belong to no namespace and are visible only to admins.
+
+mod containers;
+mod ingress;
+mod tokens;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use gantry_ingress::Report;
+use gantry_rpc::{Credentials, ServerPool};
+use gantry_telemetry::{Refusal, Scrape, Visibility, describe_process};
+use hyper::HeaderMap;
+use tokio::sync::Semaphore;
+
+use crate::drivers::blocking;
+use crate::drivers::containers::Containers;
+use crate::shared::Shared;
+use tokens::TokenCache;
+
+/// Scrapes that are computed at once. Each takes a thread.
+const SCRAPES_MAX: usize = 2;
+
+/// What the metrics are read from.
+pub(crate) struct Sources {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) containers: Containers,
+    pub(crate) credentials: Credentials,
+    pub(crate) data_dir: PathBuf,
+}
+
+#[derive(Clone)]
+struct Exporter {
+    sources: Arc<Sources>,
+    tokens: Arc<TokenCache>,
+    scrapes: Arc<Semaphore>,
+}
+
+/// Returns the path, whose callers `servers` authorize.
+pub(crate) fn paths(sources: Sources, servers: ServerPool) -> Router {
+    Router::new().route("/metrics", get(metrics)).with_state(Exporter {
+        sources: Arc::new(sources),
+        tokens: Arc::new(TokenCache::new(servers)),
+        scrapes: Arc::new(Semaphore::new(SCRAPES_MAX)),
+    })
+}
+
+async fn metrics(State(exporter): State<Exporter>, headers: HeaderMap) -> Result<Response, Refusal> {
+    let visibility = exporter.tokens.authorize(&headers).await?;
+    let permit = exporter.scrapes.acquire_owned().await;
+    let sources = exporter.sources;
+    let report = sources.shared.ingress.report("").await;
+    blocking(move || {
+        let _permit = permit;
+        sources.scrape(&visibility, &report).map(IntoResponse::into_response)
+    })
+    .await
+}
+
+impl Sources {
+    fn scrape(&self, visibility: &Visibility, report: &Report) -> Result<Scrape, Refusal> {
+        let mut scrape = Scrape::default();
+        if *visibility == Visibility::Cluster {
+            describe_process(&mut scrape, &self.credentials.identity(), &self.data_dir);
+            let has_session = self.shared.has_session.load(Ordering::Relaxed);
+            let help = "Whether the agent has a session with the leader";
+            scrape.gauge("agent_has_session", help, f64::from(has_session));
+            ingress::describe_totals(&mut scrape, report);
+        }
+        ingress::describe_routes(&mut scrape, report, visibility);
+        let records = self.shared.disk.records();
+        let mut records = records.map_err(|problem| Refusal::Unavailable(problem.to_string()))?;
+        records.retain(|record| visibility.includes(record.item.namespace.as_str()));
+        containers::describe(&mut scrape, &self.shared.outbox, &self.containers, &records);
+        Ok(scrape)
+    }
+}

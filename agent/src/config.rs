@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{GenericResource, UserNamespace};
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu};
+use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, MilliCpu};
 
 use crate::limits::{LOCAL_POOL_SIZE_MIN, RESERVE_MEMORY_DEFAULT};
 
@@ -49,10 +49,33 @@ pub struct AgentConfig {
     pub reserve_cpu: MilliCpu,
     /// Memory that replicas may not reserve.
     pub reserve_memory: ByteSize,
+    /// When replicas are evicted under node pressure.
+    pub eviction: EvictionConfig,
     /// HTTP ingress listeners, opened once a service has an ingress rule.
     pub ingress: gantry_ingress::Config,
     /// The cluster versions that the agent supports; fewer than the binary's if it emulates an older one.
     pub versions: VersionRange,
+}
+
+/// When replicas are evicted under node pressure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EvictionConfig {
+    /// Whether pressure evicts replicas. It is reported in any case.
+    pub is_enabled: bool,
+    /// How long a disk must be almost full before the first eviction.
+    pub disk_delay: DurationMs,
+    /// How long pressure lasts after an eviction, so that the replacement does not return to the node.
+    pub transition_period: DurationMs,
+}
+
+impl Default for EvictionConfig {
+    fn default() -> Self {
+        Self {
+            is_enabled: true,
+            disk_delay: DurationMs::secs(60),
+            transition_period: DurationMs::secs(60),
+        }
+    }
 }
 
 /// Settings for joining a cluster.
@@ -89,6 +112,7 @@ impl Default for AgentConfig {
             userns: UserNamespace::Node,
             reserve_cpu: MilliCpu::ZERO,
             reserve_memory: RESERVE_MEMORY_DEFAULT,
+            eviction: EvictionConfig::default(),
             ingress: gantry_ingress::Config::default(),
             versions: VersionRange::CURRENT,
         }

@@ -36,9 +36,7 @@ pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
     };
     let cores = std::thread::available_parallelism().map_err(|error| unknown("CPU count", &error))?;
     let kernel = nix::sys::utsname::uname().map_err(|error| unknown("kernel version", &error))?;
-    let memory = fs::read_to_string("/proc/meminfo").map_err(|error| unknown("memory", &error))?;
-    let memory = total_memory(&memory).ok_or_else(|| unknown("memory", &"no MemTotal in /proc/meminfo"))?;
-    let memory = memory_limit().map_or(memory, |limit| limit.min(memory));
+    let memory = memory().ok_or_else(|| unknown("memory", &"cannot read MemTotal in /proc/meminfo"))?;
     Ok(NodeFacts {
         os: "linux".to_string(),
         arch: host_architecture().to_string(),
@@ -90,8 +88,15 @@ fn process_ids() -> Option<u64> {
     fs::read_to_string("/proc/sys/kernel/pid_max").ok()?.trim().parse().ok()
 }
 
-fn total_memory(meminfo: &str) -> Option<ByteSize> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+/// Returns the memory of the node.
+pub(crate) fn memory() -> Option<ByteSize> {
+    let total = meminfo_value(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")?;
+    Some(memory_limit().map_or(total, |limit| limit.min(total)))
+}
+
+/// Returns the size on the line of `/proc/meminfo` that starts with `key`.
+pub(crate) fn meminfo_value(meminfo: &str, key: &str) -> Option<ByteSize> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(key))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(ByteSize(kib << 10))
 }
@@ -115,8 +120,8 @@ mod tests {
     #[test]
     fn parses_meminfo() {
         let text = "MemTotal:       24689764 kB\nMemFree:  1 kB\n";
-        assert_eq!(total_memory(text), Some(ByteSize(24_689_764 << 10)));
-        assert_eq!(total_memory("MemFree: 1 kB\n"), None);
+        assert_eq!(meminfo_value(text, "MemTotal:"), Some(ByteSize(24_689_764 << 10)));
+        assert_eq!(meminfo_value("MemFree: 1 kB\n", "MemTotal:"), None);
     }
 
     #[test]

@@ -19,7 +19,6 @@ mod core;
 mod datapath;
 mod descriptor;
 mod disk;
-mod disk_pressure;
 mod drivers;
 mod dynamic_info;
 mod engine;
@@ -34,6 +33,7 @@ mod limits;
 mod membership;
 mod metrics;
 mod outbox;
+mod pressure;
 mod probe;
 mod process;
 mod replica;
@@ -89,7 +89,7 @@ use crate::outbox::StatusOutbox;
 use crate::session::{NodeInfo, Session};
 use crate::shared::Shared;
 
-pub use config::{AGENT_PORT, AgentConfig, Join};
+pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
 pub use gantry_datapath::run_tunnel_daemon;
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
@@ -148,6 +148,7 @@ struct Agent {
     registries: Registries,
     builder: Arc<gantry_build::Builder>,
     socket: LocalSocket,
+    pressure: pressure::Monitor,
     data_dir: PathBuf,
     shutdown: CancellationToken,
 }
@@ -196,6 +197,7 @@ impl Agent {
             ingress: NodeIngress::new(&config),
             lease: Lease::open(&config.run_dir),
             firewall: Notify::new(),
+            evictions: Default::default(),
             has_session: Default::default(),
             versions: config.versions,
             dynamic_info: watch::Sender::new(NodeDynamicInfo {
@@ -205,7 +207,8 @@ impl Agent {
                 ..NodeDynamicInfo::default()
             }),
         });
-        disk_pressure::check(&config.data_dir, &shared.dynamic_info).await;
+        let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
+        pressure.check().await;
         containers.adopt_user_ids();
         let standalone = containers.with_dir(config.data_dir.join("containers"));
         standalone.adopt_user_ids();
@@ -235,6 +238,7 @@ impl Agent {
             registries,
             builder,
             socket,
+            pressure,
             data_dir: config.data_dir,
             shutdown,
         })
@@ -412,14 +416,14 @@ impl Agent {
         });
     }
 
-    /// Monitors shipped files, the free disk space, and the host's listeners on ports of standalone containers.
+    /// Monitors shipped files, node pressure, and the host's listeners on ports of standalone containers.
     fn spawn_monitors(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
         let (shared, data_dir, scope) = (Arc::clone(&self.shared), self.data_dir.clone(), scope.clone());
+        let pressure = self.pressure.clone();
         let bridge = Arc::clone(&self.engine.context().bridge);
         tasks.spawn(async move {
-            let files = drivers::volumes::shipped::monitor(data_dir.clone(), &shared.dynamic_info);
-            let disk = disk_pressure::monitor(data_dir, &shared.dynamic_info);
-            let all = futures::future::join3(files, disk, bridge.monitor_host_ports());
+            let files = drivers::volumes::shipped::monitor(data_dir, &shared.dynamic_info);
+            let all = futures::future::join3(files, pressure.run(), bridge.monitor_host_ports());
             scope.run_until_cancelled(all).await;
             Ok(())
         });

@@ -17,8 +17,11 @@ pub const VERIFY_TIMEOUT: DurationMs = DurationMs(10_000);
 pub const DEVICES_POLL_INTERVAL: DurationMs = DurationMs(5_000);
 /// Interval between checks of the host's listening sockets. A check costs up to four `sock_diag` requests.
 pub const HOST_PORTS_POLL_INTERVAL: DurationMs = DurationMs(1_000);
-/// Interval between checks of the free disk space.
+/// Interval between checks of shipped files for modifications.
 pub const DISK_POLL_INTERVAL: DurationMs = DurationMs(1_000);
+
+/// Interval between checks of the available disk space, memory and process IDs.
+pub const PRESSURE_POLL_INTERVAL: DurationMs = DurationMs(1_000);
 /// Minimum interval between saves of the assignment set, which is only needed if the agent starts while no server is
 /// reachable.
 pub const SET_SAVE_INTERVAL: DurationMs = DurationMs(1_000);

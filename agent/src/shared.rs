@@ -7,6 +7,8 @@ use std::sync::atomic::AtomicBool;
 use arc_swap::ArcSwap;
 use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment};
 use gantry_model::object::DataRecord;
+use gantry_model::phase::Desired;
+use gantry_model::spec::ServiceSpec;
 use gantry_model::version::VersionRange;
 use gantry_model::{DataId, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
@@ -39,6 +41,8 @@ pub struct Shared {
     pub lease: Lease,
     /// Node information that is sent to the leader whenever it changes.
     pub dynamic_info: watch::Sender<NodeDynamicInfo>,
+    /// The replicas that the node evicts, each with its status message.
+    pub evictions: watch::Sender<BTreeMap<ReplicaId, String>>,
     /// Notified when the host firewall changes, since it may now drop inbound traffic.
     pub firewall: Notify,
     /// Whether a session with the leader is open.
@@ -60,6 +64,8 @@ pub struct ClusterView {
     pub peers: OrdMap<NodeId, Arc<PeerAssignment>>,
     /// Replicas whose services autoscale on resource usage.
     pub measured: BTreeSet<ReplicaId>,
+    /// The replicas that the leader wants to run.
+    pub running: Vec<(ReplicaId, Arc<ServiceSpec>)>,
     /// Whether any replica on this node requires the lease.
     pub is_leased: bool,
 }
@@ -68,6 +74,7 @@ impl ClusterView {
     /// Extracts the view from an assignment set.
     #[must_use]
     pub fn of(set: &AssignmentSet) -> Self {
+        let running = set.replicas().filter(|replica| replica.desired == Desired::Run);
         let measured = set.replicas().filter(|replica| replica.spec.needs_replica_metrics());
         Self {
             node: set.node().cloned(),
@@ -75,6 +82,7 @@ impl ClusterView {
             services: set.services().clone(),
             peers: set.peers().clone(),
             measured: measured.map(|replica| replica.id).collect(),
+            running: running.map(|replica| (replica.id, Arc::clone(&replica.spec))).collect(),
             is_leased: set.replicas().any(|replica| replica.spec.is_leased()),
         }
     }

@@ -128,6 +128,11 @@ impl Containers {
         created.map_err(|error| error.into_api_error(&launch.name))
     }
 
+    /// Returns the directory of the container's writable layer, an untrusted tree.
+    pub(crate) fn writable_layer(&self, replica: ReplicaId) -> PathBuf {
+        self.inner.bundle(replica).join("upper")
+    }
+
     /// Returns the path of the container's log file.
     pub(crate) fn log(&self, replica: ReplicaId) -> PathBuf {
         self.inner.log(replica)

@@ -57,6 +57,7 @@ impl Fixture {
             lease: Lease::open(self.run.path()),
             dynamic_info: Default::default(),
             firewall: Default::default(),
+            evictions: Default::default(),
             has_session: Default::default(),
             versions: Default::default(),
         });

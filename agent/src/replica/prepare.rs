@@ -17,6 +17,7 @@ use crate::drivers::{
     InjectedFile, LaunchNetwork, LaunchSpec, ReadyMount, ReadySource, VolumeOwner, blocking, volumes,
 };
 use crate::facts::host_name;
+use crate::pressure::oom_score_adj;
 use crate::shared::Shared;
 
 /// Waits until no replica of a deleted service of the same name uses the slot's data. The leader orders all other successions, but it
@@ -63,6 +64,9 @@ pub(super) async fn prepare_container(
     };
     let node = node(shared)?;
     let mut container = expand(item, &target.spec, &node)?;
+    container
+        .oom_score_adj
+        .get_or_insert_with(|| oom_score_adj(&target.resources));
     let image = shared.drivers.images.ensure(&container).await?;
     project_files::prepare(shared, item, id, &mut container).await?;
     project_files::require_file_sources(&mut container, &image);

@@ -58,6 +58,7 @@ pub(crate) struct Worker {
     shared: Arc<Shared>,
     record: Record,
     inbox: watch::Receiver<Option<Command>>,
+    evictions: watch::Receiver<BTreeMap<ReplicaId, String>>,
     shutdown: CancellationToken,
     /// Actions that have not started yet.
     queue: VecDeque<Action>,
@@ -88,6 +89,7 @@ enum Outcome {
 /// The next event of the worker loop.
 enum Wake {
     Command(Option<Command>),
+    Evictions,
     Task(Result<Outcome, JoinError>),
     Timer,
     Shutdown,
@@ -120,6 +122,7 @@ impl Worker {
         shutdown: CancellationToken,
     ) -> Self {
         Self {
+            evictions: shared.evictions.subscribe(),
             shared,
             record,
             inbox,
@@ -182,6 +185,7 @@ impl Worker {
             Some(outcome) = self.starts.join_next() => Wake::Task(outcome),
             Some(outcome) = self.tasks.join_next() => Wake::Task(outcome),
             Ok(()) = self.inbox.changed() => Wake::Command(self.inbox.borrow_and_update().clone()),
+            Ok(()) = self.evictions.changed() => Wake::Evictions,
             () = self.shared.clock.sleep_until(timer) => Wake::Timer,
         }
     }
@@ -198,6 +202,12 @@ impl Worker {
                 self.step(Event::Unassigned);
             }
             Wake::Command(Some(Command::Fence)) => self.step(Event::LeaseLost),
+            Wake::Evictions => {
+                let message = self.evictions.borrow().get(&self.id()).cloned();
+                if let Some(message) = message {
+                    self.step(Event::Evicted(message));
+                }
+            }
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),
             Wake::Task(Ok(Outcome::Event(Some(event)))) => self.step(event),
             Wake::Task(Ok(Outcome::Drain(status))) => self.on_drain_status(status),

@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use gantry_agent::{AGENT_PORT, AgentConfig, IngressConfig, Join};
+use gantry_agent::{AGENT_PORT, AgentConfig, EvictionConfig, IngressConfig, Join};
 use gantry_client::AGENT_RUN_DIR;
 use gantry_control_plane::SERVER_PORT;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{GenericResource, UserNamespace};
-use gantry_model::{ApiError, ByteSize, MilliCpu};
+use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu};
 
 use super::container;
 use super::daemon::{self, JoinArgs, LogArgs};
@@ -72,6 +72,15 @@ pub struct NodeArgs {
     /// Memory reserved for the system and unavailable to replica reservations
     #[arg(long, value_name = "BYTES", default_value = "64m")]
     reserve_memory: ByteSize,
+    /// Report memory, disk and PID pressure, but evict no replicas because of it
+    #[arg(long)]
+    no_eviction: bool,
+    /// How long the disk must be almost full before replicas are evicted
+    #[arg(long, value_name = "DURATION", default_value_t = EvictionConfig::default().disk_delay)]
+    disk_eviction_delay: DurationMs,
+    /// How long the node gets no new replicas after an eviction
+    #[arg(long, value_name = "DURATION", default_value_t = EvictionConfig::default().transition_period)]
+    eviction_transition_period: DurationMs,
     /// HTTP listen address of the ingress, or `off`
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "[::]:80")]
     ingress_http: OptionalAddress,
@@ -133,6 +142,11 @@ impl NodeArgs {
             userns: self.userns,
             reserve_cpu: self.reserve_cpu,
             reserve_memory: self.reserve_memory,
+            eviction: EvictionConfig {
+                is_enabled: !self.no_eviction,
+                disk_delay: self.disk_eviction_delay,
+                transition_period: self.eviction_transition_period,
+            },
             ingress: IngressConfig {
                 http: self.ingress_http.0,
                 https: self.ingress_https.0,

@@ -165,11 +165,8 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
             .iter()
             .map(|(key, value)| format!("{key}={value}"))
             .collect();
-        let pressure = if node.has_disk_pressure() {
-            ", disk pressure"
-        } else {
-            ""
-        };
+        let pressure = node.facts.conditions.iter().filter(|one| one.is_pressure());
+        let pressure = pressure.fold(String::new(), |text, one| format!("{text}, {one}"));
         let cells = [
             node.id.to_string(),
             node.name.clone(),

@@ -37,6 +37,8 @@ pub(crate) fn validate(state: &State, node: &mut Node, now: Timestamp) -> Vec<St
             warnings.push("applied changed agent labels".to_string());
         }
     }
+    let conditions = &mut node.facts.conditions;
+    conditions.retain(|one| one.feature().is_none_or(|feature| state.supports(feature)));
     node.facts.volumes = volumes(state, node, known, now);
     let declared = std::mem::take(&mut node.facts.attached);
     let (accepted, refused): (Vec<_>, Vec<_>) = declared

@@ -1,7 +1,7 @@
 //! Services with one replica on every eligible node.
 //!
 //! As in Swarm, a paused node keeps its replicas and a drained node loses them. Replicas on a down node are left alone:
-//! they cannot run elsewhere, and keep serving if the node was only unreachable. A node with disk pressure counts as
+//! they cannot run elsewhere, and keep serving if the node was only unreachable. A node under pressure counts as
 //! paused. A drained node loses its global replicas last, since the others may rely on a log shipper or a proxy until
 //! they exit.
 
@@ -26,7 +26,7 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
             (NodeStatus::Down, _) => {
                 wanted.frozen.insert(Slot::Node(node.id));
             }
-            (NodeStatus::Ready, Availability::Active) if eligible && !node.has_disk_pressure() => {
+            (NodeStatus::Ready, Availability::Active) if eligible && node.pressure().is_none() => {
                 wanted.slots.insert(Slot::Node(node.id));
             }
             // A `NoSchedule` taint does not evict existing replicas.

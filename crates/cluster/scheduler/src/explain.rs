@@ -268,6 +268,8 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
         FilterFailure::Paused => format!("{is} paused"),
         FilterFailure::Drained => format!("{is} drained"),
         FilterFailure::DiskPressure => format!("{has} disk pressure"),
+        FilterFailure::MemoryPressure => format!("{has} memory pressure"),
+        FilterFailure::PidPressure => format!("{has} PID pressure"),
         FilterFailure::Static(static_reason) => {
             match (&used.node, implied_by_directory(static_reason, &ctx.request.spec)) {
                 (Some(_), Some(source)) => format!("{does} not have the project directory {source}"),
@@ -370,6 +372,8 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
             | FilterFailure::Paused
             | FilterFailure::Drained
             | FilterFailure::DiskPressure
+            | FilterFailure::MemoryPressure
+            | FilterFailure::PidPressure
             | FilterFailure::Static(
                 StaticFilterFailure::Constraint(_)
                     | StaticFilterFailure::Taint(_)
@@ -412,6 +416,8 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
         FilterFailure::Paused | FilterFailure::Drained => {
             format!("activate {name} with 'gantry node activate {name}', or add a node")
         }
+        FilterFailure::MemoryPressure => format!("free memory on {name}, or add a node"),
+        FilterFailure::PidPressure => format!("stop processes on {name}, or add a node"),
         FilterFailure::DiskPressure => {
             format!("free disk space on {name} (see 'gantry system df --node {name}'), or add a node")
         }

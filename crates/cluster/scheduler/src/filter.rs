@@ -2,7 +2,7 @@
 //!
 //! Filters run in the order of [`SchedulingContext::filter`]: first the node's record, then its allocations.
 
-use gantry_model::object::{Availability, NodeStatus};
+use gantry_model::object::{Availability, NodeCondition, NodeStatus};
 use gantry_model::spec::{ServiceAffinityRule, TaintEffect};
 use gantry_model::{ByteSize, MilliCpu};
 
@@ -26,6 +26,8 @@ pub(crate) enum FilterFailure {
     Paused,
     Drained,
     DiskPressure,
+    MemoryPressure,
+    PidPressure,
     Static(StaticFilterFailure),
     Volume,
     /// The service affinity rule at this index.
@@ -59,6 +61,8 @@ impl FilterFailure {
             Self::Removed | Self::Down => "ready",
             Self::Paused | Self::Drained => "availability",
             Self::DiskPressure => "disk_pressure",
+            Self::MemoryPressure => "memory_pressure",
+            Self::PidPressure => "pid_pressure",
             Self::Static(StaticFilterFailure::Constraint(_)) => "constraint",
             Self::Static(StaticFilterFailure::Taint(_)) => "taint",
             Self::Static(StaticFilterFailure::Platform) => "platform",
@@ -82,7 +86,7 @@ impl FilterFailure {
             Self::Cpu { free } => free.0,
             Self::Memory { free } => free.0,
             Self::Generic { free, .. } => *free,
-            Self::DiskPressure => 0,
+            Self::DiskPressure | Self::MemoryPressure | Self::PidPressure => 0,
             Self::Removed | Self::Down | Self::Paused | Self::Drained | Self::Static(_) | Self::Volume => 0,
             Self::ServiceAffinity(_)
             | Self::Port(_)
@@ -125,10 +129,13 @@ impl SchedulingContext<'_> {
         match node.availability {
             Availability::Pause => return Some(FilterFailure::Paused),
             Availability::Drain => return Some(FilterFailure::Drained),
-            Availability::Active if node.has_disk_pressure() && !self.request.volumes.is_successor => {
-                return Some(FilterFailure::DiskPressure);
-            }
-            Availability::Active => {}
+            Availability::Active if self.request.volumes.is_successor => {}
+            Availability::Active => match node.pressure() {
+                Some(NodeCondition::DiskPressure) => return Some(FilterFailure::DiskPressure),
+                Some(NodeCondition::MemoryPressure) => return Some(FilterFailure::MemoryPressure),
+                Some(NodeCondition::PidPressure) => return Some(FilterFailure::PidPressure),
+                Some(NodeCondition::PortInUse(_)) | None => {}
+            },
         }
         self.filter_static(used)
     }

@@ -318,11 +318,11 @@ impl SchedulerCache {
         self.record(request, &ctx, result, decided);
     }
 
-    /// The node of a pinned successor if it has disk pressure: the search for candidates skips such nodes.
+    /// The node of a pinned successor if it is under pressure: the search for candidates skips such nodes.
     fn home_under_pressure(&self, request: &Request) -> Option<NodeId> {
         let home = *request.volumes_on.first().filter(|_| request.volumes.is_successor)?;
         let node = self.nodes.by_id(home)?.node.as_ref()?;
-        node.has_disk_pressure().then_some(home)
+        node.pressure().map(|_| home)
     }
 
     fn place_fixed(&self, node: NodeId, ctx: &SchedulingContext<'_>) -> Result<Binding, Explanation> {

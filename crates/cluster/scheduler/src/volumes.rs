@@ -19,7 +19,7 @@ pub struct VolumeDemand {
     pub keys: Vec<String>,
     /// The total reservation of those replicas. The first placement prefers a node that fits all of them.
     pub reserved: (MilliCpu, ByteSize),
-    /// The replica replaces one that has terminated on the only acceptable node. Disk pressure does not reject it,
+    /// The replica replaces one that has terminated on the only acceptable node. Node pressure does not reject it,
     /// since it adds no replica there.
     pub is_successor: bool,
     /// For messages: `volume shop_data`.

@@ -161,14 +161,14 @@ impl Object {
     fn features(&self) -> Vec<Feature> {
         match self {
             Self::Service(service) => service.spec.features().collect(),
+            Self::Node(node) => node.facts.conditions.iter().filter_map(|one| one.feature()).collect(),
             Self::Revision(revision) => revision.spec.features().collect(),
             Self::Resource(resource) => resource.kind().feature().into_iter().collect(),
             Self::Cluster(cluster) => {
                 let has_backups = cluster.last_backup_at.is_some() || cluster.recovery.is_some();
                 Vec::from_iter(has_backups.then_some(Feature::Backups))
             }
-            Self::Node(_)
-            | Self::Status(_)
+            Self::Status(_)
             | Self::Replica(_)
             | Self::Data(_)
             | Self::Volume(_)

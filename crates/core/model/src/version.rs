@@ -63,6 +63,10 @@ pub enum Feature {
     Hooks,
     /// Volumes that the containers of a replica share.
     SharedVolumes,
+    /// The node conditions for memory and PID pressure.
+    NodePressure,
+    /// A size limit for the writable layer of a container.
+    WritableLayerLimit,
     /// Resources of kinds that are only stored.
     GenericResources,
     /// Stored frontends and routes, and services without a frontend.
@@ -83,6 +87,8 @@ impl Feature {
             Self::Probes => (2, "a probe"),
             Self::Hooks => (2, "a lifecycle hook"),
             Self::SharedVolumes => (2, "a shared volume"),
+            Self::NodePressure => (2, "memory or PID pressure"),
+            Self::WritableLayerLimit => (2, "a writable layer limit"),
             Self::GenericResources => (2, "a generic resource"),
             Self::Frontends => (2, "a separate frontend or route"),
             Self::Backups => (2, "a record of a backup or recovery"),

@@ -326,6 +326,15 @@ pub(crate) fn stats(cgroup: &CgroupPath) -> Result<MemoryStats, CgroupError> {
     }
 }
 
+/// Returns the memory limit, or `None` if there is none.
+pub(crate) fn limit(cgroup: &CgroupPath) -> Result<Option<u64>, CgroupError> {
+    let file = match cgroup {
+        CgroupPath::V2(group) => group.join("memory.max"),
+        CgroupPath::V1(group) => group.join("memory.limit_in_bytes"),
+    };
+    Ok(read_optional_number(&file)?.filter(|limit| *limit < UNLIMITED_V1))
+}
+
 fn stats_v2(group: &Path) -> Result<MemoryStats, CgroupError> {
     let text = read(&group.join("memory.stat"))?;
     let usage = read_number(&group.join("memory.current"))?;

@@ -85,6 +85,9 @@ pub struct Machine {
     unblocked: Vec<bool>,
     /// Whether the replica is stopping because its node lost its lease.
     is_fenced: bool,
+    /// The status message, if the node has evicted the replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    eviction: Option<String>,
     /// Set while a stop is delayed for connections.
     drain: Option<Drain>,
     #[serde(skip)]
@@ -123,6 +126,7 @@ impl Machine {
             containers: vec![ContainerMachine::default(); count],
             unblocked: vec![false; count],
             is_fenced: false,
+            eviction: None,
             drain: None,
             listening: Listening::default(),
             ready_since: None,
@@ -215,6 +219,11 @@ impl Machine {
                 self.is_fenced |= self.desired < Desired::Stop;
                 self.end_drain(Desired::Stop);
             }
+            Event::Evicted(message) if self.state == State::Active && self.desired == Desired::Run => {
+                self.eviction = Some(message);
+                return self.transition(Event::Desired(Desired::Stop), now);
+            }
+            Event::Evicted(_) => {}
             Event::Container(index, event) if self.is_supervising() && index < self.containers.len() => {
                 return self.step_container(index, event, now);
             }
@@ -245,8 +254,14 @@ impl Machine {
 
     fn on_released(&mut self) {
         if let State::Releasing { end } = &self.state {
-            self.observed.phase = self.observed.phase.max(end.phase);
-            self.observed.message = end.message.as_str().into();
+            // The leader replaces only a stopped replica, but a job that has completed must not run again.
+            let is_done = end.phase == Phase::Completed && self.indexes().any(|index| self.role(index) == Role::Job);
+            let (phase, message) = match &self.eviction {
+                Some(message) if !is_done => (Phase::Stopped, message),
+                Some(_) | None => (end.phase, &end.message),
+            };
+            self.observed.phase = self.observed.phase.max(phase);
+            self.observed.message = message.as_str().into();
             self.state = State::Ended;
         }
     }

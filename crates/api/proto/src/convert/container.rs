@@ -10,6 +10,7 @@ message! { spec::ContainerSpec => api::ContainerSpec {
     project_mounts, configs, secrets, healthcheck, stop_signal, stop_grace_period as stop_grace_period_ms, ulimits,
     sysctls, extra_hosts, dns, dns_search, dns_opt, shm_size as shm_size_bytes, oom_score_adj, domainname, devices,
     cdi_devices, device_cgroup_rules, pid, ipc, uts, cgroup, userns, seccomp_profile, apparmor_profile,
+    writable_layer_limit as writable_layer_limit_bytes,
     system_paths_unconfined, log,
 } }
 

@@ -19,7 +19,7 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
 
 fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
     let state = step.after;
-    // Disk pressure does not reject the successor of a replica that has terminated on the node.
+    // Node pressure does not reject the successor of a replica that has terminated on the node.
     let is_predecessor =
         |one: &Replica| (one.service, one.slot) == (replica.service, replica.slot) && !one.holds_resources();
     let takes_successor = |node: &Node| {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ServiceId;
 use crate::spec::Protocol;
+use crate::version::Feature;
 
 /// Maximum number of conditions that a node reports. Each change rewrites the node's record in the Raft log.
 pub const NODE_CONDITIONS_MAX: usize = 64;
@@ -17,6 +18,10 @@ pub const NODE_CONDITIONS_MAX: usize = 64;
 pub enum NodeCondition {
     /// The file system of the agent's data directory is almost out of space or inodes. The node gets no new replicas.
     DiskPressure,
+    /// The node is almost out of memory. It gets no new replicas.
+    MemoryPressure,
+    /// The node is almost out of process IDs. It gets no new replicas.
+    PidPressure,
     /// A host program listens on a published port, and keeps it.
     PortInUse(PortConflict),
 }
@@ -36,11 +41,28 @@ pub struct PortConflict {
 }
 
 impl NodeCondition {
+    /// Returns whether the node is short of a resource, and so gets no new replicas.
+    #[must_use]
+    pub const fn is_pressure(&self) -> bool {
+        !matches!(self, Self::PortInUse(_))
+    }
+
+    /// Returns the feature that the cluster version needs to store the condition.
+    #[must_use]
+    pub const fn feature(&self) -> Option<Feature> {
+        match self {
+            Self::MemoryPressure | Self::PidPressure => Some(Feature::NodePressure),
+            Self::DiskPressure | Self::PortInUse(_) => None,
+        }
+    }
+
     /// Returns the kind of the event that is recorded when the condition starts.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::DiskPressure => "disk_pressure",
+            Self::MemoryPressure => "memory_pressure",
+            Self::PidPressure => "pid_pressure",
             Self::PortInUse(_) => "port_in_use",
         }
     }
@@ -50,6 +72,8 @@ impl fmt::Display for NodeCondition {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::DiskPressure => formatter.write_str("disk pressure"),
+            Self::MemoryPressure => formatter.write_str("memory pressure"),
+            Self::PidPressure => formatter.write_str("PID pressure"),
             Self::PortInUse(conflict) => write!(formatter, "port {conflict} is in use by a host program"),
         }
     }

@@ -163,7 +163,13 @@ impl Node {
     /// Whether the scheduler may place new replicas here.
     #[must_use]
     pub fn is_schedulable(&self) -> bool {
-        self.status == NodeStatus::Ready && self.availability == Availability::Active && !self.has_disk_pressure()
+        self.status == NodeStatus::Ready && self.availability == Availability::Active && self.pressure().is_none()
+    }
+
+    /// Returns the first condition that keeps new replicas off the node.
+    #[must_use]
+    pub fn pressure(&self) -> Option<NodeCondition> {
+        self.facts.conditions.iter().copied().find(NodeCondition::is_pressure)
     }
 
     /// Returns whether the agent reports that the node's disk is almost full.

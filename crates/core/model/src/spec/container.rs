@@ -112,6 +112,9 @@ pub struct ContainerSpec {
     /// Size of `/dev/shm`; 64 MiB when absent, as in Docker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shm_size: Option<ByteSize>,
+    /// Disk space that the writable layer may use (`storage_opt.size`). A replica that exceeds it is evicted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writable_layer_limit: Option<ByteSize>,
     /// OOM killer score adjustment, −1000 to 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oom_score_adj: Option<i32>,

@@ -11,6 +11,10 @@ impl ServiceSpec {
             (Feature::Probes, template.all().any(|one| !one.probes.is_default())),
             (Feature::Hooks, template.all().any(|one| !one.hooks.is_default())),
             (Feature::SharedVolumes, !template.volumes.is_empty()),
+            (
+                Feature::WritableLayerLimit,
+                self.containers().any(|one| one.writable_layer_limit.is_some()),
+            ),
             (Feature::Frontends, self.endpoint_mode == EndpointMode::None),
         ];
         uses.into_iter()

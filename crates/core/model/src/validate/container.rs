@@ -163,6 +163,7 @@ fn kernel(at: Field<'_>, container: &ContainerSpec) {
         check_ulimit(ulimits.key(name), limit);
     }
     at.key("shm_size").size(container.shm_size);
+    at.key("writable_layer_limit").size(container.writable_layer_limit);
     at.key("oom_score_adj")
         .within(container.oom_score_adj, -1000..=1000_i32);
     at.key("devices").list(&container.devices, ITEMS_MAX, |at, device| {

@@ -16,6 +16,10 @@ impl RunSpec {
     pub fn validate(&self) -> Result<(), Violations> {
         collect(|root| {
             check_settings(root.key("container"), &self.container);
+            if self.container.writable_layer_limit.is_some() {
+                let reason = "only the writable layers of a service's replicas can be limited";
+                root.key("container").key("writable_layer_limit").reject(reason);
+            }
             check_resources(root.key("resources"), &self.resources);
             root.key("ports").list(&self.ports, PORTS_PER_SERVICE_MAX, port);
             root.encoded(self, SPEC_BYTES_MAX);

@@ -203,6 +203,10 @@ fn kernel(service: &Cursor<'_>, container: &mut ContainerSpec) {
         .unwrap_or_default()
         .into();
     container.shm_size = service.read("shm_size", parsed);
+    container.writable_layer_limit = service.read("storage_opt", |at| {
+        at.check_keys(keys::STORAGE_OPT);
+        at.read("size", parsed)
+    });
     let adjustment = service.read("oom_score_adj", |at| integer(at, -1000, 1000));
     container.oom_score_adj = adjustment.and_then(|value| i32::try_from(value).ok());
     if let Some(at) = service.get("sysctls") {

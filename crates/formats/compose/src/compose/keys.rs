@@ -140,10 +140,7 @@ pub(crate) const SERVICE: &[Key] = &[
     ("ulimits", Supported),
     ("sysctls", Supported),
     ("blkio_config", Supported),
-    (
-        "storage_opt",
-        Unsupported("the size of the root filesystem cannot be limited; remove it"),
-    ),
+    ("storage_opt", Supported),
     // Security and devices
     ("cap_add", Supported),
     ("cap_drop", Supported),
@@ -401,6 +398,7 @@ pub(crate) const DEVICE_REQUEST: &[Key] = &[
     ("device_ids", Supported),
     ("options", Ignored("devices are configured by the node's CDI specs")),
 ];
+pub(crate) const STORAGE_OPT: &[Key] = &[("size", Supported)];
 pub(crate) const EXTERNAL: &[Key] = &[("name", Supported)];
 
 pub(crate) const CONFIG: &[Key] = &[

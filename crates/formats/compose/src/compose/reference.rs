@@ -58,6 +58,7 @@ const COMPOSE: &[Mapping] = mappings! {
     "SERVICE.post_start[]" => HOOK,
     "SERVICE.pre_stop[]" => HOOK,
     "SERVICE.secrets[]" => DATA_MOUNT,
+    "SERVICE.storage_opt" => STORAGE_OPT,
     "SERVICE.ulimits.NAME" => ULIMIT,
     "SERVICE.volumes[]" => MOUNT,
     "SERVICE.volumes[].bind" => MOUNT_BIND,

@@ -585,7 +585,6 @@ fn unsupported_keys_are_rejected() {
         "mac_address: x",
         "models: [x]",
         "provider: {type: x}",
-        "storage_opt: {size: 1G}",
     ] {
         let loaded = super::common::load_texts(&[&format!("services: {{a: {{image: i, {key}}}, b: {{image: i}}}}")]);
         let name = key.split(':').next().expect("a key");

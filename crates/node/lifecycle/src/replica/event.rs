@@ -15,6 +15,8 @@ pub enum Event {
     Unassigned,
     /// The node lost the lease that the replica runs under. The replica stops without draining and is replaced.
     LeaseLost,
+    /// The node evicts the replica, with this status message. It becomes unready, drains, stops and is replaced.
+    Evicted(String),
     /// The result of an [`Action::Container`].
     Container(usize, ContainerEvent),
     /// The result of [`Action::WatchPorts`].

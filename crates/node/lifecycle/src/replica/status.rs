@@ -25,7 +25,7 @@ impl Machine {
         }
         let is_listening = self.listening != Listening::NotYet;
         let mut observed = self.observed.clone();
-        observed.ready = is_ready && is_listening;
+        observed.ready = is_ready && is_listening && self.eviction.is_none();
         observed.ready_since = self.ready_since.filter(|_| is_listening).into();
         observed.phase = observed.phase.max(self.phase());
         if let Some(message) = self.message() {
@@ -80,6 +80,7 @@ impl Machine {
     /// Returns the status message, or `None` to keep the current one.
     fn message(&self) -> Option<String> {
         match &self.state {
+            State::Active | State::Stopping { .. } if self.eviction.is_some() => self.eviction.clone(),
             State::Active => Some(self.active_message().unwrap_or_default()),
             State::Stopping { end: None } if self.desired >= Desired::Stop => {
                 let reason = if self.is_fenced {

@@ -24,7 +24,7 @@ impl UnsupportedSet for RunFlags {
         ),
         (
             "storage-opt",
-            "writable layers share the node's disk",
+            "only the writable layers of a service's replicas can be limited",
             "use --tmpfs /path:size=64m, or mount a filesystem of the required size",
         ),
         (

@@ -414,6 +414,7 @@ impl<'a> Checker<'a> {
             dns_search: _,
             dns_opt: _,
             shm_size: _,
+            writable_layer_limit: _,
         } = container;
         self.reject_if(*privileged, "privileged");
         self.reject_if(*seccomp_unconfined, "unconfined seccomp");

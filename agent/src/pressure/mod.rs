@@ -1,0 +1,193 @@
+//! Node pressure: reports a shortage of disk space, memory or process IDs as a node condition, and evicts replicas to end it. Also
+//! evicts replicas whose writable layer exceeds its limit. The agent decides alone, so this works without a server.
+//!
+//! **Invariant:** pressure never evicts a replica that has data on the node. It could only return to the same node.
+
+mod policy;
+mod signals;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use gantry_model::object::NodeCondition;
+use gantry_model::phase::Phase;
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ByteSize, DurationMs, ReplicaId, Timestamp};
+
+use crate::config::{AgentConfig, EvictionConfig};
+use crate::drivers::blocking;
+use crate::drivers::containers::Containers;
+use crate::limits::PRESSURE_POLL_INTERVAL;
+use crate::shared::Shared;
+use policy::{Candidate, Resource, Tracker};
+
+pub(crate) use policy::oom_score_adj;
+
+/// Interval between measurements of the writable layers, each of which walks their trees.
+const LAYER_POLL_INTERVAL: DurationMs = DurationMs::secs(5);
+/// How long the next eviction waits for the previous victim to stop.
+const VICTIM_WAIT_MAX: DurationMs = DurationMs::secs(30);
+
+/// Watches the node's resources.
+#[derive(Clone)]
+pub(crate) struct Monitor {
+    shared: Arc<Shared>,
+    containers: Containers,
+    data_dir: PathBuf,
+    config: EvictionConfig,
+    trackers: BTreeMap<Resource, Tracker>,
+    /// The last replica that pressure evicted, and when.
+    victim: Option<(ReplicaId, Timestamp)>,
+}
+
+impl Monitor {
+    pub(crate) fn new(config: &AgentConfig, shared: Arc<Shared>, containers: Containers) -> Self {
+        Self {
+            shared,
+            containers,
+            data_dir: config.data_dir.clone(),
+            config: config.eviction,
+            trackers: BTreeMap::new(),
+            victim: None,
+        }
+    }
+
+    /// Runs until cancelled. Measuring a large writable layer does not delay the response to pressure.
+    pub(crate) async fn run(mut self) {
+        let layers = self.clone();
+        let limit_layers = async {
+            loop {
+                tokio::time::sleep(LAYER_POLL_INTERVAL.to_std()).await;
+                layers.enforce_layer_limits().await;
+            }
+        };
+        let watch_pressure = async {
+            loop {
+                tokio::time::sleep(PRESSURE_POLL_INTERVAL.to_std()).await;
+                self.check().await;
+                self.relieve().await;
+            }
+        };
+        let ((), ()) = futures::future::join(limit_layers, watch_pressure).await;
+    }
+
+    /// Measures the resources once, and updates the node's conditions.
+    pub(crate) async fn check(&mut self) {
+        let (data_dir, containers) = (self.data_dir.clone(), self.containers.clone());
+        let readings = blocking(move || signals::read(&data_dir, &containers)).await;
+        let now = self.shared.clock.now();
+        for resource in Resource::ALL {
+            let own = readings.iter().filter(|(kind, _)| *kind == resource);
+            let tracker = self.trackers.entry(resource).or_default();
+            let had_pressure = tracker.has_pressure;
+            tracker.update(resource, own.map(|(_, headroom)| *headroom), now);
+            match (had_pressure, tracker.has_pressure) {
+                (false, true) => tracing::warn!(?resource, "{} started", resource.condition()),
+                (true, false) => tracing::info!(?resource, "{} ended", resource.condition()),
+                (false, false) | (true, true) => {}
+            }
+        }
+        let current = self.trackers.iter().filter(|(_, tracker)| tracker.has_pressure);
+        let current = current.map(|(resource, _)| resource.condition());
+        let dynamic_info = &self.shared.dynamic_info;
+        dynamic_info.send_if_modified(|info| info.replace_conditions(NodeCondition::is_pressure, current));
+    }
+
+    /// Evicts at most one replica.
+    async fn relieve(&mut self) {
+        let now = self.shared.clock.now();
+        let is_stopping = |(id, at): (ReplicaId, Timestamp)| self.is_running(id) && now.since(at) < VICTIM_WAIT_MAX;
+        if !self.config.is_enabled || self.victim.is_some_and(is_stopping) {
+            return;
+        }
+        for resource in Resource::ALL {
+            let tracker = self.trackers.entry(resource).or_default();
+            let Some(shortage) = tracker.take_due(resource.eviction_delay(self.config), now) else {
+                continue;
+            };
+            let candidates = self.candidates(resource).await;
+            let Some(victim) = policy::victim(&candidates, shortage) else {
+                continue;
+            };
+            let message = format!(
+                "evicted because of {}: it used {}, reserved {} and has priority {}",
+                resource.condition(),
+                resource.format(victim.usage),
+                resource.format(victim.reserved),
+                victim.priority
+            );
+            self.evict(victim.id, message);
+            self.victim = Some((victim.id, now));
+            self.trackers.entry(resource).or_default().held_until = now.after(self.config.transition_period);
+            return;
+        }
+    }
+
+    async fn candidates(&self, resource: Resource) -> Vec<Candidate> {
+        let replicas = self.replicas(|spec| !spec.has_local_data() && !spec.has_writable_copies());
+        let containers = self.containers.clone();
+        let measure = move |(id, spec): (ReplicaId, Arc<ServiceSpec>)| {
+            let members = spec.template.container_ids(id);
+            Candidate {
+                id,
+                priority: spec.placement.priority,
+                usage: members.map(|one| signals::usage(&containers, one, resource)).sum(),
+                reserved: resource.reserved_by(&spec),
+            }
+        };
+        blocking(move || replicas.into_iter().map(measure).collect()).await
+    }
+
+    async fn enforce_layer_limits(&self) {
+        for (id, spec) in self.replicas(|spec| spec.containers().any(|one| one.writable_layer_limit.is_some())) {
+            let containers = self.containers.clone();
+            if let Some(message) = blocking(move || exceeded_layer_limit(&containers, id, &spec)).await {
+                self.evict(id, message);
+            }
+        }
+    }
+
+    /// Returns the selected replicas that are running and have not been evicted.
+    fn replicas(&self, is_selected: impl Fn(&ServiceSpec) -> bool) -> Vec<(ReplicaId, Arc<ServiceSpec>)> {
+        let view = self.shared.cluster_view.load();
+        let mut replicas: Vec<_> = view
+            .running
+            .iter()
+            .filter(|(_, spec)| is_selected(spec))
+            .cloned()
+            .collect();
+        replicas.retain(|(id, _)| self.is_running(*id) && !self.shared.evictions.borrow().contains_key(id));
+        replicas
+    }
+
+    fn is_running(&self, id: ReplicaId) -> bool {
+        self.shared.outbox.phase(id) == Some(Phase::Running)
+    }
+
+    fn evict(&self, id: ReplicaId, message: String) {
+        tracing::warn!(replica = %id, "{message}");
+        self.shared.outbox.warn(id, message.clone());
+        self.shared.evictions.send_modify(|evictions| {
+            evictions.retain(|other, _| self.is_running(*other));
+            evictions.insert(id, message);
+        });
+    }
+}
+
+/// Returns the status message for a replica with a container whose writable layer is too large.
+fn exceeded_layer_limit(containers: &Containers, id: ReplicaId, spec: &ServiceSpec) -> Option<String> {
+    spec.template.all().find_map(|container| {
+        let (name, limit) = (&container.name, container.spec.writable_layer_limit?);
+        let used = ByteSize(signals::usage(
+            containers,
+            spec.template.container_id(id, name),
+            Resource::DiskSpace,
+        ));
+        (used > limit).then(|| {
+            format!(
+                "evicted because the writable layer of container {name} used {used}, more than its limit of {limit}"
+            )
+        })
+    })
+}

@@ -387,6 +387,12 @@ impl Agent {
             registries: self.registries,
             readers: grpc::TransferLimiter::default(),
             builder: self.builder,
+            diagnostics: grpc::Diagnostics {
+                node: self.id,
+                credentials: self.credentials.clone(),
+                servers: self.servers.clone(),
+                data_dir: self.data_dir.clone(),
+            },
             node: self.node_info.name,
             shutdown: scope.clone(),
         };

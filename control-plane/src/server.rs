@@ -10,6 +10,7 @@ use gantry_model::{ApiError, ErrorCode, ServerId};
 use gantry_pki::Identity;
 use gantry_proto::api::access_server::AccessServer;
 use gantry_proto::api::cluster_server::ClusterServer;
+use gantry_proto::api::diagnostics_server::DiagnosticsServer;
 use gantry_proto::api::enrollment_server::EnrollmentServer;
 use gantry_proto::api::resources_server::ResourcesServer;
 use gantry_proto::internal::raft_server::RaftServer;
@@ -24,7 +25,7 @@ use tonic::service::Routes;
 use crate::config::ServerConfig;
 use crate::context::{Context, PeerBuilds};
 use crate::enrollment::EnrollmentService;
-use crate::grpc::{AccessService, ClusterService, EngineRelay, ResourcesService, with_discovery};
+use crate::grpc::{AccessService, ClusterService, DiagnosticsService, EngineRelay, ResourcesService, with_discovery};
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::registry::Registry;
@@ -90,10 +91,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let udp_heartbeats = Arc::new(UdpHeartbeats::default());
     let stop = CancellationToken::new();
     let revoking = tokio::spawn(revocation::follow(context.clone(), stop.clone()));
+    let diagnostics = DiagnosticsService::new(context.clone(), credentials.clone(), config.data_dir.clone());
     let serving = tokio::spawn(gantry_rpc::serve_with_options(
         listener,
         credentials.clone(),
-        routes(&context, udp_heartbeats.clone()),
+        routes(&context, diagnostics, udp_heartbeats.clone()),
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
@@ -151,13 +153,14 @@ fn store_failed(data_dir: &Path, reason: &str) -> ApiError {
         .hint("free space on its file system or repair the disk, then restart the server")
 }
 
-fn routes(context: &Arc<Context>, udp_heartbeats: Arc<UdpHeartbeats>) -> Routes {
+fn routes(context: &Arc<Context>, diagnostics: DiagnosticsService, udp_heartbeats: Arc<UdpHeartbeats>) -> Routes {
     let enrollment = EnrollmentServer::new(EnrollmentService::new(context.clone()));
     let sessions = SessionService::new(context.clone(), udp_heartbeats);
     let services = Routes::new(enrollment.max_decoding_message_size(ENROLL_BYTES_MAX))
         .add_service(ClusterServer::new(ClusterService::new(context.clone())).with_limits())
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())))
         .add_service(AccessServer::new(AccessService::new(context.clone())))
+        .add_service(DiagnosticsServer::new(diagnostics))
         .add_service(EngineRelay::new(context.clone()))
         .add_service(RelayService::new(sessions.clone()))
         .add_service(sessions)

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use gantry_datapath::{Connections, Drift, ListeningPorts, LocalAttachment, LocalPort, TunnelStatus};
+use gantry_datapath::{Connections, Drift, ListeningPorts, LocalAttachment, LocalPort, NetworkProblems, TunnelStatus};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
 use gantry_model::container::AnonymousVolume;
@@ -314,6 +314,11 @@ pub trait Network: Send + Sync + 'static {
     /// Returns the state of the encrypted tunnels to other nodes as of the last apply.
     fn tunnels(&self) -> TunnelStatus {
         TunnelStatus::default()
+    }
+
+    /// Returns the known problems of the host firewall and of the paths to other nodes.
+    fn problems(&self) -> NetworkProblems {
+        NetworkProblems::default()
     }
 
     /// Returns a replica's client connections, or `None` if it has no network namespace of its own.

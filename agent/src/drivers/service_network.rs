@@ -8,8 +8,8 @@ use arc_swap::ArcSwap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use gantry_datapath::{
-    Connections, DnsServer, DnsSocketHolder, Drift, ListeningPorts, NetworkError, NodeDatapath, Report, TunnelStatus,
-    Upstreams,
+    Connections, DnsServer, DnsSocketHolder, Drift, ListeningPorts, NetworkError, NetworkProblems, NodeDatapath,
+    Report, TunnelStatus, Upstreams,
 };
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_netplan::{Plan, Zone};
@@ -143,6 +143,10 @@ impl Network for ServiceNetwork {
 
     fn tunnels(&self) -> TunnelStatus {
         self.datapath.tunnels()
+    }
+
+    fn problems(&self) -> NetworkProblems {
+        self.datapath.problems()
     }
 
     fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>> {

@@ -6,6 +6,7 @@
 
 mod blobs;
 pub(crate) mod build;
+mod diagnostics;
 pub(crate) mod engine;
 mod exec;
 mod images;
@@ -22,7 +23,7 @@ use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ErrorCode, ReplicaId, Timestamp};
 use gantry_proto::api::{
     Chunk, Empty, ExecInput, ExecOutput, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageReply, LogRecord,
-    LogsRequest, RemoveImageReply, RemoveImageRequest,
+    LogsRequest, MemberReport, RemoveImageReply, RemoveImageRequest,
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
@@ -43,6 +44,7 @@ use crate::engine::{ContainerHandle, Engine};
 use crate::limits::{DATAPATH_HEAL_INTERVAL, GC_INTERVAL};
 use crate::shared::Shared;
 pub(crate) use blobs::TransferLimiter;
+pub(crate) use diagnostics::Diagnostics;
 use registry::Registries;
 
 /// Number of messages buffered per stream.
@@ -67,6 +69,7 @@ pub(crate) struct NodeService {
     pub(crate) readers: TransferLimiter,
     /// The image builder.
     pub(crate) builder: Arc<gantry_build::Builder>,
+    pub(crate) diagnostics: Diagnostics,
     /// The node name.
     pub(crate) node: String,
     /// Cancels streams that would otherwise never finish.
@@ -269,6 +272,11 @@ impl NodeAgent for NodeService {
         authorize(&request, &[Role::Server])?;
         let reply = images::remove(self, request.into_inner()).await;
         reply.map(Response::new).map_err(|problem| from_error(&problem))
+    }
+
+    async fn diagnose(&self, request: Request<Empty>) -> Result<Response<MemberReport>, Status> {
+        authorize(&request, &[Role::Server])?;
+        Ok(Response::new(self.diagnostics.report(&self.shared).await))
     }
 
     async fn begin_upload(&self, request: Request<Empty>) -> Result<Response<UploadReply>, Status> {

@@ -85,6 +85,7 @@ pub fn method(path: &str) -> Option<Method> {
             "ServerReflectionInfo",
         ) => stream(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
+        ("gantry.api.v1.Diagnostics", "Diagnose") => unary(Rule::Fixed(GET, SERVERS, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
         ("gantry.api.v1.Access", "WhoAmI") => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Access", "ReviewAccess") => read(requests::review_access),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gantry_model::object::Role;
+use gantry_model::object::{NodeStatus, Role};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ErrorCode, ServerId};
 use gantry_proto::Convert;
@@ -11,6 +11,7 @@ use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::{ChangeServerRequest, ClusterStatusReply, Empty, ServerStatus};
 use gantry_raft::{Health, Member, Voting};
 use gantry_rpc::{Remote, WithLimits};
+use gantry_state::State;
 use tonic::transport::Channel;
 
 use super::version;
@@ -90,6 +91,7 @@ async fn describe(context: &Context, health: Health) -> ClusterStatusReply {
     };
     let servers: Vec<ServerStatus> = members.servers.iter().map(server).collect();
     let counts = state.counts();
+    let (unknown, last_ready) = replicas_on_down_nodes(&state);
     let count = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
     ClusterStatusReply {
         name: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
@@ -102,9 +104,25 @@ async fn describe(context: &Context, health: Health) -> ClusterStatusReply {
         nodes_ready: count(counts.nodes_ready),
         nodes_down: count(counts.nodes_down),
         services: count(counts.services),
-        replicas_running: count(counts.replicas_running),
+        replicas_running: count(counts.replicas_running.saturating_sub(last_ready)),
+        replicas_unknown: count(unknown),
         replicas_desired: count(counts.replicas_desired()),
     }
+}
+
+/// Counts the replicas on nodes that are down: those that had not terminated, and those that were ready.
+fn replicas_on_down_nodes(state: &State) -> (u64, u64) {
+    if state.counts().nodes_down == 0 {
+        return (0, 0);
+    }
+    let down = state.nodes().filter(|node| node.status == NodeStatus::Down);
+    let replicas = down.flat_map(|node| state.replicas_on(node.id));
+    replicas.fold((0, 0), |(unknown, ready), replica| {
+        (
+            unknown + u64::from(!replica.observed.phase.is_terminal()),
+            ready + u64::from(replica.is_endpoint()),
+        )
+    })
 }
 
 /// Promotes, demotes, removes or adds a server, or transfers leadership. Returns the resulting cluster status.

@@ -6,6 +6,7 @@ mod actions;
 mod applications;
 mod conditions;
 mod deletion;
+mod diagnostics;
 mod discovery;
 mod events;
 mod explain;
@@ -32,6 +33,7 @@ mod views;
 mod wire;
 
 pub use access::AccessService;
+pub use diagnostics::DiagnosticsService;
 pub use discovery::with_discovery;
 pub use relay::EngineRelay;
 pub use resources::ResourcesService;

@@ -447,9 +447,11 @@ fn nodes(table: &mut Table) {
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
         InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec";
     table.add_empty(methods, CLUSTER_ADMINS);
+    table.service = "gantry.api.v1.Diagnostics";
+    table.add_empty("Diagnose", CLUSTER_ADMINS);
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
-        RetainBlob PutManifest PinImage UnpinImage";
+        RetainBlob PutManifest PinImage UnpinImage Diagnose";
     table.add_empty(methods, NONE);
 }
 

@@ -136,6 +136,8 @@ pub enum Command {
     /// Create or join a cluster and manage its servers
     #[command(subcommand)]
     Cluster(commands::cluster::Command),
+    /// Check the cluster and print remedies for its problems
+    Doctor(commands::doctor::DoctorArgs),
     /// Manage nodes
     #[command(subcommand)]
     Node(commands::node::Command),

@@ -138,6 +138,7 @@ async fn run(global: &Global, command: Command) -> Outcome {
     let global = &with_default_namespace(global, &command).await?;
     match command {
         Command::Cluster(command) => commands::cluster::run(global, command).await,
+        Command::Doctor(args) => commands::doctor::run(global, &args).await,
         Command::Node(command) => commands::node::run(global, command).await,
         Command::User(command) => commands::user::run(global, command).await,
         Command::Config(command) => commands::data::run(global, DataKind::Config, &command).await,

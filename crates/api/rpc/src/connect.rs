@@ -202,20 +202,23 @@ impl Channels {
         if cached.len() >= CACHED_MAX {
             cached.clear();
         }
-        let create = || {
-            let (config, revocations) = (self.config.clone(), self.revocations.clone());
-            lazy(
-                endpoint(),
-                address,
-                &remote.certificate_name(),
-                revocations,
-                move || config(),
-            )
-        };
         cached
             .entry((address.to_string(), remote))
-            .or_insert_with(create)
+            .or_insert_with(|| self.uncached(address, remote))
             .clone()
+    }
+
+    /// Returns a channel with a connection of its own, which closes when the channel is dropped.
+    #[must_use]
+    pub fn uncached(&self, address: &str, remote: Remote) -> Channel {
+        let (config, revocations) = (self.config.clone(), self.revocations.clone());
+        lazy(
+            endpoint(),
+            address,
+            &remote.certificate_name(),
+            revocations,
+            move || config(),
+        )
     }
 
     /// Returns a new channel for relayed agent sessions. It has its own connection, which the peer serves like that of an agent, so

@@ -13,6 +13,7 @@ mod caller;
 mod compatibility;
 mod connect;
 mod credentials;
+pub mod diagnostics;
 mod enroll;
 pub mod http;
 mod limits;

@@ -405,6 +405,7 @@ pub(super) fn status_json(reply: &ClusterStatusReply) -> serde_json::Value {
         "servers": servers, "version": reply.version, "available_version": reply.available_version,
         "nodes_ready": reply.nodes_ready, "nodes_down": reply.nodes_down, "services": reply.services,
         "replicas_running": reply.replicas_running, "replicas_desired": reply.replicas_desired,
+        "replicas_unknown": reply.replicas_unknown,
     })
 }
 
@@ -465,11 +466,15 @@ fn format_status(reply: &ClusterStatusReply) -> String {
         ];
         table.push(server.id.as_str(), cells, serde_json::Value::Null);
     }
+    let unknown = match reply.replicas_unknown {
+        0 => String::new(),
+        count => format!(", {count} unknown"),
+    };
     let raise = reply
         .available_version
         .map(|next| format!(", can be raised with `gantry cluster update --cluster-version {next}`"));
     format!(
-        "Cluster {}: {leader}, revision {}\nVersion    {}{}\nNodes      {} ready, {} down\nServices   {}\nReplicas   {} of {} ready\n\n{}",
+        "Cluster {}: {leader}, revision {}\nVersion    {}{}\nNodes      {} ready, {} down\nServices   {}\nReplicas   {} of {} ready{unknown}\n\n{}",
         reply.name,
         reply.applied,
         reply.version,
@@ -517,6 +522,7 @@ mod tests {
             services: 4,
             replicas_running: 7,
             replicas_desired: 9,
+            replicas_unknown: 2,
             version: 1,
             available_version: Some(2),
         };
@@ -525,7 +531,7 @@ Cluster prod: leader aa, term 3, revision 12
 Version    1, can be raised with `gantry cluster update --cluster-version 2`
 Nodes      2 ready, 1 down
 Services   4
-Replicas   7 of 9 ready
+Replicas   7 of 9 ready, 2 unknown
 
 SERVER   ADDRESS   ROLE      STATUS        LOG   VERSION
 aa       aa:7600   leader    reachable     12    0.1.0 (1-2)

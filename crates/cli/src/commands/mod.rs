@@ -13,6 +13,7 @@ pub mod cron;
 mod daemon;
 pub mod data;
 pub mod dev;
+pub mod doctor;
 mod drain;
 pub mod events;
 pub mod exec;

@@ -201,20 +201,27 @@ fn table(
             .map(|id| nodes.get(&id).cloned().unwrap_or_else(|| id.to_string()));
         let name = name(&replica, nodes);
         let node = node.unwrap_or_default();
-        // Field names as in `docker service ps`.
-        let docker = serde_json::json!({
-            "Node": node, "CurrentState": status(&replica, now), "DesiredState": desired_name(replica.desired), "Error": message(&replica),
-            "Names": name, "State": replica.observed.phase.to_string(),
-        });
         // The last report of a node that is down is stale.
         let unreachable = replica.node.filter(|_| !replica.observed.phase.is_terminal());
-        let (status, message) = match unreachable.and_then(|id| down_since.get(&id)) {
+        let (state, status, message) = match unreachable.and_then(|id| down_since.get(&id)) {
             Some(since) => (
+                "unknown".to_string(),
                 format!("unknown {}", age::short(now.since(*since))),
                 format!("node {node} is down; last reported as {}", replica.observed.phase),
             ),
-            None => (status(&replica, now), message(&replica)),
+            None => (
+                replica.observed.phase.to_string(),
+                status(&replica, now),
+                message(&replica),
+            ),
         };
+        // Field names as in `docker service ps`.
+        let docker = serde_json::json!({
+            "Node": node, "CurrentState": status, "DesiredState": desired_name(replica.desired), "Error": message,
+            "Names": name, "State": state,
+        });
+        let mut json = serde_json::json!(replica);
+        json["state"] = state.into();
         let cells = [
             replica.id.to_string(),
             name.clone(),
@@ -227,7 +234,7 @@ fn table(
             desired_name(replica.desired).to_string(),
             age::ago(now, replica.created_at),
         ];
-        table.push(name, cells, serde_json::json!(replica));
+        table.push(name, cells, json);
         table.add_docker(docker);
     }
     table

@@ -29,7 +29,7 @@ use crate::links::{Link, Links};
 use crate::netfilter::Netfilter;
 use crate::node::{self, Names};
 use crate::routes::{SERVICE_PROTOCOL, Target};
-use crate::tunnel::Tunnels;
+use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
 use crate::watch::{Drift, DriftWatcher};
 use crate::{Connections, ListeningPorts, NetworkError, conntrack, flows, namespace, nft, nft_netlink, sockets};
@@ -78,6 +78,15 @@ pub struct Report {
     pub firewall: FirewallReport,
     /// Warnings from planning.
     pub warnings: Vec<Warning>,
+}
+
+/// The problems that the datapath has found outside its own state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NetworkProblems {
+    /// Paths to other nodes.
+    pub paths: Vec<DegradedPath>,
+    /// Rules of the host firewall, each with a hint.
+    pub firewall: Vec<String>,
 }
 
 /// The datapath of one node. All methods may be called concurrently; applies are serialized.
@@ -152,6 +161,14 @@ impl NodeDatapath {
     /// Returns the status of the node's WireGuard links, which may change on every apply.
     pub fn tunnels(&self) -> TunnelStatus {
         self.tunnels.status()
+    }
+
+    /// Returns the current results of the probes and of the firewall inspection.
+    pub fn problems(&self) -> NetworkProblems {
+        NetworkProblems {
+            paths: self.tunnels.degraded_paths(),
+            firewall: self.firewall.report().blocking_rules,
+        }
     }
 
     /// Applies the plan to the kernel, changing only what differs from the previously applied plan.

@@ -42,7 +42,7 @@ mod udp_endpoints;
 mod watch;
 mod wireguard;
 
-pub use datapath::{Config, NodeDatapath, Report};
+pub use datapath::{Config, NetworkProblems, NodeDatapath, Report};
 #[cfg(feature = "fuzzing")]
 pub use dns::fuzzing;
 pub use dns::{DnsServer, DnsSocketHolder, Upstreams};
@@ -52,5 +52,6 @@ pub use firewall::FirewallReport;
 pub use host_ports::{HostSocket, RecentListeners, local_addresses};
 pub use local::{LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
 pub use sockets::{Connections, ListeningPorts};
+pub use tunnel::DegradedPath;
 pub use watch::Drift;
 pub use wireguard::run_tunnel_daemon;

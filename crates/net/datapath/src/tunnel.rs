@@ -52,6 +52,21 @@ pub(crate) struct Tunnels {
     tasks: [JoinHandle<()>; 2],
 }
 
+/// A path to another node that does not work fully.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DegradedPath {
+    /// The subnet of the other node.
+    pub subnet: Ipv4Net,
+    /// The transport of replica traffic.
+    pub transport: PeerTransport,
+    /// The node does not reply to probes through the tunnel.
+    pub is_tunnel_down: bool,
+    /// The MTU of the path, if it is below that of the link.
+    pub path_mtu: Option<u32>,
+    /// The MTU of the outgoing link.
+    pub link_mtu: u32,
+}
+
 /// The desired tunnel state.
 struct DesiredState<'a> {
     plan: &'a Plan,
@@ -154,6 +169,30 @@ impl Tunnels {
     /// Returns the MTUs of the routes to other nodes.
     pub(crate) fn limits(&self) -> Arc<PathMtus> {
         self.limits.load_full().unwrap_or_default()
+    }
+
+    /// Returns the paths in which the probes have found a problem.
+    pub(crate) fn degraded_paths(&self) -> Vec<DegradedPath> {
+        let (reachability, limits) = (self.reachability.load_full(), self.limits());
+        let targets = self.probe_targets.borrow();
+        let paths = targets.link_mtus.iter().filter_map(|(end, link_mtu)| {
+            let transport = *targets.transports.get(end)?;
+            // Without encryption, a node that has only an IPv6 address has no tunnel.
+            let has_tunnel = transport != PeerTransport::Direct || end.node.is_ipv4();
+            let is_silent = reachability
+                .as_ref()
+                .is_some_and(|known| !known.by_tunnel.contains(&end.subnet));
+            Some(DegradedPath {
+                subnet: end.subnet,
+                transport,
+                is_tunnel_down: has_tunnel && is_silent,
+                path_mtu: limits.get(&end.subnet).copied(),
+                link_mtu: *link_mtu,
+            })
+        });
+        paths
+            .filter(|path| path.is_tunnel_down || path.path_mtu.is_some())
+            .collect()
     }
 
     /// Sets up the plan's tunnels for an underlay with the given MTU. Missing kernel support is not an error.

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::cluster_client::ClusterClient;
-use gantry_proto::api::{ClusterStatusReply, Empty};
-use gantry_rpc::{BearerChannel, Remote, WithLimits, status};
+use gantry_proto::api::diagnostics_client::DiagnosticsClient;
+use gantry_proto::api::{ClusterStatusReply, DiagnoseReply, DiagnoseRequest, Empty};
+use gantry_rpc::{BearerChannel, REPLY_BYTES_MAX, Remote, WithLimits, status};
 use tokio::task::JoinSet;
 use tonic::{Response, Status};
 
@@ -13,6 +14,9 @@ use super::{Client, is_transient};
 
 /// Covers a connection, a server's wait for a quorum, and its request to the leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Longer than the time that a server spends on probing nodes.
+const NODES_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Client {
     /// Returns the addresses of the servers that this client knows.
@@ -31,15 +35,18 @@ impl Client {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let cluster = ClusterClient::new(self.bearer.attach(self.pool.channel(address))).with_limits();
-        let object = Remote::AnyServer.object(address);
-        match tokio::time::timeout(timeout, call(cluster)).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(failure)) => Err(status::to_error(&failure, &object)),
-            Err(_) => {
-                let reason = format!("no response within {} s", timeout.as_secs());
-                Err(ApiError::new(ErrorCode::Timeout, object, reason))
-            }
-        }
+        reply_of(address, timeout, call(cluster)).await
+    }
+
+    /// Asks one server for its measurements.
+    ///
+    /// # Errors
+    /// Returns the server's error, or why it did not respond.
+    pub async fn diagnostics(&self, address: &str, request: DiagnoseRequest) -> Result<DiagnoseReply, ApiError> {
+        let channel = self.bearer.attach(self.pool.channel(address));
+        let mut client = DiagnosticsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
+        let timeout = if request.nodes { NODES_TIMEOUT } else { STATUS_TIMEOUT };
+        reply_of(address, timeout, client.diagnose(request)).await
     }
 
     /// Asks all servers at once and returns the first status that has a leader, since one server may be cut off while the others work.
@@ -86,5 +93,21 @@ impl Client {
             }
         }
         Ok(newest)
+    }
+}
+
+async fn reply_of<T>(
+    address: &str,
+    timeout: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, ApiError> {
+    let object = Remote::AnyServer.object(address);
+    match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(failure)) => Err(status::to_error(&failure, &object)),
+        Err(_) => {
+            let reason = format!("no response within {} s", timeout.as_secs());
+            Err(ApiError::new(ErrorCode::Timeout, object, reason))
+        }
     }
 }

@@ -1,0 +1,201 @@
+//! The `gantry.api.v1.Diagnostics` service: measures this server and probes the other members for `gantry doctor`.
+//!
+//! **Invariant:** nothing here waits for a quorum, and an unresponsive member delays a reply by a bounded time.
+//! Out of scope: judging the measurements, which the CLI does, because it must also work when no server responds.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::stream::{self, StreamExt};
+use gantry_model::object::{Node, NodeStatus, Replica, Service};
+use gantry_model::phase::Phase;
+use gantry_proto::api::diagnostics_client::DiagnosticsClient;
+use gantry_proto::api::diagnostics_server::Diagnostics;
+use gantry_proto::api::{
+    DiagnoseReply, DiagnoseRequest, Empty, MemberProbe, MemberReport, ReplicaDiagnosis, ServiceDiagnosis,
+};
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
+use gantry_raft::Member;
+use gantry_rpc::status::to_error;
+use gantry_rpc::{Credentials, Remote, diagnostics};
+use gantry_state::State;
+use tonic::{Code, Request, Response, Status};
+
+use super::members;
+use crate::context::Context;
+
+/// Timeout of one probe. An agent's own connection attempts are part of it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// No probe of a node starts later than this.
+const NODES_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Concurrent probes of nodes; each costs a TLS handshake.
+const PROBES_MAX: usize = 128;
+
+/// Maximum number of services, and of replicas, in a reply.
+const WORKLOADS_MAX: usize = 1000;
+
+/// The diagnostics of one server.
+pub struct DiagnosticsService {
+    context: Arc<Context>,
+    credentials: Credentials,
+    data_dir: PathBuf,
+}
+
+impl DiagnosticsService {
+    /// Creates the service.
+    #[must_use]
+    pub const fn new(context: Arc<Context>, credentials: Credentials, data_dir: PathBuf) -> Self {
+        Self {
+            context,
+            credentials,
+            data_dir,
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Diagnostics for DiagnosticsService {
+    async fn diagnose(&self, request: Request<DiagnoseRequest>) -> Result<Response<DiagnoseReply>, Status> {
+        let (request, context) = (request.into_inner(), &self.context);
+        let directories = vec![self.data_dir.clone(), self.data_dir.join("raft")];
+        let mut report = diagnostics::report(&self.credentials, context.raft.versions(), directories).await;
+        let mut reply = DiagnoseReply {
+            server: context.server.to_string(),
+            ..DiagnoseReply::default()
+        };
+        if request.servers {
+            let (status, servers) = tokio::join!(members::status_via_leader(context), probe_servers(context));
+            (reply.status, reply.servers) = (Some(status), servers);
+        }
+        let state = context.raft.state();
+        reply.last_backup_at_ms = state.last_backup_at().map(|at| at.0);
+        if request.workloads {
+            (reply.services, reply.replicas) = workloads(&state);
+        }
+        if request.nodes {
+            let nodes: Vec<MemberTarget> = state.nodes().map(node_target).collect();
+            let total = nodes.len();
+            reply.nodes = probe_nodes(context.clone(), nodes).await;
+            reply.nodes_skipped = u32::try_from(total - reply.nodes.len()).unwrap_or(u32::MAX);
+        }
+        report.finished_at_ms = context.env.now().0;
+        reply.report = Some(report);
+        Ok(Response::new(reply))
+    }
+}
+
+/// A member, and what the state knows about it.
+type MemberTarget = (Remote, MemberProbe);
+
+fn node_target(node: &Node) -> MemberTarget {
+    let known = MemberProbe {
+        id: node.id.to_string(),
+        name: node.name.clone(),
+        address: node.address.clone(),
+        down_since_ms: (node.status == NodeStatus::Down).then_some(node.status_since.0),
+        conditions: node.facts.conditions.iter().map(ToString::to_string).collect(),
+        ..MemberProbe::default()
+    };
+    (Remote::Agent(node.id), known)
+}
+
+fn server_target(member: Member) -> MemberTarget {
+    let known = MemberProbe {
+        id: member.id.to_string(),
+        address: member.address,
+        ..MemberProbe::default()
+    };
+    (Remote::Server(member.id), known)
+}
+
+async fn probe_servers(context: &Arc<Context>) -> Vec<MemberProbe> {
+    let mut probes = Vec::new();
+    for member in context.raft.members().servers {
+        if member.id != context.server {
+            probes.push(probe(context.clone(), server_target(member)));
+        }
+    }
+    join_all(probes).await
+}
+
+async fn probe_nodes(context: Arc<Context>, nodes: Vec<MemberTarget>) -> Vec<MemberProbe> {
+    let targets = stream::iter(nodes).take_until(tokio::time::sleep(NODES_TIME_MAX));
+    let probes = targets.map(move |target| probe(context.clone(), target)).boxed();
+    let mut probed: Vec<MemberProbe> = probes.buffer_unordered(PROBES_MAX).collect().await;
+    probed.sort_by(|one, other| one.name.cmp(&other.name));
+    probed
+}
+
+async fn probe(context: Arc<Context>, (remote, mut member): MemberTarget) -> MemberProbe {
+    let sent = context.env.now();
+    let result = tokio::time::timeout(PROBE_TIMEOUT, fetch(&context, remote, &member.address)).await;
+    match result {
+        Ok(Ok(report)) => {
+            member.clock_skew_ms = diagnostics::clock_skew_ms(&report, sent, context.env.now());
+            member.report = Some(report);
+        }
+        Ok(Err(status)) if status.code() == Code::Unimplemented => member.unsupported = true,
+        Ok(Err(status)) => member.error = to_error(&status, "").reason,
+        Err(_) => member.error = format!("no response within {} s", PROBE_TIMEOUT.as_secs()),
+    }
+    member
+}
+
+/// Uses a new connection: it proves that the port is open now, and no connection to every node is left behind.
+async fn fetch(context: &Context, remote: Remote, address: &str) -> Result<MemberReport, Status> {
+    let channel = context.channels.uncached(address, remote);
+    match remote {
+        Remote::Agent(_) => Ok(NodeAgentClient::new(channel).diagnose(Empty {}).await?.into_inner()),
+        Remote::AnyServer | Remote::Server(_) => {
+            let reply = DiagnosticsClient::new(channel)
+                .diagnose(DiagnoseRequest::default())
+                .await?;
+            Ok(reply.into_inner().report.unwrap_or_default())
+        }
+    }
+}
+
+fn workloads(state: &State) -> (Vec<ServiceDiagnosis>, Vec<ReplicaDiagnosis>) {
+    let is_of_interest = |replica: &&Replica| {
+        let serves = replica.is_endpoint() && replica.node.is_some_and(|node| state.is_ready(node));
+        let has_failed = matches!(replica.observed.phase, Phase::Failed | Phase::Rejected | Phase::Lost);
+        has_failed || (replica.is_active() && !serves)
+    };
+    let services = state.services().take(WORKLOADS_MAX);
+    let replicas = state.replicas().filter(is_of_interest).take(WORKLOADS_MAX);
+    (
+        services.map(|one| describe_service(state, one)).collect(),
+        replicas.map(describe_replica).collect(),
+    )
+}
+
+fn describe_service(state: &State, service: &Service) -> ServiceDiagnosis {
+    let status = state.status_of(service.id);
+    let counts = status.map(|status| status.replicas).unwrap_or_default();
+    let conditions = status.into_iter().flat_map(|status| &status.conditions);
+    ServiceDiagnosis {
+        name: format!("{}/{}", service.namespace, service.name),
+        revision: service.revision,
+        desired: counts.desired,
+        ready: counts.ready,
+        conditions: conditions
+            .map(|one| format!("{:?}={} ({:?})", one.kind, one.holds, one.reason))
+            .collect(),
+    }
+}
+
+fn describe_replica(replica: &Replica) -> ReplicaDiagnosis {
+    let observed = &replica.observed;
+    ReplicaDiagnosis {
+        name: format!("{}/{}", replica.namespace, replica.name()),
+        node: replica.node.map(|id| id.to_string()).unwrap_or_default(),
+        phase: observed.phase.to_string(),
+        restarts: observed.total_restarts(),
+        exit_code: observed.last_exit.map(|exit| exit.code),
+        oom_killed: observed.last_exit.is_some_and(|exit| exit.oom_killed),
+    }
+}

@@ -1,0 +1,173 @@
+//! Checks the quorum, the members that do not take part, and the age of the last backup.
+
+use gantry_model::{DurationMs, Timestamp};
+
+use super::findings::{Check, Status};
+use super::survey::{Survey, object, server_object};
+use crate::output::age;
+
+/// A daily schedule may miss one backup.
+const BACKUP_AGE_MAX: DurationMs = DurationMs::secs(48 * 3600);
+
+const START_SERVER: &str = "on its machine, run `systemctl start gantry-server` and read `journalctl -u gantry-server`; if it is \
+                            running, check its clock and allow its TCP port in the firewall";
+const SERVER_LOG: &str = "see the checks of disks and ports, and read `journalctl -u gantry-server` on its machine";
+
+pub fn quorum(survey: &Survey) -> Check {
+    let (Some(best), Some(status)) = (survey.best(), survey.status()) else {
+        let mut check = Check::new("quorum", Some("no server responds".to_string()));
+        let reason = "no quorum is visible from this machine; replicas keep running";
+        let remedy = "start the servers, or run `gantry doctor` on one of them to rule out this machine's network; if all servers \
+                      are lost, use `gantry cluster restore`";
+        check.add(Status::Error, "cluster", reason, remedy);
+        return check;
+    };
+    let voters = status.servers.iter().filter(|server| server.voter);
+    let (total, responding) = (
+        voters.clone().count(),
+        voters.filter(|server| survey.responds(&server.id)).count(),
+    );
+    let needed = total / 2 + 1;
+    let summary = format!("voters responding: {responding} of {total}, needed: {needed}");
+    let mut check = Check::new("quorum", Some(summary));
+    if !survey.has_quorum() {
+        let remedy = if responding < needed {
+            format!(
+                "bring back the servers that do not respond; only if they are lost for good, restart {}, which has the newest \
+                 state of those that were asked (revision {}), with `gantry server --force-new-cluster`",
+                server_object(&best.address),
+                status.applied
+            )
+        } else {
+            format!("enough servers run, but they elect no leader: {SERVER_LOG}")
+        };
+        let reason = "no quorum: no change is accepted and no failed replica is replaced; replicas keep running";
+        check.add(Status::Error, "cluster", reason, remedy);
+    } else if total > 1 && responding <= needed {
+        let remedy = match responding == total {
+            true => "add a third server",
+            false => "bring back or replace the servers that do not respond",
+        };
+        check.add(
+            Status::Warning,
+            "cluster",
+            "the failure of one more server loses the quorum",
+            remedy,
+        );
+    }
+    check
+}
+
+pub fn servers(survey: &Survey) -> Check {
+    let members = survey.servers();
+    let responding = members.iter().filter(|server| survey.responds(&server.id)).count();
+    let total = if survey.best().is_some() {
+        members.len()
+    } else {
+        survey.failures.len()
+    };
+    let mut check = Check::new("servers", Some(format!("responding: {responding} of {total}")));
+    if survey.best().is_none() {
+        for (address, problem) in &survey.failures {
+            check.add(
+                Status::Error,
+                &server_object(address),
+                problem.reason.as_str(),
+                START_SERVER,
+            );
+        }
+    }
+    for server in members {
+        let name = server_object(&server.address);
+        let is_cut_off = survey.view_of(&server.id).is_some_and(|view| !view.has_quorum());
+        if !survey.responds(&server.id) {
+            let probes = survey.probes_of(&server.id);
+            let reason = probes.first().map_or("does not respond", |probe| probe.error.as_str());
+            let remedy = match survey.has_quorum() {
+                true => format!(
+                    "{START_SERVER}; if it is lost for good, run `gantry cluster remove {}`",
+                    server.id
+                ),
+                false => START_SERVER.to_string(),
+            };
+            check.add(Status::Error, &name, reason, remedy);
+        } else if survey.has_quorum() && (is_cut_off || !(server.reachable || server.unknown)) {
+            check.add(Status::Error, &name, "runs, but does not follow the leader", SERVER_LOG);
+        } else if server.lagging {
+            let remedy = "wait if it has just started; otherwise check its disk, its CPU load and its network";
+            check.add(Status::Warning, &name, "lags behind the leader", remedy);
+        }
+    }
+    check
+}
+
+pub fn nodes(survey: &Survey) -> Check {
+    let nodes = survey.nodes();
+    let responding = nodes.iter().filter(|node| node.error.is_empty()).count();
+    let is_measured = survey.best().is_some() && survey.nodes_failure.is_none();
+    let mut check = Check::new(
+        "nodes",
+        is_measured.then(|| format!("responding: {responding} of {}", nodes.len())),
+    );
+    if let Some(problem) = &survey.nodes_failure {
+        let reason = format!("failed to probe the nodes: {}", problem.reason);
+        check.add(Status::Error, &problem.object, reason, "run `gantry doctor` again");
+    }
+    if let Some(best) = survey.best().filter(|best| best.reply.nodes_skipped > 0) {
+        let reason = format!("nodes not probed for lack of time: {}", best.reply.nodes_skipped);
+        let remedy = "repair or remove the members that do not respond, and run `gantry doctor` again";
+        check.add(Status::Warning, "cluster", reason, remedy);
+    }
+    for node in nodes {
+        let name = object(node);
+        let has_no_session = node.report.as_ref().is_some_and(|report| !report.has_session);
+        if !node.error.is_empty() {
+            let reason = match node.down_since_ms {
+                Some(since) => format!("went down {}: {}", age::ago(survey.now, Timestamp(since)), node.error),
+                None => format!("its agent at {} does not respond: {}", node.address, node.error),
+            };
+            let remedy = "on its machine, run `systemctl start gantry-agent` and read `journalctl -u gantry-agent`; if it is running, \
+                          allow its TCP port from the servers; if it is lost for good, use `gantry node rm`";
+            check.add(Status::Error, &name, reason, remedy);
+        } else if survey.has_quorum() && (has_no_session || node.down_since_ms.is_some()) {
+            let remedy = "see the check of ports, and read `journalctl -u gantry-agent` on its machine";
+            check.add(Status::Error, &name, "runs, but has no session with the leader", remedy);
+        }
+        for condition in node.conditions.iter().filter(|_| node.down_since_ms.is_none()) {
+            let remedy = format!(
+                "free the resource on that machine; `gantry node inspect {}` has the details",
+                node.name
+            );
+            check.add(Status::Warning, &name, condition.as_str(), remedy);
+        }
+    }
+    check
+}
+
+pub fn backup(survey: &Survey) -> Check {
+    const REMEDY: &str = "run `gantry cluster backup FILE`, and schedule backups";
+    let Some(best) = survey.best() else {
+        return Check::new("backup", None);
+    };
+    let Some(at) = best.reply.last_backup_at_ms.map(Timestamp) else {
+        let mut check = Check::new("backup", Some("none".to_string()));
+        check.add(Status::Warning, "cluster", "no backup is recorded", REMEDY);
+        return check;
+    };
+    // The time of a backup is from a server's clock.
+    let now = best
+        .reply
+        .report
+        .as_ref()
+        .map_or(survey.now, |report| Timestamp(report.finished_at_ms));
+    let mut check = Check::new("backup", Some(format!("last taken {}", age::ago(now, at))));
+    if now.since(at) > BACKUP_AGE_MAX {
+        check.add(
+            Status::Warning,
+            "cluster",
+            "the last backup is more than two days old",
+            REMEDY,
+        );
+    }
+    check
+}

@@ -1,0 +1,132 @@
+//! Checks the connections between members: ports, MTU and host firewalls.
+//!
+//! **Invariant:** a failed connection counts only if its target responds to another member. One that responds to none is reported
+//! once, by `members`.
+
+use std::collections::BTreeMap;
+
+use gantry_model::ErrorCode;
+use gantry_model::system_ports::{VXLAN_PORT, WIREGUARD_PORTS};
+use gantry_proto::api::degraded_path::Transport;
+
+use super::findings::{Check, Status};
+use super::survey::{Survey, object, server_object};
+
+const OPEN_TCP: &str =
+    "allow this TCP port between the two machines in every firewall on the path, and check the routes";
+
+/// Returns the names of the nodes that respond, by ID.
+fn responding_nodes(survey: &Survey) -> BTreeMap<&str, String> {
+    let nodes = survey.nodes().iter().filter(|node| node.error.is_empty());
+    nodes.map(|node| (node.id.as_str(), object(node))).collect()
+}
+
+/// Without nodes there is nothing to check, whereas without reports nothing is known.
+fn nodes_checked(survey: &Survey) -> Option<String> {
+    let count = survey.node_reports().len();
+    let has_none = survey.best().is_some() && survey.nodes_failure.is_none() && survey.nodes().is_empty();
+    (count > 0 || has_none).then(|| format!("nodes checked: {count}"))
+}
+
+pub fn ports(survey: &Survey) -> Check {
+    let (servers, reports) = (survey.views.len(), survey.node_reports());
+    let summary = (servers > 0).then(|| format!("servers checked: {servers}, nodes checked: {}", reports.len()));
+    let mut check = Check::new("ports", summary);
+    let is_running = |address: &str| {
+        let mut members = survey.servers().iter();
+        members.any(|server| server.address == address && survey.responds(&server.id))
+    };
+    for (address, problem) in &survey.failures {
+        if !is_running(address) || !matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) {
+            continue;
+        }
+        let reason = format!("cannot connect to server {address}: {}", problem.reason);
+        check.add(Status::Warning, "this machine", reason, OPEN_TCP);
+    }
+    for view in &survey.views {
+        let failed = view.reply.servers.iter().filter(|probe| !probe.error.is_empty());
+        for probe in failed.filter(|probe| survey.responds(&probe.id)) {
+            let reason = format!("cannot connect to {}: {}", object(probe), probe.error);
+            check.add(Status::Error, &server_object(&view.address), reason, OPEN_TCP);
+        }
+    }
+    let nodes = responding_nodes(survey);
+    for (name, report) in &reports {
+        for failed in &report.failed_connections {
+            let target = match nodes.get(failed.node.as_str()) {
+                Some(node) => format!("{node} at {}", failed.address),
+                None if failed.node.is_empty() && is_running(&failed.address) => server_object(&failed.address),
+                None => continue,
+            };
+            check.add(
+                Status::Error,
+                name,
+                format!("cannot connect to {target}: {}", failed.error),
+                OPEN_TCP,
+            );
+        }
+        for path in report.degraded_paths.iter().filter(|path| path.tunnel_down) {
+            if let Some(target) = nodes.get(path.node.as_str()) {
+                let (status, effect, remedy) = tunnel_problem(path.transport());
+                check.add(status, name, format!("has no tunnel to {target}, so {effect}"), remedy);
+            }
+        }
+    }
+    check
+}
+
+fn tunnel_problem(transport: Transport) -> (Status, &'static str, String) {
+    const CUT_OFF: &str = "their replicas cannot reach each other";
+    let vxlan = format!("allow UDP {VXLAN_PORT} (VXLAN) between the nodes");
+    let [first, second] = WIREGUARD_PORTS;
+    match transport {
+        Transport::Direct => (
+            Status::Warning,
+            "published ports lose the client address between them",
+            vxlan,
+        ),
+        Transport::Vxlan | Transport::Unspecified => (Status::Error, CUT_OFF, vxlan),
+        Transport::Wireguard => (
+            Status::Error,
+            CUT_OFF,
+            format!("allow UDP {first} and {second} (WireGuard) between the nodes"),
+        ),
+        Transport::Blocked => {
+            let remedy = "the cluster requires encryption: give both nodes the wireguard module or /dev/net/tun";
+            (Status::Error, CUT_OFF, remedy.to_string())
+        }
+    }
+}
+
+pub fn mtu(survey: &Survey) -> Check {
+    const REMEDY: &str = "Gantry has lowered the MTU of the route for replicas; correct the MTU of the interfaces and switches on the path";
+    let mut check = Check::new("mtu", nodes_checked(survey));
+    let nodes = responding_nodes(survey);
+    for (name, report) in survey.node_reports() {
+        for path in &report.degraded_paths {
+            if let (Some(mtu), Some(target)) = (path.path_mtu, nodes.get(path.node.as_str())) {
+                let reason = format!(
+                    "the path to {target} carries {mtu} bytes, but the link has an MTU of {}",
+                    path.link_mtu
+                );
+                check.add(Status::Warning, &name, reason, REMEDY);
+            }
+        }
+    }
+    check
+}
+
+pub fn firewall(survey: &Survey) -> Check {
+    let mut check = Check::new("firewall", nodes_checked(survey));
+    for (name, report) in survey.node_reports() {
+        for problem in &report.firewall_problems {
+            check.add(
+                Status::Warning,
+                &name,
+                "its host firewall may block cluster traffic",
+                problem.as_str(),
+            );
+        }
+    }
+    check
+}

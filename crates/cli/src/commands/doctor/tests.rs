@@ -1,0 +1,181 @@
+//! Each check finds its problem in a cluster that is otherwise healthy.
+
+use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_proto::api::degraded_path::Transport;
+use gantry_proto::api::{
+    ClusterStatusReply, DegradedPath, DiagnoseReply, FailedConnection, FileSystemSpace, MemberProbe, MemberReport,
+    ServerStatus,
+};
+
+use super::findings::{Status, render};
+use super::survey::{ServerView, Survey};
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+const NOW_MS: u64 = 1000 * DAY_MS;
+
+fn report() -> MemberReport {
+    MemberReport {
+        finished_at_ms: NOW_MS,
+        release: "1.0.0".to_string(),
+        not_before_ms: NOW_MS - 70 * DAY_MS,
+        not_after_ms: NOW_MS + 20 * DAY_MS,
+        ca_not_after_ms: NOW_MS + 1000 * DAY_MS,
+        file_systems: vec![FileSystemSpace {
+            available_bytes: 50 << 30,
+            total_bytes: 1000 << 30,
+            ..FileSystemSpace::default()
+        }],
+        has_session: true,
+        ..MemberReport::default()
+    }
+}
+
+fn probe(id: &str, name: &str) -> MemberProbe {
+    MemberProbe {
+        id: id.to_string(),
+        name: name.to_string(),
+        address: format!("{id}:7600"),
+        report: Some(report()),
+        ..MemberProbe::default()
+    }
+}
+
+/// Three servers, of which the client knows `a`, and two nodes.
+fn healthy() -> Survey {
+    let server = |id: &str| ServerStatus {
+        id: id.to_string(),
+        address: format!("{id}:7600"),
+        voter: true,
+        reachable: true,
+        ..ServerStatus::default()
+    };
+    let reply = DiagnoseReply {
+        server: "a".to_string(),
+        report: Some(report()),
+        status: Some(ClusterStatusReply {
+            leader: "a".to_string(),
+            servers: ["a", "b", "c"].map(server).to_vec(),
+            ..ClusterStatusReply::default()
+        }),
+        servers: vec![probe("b", ""), probe("c", "")],
+        nodes: vec![probe("1", "alpha"), probe("2", "beta")],
+        last_backup_at_ms: Some(NOW_MS - DAY_MS),
+        ..DiagnoseReply::default()
+    };
+    Survey {
+        views: vec![ServerView {
+            address: "a:7600".to_string(),
+            reply,
+            clock_skew_ms: 0,
+        }],
+        now: Timestamp(NOW_MS),
+        ..Survey::default()
+    }
+}
+
+fn alpha(reply: &mut DiagnoseReply) -> &mut MemberReport {
+    reply.nodes[0].report.as_mut().expect("a report")
+}
+
+fn silence(probe: &mut MemberProbe) {
+    (probe.report, probe.error) = (None, "connection refused".to_string());
+}
+
+fn cut_path(reply: &mut DiagnoseReply, transport: Transport) {
+    alpha(reply).degraded_paths.push(DegradedPath {
+        node: "2".to_string(),
+        transport: transport.into(),
+        tunnel_down: true,
+        ..DegradedPath::default()
+    });
+}
+
+/// Returns the checks that are not `ok` after a change.
+fn after(change: impl FnOnce(&mut DiagnoseReply)) -> String {
+    let mut survey = healthy();
+    change(&mut survey.views[0].reply);
+    let failed = super::check(&survey)
+        .into_iter()
+        .filter(|check| check.status != Status::Ok);
+    let failed: Vec<String> = failed
+        .map(|check| format!("{} {}", check.name, check.status.as_str()))
+        .collect();
+    failed.join(", ")
+}
+
+#[test]
+fn problems_of_one_member_are_found() {
+    assert_eq!(after(|_| {}), "");
+    assert_eq!(after(|reply| alpha(reply).has_session = false), "nodes error");
+    assert_eq!(
+        after(|reply| alpha(reply).release = "0.9.0".to_string()),
+        "versions warning"
+    );
+    assert_eq!(
+        after(|reply| alpha(reply).not_after_ms = NOW_MS + DAY_MS),
+        "certificates error"
+    );
+    assert_eq!(
+        after(|reply| alpha(reply).not_before_ms = NOW_MS + DAY_MS),
+        "certificates error"
+    );
+    assert_eq!(after(|reply| reply.nodes[0].clock_skew_ms = -2000), "clocks warning");
+    assert_eq!(after(|reply| reply.servers[0].clock_skew_ms = 90_000), "clocks error");
+    assert_eq!(
+        after(|reply| alpha(reply).file_systems[0].available_bytes = 2 << 30),
+        "disks warning"
+    );
+    assert_eq!(
+        after(|reply| alpha(reply).file_systems[0].total_inodes = 1000),
+        "disks error"
+    );
+    assert_eq!(
+        after(|reply| alpha(reply).firewall_problems.push("open it".to_string())),
+        "firewall warning"
+    );
+    assert_eq!(
+        after(|reply| reply.last_backup_at_ms = Some(NOW_MS - 3 * DAY_MS)),
+        "backup warning"
+    );
+    assert_eq!(
+        after(|reply| silence(&mut reply.servers[0])),
+        "quorum warning, servers error"
+    );
+}
+
+#[test]
+fn paths_to_a_member_that_is_down_are_not_blamed() {
+    assert_eq!(after(|reply| cut_path(reply, Transport::Direct)), "ports warning");
+    assert_eq!(after(|reply| cut_path(reply, Transport::Wireguard)), "ports error");
+    let found = after(|reply| {
+        cut_path(reply, Transport::Wireguard);
+        alpha(reply).failed_connections.push(FailedConnection {
+            node: "2".to_string(),
+            ..FailedConnection::default()
+        });
+        silence(&mut reply.nodes[1]);
+    });
+    assert_eq!(found, "nodes error");
+}
+
+#[test]
+fn a_lost_quorum_is_not_blamed_on_the_nodes() {
+    let found = after(|reply| {
+        reply.status.as_mut().expect("a status").leader.clear();
+        reply.servers.iter_mut().for_each(silence);
+        alpha(reply).has_session = false;
+    });
+    assert_eq!(found, "quorum error, servers error");
+}
+
+#[test]
+fn nothing_is_ok_without_a_server() {
+    let refused = ApiError::new(ErrorCode::Unavailable, "server a:7600", "connection refused");
+    let survey = Survey {
+        failures: vec![("a:7600".to_string(), refused)],
+        ..Survey::default()
+    };
+    let checks = super::check(&survey);
+    assert!(checks.iter().all(|check| check.status != Status::Ok), "{checks:?}");
+    assert!(render(&checks).contains("- server a:7600: connection refused\n           remedy: "));
+}

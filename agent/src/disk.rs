@@ -10,6 +10,7 @@
 //! | `replicas/ID/record.json` | spec, lifecycle state and image metadata of a replica |
 //! | `replicas/ID/boot.json` | for an init container, the boot in which it was last started |
 //! | `replicas/ID/…` | bundle, log and anonymous volumes (owned by the drivers) |
+//! | `retained-logs/` | logs of removed replicas (see `retained_logs`) |
 //! | `volumes/`, `images/`, `shim/` | owned by the drivers |
 //!
 //! Secrets are stored only in `run_dir`, readable only by the owner. They survive an agent restart but not a reboot.
@@ -34,6 +35,8 @@ use gantry_sys::process::is_locked_by_exiting_process;
 use nix::fcntl::{Flock, FlockArg};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::retained_logs::RetainedLogs;
 
 /// Version of the layout.
 pub const FORMAT: u32 = 3;
@@ -149,6 +152,11 @@ impl Disk {
     #[must_use]
     pub fn identity(&self) -> PathBuf {
         self.data_dir.join("identity")
+    }
+
+    /// Returns the logs of removed replicas.
+    pub(crate) fn retained_logs(&self) -> RetainedLogs {
+        RetainedLogs::new(&self.data_dir)
     }
 
     /// Returns a replica's directory.

@@ -37,6 +37,7 @@ mod pressure;
 mod probe;
 mod process;
 mod replica;
+mod retained_logs;
 mod session;
 mod shared;
 #[cfg(test)]

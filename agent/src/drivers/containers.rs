@@ -31,7 +31,7 @@ use super::cdi::allocation;
 use super::user_ids::UserRanges;
 use super::{
     AttachedOutput, AttachedStreams, FileKind, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount,
-    ReadySource, Runtime, StartedContainer, blocking, cdi, exec,
+    ReadySource, Runtime, StartedContainer, blocking, cdi, exec, log_driver,
 };
 use crate::descriptor::register_fd;
 
@@ -245,6 +245,7 @@ impl Inner {
         let replica = launch.id;
         let to_failure = |error: LaunchError| failure(&launch.name, error);
         self.drop_handle(replica);
+        let forward = log_driver::plan(launch)?;
         let shim = self.take_shim().map_err(to_failure)?;
         let has_node_ids = !matches!(self.user_namespace(&launch.container), UserNamespace::Auto { .. });
         if launch.network == LaunchNetwork::Empty && has_node_ids {
@@ -277,6 +278,7 @@ impl Inner {
             .map_err(|source| io("save the user ID range in", &self.dir(replica), source))?;
         let mut input = self.input(launch, &container, &image, log);
         input.options.user_ids = user_ids;
+        input.log.forward = forward;
         devices.add_to(&mut input);
         let plan = gantry_runtime::prepare(&input, &self.layout).map_err(to_failure)?;
         // Written after the previous attempt's state is deleted and before this attempt's state appears.
@@ -351,7 +353,7 @@ impl Inner {
             host_files: host.into_iter().map(host_file).collect(),
             data_files: data.into_iter().map(data_file).collect(),
             cgroup_parent: self.cgroup_parent.clone(),
-            log: log_settings(log, container.log),
+            log: log_settings(log, &container.log),
             options: launch.options.clone(),
         }
     }
@@ -475,7 +477,7 @@ fn image_defaults(launch: &LaunchSpec) -> ImageDefaults {
     }
 }
 
-fn log_settings(path: PathBuf, limits: LogLimits) -> LogSettings {
+fn log_settings(path: PathBuf, limits: &LogLimits) -> LogSettings {
     let defaults = LogSettings::at(path);
     LogSettings {
         // A size of zero would retain nothing.

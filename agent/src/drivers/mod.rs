@@ -7,6 +7,7 @@ pub(crate) mod containers;
 mod exec;
 pub(crate) mod images;
 pub(crate) mod local_network;
+mod log_driver;
 pub(crate) mod service_network;
 mod user_ids;
 pub(crate) mod volumes;

@@ -1,6 +1,6 @@
 //! Streams the logs of a replica or container from the file that its shim writes.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use gantry_model::{ApiError, ErrorCode, Timestamp};
@@ -14,6 +14,7 @@ use tonic::Status;
 
 use super::{NodeService, ResponseStream, STREAM_BUFFER};
 use crate::drivers::blocking;
+use crate::retained_logs::RetainedLogs;
 
 /// Number of records read per batch.
 const BATCH: usize = 256;
@@ -22,32 +23,65 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Opens a log stream.
 pub(super) async fn open(service: &NodeService, request: LogsRequest) -> Result<ResponseStream<LogRecord>, ApiError> {
-    let target = service.container_of(&request.replica, &request.container).await?;
-    let range = Range {
-        tail: usize::try_from(request.tail).ok(),
-        since: (request.since_ms > 0).then_some(Timestamp(request.since_ms)),
-    };
-    let path = target.containers.log(target.id);
-    let mut reader = blocking(move || open_reader(&path, range)).await?;
-    if range.tail.is_some() && !request.follow {
-        reader.close();
-    }
     let (sender, stream) = mpsc::channel(STREAM_BUFFER);
+    if request.removed {
+        tokio::spawn(send_retained(service.clone(), request, sender));
+        return Ok(ReceiverStream::new(stream));
+    }
+    let target = service.container_of(&request.replica, &request.container).await?;
+    let reader = open_reader(target.containers.log(target.id), &request).await?;
     let follower = Follower {
         is_active: target.is_active,
-        replica: target.name,
-        node: service.node.clone(),
-        until_ns: (request.until_ms > 0).then(|| request.until_ms.saturating_mul(1_000_000)),
-        follow: request.follow,
-        sender,
-        shutdown: service.shutdown.clone(),
+        ..Follower::new(service, &request, target.name, sender)
     };
     tokio::spawn(follower.run(reader));
     Ok(ReceiverStream::new(stream))
 }
 
-fn open_reader(path: &Path, range: Range) -> Result<Reader, ApiError> {
-    Reader::open(path, range).map_err(|error| unreadable(&error))
+/// Sends the logs of the removed replicas that the request names, one replica after another.
+async fn send_retained(service: NodeService, request: LogsRequest, sender: mpsc::Sender<Result<LogRecord, Status>>) {
+    let (logs, wanted) = (service.shared.disk.retained_logs(), request.clone());
+    for (name, path) in blocking(move || find_retained(&logs, &wanted)).await {
+        match open_reader(path, &request).await {
+            Ok(reader) => {
+                Follower::new(&service, &request, name, sender.clone())
+                    .run(reader)
+                    .await
+            }
+            // The client may have disconnected.
+            Err(problem) => drop(sender.send(Err(from_error(&problem))).await),
+        }
+    }
+}
+
+/// Returns the name and the log of each match. The server has authorized the request for its namespace, or for all if that is empty.
+fn find_retained(logs: &RetainedLogs, request: &LogsRequest) -> Vec<(String, PathBuf)> {
+    let mut found = Vec::new();
+    for replica in logs.list() {
+        let is_named = [&replica.service, &replica.name, &replica.id.to_string()].contains(&&request.replica);
+        if !is_named || !(request.namespace.is_empty() || request.namespace == replica.namespace) {
+            continue;
+        }
+        let (container, name) = match request.container.as_str() {
+            "" => (replica.first_container.as_str(), replica.name.clone()),
+            other => (other, format!("{}/{other}", replica.name)),
+        };
+        found.extend(logs.log(replica.id, container).map(|path| (name, path)));
+    }
+    found
+}
+
+async fn open_reader(path: PathBuf, request: &LogsRequest) -> Result<Reader, ApiError> {
+    let range = Range {
+        tail: usize::try_from(request.tail).ok(),
+        since: (request.since_ms > 0).then_some(Timestamp(request.since_ms)),
+    };
+    let opened = blocking(move || Reader::open(&path, range)).await;
+    let mut reader = opened.map_err(|error| unreadable(&error))?;
+    if range.tail.is_some() && !request.follow {
+        reader.close();
+    }
+    Ok(reader)
 }
 
 fn unreadable(error: &std::io::Error) -> ApiError {
@@ -67,6 +101,24 @@ struct Follower {
 }
 
 impl Follower {
+    /// Creates the follower of a log that no longer grows.
+    fn new(
+        service: &NodeService,
+        request: &LogsRequest,
+        replica: String,
+        sender: mpsc::Sender<Result<LogRecord, Status>>,
+    ) -> Self {
+        Self {
+            is_active: Box::new(|| false),
+            replica,
+            node: service.node.clone(),
+            until_ns: (request.until_ms > 0).then(|| request.until_ms.saturating_mul(1_000_000)),
+            follow: request.follow,
+            sender,
+            shutdown: service.shutdown.clone(),
+        }
+    }
+
     async fn run(self, mut reader: Reader) {
         loop {
             // Check before reading, so that everything written before the exit is still read.
@@ -119,6 +171,7 @@ impl Follower {
             line: record.text.into(),
             node: self.node.clone(),
             partial: record.is_partial,
+            warning: false,
         };
         tokio::select! {
             () = self.shutdown.cancelled() => false,

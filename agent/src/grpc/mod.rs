@@ -18,7 +18,7 @@ mod streams;
 
 use std::sync::Arc;
 
-use gantry_model::object::Role;
+use gantry_model::object::{NodeCondition, Role};
 use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ErrorCode, ReplicaId, Timestamp};
 use gantry_proto::api::{
@@ -178,6 +178,9 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
         let now = service.shared.clock.now();
         if heal_at <= now {
             heal_at = now.after(DATAPATH_HEAL_INTERVAL);
+            let logs = service.shared.disk.retained_logs();
+            let conditions = service.shared.dynamic_info.borrow().conditions.clone();
+            blocking(move || logs.expire(now, conditions.contains(&NodeCondition::DiskPressure))).await;
             if let Err(problem) = service.engine.context().bridge.heal().await {
                 tracing::warn!(%problem, "failed to reapply the standalone container network");
             }

@@ -540,9 +540,11 @@ async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiErr
     shared.drivers.network.detach(item.id).await
 }
 
-/// Removes logs and anonymous volumes. The directory of the first container holds the record, so it remains.
+/// Retains the logs and removes anonymous volumes. The directory of the first container holds the record, so it remains.
 async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), ApiError> {
     release(shared, item).await?;
+    let (logs, removed, now) = (shared.disk.retained_logs(), item.clone(), shared.clock.now());
+    blocking(move || logs.retain(&removed, now)).await;
     for id in container_ids(item).into_iter().rev() {
         shared.drivers.volumes.remove(id).await?;
         if id != item.id {

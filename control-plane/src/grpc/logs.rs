@@ -1,27 +1,36 @@
 //! Log streaming for replicas, and for services whose set of replicas changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{self, Peekable, SelectAll, StreamExt};
-use gantry_model::object::Replica;
+use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::phase::Phase;
 use gantry_model::{ApiError, ErrorCode, ReplicaId, ServiceId};
 use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_raft::{ChangeFeed, FeedError, Update};
-use gantry_rpc::status::from_error;
+use gantry_rpc::status::{from_error, to_error};
 use gantry_state::{State, Table};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::find;
-use super::proxy::{ResponseStream, agent, agent_error, node_of};
+use super::proxy::{ResponseStream, agent, node_of};
+use crate::access::qualify;
 use crate::context::Context;
 
 /// Maximum number of records buffered per client. A slow client applies backpressure to the agents.
 const RECORDS_MAX: usize = 256;
+
+/// Streams that are opened concurrently.
+const OPENING_MAX: usize = 512;
+
+/// A node that takes longer to open a log counts as unreachable. Half the timeout of the client's call.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// All lines.
 const ALL: i64 = -1;
@@ -33,6 +42,9 @@ const ALL: i64 = -1;
 /// Fails if no object matches the name, or none of its nodes is reachable.
 pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<ResponseStream<LogRecord>, ApiError> {
     let state = context.raft.linearizable().await?;
+    if request.removed {
+        return removed(context, &state, &request).await;
+    }
     let service = find::service(&state, &request.namespace, &request.replica);
     if request.follow
         && let Ok(service) = service
@@ -43,33 +55,128 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
             request,
             service: service.id,
             opened: BTreeSet::new(),
+            reported: BTreeSet::new(),
             streams: SelectAll::new(),
         };
         let (state, feed) = context.raft.watch_from();
         if let Some(problem) = follower.open_new_streams(&state).await
-            && follower.streams.is_empty()
+            && follower.opened.is_empty()
         {
             return Err(problem);
         }
         tokio::spawn(follower.run((state, feed), records));
         return Ok(Box::pin(ReceiverStream::new(receiver)));
     }
-    let mut replicas = match service {
+    let replicas = match service {
         Ok(service) => log_sources(&state, service.id),
         Err(_) => find::replicas(&state, &request.namespace, &request.replica)?,
     };
-    replicas.retain(|replica| replica.node.is_some());
-    let mut streams: Vec<ResponseStream<LogRecord>> = Vec::new();
-    let mut last_error = None;
-    for replica in replicas {
-        match open(context, &state, replica, &request).await {
-            Ok(response) => streams.push(response),
-            Err(problem) => last_error = Some(problem),
+    let mut opening = Vec::new();
+    for replica in replicas.into_iter().filter(|replica| replica.node.is_some()) {
+        opening.push(open(context, &state, replica, &request).boxed());
+    }
+    merge(open_all(opening).await)
+}
+
+/// Merges the logs that all nodes retain of the removed replicas with the requested name.
+async fn removed(
+    context: &Context,
+    state: &State,
+    request: &LogsRequest,
+) -> Result<ResponseStream<LogRecord>, ApiError> {
+    let (namespace, name) = qualify(&request.namespace, &request.replica);
+    let request = LogsRequest {
+        namespace: namespace.to_string(),
+        replica: name.to_string(),
+        ..request.clone()
+    };
+    let mut opening = Vec::new();
+    for node in state.nodes() {
+        opening.push(open_on(context, node, request.clone()).boxed());
+    }
+    let mut opened = open_all(opening).await;
+    // A node that fails for any reason may have had the logs.
+    for failure in opened.iter_mut().filter_map(|one| one.as_mut().err()) {
+        failure.problem.code = ErrorCode::Unavailable;
+    }
+    merge(opened)
+}
+
+/// The log stream of a node, or why there is none.
+type Opened = Result<ResponseStream<LogRecord>, Box<OpenFailure>>;
+
+struct OpenFailure {
+    /// The name of the node; empty if it was removed.
+    node: String,
+    problem: ApiError,
+}
+
+impl OpenFailure {
+    /// Returns the warning for a node that is unreachable. Other failures mean that there is no such log.
+    fn warning(&self) -> Option<LogRecord> {
+        let is_unreachable = matches!(self.problem.code, ErrorCode::Unavailable | ErrorCode::Timeout);
+        (is_unreachable && !self.node.is_empty()).then(|| LogRecord {
+            node: self.node.clone(),
+            ..warning(format!(
+                "logs from node {} are missing: {}",
+                self.node, self.problem.reason
+            ))
+        })
+    }
+}
+
+/// A client that does not know warnings prints the record as a line of standard error.
+fn warning(text: String) -> LogRecord {
+    LogRecord {
+        stream: 2,
+        line: text.into(),
+        warning: true,
+        ..LogRecord::default()
+    }
+}
+
+fn interrupted(status: Status) -> LogRecord {
+    let ApiError { object, reason, .. } = to_error(&status, "a node");
+    warning(format!("logs from {object} were interrupted: {reason}"))
+}
+
+async fn open_all(mut opening: Vec<BoxFuture<'_, Opened>>) -> Vec<Opened> {
+    let mut opened = Vec::new();
+    while !opening.is_empty() {
+        let rest = opening.split_off(opening.len().min(OPENING_MAX));
+        let batch = std::mem::replace(&mut opening, rest);
+        opened.extend(join_all(batch).await);
+    }
+    opened
+}
+
+/// Merges the streams, followed by one warning for each unreachable node. Fails if there are only failures.
+fn merge(opened: Vec<Opened>) -> Result<ResponseStream<LogRecord>, ApiError> {
+    let (mut streams, mut warnings, mut last_error) = (Vec::new(), BTreeMap::new(), None);
+    for one in opened {
+        match one {
+            Ok(stream) => streams.push(stream),
+            Err(failure) => {
+                warnings.extend(failure.warning().map(|record| (failure.node.clone(), record)));
+                last_error = Some(failure.problem);
+            }
         }
     }
-    match (streams.is_empty(), last_error) {
-        (true, Some(problem)) => Err(problem),
-        _ => Ok(merge_by_time(streams)),
+    match last_error.filter(|_| streams.is_empty()) {
+        Some(_) if warnings.len() > 1 => {
+            let nodes: Vec<String> = warnings.into_keys().collect();
+            let object = format!("nodes {}", nodes.join(", "));
+            Err(ApiError::new(
+                ErrorCode::Unavailable,
+                object,
+                "are unreachable, and no other node has the logs",
+            ))
+        }
+        Some(problem) => Err(problem),
+        None => {
+            let warnings: Vec<Result<LogRecord, Status>> = warnings.into_values().map(Ok).collect();
+            Ok(Box::pin(merge_by_time(streams).chain(stream::iter(warnings))))
+        }
     }
 }
 
@@ -130,28 +237,56 @@ impl Merge {
     }
 }
 
-async fn open(
-    context: &Context,
-    state: &State,
-    replica: &Replica,
-    request: &LogsRequest,
-) -> Result<ResponseStream<LogRecord>, ApiError> {
+async fn open(context: &Context, state: &State, replica: &Replica, request: &LogsRequest) -> Opened {
     let agent_request = LogsRequest {
         replica: replica.id.to_string(),
         ..request.clone()
     };
-    let response = agent(context, node_of(state, replica)?).logs(agent_request).await;
-    let response = response.map_err(|status| agent_error(&status))?;
+    let node = node_of(state, replica).map_err(|problem| {
+        let node = replica.node.and_then(|id| state.node(id));
+        let node = node.map(|node| node.name.clone()).unwrap_or_default();
+        Box::new(OpenFailure { node, problem })
+    })?;
+    let records = open_on(context, node, agent_request).await?;
     // The agent names a global replica after its node's id.
     let (by_id, by_name) = (replica.name(), gantry_reconcile::replica_name(state, replica));
     if by_id == by_name {
-        return Ok(Box::pin(response.into_inner()));
+        return Ok(records);
     }
     let rename = move |mut record: LogRecord| {
         record.replica = record.replica.replace(&by_id, &by_name);
         record
     };
-    Ok(Box::pin(futures::TryStreamExt::map_ok(response.into_inner(), rename)))
+    Ok(Box::pin(futures::TryStreamExt::map_ok(records, rename)))
+}
+
+/// Calls a node. Its errors name the node, also those in the stream.
+async fn open_on(context: &Context, node: &Node, request: LogsRequest) -> Opened {
+    let object = format!("node {}", node.name);
+    let failure = |problem: ApiError| {
+        let node = node.name.clone();
+        Box::new(OpenFailure { node, problem })
+    };
+    if node.status == NodeStatus::Down {
+        return Err(failure(ApiError::new(
+            ErrorCode::Unavailable,
+            object,
+            "the node is down",
+        )));
+    }
+    let mut client = agent(context, node);
+    let response = match tokio::time::timeout(OPEN_TIMEOUT, client.logs(request)).await {
+        Ok(response) => response.map_err(|status| failure(to_error(&status, &object)))?,
+        Err(_) => {
+            return Err(failure(ApiError::new(
+                ErrorCode::Timeout,
+                object,
+                "the node does not respond",
+            )));
+        }
+    };
+    let named = move |status: Status| from_error(&to_error(&status, &object));
+    Ok(Box::pin(futures::TryStreamExt::map_err(response.into_inner(), named)))
 }
 
 struct LogFollower {
@@ -160,6 +295,8 @@ struct LogFollower {
     service: ServiceId,
     /// Replicas whose log streams have been opened.
     opened: BTreeSet<ReplicaId>,
+    /// Nodes that have been reported as unreachable.
+    reported: BTreeSet<String>,
     streams: SelectAll<ResponseStream<LogRecord>>,
 }
 
@@ -178,7 +315,8 @@ impl LogFollower {
                 // Yields `None` after the last stream ends, so the loop condition is checked again.
                 record = self.streams.next(), if !self.streams.is_empty() => {
                     // Losing a node ends only the streams from that node.
-                    if let Some(Ok(record)) = record
+                    let record = record.map(|record| record.unwrap_or_else(interrupted));
+                    if let Some(record) = record
                         && records.send(Ok(record)).await.is_err()
                     {
                         return;
@@ -215,17 +353,30 @@ impl LogFollower {
     /// Opens the log streams of newly started replicas and returns the last error. Failed streams are retried on the
     /// next change.
     async fn open_new_streams(&mut self, state: &State) -> Option<ApiError> {
+        let (mut ids, mut opening) = (Vec::new(), Vec::new());
+        for replica in log_sources(state, self.service) {
+            let has_started = replica.node.is_some() && replica.observed.phase >= Phase::Running;
+            if has_started && !self.opened.contains(&replica.id) {
+                ids.push(replica.id);
+                opening.push(open(&self.context, state, replica, &self.request).boxed());
+            }
+        }
+        let opened = open_all(opening).await;
         let mut last_error = None;
-        let has_started = |replica: &&Replica| replica.node.is_some() && replica.observed.phase >= Phase::Running;
-        let fresh = log_sources(state, self.service).into_iter().filter(has_started);
-        let fresh: Vec<&Replica> = fresh.filter(|replica| !self.opened.contains(&replica.id)).collect();
-        for replica in fresh {
-            match open(&self.context, state, replica, &self.request).await {
+        for (id, one) in ids.into_iter().zip(opened) {
+            match one {
                 Ok(stream) => {
-                    self.opened.insert(replica.id);
+                    self.opened.insert(id);
                     self.streams.push(stream);
                 }
-                Err(problem) => last_error = Some(problem),
+                Err(failure) => {
+                    if let Some(record) = failure.warning()
+                        && self.reported.insert(failure.node.clone())
+                    {
+                        self.streams.push(Box::pin(stream::iter([Ok::<_, Status>(record)])));
+                    }
+                    last_error = Some(failure.problem);
+                }
             }
         }
         last_error

@@ -34,6 +34,9 @@ pub struct LogsArgs {
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
+    /// Show the logs of replicas that were removed in the last hour, also of a deleted service
+    #[arg(long, conflicts_with = "follow")]
+    removed: bool,
     /// Show logs since a timestamp or a relative duration, such as 10m
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<Timestamp>,
@@ -80,8 +83,12 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         namespace,
         until_ms: args.until.unwrap_or_default().0,
         container: args.container.clone(),
+        removed: args.removed,
     };
-    let standalone = Engine::for_standalone(global, args.node.name(), &args.object).await?;
+    let standalone = match args.removed {
+        true => None,
+        false => Engine::for_standalone(global, args.node.name(), &args.object).await?,
+    };
     let is_single = standalone.is_some() || is_single_replica(&replica);
     let mut stream = open(global, standalone, request).await?;
     let mut printer = Printer {
@@ -91,8 +98,13 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         colored: style::on_stdout(),
         open: None,
     };
+    let mut is_empty = true;
     while let Some(record) = stream.message().await.map_err(|status| stream_problem(&status))? {
         printer.print(&record)?;
+        is_empty = false;
+    }
+    if is_empty && args.removed {
+        output::note(&format!("no node retains logs of {}", args.object));
     }
     Ok(())
 }
@@ -133,6 +145,10 @@ struct Printer {
 
 impl Printer {
     fn print(&mut self, record: &LogRecord) -> std::io::Result<()> {
+        if record.warning {
+            output::note(&format!("warning: {}", String::from_utf8_lossy(&record.line)));
+            return Ok(());
+        }
         match self.format {
             Format::Table | Format::Wide | Format::Name => {
                 let bytes = self.line(record);
@@ -208,6 +224,7 @@ mod tests {
             line: line.as_bytes().to_vec().into(),
             node: "alpha".to_string(),
             partial,
+            warning: false,
         }
     }
 

@@ -223,6 +223,8 @@ pub struct LogSettings {
     pub size_max: ByteSize,
     /// Number of files to keep, including the current one.
     pub files_max: u32,
+    /// The receiver of a copy of each line.
+    pub forward: Option<gantry_shim::plan::ForwardPlan>,
 }
 
 impl LogSettings {
@@ -233,6 +235,7 @@ impl LogSettings {
             path,
             size_max: ByteSize::mib(10),
             files_max: 3,
+            forward: None,
         }
     }
 }

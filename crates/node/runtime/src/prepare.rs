@@ -149,6 +149,7 @@ pub fn prepare(input: &LaunchInput<'_>, layout: &Layout) -> Result<LaunchPlan, L
                 path: input.log.path.clone(),
                 size_max: input.log.size_max.0,
                 files_max: input.log.files_max.max(1),
+                forward: input.log.forward.clone(),
             },
             lease: input.options.lease.clone(),
         }),

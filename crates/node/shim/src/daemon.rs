@@ -13,6 +13,7 @@ use nix::unistd::Pid;
 
 use crate::channel::Channel;
 use crate::exec::kill_group;
+use crate::forward::{Forwarder, RECONNECT_MS};
 use crate::lease::Fence;
 use crate::log::LogWriter;
 use crate::namespaces::UserNamespace;
@@ -72,6 +73,8 @@ enum Event {
     Output(usize),
     /// The reader can accept more data or has disconnected.
     Attached(usize),
+    /// The log receiver can accept more data or has disconnected.
+    LogReceiver,
     Request(usize),
     ExecMessage(usize),
 }
@@ -87,6 +90,9 @@ impl Daemon {
                 }
             }
             self.remove_closed();
+            if let Some(forwarder) = &mut self.log.forwarder {
+                forwarder.flush();
+            }
             if let Some(fence) = &mut self.fence {
                 fence.enforce(&self.container);
             }
@@ -100,9 +106,12 @@ impl Daemon {
             (Event::ChildExited, self.signals.as_fd(), input),
             (Event::Connection, self.listener.as_fd(), input),
         ];
+        let forwarder = self.log.forwarder.as_ref();
+        let receiver = forwarder.and_then(Forwarder::pending);
+        watched.extend(receiver.map(|socket| (Event::LogReceiver, socket, PollFlags::POLLOUT)));
         for (index, output) in self.outputs.iter().enumerate() {
             let is_blocked = |one: &Attachment| one.stream() == output.stream() && one.has_pending();
-            if !self.attached.iter().any(is_blocked) {
+            if !self.attached.iter().any(is_blocked) && !forwarder.is_some_and(Forwarder::is_blocked) {
                 watched.push((Event::Output(index), output.fd(), input));
             }
         }
@@ -126,7 +135,11 @@ impl Daemon {
             watched.extend(channel.map(|channel| (Event::ExecMessage(index), channel.fd(), input)));
         }
         let mut polled: Vec<PollFd<'_>> = watched.iter().map(|(_, fd, flags)| PollFd::new(*fd, *flags)).collect();
-        let timeout = self.fence.as_ref().map_or(PollTimeout::NONE, Fence::timeout);
+        let mut timeout = self.fence.as_ref().map_or(PollTimeout::NONE, Fence::timeout);
+        let reconnect = PollTimeout::from(RECONNECT_MS);
+        if forwarder.is_some_and(Forwarder::awaits_connection) && (timeout.is_none() || timeout > reconnect) {
+            timeout = reconnect;
+        }
         match poll(&mut polled, timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(Failure::new("wait for", "events", errno)),
@@ -158,6 +171,8 @@ impl Daemon {
                     attachment.is_closed = true;
                 }
             }
+            // The forwarder is flushed after every round of events.
+            Event::LogReceiver => {}
             Event::Request(index) => serve::handle_request(self, index),
             Event::ExecMessage(index) => serve::handle_exec_message(&mut self.clients[index]),
         }
@@ -217,6 +232,11 @@ impl Daemon {
         self.lock = None;
         self.clients.clear();
         self.drain();
+        if let Some(forwarder) = &mut self.log.forwarder {
+            // Attached readers must not wait for the log receiver.
+            self.attached.clear();
+            forwarder.drain();
+        }
         Ok(())
     }
 

@@ -19,6 +19,7 @@ mod devices;
 mod exec;
 mod failure;
 mod filesystem;
+mod forward;
 mod hooks;
 mod identity;
 mod launch;

@@ -5,6 +5,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use crate::forward::{Forwarder, Line, SEVERITY_ERROR, SEVERITY_INFO};
 use crate::plan::LogPlan;
 use crate::record::wall_clock;
 
@@ -64,6 +65,7 @@ pub(crate) struct LogWriter {
     plan: LogPlan,
     file: File,
     size: u64,
+    pub(crate) forwarder: Option<Forwarder>,
 }
 
 impl LogWriter {
@@ -74,6 +76,7 @@ impl LogWriter {
             plan: plan.clone(),
             file,
             size,
+            forwarder: plan.forward.clone().map(Forwarder::new),
         })
     }
 
@@ -81,7 +84,20 @@ impl LogWriter {
     pub(crate) fn append(&mut self, stream: Stream, is_full_line: bool, text: &[u8]) {
         let mut record = Vec::with_capacity(text.len() + 48);
         let (seconds, nanoseconds) = wall_clock();
-        record.extend_from_slice(format_timestamp(seconds, nanoseconds).as_bytes());
+        let time = format_timestamp(seconds, nanoseconds);
+        if let Some(forwarder) = &mut self.forwarder {
+            let severity = match stream {
+                Stream::Stdout => SEVERITY_INFO,
+                Stream::Stderr => SEVERITY_ERROR,
+            };
+            forwarder.push(Line {
+                time: &time,
+                severity,
+                is_partial: !is_full_line,
+                text,
+            });
+        }
+        record.extend_from_slice(time.as_bytes());
         let tag = if is_full_line { 'F' } else { 'P' };
         // Writing to a vector cannot fail.
         let _ = write!(record, " {} {tag} ", stream.as_str());
@@ -166,6 +182,7 @@ mod tests {
             path: path.clone(),
             size_max: 100,
             files_max: 3,
+            forward: None,
         };
         let mut writer = LogWriter::open(&plan).expect("opens");
         for number in 0..10 {

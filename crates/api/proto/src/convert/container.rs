@@ -46,7 +46,11 @@ oneof! { spec::UserNamespace => api::UserNamespace, kind: api::user_namespace::K
     Auto { size } in api::user_namespace::Auto,
 } default Self::default() }
 
-message! { spec::LogLimits => api::LogLimits { size_max as size_max_bytes, files_max } }
+message! { spec::LogLimits => api::LogLimits { size_max as size_max_bytes, files_max, driver } }
+
+message! { spec::LogDriver => api::LogDriver { kind, options } }
+
+enumeration! { spec::LogDriverKind => api::LogDriverKind { Journald, Syslog } }
 
 oneof! { spec::MountKind => api::MountKind, kind: api::mount_kind::Kind {
     Bind { source, create_host_path, propagation } in api::mount_kind::Bind,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DataMount, HealthCheck, Mount};
+use super::{DataMount, HealthCheck, LogLimits, Mount};
 use crate::{BoxedOrDefault, ByteSize, DurationMs, SmallMap};
 
 /// The default grace period between the stop signal and SIGKILL, as in Docker and Swarm.
@@ -154,29 +154,9 @@ pub struct ContainerSpec {
     /// Nothing of `/proc` and `/sys` is masked or read-only (`security_opt: systempaths=unconfined`).
     #[serde(default)]
     pub system_paths_unconfined: bool,
-    /// Log rotation limits.
-    #[serde(default, skip_serializing_if = "LogLimits::is_default")]
-    pub log: LogLimits,
-}
-
-/// Log rotation limits of a container.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct LogLimits {
-    /// File size at which the log is rotated; 10 MiB when absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub size_max: Option<ByteSize>,
-    /// How many files are kept, the current one included; 3 when absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub files_max: Option<u32>,
-}
-
-impl LogLimits {
-    /// Returns whether no limit is set.
-    #[must_use]
-    pub fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
+    /// Log rotation limits and the log driver.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub log: BoxedOrDefault<LogLimits>,
 }
 
 /// A device of the node inside a container.

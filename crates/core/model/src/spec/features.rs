@@ -10,6 +10,10 @@ impl ServiceSpec {
         let uses = [
             (Feature::Probes, template.all().any(|one| !one.probes.is_default())),
             (Feature::Hooks, template.all().any(|one| !one.hooks.is_default())),
+            (
+                Feature::LogDrivers,
+                template.all().any(|one| one.spec.log.driver.is_some()),
+            ),
             (Feature::SharedVolumes, !template.volumes.is_empty()),
             (
                 Feature::WritableLayerLimit,

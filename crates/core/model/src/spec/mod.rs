@@ -14,6 +14,7 @@ mod image_pull;
 mod ingress;
 mod job;
 mod local_data;
+mod log;
 mod mount;
 mod placement;
 mod policy;
@@ -32,7 +33,7 @@ pub use autoscale::{Autoscale, ScaleTarget, ScheduledBounds, Usage};
 pub use balance::Balance;
 pub use build::{BuildSecret, BuildSpec};
 pub use build_cache::{BuildCache, BuildCacheError};
-pub use container::{ContainerSpec, DeviceSpec, LogLimits, NamespaceMode, Ulimit, User, UserNamespace};
+pub use container::{ContainerSpec, DeviceSpec, NamespaceMode, Ulimit, User, UserNamespace};
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
 pub use health::{HealthCheck, HealthTest};
 pub use image_layout::ImageLayout;
@@ -43,6 +44,9 @@ pub use ingress::{
 };
 pub use job::JobSpec;
 pub use local_data::{LocalKind, anonymous_prefix, anonymous_service_prefix, anonymous_volume, is_anonymous_volume};
+pub use log::{
+    KeySelection, LogDriver, LogDriverKind, LogDriverSettings, LogLimits, SyslogAddress, SyslogFormat, expand_log_tag,
+};
 pub use mount::{
     DataItems, DataMount, Mount, MountKind, MountedSize, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice,
 };

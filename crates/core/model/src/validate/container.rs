@@ -51,6 +51,11 @@ pub(super) fn check_settings(at: Field<'_>, container: &ContainerSpec) {
     at.key("log")
         .key("files_max")
         .at_most(container.log.files_max, LOG_FILES_MAX);
+    if let Some(driver) = &container.log.driver
+        && let Err(reason) = driver.settings()
+    {
+        at.key("log").key("driver").reject(reason);
+    }
 }
 
 /// The mount targets of one container.

@@ -68,7 +68,7 @@ fn process(service: &Cursor<'_>, container: &mut ContainerSpec) {
     container.healthcheck = service.read("healthcheck", health::healthcheck).map(Box::new);
     container.stop_signal = service.read("stop_signal", signal);
     container.stop_grace_period = service.read("stop_grace_period", parsed);
-    container.log = service.read("logging", logging::logging).unwrap_or_default();
+    container.log = service.read("logging", logging::logging).unwrap_or_default().into();
 }
 
 fn flag(service: &Cursor<'_>, key: &str) -> bool {

@@ -308,11 +308,11 @@ pub(crate) const LOGGING_OPTIONS: &[Key] = &[
     ("compress", Silent),
     ("mode", Silent),
     ("max-buffer-size", Silent),
-    ("labels", Ignored("'gantry logs' selects logs by service name")),
-    ("labels-regex", Ignored("'gantry logs' selects logs by service name")),
-    ("env", Ignored("'gantry logs' selects logs by service name")),
-    ("env-regex", Ignored("'gantry logs' selects logs by service name")),
-    ("tag", Ignored("'gantry logs' selects logs by service name")),
+    ("labels", Ignored("only the drivers journald and syslog use it")),
+    ("labels-regex", Ignored("only the drivers journald and syslog use it")),
+    ("env", Ignored("only the drivers journald and syslog use it")),
+    ("env-regex", Ignored("only the drivers journald and syslog use it")),
+    ("tag", Ignored("only the drivers journald and syslog use it")),
 ];
 
 pub(crate) const DEPENDENCY: &[Key] = &[

@@ -72,6 +72,7 @@ pub(crate) fn run(
             path: log.clone(),
             size_max: LOG_BYTES_MAX,
             files_max: 1,
+            forward: None,
         },
         options: LaunchOptions::default(),
     };

@@ -9,6 +9,7 @@ mod namespaces;
 mod process;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -141,4 +142,60 @@ pub struct LogPlan {
     pub size_max: u64,
     /// Number of files to keep, including the current one. At least 1.
     pub files_max: u32,
+    /// The receiver of a copy of each line.
+    pub forward: Option<ForwardPlan>,
+}
+
+/// How lines are sent to journald or a syslog server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardPlan {
+    /// The receiver.
+    pub address: ForwardAddress,
+    /// The message format.
+    pub format: ForwardFormat,
+    /// The size of the buffer for unsent messages.
+    pub buffer_bytes: u64,
+    /// Whether a full buffer blocks the container while the receiver is connected. Otherwise lines are dropped.
+    pub is_blocking: bool,
+}
+
+/// The address of a log receiver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ForwardAddress {
+    /// A datagram or stream socket.
+    Unix(PathBuf),
+    /// A UDP port.
+    Udp(SocketAddr),
+    /// A TCP port. Messages end with a newline (RFC 6587, section 3.4.2).
+    Tcp(SocketAddr),
+}
+
+/// The format of a forwarded line.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ForwardFormat {
+    /// journald's native protocol.
+    Journal {
+        /// The constant fields, as `NAME=value` lines.
+        fields: String,
+    },
+    /// A syslog message.
+    Syslog {
+        /// The number of the facility.
+        facility: u8,
+        /// The format of the timestamp.
+        time: SyslogTime,
+        /// The fields between the timestamp and the text.
+        header: String,
+    },
+}
+
+/// The format of a syslog timestamp, which is always in UTC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SyslogTime {
+    /// `Nov 23 10:00:00`.
+    Rfc3164,
+    /// RFC 3339 in seconds.
+    Rfc5424,
+    /// RFC 3339 in microseconds.
+    Rfc5424Micro,
 }

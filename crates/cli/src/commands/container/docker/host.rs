@@ -116,6 +116,9 @@ fn security_options(found: &Container) -> Vec<String> {
 /// The node stores container output itself, in files that are rotated like those of `json-file`.
 fn log_config(found: &Container) -> Value {
     let log = &found.spec.container.log;
+    if let Some(driver) = &log.driver {
+        return json!({ "Type": driver.kind.as_str(), "Config": driver.options });
+    }
     let mut config = Map::new();
     config.extend(
         log.size_max

@@ -10,19 +10,28 @@ use super::invalid;
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Logging")]
 pub struct LogOptions {
-    /// Logging driver: local or json-file (both store logs in files on the node)
+    /// Logging driver: local, json-file, journald or syslog (all store logs in files on the node)
     #[arg(long, value_name = "DRIVER", default_value = "local")]
     log_driver: String,
-    /// Log driver options: max-size=BYTES per file [default: 10m], max-file=COUNT [default: 3]
+    /// Log driver options: max-size=BYTES per file [default: 10m], max-file=COUNT [default: 3], or those of journald or syslog
     #[arg(long, value_name = "KEY=VALUE")]
     log_opt: Vec<String>,
 }
 
 impl LogOptions {
     pub(super) fn apply(&self, container: &mut ContainerSpec) -> Result<(), ApiError> {
+        if let Some(mut log) = LogLimits::of_driver(&self.log_driver) {
+            for text in &self.log_opt {
+                let (key, value) = text.split_once('=').unwrap_or((text, ""));
+                let outcome = log.set_driver_option(key, value);
+                outcome.map_err(|reason| invalid("--log-opt", text, reason, "correct or remove the option"))?;
+            }
+            container.log = log.into();
+            return Ok(());
+        }
         if !matches!(self.log_driver.as_str(), "local" | "json-file") {
             let reason = "unsupported log driver: logs are stored on the node and read with `gantry logs`";
-            let hint = "remove the option; use --log-opt max-size=1m to retain less";
+            let hint = "use local, json-file, journald or syslog";
             return Err(invalid("--log-driver", &self.log_driver, reason, hint));
         }
         for text in &self.log_opt {

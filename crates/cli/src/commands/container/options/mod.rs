@@ -365,7 +365,7 @@ mod tests {
             ("--device /dev/null:/x:q busybox", "--device /dev/null:/x:q"),
             ("--gpus maybe busybox", "--gpus maybe"),
             ("--tmpfs /run:exce busybox", "--tmpfs /run:exce"),
-            ("--log-driver syslog busybox", "--log-driver syslog"),
+            ("--log-driver splunk busybox", "--log-driver splunk"),
             ("--log-opt max-size=x busybox", "--log-opt max-size=x"),
             ("--link db busybox", "--link"),
             ("--volumes-from=db:rx busybox", "--volumes-from db:rx"),

@@ -387,10 +387,7 @@ impl<'a> Checker<'a> {
             ulimits,
             oom_score_adj,
             healthcheck,
-            log: LogLimits {
-                size_max: _,
-                files_max: _,
-            },
+            log,
             // Any image in the cluster may be run.
             image: _,
             image_digest: _,
@@ -416,6 +413,13 @@ impl<'a> Checker<'a> {
             shm_size: _,
             writable_layer_limit: _,
         } = container;
+        let LogLimits {
+            size_max: _,
+            files_max: _,
+            driver,
+        } = &**log;
+        // The node sends the lines as root and from its own network, under any tag.
+        self.reject_if(driver.is_some(), "log driver");
         self.reject_if(*privileged, "privileged");
         self.reject_if(*seccomp_unconfined, "unconfined seccomp");
         self.reject_if(seccomp_profile.is_some(), "custom seccomp profile");

@@ -1,0 +1,163 @@
+//! The logs of replicas that were removed from this node, which stay readable for a while.
+//!
+//! `retained-logs/REPLICA/` contains `replica.json` and the log directory of each container.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::{DurationMs, ReplicaId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// How long logs are retained.
+const RETENTION: DurationMs = DurationMs::secs(3600);
+/// The size of all retained logs. The oldest are deleted first.
+const BYTES_MAX: u64 = 256 << 20;
+/// The least that a replica counts for, which bounds their number.
+const REPLICA_BYTES_MIN: u64 = 256 << 10;
+
+const RECORD_FILE: &str = "replica.json";
+
+/// What identifies a replica that no longer exists.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RemovedReplica {
+    pub(crate) id: ReplicaId,
+    pub(crate) namespace: String,
+    pub(crate) service: String,
+    pub(crate) name: String,
+    /// The container whose log is read by default.
+    pub(crate) first_container: String,
+    pub(crate) removed_at: Timestamp,
+}
+
+/// The retained logs in a data directory. All methods block.
+#[derive(Debug, Clone)]
+pub(crate) struct RetainedLogs {
+    data_dir: PathBuf,
+}
+
+impl RetainedLogs {
+    pub(crate) fn new(data_dir: &Path) -> Self {
+        let data_dir = data_dir.to_path_buf();
+        Self { data_dir }
+    }
+
+    fn root(&self) -> PathBuf {
+        self.data_dir.join("retained-logs")
+    }
+
+    /// Takes the logs out of a replica's directories. If that fails, they are deleted with the replica.
+    pub(crate) fn retain(&self, item: &ReplicaAssignment, now: Timestamp) {
+        let (template, dir) = (&item.spec.template, self.root().join(item.id.to_string()));
+        let record = RemovedReplica {
+            id: item.id,
+            namespace: item.namespace.to_string(),
+            service: item.service_name.to_string(),
+            name: item.name(),
+            first_container: template.first().name.to_string(),
+            removed_at: now,
+        };
+        for container in template.all() {
+            let id = template.container_id(item.id, &container.name);
+            let log = self.data_dir.join("replicas").join(id.to_string()).join("log");
+            if size(&log) == 0 {
+                continue;
+            }
+            let moved = fs::create_dir_all(&dir)
+                .and_then(|()| fs::write(dir.join(RECORD_FILE), serde_json::to_vec(&record)?))
+                .and_then(|()| fs::rename(&log, dir.join(format!("{}.log", container.name))));
+            if let Err(error) = moved {
+                tracing::warn!(%error, replica = %item.id, "failed to retain the log of a removed replica");
+            }
+        }
+    }
+
+    /// Returns the replicas, the oldest first.
+    pub(crate) fn list(&self) -> Vec<RemovedReplica> {
+        let mut all: Vec<RemovedReplica> = children(&self.root()).iter().filter_map(|dir| record(dir)).collect();
+        all.sort_by_key(|replica| replica.removed_at);
+        all
+    }
+
+    /// Returns the path of a container's current log file, which may not exist.
+    pub(crate) fn log(&self, replica: ReplicaId, container: &str) -> Option<PathBuf> {
+        let name = format!("{container}.log");
+        let mut dirs = children(&self.root().join(replica.to_string())).into_iter();
+        let dir = dirs.find(|dir| dir.file_name().is_some_and(|own| own == name.as_str()))?;
+        Some(dir.join("container.log"))
+    }
+
+    /// Deletes the logs that are too old or exceed the size limit, or all of them if the disk is almost full.
+    pub(crate) fn expire(&self, now: Timestamp, has_disk_pressure: bool) {
+        let entry = |dir: PathBuf| (record(&dir).map(|replica| replica.removed_at), dir);
+        let mut all: Vec<_> = children(&self.root()).into_iter().map(entry).collect();
+        all.sort();
+        let mut total = 0;
+        for (removed_at, dir) in all.into_iter().rev() {
+            total += children(&dir)
+                .iter()
+                .map(|log| size(log))
+                .sum::<u64>()
+                .max(REPLICA_BYTES_MIN);
+            let is_old = removed_at.is_none_or(|removed_at| removed_at.after(RETENTION) <= now);
+            if (is_old || has_disk_pressure || total > BYTES_MAX)
+                && let Err(error) = gantry_sys::tree::remove_all(&dir)
+            {
+                tracing::warn!(%error, path = %dir.display(), "failed to delete a retained log");
+            }
+        }
+    }
+}
+
+fn record(dir: &Path) -> Option<RemovedReplica> {
+    serde_json::from_slice(&fs::read(dir.join(RECORD_FILE)).ok()?).ok()
+}
+
+fn children(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).collect()
+}
+
+/// Returns the size of the files in a directory.
+fn size(dir: &Path) -> u64 {
+    let files = children(dir).into_iter().filter_map(|file| fs::metadata(file).ok());
+    files.map(|file| file.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn add(logs: &RetainedLogs, id: u64, bytes: u64) {
+        let dir = logs.root().join(ReplicaId(id).to_string());
+        fs::create_dir_all(dir.join("main.log")).unwrap();
+        let replica = RemovedReplica {
+            id: ReplicaId(id),
+            namespace: "shop".into(),
+            service: "web".into(),
+            name: format!("web.{id}"),
+            first_container: "main".into(),
+            removed_at: Timestamp(id),
+        };
+        fs::write(dir.join(RECORD_FILE), serde_json::to_vec(&replica).unwrap()).unwrap();
+        let log = fs::File::create(logs.log(replica.id, "main").unwrap()).unwrap();
+        log.set_len(bytes).unwrap();
+    }
+
+    #[test]
+    fn logs_expire_by_size_age_and_disk_pressure() {
+        let dir = tempfile::tempdir().unwrap();
+        let logs = RetainedLogs::new(dir.path());
+        for id in 1..=3 {
+            add(&logs, id, BYTES_MAX / 2);
+        }
+        let left = || logs.list().iter().map(|replica| replica.id.0).collect::<Vec<_>>();
+        logs.expire(Timestamp(4), false);
+        assert_eq!(left(), [2, 3]);
+        logs.expire(Timestamp(2).after(RETENTION), false);
+        assert_eq!(left(), [3]);
+        assert_eq!(logs.log(ReplicaId(3), "../3/main"), None);
+        logs.expire(Timestamp(4), true);
+        assert!(left().is_empty());
+    }
+}

@@ -177,7 +177,8 @@ mod tests {
     #[test]
     fn documented_commands_parse() {
         let mut count = 0;
-        for entry in fs::read_dir(docs()).expect("the directory is readable") {
+        let list = |directory| fs::read_dir(directory).expect("the directory is readable");
+        for entry in list(docs()).chain(list(docs().join("operations"))) {
             let path = entry.expect("the entry is readable").path();
             if path.is_dir() {
                 continue;

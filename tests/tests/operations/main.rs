@@ -7,3 +7,4 @@
 // Keys.
 
 // Monitoring.
+mod status;

@@ -75,6 +75,7 @@ pub fn init(config: &InitConfig, env: &dyn Env) -> Result<InitReport, ApiError> 
         cluster: ClusterRecord {
             name: config.name.clone(),
             created_at: now,
+            keys: Default::default(),
             root: ca.to_root(),
             config: config.config.clone(),
             subnets_allocated: 0,

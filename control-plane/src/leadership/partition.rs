@@ -191,6 +191,7 @@ async fn cluster(net: &Arc<Net>) -> Vec<Server> {
     let record = ClusterRecord {
         name: "test".to_string(),
         created_at: Timestamp(1),
+        keys: Default::default(),
         root: ca.to_root(),
         config: ClusterConfig {
             lease: LEASE,

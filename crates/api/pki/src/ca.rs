@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gantry_env::Env;
-use gantry_model::object::{Role, RootCertificate};
+use gantry_model::object::{CaRotation, ClusterRecord, Role, RootCertificate};
 use gantry_model::{DurationMs, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
@@ -67,6 +67,10 @@ pub struct CertificateAuthority {
     certificate_pem: String,
     digest: CaDigest,
     issuer: Issuer<'static, KeyPair>,
+    /// Follows each signed certificate; empty outside a rotation.
+    cross_signed_pem: String,
+    /// The roots that an issued identity trusts.
+    trusted_pem: String,
 }
 
 impl std::fmt::Debug for CertificateAuthority {
@@ -82,17 +86,40 @@ impl CertificateAuthority {
     /// Fails if the cryptographic library fails.
     pub fn generate(cluster_name: &str, env: &dyn Env) -> Result<Self, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(PkiError::GenerateKey)?;
-        let mut params = base_params(env, Validity::starting(env.now(), CA_LIFETIME));
-        params
-            .distinguished_name
-            .push(DnType::CommonName, format!("gantry cluster {cluster_name}"));
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).map_err(|source| PkiError::Sign {
-            subject: "the cluster CA".to_string(),
-            source,
-        })?;
+        let certificate = ca_params(cluster_name, env).self_signed(&key).map_err(ca_error)?;
         Self::with_key(certificate.pem(), key)
+    }
+
+    /// Generates the CA that replaces this one, and cross-signs it.
+    ///
+    /// # Errors
+    /// Fails if the cryptographic library fails.
+    pub fn start_rotation(&self, cluster_name: &str, env: &dyn Env) -> Result<CaRotation, PkiError> {
+        // Verifiers find the issuer of a certificate by its name, so the two roots must not share one.
+        let name = format!("{cluster_name} {:016x}", env.random_u64());
+        let next = Self::generate(&name, env)?;
+        let mut params = ca_params(&name, env);
+        params.use_authority_key_identifier_extension = true;
+        let cross_signed = params.signed_by(next.issuer.key(), &self.issuer).map_err(ca_error)?;
+        Ok(CaRotation {
+            root: next.to_root(),
+            cross_signed_pem: cross_signed.pem(),
+            started_at: env.now(),
+            signs_servers: false,
+        })
+    }
+
+    /// Loads the CA that currently signs the certificates of a role.
+    ///
+    /// # Errors
+    /// Fails if the certificate or key is corrupt.
+    pub fn signer(cluster: &ClusterRecord, role: Role) -> Result<Self, PkiError> {
+        let rotation = cluster.keys.rotation_for(role);
+        Ok(Self {
+            cross_signed_pem: rotation.map(|next| next.cross_signed_pem.clone()).unwrap_or_default(),
+            trusted_pem: cluster.trusted_pem(),
+            ..Self::load(rotation.map_or(&cluster.root, |next| &next.root))?
+        })
     }
 
     /// Loads a stored CA.
@@ -110,6 +137,8 @@ impl CertificateAuthority {
         Ok(Self {
             digest: CaDigest::of(&der),
             issuer: Issuer::from_ca_cert_der(&der, key).map_err(PkiError::LoadCa)?,
+            cross_signed_pem: String::new(),
+            trusted_pem: certificate_pem.clone(),
             certificate_pem,
         })
     }
@@ -177,7 +206,7 @@ impl CertificateAuthority {
         let certificate = params
             .signed_by(&request.public_key, &self.issuer)
             .map_err(sign_error)?;
-        Ok(certificate.pem())
+        Ok(format!("{}{}", certificate.pem(), self.cross_signed_pem))
     }
 
     /// Generates a key and its certificate, for a member created in the process that holds the CA.
@@ -201,7 +230,7 @@ impl CertificateAuthority {
     ) -> Result<Identity, PkiError> {
         let request = KeyRequest::generate()?;
         let certificate_pem = self.sign_for_hosts(&request.csr_der, subject, hosts, validity, env)?;
-        request.into_identity(&certificate_pem, &self.certificate_pem)
+        request.into_identity(&certificate_pem, &self.trusted_pem)
     }
 }
 
@@ -239,6 +268,23 @@ fn base_params(env: &dyn Env, validity: Validity) -> CertificateParams {
     params.not_before = epoch + Duration::from_millis(validity.not_before.0);
     params.not_after = epoch + Duration::from_millis(validity.not_after.0);
     params
+}
+
+fn ca_params(name: &str, env: &dyn Env) -> CertificateParams {
+    let mut params = base_params(env, Validity::starting(env.now(), CA_LIFETIME));
+    params
+        .distinguished_name
+        .push(DnType::CommonName, format!("gantry cluster {name}"));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+fn ca_error(source: rcgen::Error) -> PkiError {
+    PkiError::Sign {
+        subject: "the cluster CA".to_string(),
+        source,
+    }
 }
 
 fn member_params(subject: &Subject, validity: Validity, env: &dyn Env) -> Result<CertificateParams, rcgen::Error> {

@@ -50,6 +50,12 @@ pub enum PkiError {
         /// The cause.
         source: std::io::Error,
     },
+    /// An identity file is not PEM text.
+    #[error("{} is corrupt, or is encrypted because the cluster has an unlock key", path.display())]
+    NotText {
+        /// The file.
+        path: PathBuf,
+    },
     /// A file of an identity could not be written.
     #[error("failed to write {}: {source}", path.display())]
     Write {
@@ -72,6 +78,7 @@ impl From<PkiError> for ApiError {
             | PkiError::Certificate(_)
             | PkiError::Foreign(_)
             | PkiError::Read { .. }
+            | PkiError::NotText { .. }
             | PkiError::Write { .. } => ErrorCode::Internal,
         };
         ApiError::new(code, "identity", error.to_string())

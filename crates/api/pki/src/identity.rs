@@ -7,20 +7,21 @@ use std::path::Path;
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::object::Role;
 
-use crate::{CaDigest, Peer, PkiError, certificate_der, private_key_der};
+use crate::{CaDigest, Peer, PkiError, certificate_der, certificates_der, private_key_der};
 
-/// The identity file: certificate, private key and CA certificate as PEM blocks. It is a single file so that a crash
+/// The identity file: certificate, private key and trusted roots as PEM blocks. It is a single file so that a crash
 /// never leaves a mismatched key and certificate.
 pub const IDENTITY_FILE: &str = "identity.pem";
 
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const KEY_BEGIN: &str = "-----BEGIN PRIVATE KEY-----";
 
 /// The identity of this process.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The CA certificate.
+    /// The trusted roots: the CA certificate, and during a rotation the new one after it.
     pub ca_pem: String,
-    /// The member's certificate.
+    /// The member's certificate; during a rotation it may be followed by the cross-signed certificate of its issuer.
     pub cert_pem: String,
     /// The member's private key.
     pub key_pem: String,
@@ -43,8 +44,11 @@ impl Identity {
     /// Fails if the file is missing or corrupt.
     pub fn load(dir: &Path) -> Result<Self, PkiError> {
         let path = dir.join(IDENTITY_FILE);
-        let text = fs::read_to_string(&path).map_err(|source| PkiError::Read { path, source })?;
-        Self::parse(&text)
+        match fs::read_to_string(&path) {
+            Ok(text) => Self::parse(&text),
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(PkiError::NotText { path }),
+            Err(source) => Err(PkiError::Read { path, source }),
+        }
     }
 
     /// Returns whether the directory contains an identity.
@@ -59,27 +63,27 @@ impl Identity {
     /// Fails on an I/O error.
     pub fn save(&self, dir: &Path) -> Result<(), PkiError> {
         let path = dir.join(IDENTITY_FILE);
-        write_private(dir, &path, self.to_text().as_bytes()).map_err(|source| PkiError::Write { path, source })
+        let options = match self.role {
+            Role::Server | Role::Agent => WriteOptions::PRIVATE,
+            // Several commands may use one context at the same time.
+            Role::Admin | Role::User => WriteOptions::PRIVATE.concurrent(),
+        };
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        let written = created.and_then(|()| write_atomic(&path, self.to_text().as_bytes(), options));
+        written.map_err(|source| PkiError::Write { path, source })
     }
 
-    fn parse(text: &str) -> Result<Self, PkiError> {
-        let ca = text
-            .rfind(CERTIFICATE_BEGIN)
-            .filter(|start| *start > 0)
-            .ok_or(PkiError::Pem { what: "CA certificate" })?;
-        let key = text
-            .find("-----BEGIN PRIVATE KEY-----")
-            .ok_or(PkiError::Pem { what: "private key" })?;
-        let (own, key, ca) = match (text.get(..key), text.get(key..ca)) {
-            (Some(own), Some(key_pem)) => (own, key_pem, &text[ca..]),
-            _ => {
-                return Err(PkiError::Pem {
-                    what: "private key between the certificates",
-                });
-            }
-        };
+    /// Parses the content of an identity file.
+    ///
+    /// # Errors
+    /// Fails if a part is missing or corrupt.
+    pub fn parse(text: &str) -> Result<Self, PkiError> {
+        let key = text.find(KEY_BEGIN).ok_or(PkiError::Pem { what: "private key" })?;
+        let (own, rest) = text.split_at(key);
+        let ca = rest.find(CERTIFICATE_BEGIN);
+        let (key, ca) = rest.split_at(ca.ok_or(PkiError::Pem { what: "CA certificate" })?);
         private_key_der(key)?;
-        certificate_der(ca)?;
+        certificates_der(ca)?;
         let peer = Peer::from_der(&certificate_der(own)?)?;
         Ok(Self {
             ca_pem: ca.to_string(),
@@ -90,7 +94,9 @@ impl Identity {
         })
     }
 
-    fn to_text(&self) -> String {
+    /// Returns the content of the identity file.
+    #[must_use]
+    pub fn to_text(&self) -> String {
         [&self.cert_pem, &self.key_pem, &self.ca_pem]
             .map(|pem| format!("{}\n", pem.trim_end()))
             .concat()
@@ -117,13 +123,48 @@ impl Identity {
     /// # Errors
     /// Fails if the CA certificate is corrupt.
     pub fn ca_digest(&self) -> Result<CaDigest, PkiError> {
-        Ok(CaDigest::of(&certificate_der(&self.ca_pem)?))
+        CaDigest::from_pem(&self.ca_pem)
     }
-}
 
-fn write_private(dir: &Path, path: &Path, content: &[u8]) -> std::io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    write_atomic(path, content, WriteOptions::PRIVATE)
+    /// Returns the digests of the trusted roots. There are two during a CA rotation.
+    ///
+    /// # Errors
+    /// Fails if a certificate is corrupt.
+    pub fn roots(&self) -> Result<Vec<CaDigest>, PkiError> {
+        let roots = certificates_der(&self.ca_pem)?;
+        Ok(roots.iter().map(|root| CaDigest::of(root)).collect())
+    }
+
+    /// Returns the digest of the trusted root that issued the certificate.
+    ///
+    /// # Errors
+    /// Fails if there is none, or a certificate is corrupt.
+    pub fn issuer(&self) -> Result<CaDigest, PkiError> {
+        let own = certificate_der(&self.cert_pem)?;
+        for root in certificates_der(&self.ca_pem)? {
+            if crate::peer::names_issuer(&own, &root)? {
+                return Ok(CaDigest::of(&root));
+            }
+        }
+        Err(PkiError::Foreign("trusted issuer"))
+    }
+
+    /// Returns this identity with other trusted roots. A cross-signed certificate is dropped together with the old root.
+    ///
+    /// # Errors
+    /// Fails if the roots do not include the issuer of the certificate.
+    pub fn with_roots(&self, ca_pem: &str) -> Result<Self, PkiError> {
+        let mut changed = Self {
+            ca_pem: ca_pem.to_string(),
+            ..self.clone()
+        };
+        if changed.issuer()? == changed.ca_digest()?
+            && let Some((second, _)) = self.cert_pem.match_indices(CERTIFICATE_BEGIN).nth(1)
+        {
+            changed.cert_pem.truncate(second);
+        }
+        Ok(changed)
+    }
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub use ca::{CA_LIFETIME, CLOCK_SKEW_MAX, CertificateAuthority, Subject, Validit
 pub use error::PkiError;
 pub use identity::{IDENTITY_FILE, Identity};
 pub use peer::Peer;
-pub use pem::{certificate_der, private_key_der};
+pub use pem::{certificate_der, certificates_der, private_key_der};
 pub use private_dir::ensure_private_dir;
 pub use registry_secret::{AccessSecret, InvalidRegistrySecret, RegistrySecret};
 pub use renew::renew_at;

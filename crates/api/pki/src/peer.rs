@@ -55,6 +55,12 @@ pub(crate) fn public_key(der: &[u8]) -> Result<Vec<u8>, PkiError> {
     Ok(parse(der)?.public_key().subject_public_key.data.to_vec())
 }
 
+/// Returns whether a certificate names the other as its issuer. Does not verify the signature.
+pub(crate) fn names_issuer(der: &[u8], issuer_der: &[u8]) -> Result<bool, PkiError> {
+    let (certificate, issuer) = (parse(der)?, parse(issuer_der)?);
+    Ok(certificate.issuer().as_raw() == issuer.subject().as_raw())
+}
+
 /// Returns the validity period of a certificate.
 pub(crate) fn validity(der: &[u8]) -> Result<(Timestamp, Timestamp), PkiError> {
     let certificate = parse(der)?;

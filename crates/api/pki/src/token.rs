@@ -98,6 +98,14 @@ impl CaDigest {
     pub fn of(certificate_der: &[u8]) -> Self {
         Self(Sha256::digest(certificate_der).into())
     }
+
+    /// The digest of the first certificate in a PEM text.
+    ///
+    /// # Errors
+    /// Fails if the text has no certificate.
+    pub fn from_pem(pem: &str) -> Result<Self, crate::PkiError> {
+        Ok(Self::of(&crate::certificate_der(pem)?))
+    }
 }
 
 impl fmt::Display for CaDigest {

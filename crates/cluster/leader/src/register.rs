@@ -281,6 +281,7 @@ mod tests {
         let record = ClusterRecord {
             name: "small".to_string(),
             created_at: Timestamp(1),
+            keys: Default::default(),
             root: RootCertificate {
                 certificate_pem: String::new(),
                 key_pem: String::new(),

@@ -99,6 +99,7 @@ mod tests {
             let cluster = ClusterRecord {
                 name: "test".to_string(),
                 created_at: Timestamp(0),
+                keys: Default::default(),
                 root: RootCertificate {
                     certificate_pem: String::new(),
                     key_pem: String::new(),

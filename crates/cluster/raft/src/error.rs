@@ -35,6 +35,20 @@ pub enum OpenError {
         /// The log directory.
         path: PathBuf,
     },
+    /// The data keys are encrypted with an unlock key that was not given.
+    #[error("{} is encrypted with an unlock key that was not given", path.display())]
+    UnlockKeyRequired {
+        /// The file of the data keys.
+        path: PathBuf,
+    },
+    /// The data keys cannot be stored.
+    #[error("failed to write {}: {source}", path.display())]
+    WriteKeys {
+        /// The file of the data keys.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
     /// The directory belongs to another server.
     #[error("{} belongs to server {found}, not to {expected}", path.display())]
     OtherServer {
@@ -189,7 +203,13 @@ const RESTART: &str = "see the log of this server and restart it";
 impl From<OpenError> for ApiError {
     fn from(error: OpenError) -> Self {
         let (code, hint) = match &error {
-            OpenError::Io { .. } => (ErrorCode::Internal, "check its owner, its mode and the free disk space"),
+            OpenError::UnlockKeyRequired { .. } => (
+                ErrorCode::Denied,
+                "give the cluster's unlock key; a server that was down while it was changed needs the previous one",
+            ),
+            OpenError::Io { .. } | OpenError::WriteKeys { .. } => {
+                (ErrorCode::Internal, "check its owner, its mode and the free disk space")
+            }
             OpenError::UnsupportedFormat { .. } => (ErrorCode::Invalid, "run the version of gantry that wrote it"),
             OpenError::UnsupportedVersion(problem) => return problem.clone(),
             OpenError::Locked { .. } => (

@@ -7,7 +7,7 @@ mod samples;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use gantry_model::resource::Spec;
@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::codec::{decode, decode_checksummed, encode, encode_checksummed};
+use crate::keyring::Keyring;
 use crate::log_store::key_of;
 use crate::snapshot::Snapshots;
 use crate::types::{Entry, Proposal, SnapshotMeta, StoredMembership, Vote};
@@ -77,9 +78,13 @@ fn decode_log(mut log: &[u8]) -> Vec<Entry> {
 
 fn encode_snapshot(meta: &SnapshotMeta, state: &State) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
-    let written = Snapshots::open(dir.path()).unwrap().0.write(meta, state).unwrap();
-    let mut bytes = vec![0; written.bytes as usize];
-    written.file.read_exact_at(&mut bytes, 0).unwrap();
+    let written = Snapshots::open(dir.path(), Keyring::default())
+        .unwrap()
+        .0
+        .write(meta, state)
+        .unwrap();
+    let mut bytes = Vec::new();
+    written.reader().read_to_end(&mut bytes).unwrap();
     bytes
 }
 
@@ -137,7 +142,7 @@ fn files_of_every_supported_version_are_read_and_written_unchanged() {
         assert!(encode_log(&entries) == log, "the log of version {version} changed");
         assert_eq!(encode(&decode::<Vote>(&vote).unwrap()).unwrap(), vote);
 
-        let loaded = Snapshots::open(&dir).unwrap().1;
+        let loaded = Snapshots::open(&dir, Keyring::default()).unwrap().1;
         let encoded = encode_snapshot(&loaded.meta, &loaded.state);
         assert!(encoded == snapshot, "the snapshot of version {version} changed");
         // Servers of two releases would diverge.

@@ -9,11 +9,12 @@
 //! **Invariant:** a term has one leader, so `Precondition::Term` rejects every write of a deposed leader.
 //!
 //! A server's files under [`Options::dir`]: `FORMAT` (layout version), `CLUSTER_VERSION`, `log/` (RocksDB: entries, vote,
-//! committed, purged) and `snapshots/` (the newest state as one checksummed file).
+//! committed, purged) and `snapshots/` (the newest state as one checksummed file). [`Options::keys`] encrypts entries and snapshots.
 //! Out of scope: gRPC and TLS (the caller supplies a [`Transport`]), what is written (`control-plane`), and its meaning
 //! (`state`).
 
 mod change;
+mod cipher;
 mod codec;
 mod commit_coalescer;
 mod dir;
@@ -23,6 +24,7 @@ mod feed;
 #[cfg(test)]
 mod golden;
 mod health;
+mod keyring;
 mod leader;
 mod leadership;
 mod log_cache;
@@ -39,6 +41,7 @@ mod read_index_batcher;
 mod replicated;
 mod resource_history;
 mod runtime;
+mod segments;
 mod serve;
 mod snapshot;
 #[cfg(test)]
@@ -51,6 +54,7 @@ pub use dir::{check_version, lock_file};
 pub use error::{ChangeError, HandleError, OpenError, ProposeError, ReadError};
 pub use feed::{ChangeFeed, FEED_UPDATES_MAX, FeedError, Update};
 pub use health::Health;
+pub use keyring::Keyring;
 pub use leadership::{Leader, Leadership};
 pub use log_store::DiskStats;
 pub use members::{Member, Members, Voting};

@@ -9,7 +9,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 
 use gantry_model::ServerId;
@@ -17,12 +17,17 @@ use openraft::OptionalSend;
 use openraft::entry::RaftEntry as _;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::type_config::TypeConfigExt as _;
-use rocksdb::{ColumnFamily, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, IteratorMode, WriteBatch};
+use rocksdb::{
+    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, Direction,
+    IteratorMode, WriteBatch,
+};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use crate::OpenError;
+use crate::cipher::key_id;
 use crate::codec::{decode_checksummed, encode_checksummed};
+use crate::keyring::Keyring;
 use crate::log_cache::LogCache;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
@@ -46,6 +51,9 @@ const BLOCK_CACHE_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum size of the write-ahead logs. The small column family never fills its memtable and would otherwise retain
 /// all of them.
 const WAL_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// Bytes of entries that a key rotation reads at once, while appends wait.
+const REENCRYPT_BATCH_BYTES: usize = 256 * 1024;
 
 /// Disk activity counters, for metrics and tests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -75,6 +83,9 @@ impl Counters {
 pub struct Database {
     db: DB,
     path: PathBuf,
+    keys: Keyring,
+    /// Held while entries change, so that a key rotation neither misses an entry nor restores a deleted one.
+    entries_lock: Mutex<()>,
     /// Declared after `db`, so that it is dropped after it.
     _closed: oneshot::Sender<()>,
 }
@@ -111,11 +122,20 @@ impl Database {
             .map_err(io::Error::other)
     }
 
+    /// Encodes an entry to be stored under `key`.
+    pub fn encode_entry(&self, key: &[u8], entry: &Entry) -> io::Result<Vec<u8>> {
+        self.keys.encrypt(key, encode_checksummed(key, entry)?)
+    }
+
     /// Decodes the entry stored under `key`.
     pub fn decode_entry(&self, key: &[u8], stored: &[u8]) -> io::Result<Entry> {
         let index = index_of(key)?;
         let what = || format!("entry {index} in {}", self.path.display());
-        let entry: Entry = decode_checksummed(key, stored).map_err(|error| annotate(error, &what()))?;
+        let decoded = self
+            .keys
+            .decrypt(key, stored)
+            .and_then(|plain| decode_checksummed(key, &plain));
+        let entry: Entry = decoded.map_err(|error| annotate(error, &what()))?;
         if entry.log_id.index == index {
             Ok(entry)
         } else {
@@ -124,6 +144,60 @@ impl Database {
                 format!("{} has index {}", what(), entry.log_id.index),
             ))
         }
+    }
+
+    /// Durably encrypts all entries with the current key, and deletes the files that hold their earlier forms. Blocking.
+    pub fn reencrypt(&self) -> io::Result<()> {
+        let mut next = Some(0);
+        while let Some(first) = next {
+            next = self.reencrypt_batch(first)?;
+        }
+        // A write-ahead log is deleted once all column families are flushed, and a table file once it is compacted.
+        for family in [self.metadata(), self.entries()] {
+            self.db.flush_cf(family).map_err(io::Error::other)?;
+        }
+        let tables = || -> io::Result<Vec<String>> {
+            let files = self.db.live_files().map_err(io::Error::other)?.into_iter();
+            let files = files.filter(|file| file.column_family_name == ENTRIES);
+            Ok(files.map(|file| file.name).collect())
+        };
+        let before = tables()?;
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        self.db
+            .compact_range_cf_opt(self.entries(), None::<&[u8]>, None::<&[u8]>, &options);
+        // The library does not return the status of a compaction.
+        match tables()?.into_iter().find(|name| before.contains(name)) {
+            Some(name) => Err(io::Error::other(format!("failed to compact {name} of the log"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the index at which to continue.
+    fn reencrypt_batch(&self, first: u64) -> io::Result<Option<u64>> {
+        let _guard = self.lock_entries();
+        let current = self.keys.current().map(|cipher| cipher.id);
+        let (mut batch, mut bytes, mut next) = (WriteBatch::default(), 0, None);
+        let start = key_of(first);
+        let mode = IteratorMode::From(&start, Direction::Forward);
+        for item in self.db.iterator_cf(self.entries(), mode) {
+            let (key, stored) = item.map_err(io::Error::other)?;
+            if bytes >= REENCRYPT_BATCH_BYTES {
+                next = Some(index_of(&key)?);
+                break;
+            }
+            bytes += stored.len();
+            if key_id(&stored) != current {
+                let plain = self.keys.decrypt(&key, &stored)?.into_owned();
+                batch.put_cf(self.entries(), &key, self.keys.encrypt(&key, plain)?);
+            }
+        }
+        self.db.write(batch).map_err(io::Error::other)?;
+        Ok(next)
+    }
+
+    fn lock_entries(&self) -> MutexGuard<'_, ()> {
+        self.entries_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -183,7 +257,7 @@ fn join(flusher: thread::JoinHandle<()>) {
 
 impl LogStore {
     /// Opens and checks the whole log. Blocking.
-    pub fn open(path: &Path, server: ServerId) -> Result<OpenedLog, OpenError> {
+    pub fn open(path: &Path, server: ServerId, keys: Keyring) -> Result<OpenedLog, OpenError> {
         let options = database_options();
         // Column families opened only by name would get RocksDB's defaults instead of these options.
         let families = [DEFAULT_COLUMN_FAMILY_NAME, ENTRIES, METADATA].map(|name| (name, options.clone()));
@@ -192,6 +266,8 @@ impl LogStore {
         let database = Arc::new(Database {
             db,
             path: path.to_path_buf(),
+            keys,
+            entries_lock: Mutex::default(),
             _closed: closed_sender,
         });
         check_owner(&database, server)?;
@@ -287,13 +363,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let mut batch = WriteBatch::default();
         let mut appended = Vec::new();
+        let guard = self.database.lock_entries();
         for entry in entries {
             let key = key_of(entry.index());
-            let stored = encode_checksummed(&key, &entry)?;
+            let stored = self.database.encode_entry(&key, &entry)?;
             appended.push((entry, stored.len()));
             batch.put_cf(self.database.entries(), key, stored);
         }
         self.database.db.write(batch).map_err(io::Error::other)?;
+        drop(guard);
         self.counters
             .entries
             .fetch_add(appended.len() as u64, Ordering::Relaxed);
@@ -304,6 +382,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let first = last.map_or(0, |last| last.index + 1);
         self.cache.truncate(first);
+        let _guard = self.database.lock_entries();
         self.database
             .db
             .delete_range_cf(self.database.entries(), key_of(first), key_of(u64::MAX))
@@ -312,6 +391,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         self.cache.purge(upto.index);
+        let _guard = self.database.lock_entries();
         let mut batch = WriteBatch::default();
         batch.put_cf(self.database.metadata(), PURGED, encode_checksummed(PURGED, &upto)?);
         batch.delete_range_cf(self.database.entries(), key_of(0), key_of(upto.index + 1));

@@ -5,7 +5,7 @@
 //! flight, the next one batches new entries, so throughput depends on the batch size and latency on the round trip.
 
 use std::future::Future;
-use std::os::unix::fs::FileExt;
+use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -160,7 +160,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let header = SnapshotHeader {
             vote,
             meta: snapshot.meta,
-            bytes: snapshot.snapshot.bytes,
+            bytes: snapshot.snapshot.bytes().map_err(|error| network_error(&error))?,
         };
         let (sender, chunks) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
         // The reader exits when the receiver is dropped.
@@ -178,17 +178,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
 /// Sends the file; stops early if the receiver is dropped.
 fn send_chunks(snapshot: &SnapshotFile, chunks: &mpsc::Sender<Vec<u8>>) -> std::io::Result<()> {
-    let mut position = 0;
-    while position < snapshot.bytes {
-        let length = (snapshot.bytes - position).min(SNAPSHOT_CHUNK_BYTES as u64);
-        let mut chunk = vec![0; length as usize];
-        snapshot.file.read_exact_at(&mut chunk, position)?;
-        position += length;
-        if chunks.blocking_send(chunk).is_err() {
+    let mut reader = snapshot.reader();
+    loop {
+        let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES);
+        reader
+            .by_ref()
+            .take(SNAPSHOT_CHUNK_BYTES as u64)
+            .read_to_end(&mut chunk)?;
+        if chunk.is_empty() || chunks.blocking_send(chunk).is_err() {
             return Ok(());
         }
     }
-    Ok(())
 }
 
 fn unexpected_response() -> RPCError<TypeConfig> {

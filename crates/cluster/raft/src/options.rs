@@ -6,6 +6,8 @@ use gantry_model::ServerId;
 use gantry_model::version::VersionRange;
 use openraft::{Config, SnapshotPolicy};
 
+use crate::keyring::Keyring;
+
 /// Settings of one server.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -15,6 +17,8 @@ pub struct Options {
     pub address: String,
     /// The Raft directory; created if missing.
     pub dir: PathBuf,
+    /// The keys that encrypt the directory.
+    pub keys: Keyring,
     /// The cluster versions that this server supports.
     pub versions: VersionRange,
     /// Interval between heartbeats. At 150 ms, four fit into the shortest lease, so one lost packet does not depose a
@@ -56,6 +60,7 @@ impl Options {
             id,
             address: address.into(),
             dir: dir.into(),
+            keys: Keyring::default(),
             versions: VersionRange::CURRENT,
             heartbeat_ms: 150,
             election_min_ms: 500,

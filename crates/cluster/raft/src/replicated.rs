@@ -1,8 +1,8 @@
 //! A server's Raft handle: startup, local reads, watches and shutdown.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use gantry_model::version::VersionRange;
@@ -15,9 +15,10 @@ use tokio::task::spawn_blocking;
 
 use crate::dir::{Dir, VersionFile};
 use crate::feed::{ChangeFeed, Feed};
+use crate::keyring::Keyring;
 use crate::leadership::{Leadership, follow};
 use crate::log_cache::LogCache;
-use crate::log_store::{CloseHandle, Counters, DiskStats, LogStore, OpenedLog};
+use crate::log_store::{CloseHandle, Counters, Database, DiskStats, LogStore, OpenedLog};
 use crate::machine::StateMachine;
 use crate::members::Members;
 use crate::network::Network;
@@ -50,6 +51,8 @@ pub struct Inner {
     pub feed: Arc<Feed>,
     counters: Arc<Counters>,
     cache: Arc<LogCache>,
+    /// Weak, so that the log closes when Raft stops.
+    database: Weak<Database>,
     leadership: watch::Receiver<Leadership>,
     close_handle: Mutex<CloseHandle>,
     /// Number of appends received from a leader.
@@ -102,6 +105,7 @@ impl Replicated {
         } = stores.log;
         let runtime = Runtime::start().map_err(|error| OpenError::Raft(error.to_string()))?;
         let cache = store.cache();
+        let database = Arc::downgrade(&store.dir_lock());
         let starting = Raft::new(options.id.0, Arc::new(config), network, store, machine);
         let started = runtime.handle().spawn(starting).await;
         let raft = match started.map_err(|error| error.to_string()) {
@@ -127,6 +131,7 @@ impl Replicated {
             close_handle: Mutex::new(close_handle),
             awaited_index,
             cache,
+            database,
             appends_received: AtomicU64::default(),
             read_batcher: ReadIndexBatcher::default(),
             runtime,
@@ -227,6 +232,24 @@ impl Replicated {
         triggered.map_err(|error| ChangeError::Stopped(error.to_string()))
     }
 
+    /// Returns the keys that encrypt this server's files.
+    #[must_use]
+    pub fn keys(&self) -> &Keyring {
+        &self.inner.options.keys
+    }
+
+    /// Encrypts the log and the snapshot with the current key, and deletes their earlier forms. Raft keeps running. The key must not be
+    /// rotated until this returns.
+    ///
+    /// # Errors
+    /// Fails on a disk error, or if this server has stopped. It can be repeated.
+    pub async fn reencrypt(&self) -> std::io::Result<()> {
+        let database = self.inner.database.upgrade();
+        let database = database.ok_or_else(|| std::io::Error::other("the server was shut down"))?;
+        let snapshots = self.inner.snapshots.clone();
+        spawn_blocking(move || snapshots.reencrypt().and_then(|()| database.reencrypt())).await?
+    }
+
     /// Resolves with the reason when Raft stops on this server, through [`Replicated::shutdown`] or a disk failure.
     pub async fn stopped(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
@@ -296,8 +319,8 @@ async fn open_stores(options: Options) -> Result<Stores, OpenError> {
         let version = VersionFile::open(&options.dir, options.versions)?;
         let dir = Dir::open(&options.dir)?;
         // Open the log first, because its lock also keeps other processes out of the snapshots.
-        let log = LogStore::open(&dir.log, options.id)?;
-        match Snapshots::open(&dir.snapshots) {
+        let log = LogStore::open(&dir.log, options.id, options.keys.clone())?;
+        match Snapshots::open(&dir.snapshots, options.keys.clone()) {
             Ok((snapshots, loaded)) => Ok(Stores {
                 log,
                 snapshots,

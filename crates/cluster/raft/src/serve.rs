@@ -114,22 +114,22 @@ impl Inner {
         S: Stream<Item = Vec<u8>> + Send + Unpin,
     {
         let failed = |error: std::io::Error| HandleError::Snapshot(error.to_string());
-        let mut snapshot = self.snapshots.temporary().map_err(failed)?;
+        let snapshot = self.snapshots.temporary().map_err(failed)?;
+        let (mut writer, mut received) = (snapshot.writer(), 0);
         while let Some(chunk) = chunks.next().await {
-            let file = snapshot.file.clone();
-            snapshot.bytes += chunk.len() as u64;
-            tokio::task::spawn_blocking(move || (&*file).write_all(&chunk))
+            received += chunk.len() as u64;
+            writer = tokio::task::spawn_blocking(move || writer.write_all(&chunk).map(|()| writer))
                 .await
                 .map_err(|error| failed(error.into()))?
                 .map_err(failed)?;
         }
-        if snapshot.bytes != header.bytes {
-            let message = format!("received {} of {} bytes", snapshot.bytes, header.bytes);
+        if received != header.bytes {
+            let message = format!("received {received} of {} bytes", header.bytes);
             return Err(HandleError::Snapshot(message));
         }
         let checked = snapshot.clone();
         tokio::task::spawn_blocking(move || {
-            checked.file.sync_all()?;
+            writer.finish()?;
             checked.check()
         })
         .await

@@ -3,11 +3,13 @@
 //! ```text
 //! magic (8) | header length (4, little endian) | header: MessagePack | state: MessagePack | SHA-256 of the above (32)
 //! ```
+//! This is the form that servers exchange. A server with a data key stores it in encrypted segments.
 //! **Invariant:** a file named `*.snapshot` was complete and synced before it got that name. After each write, only the
 //! newest remains.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +20,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::OpenError;
+use crate::cipher::{Cipher, PREFIX_BYTES};
 use crate::codec::decode;
+use crate::keyring::Keyring;
+use crate::segments::{self, Reader, Writer};
 use crate::types::{SnapshotMeta, TypeConfig};
 
 const MAGIC: &[u8; 8] = b"GANTRYS1";
@@ -45,8 +50,8 @@ struct Header {
 /// A complete snapshot on disk, kept readable by its open file even when a newer one replaces it.
 #[derive(Debug, Clone)]
 pub struct SnapshotFile {
-    pub file: Arc<File>,
-    pub bytes: u64,
+    file: Arc<File>,
+    cipher: Option<Arc<Cipher>>,
     path: Arc<FilePath>,
 }
 
@@ -72,6 +77,7 @@ impl Drop for FilePath {
 #[derive(Debug)]
 pub struct Snapshots {
     dir: PathBuf,
+    keys: Keyring,
     current: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
     temporary_count: AtomicU64,
 }
@@ -85,13 +91,14 @@ pub struct LoadedSnapshot {
 
 impl Snapshots {
     /// Opens the directory, removes partial files left by a crash, and reads the newest snapshot. Blocking.
-    pub fn open(dir: &Path) -> Result<(Self, LoadedSnapshot), OpenError> {
+    pub fn open(dir: &Path, keys: Keyring) -> Result<(Self, LoadedSnapshot), OpenError> {
         let failed = |source| OpenError::Io {
             path: dir.to_path_buf(),
             source,
         };
         let snapshots = Self {
             dir: dir.to_path_buf(),
+            keys,
             current: Mutex::new(None),
             temporary_count: AtomicU64::new(0),
         };
@@ -99,8 +106,9 @@ impl Snapshots {
         let Some(newest) = newest(dir).map_err(failed)? else {
             return Ok((snapshots, LoadedSnapshot::default()));
         };
-        let loaded = read(&newest).map_err(|error| OpenError::corrupt(&newest, error.to_string()))?;
-        let file = SnapshotFile::open(newest, false).map_err(failed)?;
+        let corrupt = |error: io::Error| OpenError::corrupt(&newest, error.to_string());
+        let file = SnapshotFile::open(newest.clone(), &snapshots.keys).map_err(corrupt)?;
+        let loaded = read(&file).map_err(corrupt)?;
         *snapshots.lock() = Some((loaded.meta.clone(), file));
         Ok((snapshots, loaded))
     }
@@ -111,16 +119,53 @@ impl Snapshots {
 
     /// Writes a snapshot of `state` and makes it the current one. Blocking.
     pub fn write(&self, meta: &SnapshotMeta, state: &State) -> io::Result<SnapshotFile> {
-        let path = self.temporary_path();
-        write(&path, meta, state)?;
-        self.install(meta, &SnapshotFile::open(path, true)?)
+        let file = self.temporary()?;
+        write(file.writer(), meta, state)?;
+        self.install(meta, &file)
     }
 
-    /// A new file to receive a snapshot into.
+    /// A new, empty file for the current key.
     pub fn temporary(&self) -> io::Result<SnapshotFile> {
-        let path = self.temporary_path();
-        File::create(&path)?;
-        SnapshotFile::open(path, true)
+        let number = self.temporary_count.fetch_add(1, Ordering::Relaxed);
+        let path = self.dir.join(format!("{number}.{TEMPORARY}"));
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&path)?;
+        Ok(SnapshotFile {
+            file: Arc::new(file),
+            cipher: self.keys.current(),
+            path: Arc::new(FilePath { path, temporary: true }),
+        })
+    }
+
+    /// Encrypts the current snapshot with the current key. Blocking.
+    pub fn reencrypt(&self) -> io::Result<()> {
+        let Some((_, old)) = self.current() else {
+            return Ok(());
+        };
+        let new = self.with_current_key(&old)?;
+        // A snapshot that was installed in the meantime has the current key.
+        if let Some((_, current)) = self.lock().as_mut()
+            && Arc::ptr_eq(&current.file, &old.file)
+        {
+            *current = new.rename(old.path.path.clone())?;
+        }
+        sync_dir(&self.dir)
+    }
+
+    /// Returns the file if it has the current key, or else a temporary copy that has.
+    fn with_current_key(&self, file: &SnapshotFile) -> io::Result<SnapshotFile> {
+        if file.cipher.as_ref().map(|cipher| cipher.id) == self.keys.current().map(|cipher| cipher.id) {
+            return Ok(file.clone());
+        }
+        let copy = self.temporary()?;
+        let mut writer = copy.writer();
+        io::copy(&mut file.reader(), &mut writer)?;
+        writer.finish()?;
+        Ok(copy)
     }
 
     /// Makes a complete, synced file the current snapshot and removes older ones, unless a newer one is current. Blocking.
@@ -135,17 +180,12 @@ impl Snapshots {
             .last_log_id
             .map_or((0, 0), |last| (last.index, last.committed_leader_id().term));
         let path = self.dir.join(format!("{:020}-{}.{EXTENSION}", name.0, name.1));
-        fs::rename(&file.path.path, &path)?;
+        // The key may have been rotated while the file was written.
+        let installed = self.with_current_key(file)?.rename(path.clone())?;
         sync_dir(&self.dir)?;
         remove_all(&self.dir, |other| has_extension(other, EXTENSION) && other != path)?;
-        let installed = SnapshotFile::open(path, false)?;
         *current = Some((meta.clone(), installed.clone()));
         Ok(installed)
-    }
-
-    fn temporary_path(&self) -> PathBuf {
-        let number = self.temporary_count.fetch_add(1, Ordering::Relaxed);
-        self.dir.join(format!("{number}.{TEMPORARY}"))
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Option<(SnapshotMeta, SnapshotFile)>> {
@@ -154,35 +194,64 @@ impl Snapshots {
 }
 
 impl SnapshotFile {
-    fn open(path: PathBuf, temporary: bool) -> io::Result<Self> {
-        let file = File::options().read(true).write(temporary).open(&path)?;
+    fn open(path: PathBuf, keys: &Keyring) -> io::Result<Self> {
+        let file = File::open(&path)?;
+        let mut prefix = [0; PREFIX_BYTES];
+        file.read_exact_at(&mut prefix, 0)?;
         Ok(Self {
-            bytes: file.metadata()?.len(),
             file: Arc::new(file),
-            path: Arc::new(FilePath { path, temporary }),
+            cipher: keys.cipher_of(&prefix)?,
+            path: Arc::new(FilePath { path, temporary: false }),
         })
+    }
+
+    fn rename(&self, path: PathBuf) -> io::Result<Self> {
+        fs::rename(&self.path.path, &path)?;
+        Ok(Self {
+            path: Arc::new(FilePath { path, temporary: false }),
+            ..self.clone()
+        })
+    }
+
+    /// Returns the size of what [`SnapshotFile::reader`] yields.
+    pub fn bytes(&self) -> io::Result<u64> {
+        let stored = self.file.metadata()?.len();
+        Ok(match self.cipher {
+            Some(_) => segments::plain_bytes(stored),
+            None => stored,
+        })
+    }
+
+    /// Returns the decrypted content.
+    pub fn reader(&self) -> Reader {
+        Reader::new(self.file.clone(), self.cipher.clone())
+    }
+
+    /// Returns the writer that fills a temporary file.
+    pub fn writer(&self) -> Writer {
+        Writer::new(self.file.clone(), self.cipher.clone())
     }
 
     /// Verifies the file's checksum. Blocking.
     pub fn check(&self) -> io::Result<()> {
-        check(&File::open(&self.path.path)?).map(|_| ())
+        check(self).map(|_| ())
     }
 
     /// Reads and verifies the snapshot. Blocking.
     pub fn load(&self) -> io::Result<LoadedSnapshot> {
-        read(&self.path.path)
+        read(self)
             .map_err(|error| io::Error::new(error.kind(), format!("snapshot {}: {error}", self.path.path.display())))
     }
 }
 
-fn write(path: &Path, meta: &SnapshotMeta, state: &State) -> io::Result<()> {
+fn write(file: Writer, meta: &SnapshotMeta, state: &State) -> io::Result<()> {
     let header = crate::codec::encode(&Header { meta: meta.clone() })?;
     let length = u32::try_from(header.len()).map_err(io::Error::other)?;
     // The encoder writes a few bytes at a time.
     let mut writer = BufWriter::with_capacity(
         BUFFER_BYTES,
         Hashing {
-            inner: File::create(path)?,
+            inner: file,
             hasher: Sha256::new(),
         },
     );
@@ -192,13 +261,13 @@ fn write(path: &Path, meta: &SnapshotMeta, state: &State) -> io::Result<()> {
     rmp_serde::encode::write_named(&mut writer, state).map_err(io::Error::other)?;
     let Hashing { mut inner, hasher } = writer.into_inner().map_err(io::IntoInnerError::into_error)?;
     inner.write_all(&hasher.finalize())?;
-    inner.sync_all()
+    inner.finish()
 }
 
-fn read(path: &Path) -> io::Result<LoadedSnapshot> {
+fn read(file: &SnapshotFile) -> io::Result<LoadedSnapshot> {
     let corrupt = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_string());
-    let content = check(&File::open(path)?)?;
-    let mut reader = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?).take(content);
+    let content = check(file)?;
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.reader()).take(content);
     let (mut magic, mut length) = ([0; MAGIC.len()], [0; 4]);
     reader.read_exact(&mut magic)?;
     if &magic != MAGIC {
@@ -220,13 +289,13 @@ fn read(path: &Path) -> io::Result<LoadedSnapshot> {
 }
 
 /// Verifies the checksum and returns the number of bytes before it.
-fn check(file: &File) -> io::Result<u64> {
+fn check(file: &SnapshotFile) -> io::Result<u64> {
     let corrupt = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_string());
-    let bytes = file.metadata()?.len();
+    let bytes = file.bytes()?;
     let content = bytes
         .checked_sub(CHECKSUM_BYTES as u64)
         .ok_or_else(|| corrupt("the file is too short"))?;
-    let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.reader());
     let mut hasher = Sha256::new();
     io::copy(&mut Read::by_ref(&mut reader).take(content), &mut hasher)?;
     let mut sum = [0; CHECKSUM_BYTES];

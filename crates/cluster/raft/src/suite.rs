@@ -10,6 +10,7 @@ use tempfile::TempDir;
 
 use crate::dir::VersionFile;
 use crate::feed::Feed;
+use crate::keyring::Keyring;
 use crate::log_store::{CloseHandle, LogStore};
 use crate::machine::StateMachine;
 use crate::snapshot::{LoadedSnapshot, Snapshots};
@@ -36,10 +37,12 @@ impl Drop for StoreGuard {
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, StoreGuard> for Builder {
     async fn build(&self) -> Result<(StoreGuard, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = TempDir::new().expect("create temp dir");
-        let log = LogStore::open(&dir.path().join("log"), ServerId(1)).expect("a new log");
+        let keys = Keyring::open(dir.path(), &[]).expect("no key file");
+        keys.rotate(&Default::default()).expect("a data key");
+        let log = LogStore::open(&dir.path().join("log"), ServerId(1), keys.clone()).expect("a new log");
         let snapshots_dir = dir.path().join("snapshots");
         std::fs::create_dir_all(&snapshots_dir).expect("create snapshot directory");
-        let (snapshots, _) = Snapshots::open(&snapshots_dir).expect("open snapshot directory");
+        let (snapshots, _) = Snapshots::open(&snapshots_dir, keys).expect("open snapshot directory");
         let loaded = LoadedSnapshot::default();
         let feed = Arc::new(Feed::new(loaded.state.clone()));
         let dir_lock = log.store.dir_lock();

@@ -99,6 +99,14 @@ impl State {
 
     /// Names a resource or a service that uses the feature. The revision that an unfinished rollout may return to counts as well.
     fn object_using(&self, feature: Feature) -> Option<String> {
+        if feature == Feature::CaRotation {
+            return self
+                .cluster()?
+                .keys
+                .ca_rotation
+                .as_ref()
+                .map(|_| "the CA rotation".to_string());
+        }
         let kinds = Kind::ALL.iter().copied().filter(|kind| kind.feature() == Some(feature));
         if let Some(resource) = kinds.flat_map(|kind| self.resources(kind)).next() {
             return Some(resource.key().to_string());
@@ -166,7 +174,12 @@ impl Object {
             Self::Resource(resource) => resource.kind().feature().into_iter().collect(),
             Self::Cluster(cluster) => {
                 let has_backups = cluster.last_backup_at.is_some() || cluster.recovery.is_some();
-                Vec::from_iter(has_backups.then_some(Feature::Backups))
+                let used = [
+                    cluster.keys.ca_rotation.as_ref().map(|_| Feature::CaRotation),
+                    (!cluster.keys.is_unused()).then_some(Feature::EncryptionAtRest),
+                    has_backups.then_some(Feature::Backups),
+                ];
+                used.into_iter().flatten().collect()
             }
             Self::Status(_)
             | Self::Replica(_)

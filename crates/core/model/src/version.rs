@@ -57,6 +57,10 @@ pub enum Feature {
     CompressedReplication,
     /// Agent sessions that a follower relays to the leader.
     RelayedSessions,
+    /// Encrypted logs and snapshots, the rotation of their keys, and the unlock key.
+    EncryptionAtRest,
+    /// A second trusted root, and cross-signed certificates.
+    CaRotation,
     /// Startup, readiness and liveness probes.
     Probes,
     /// Post-start and pre-stop hooks, including the user and the privileges that they run with.
@@ -79,13 +83,15 @@ pub enum Feature {
 
 impl Feature {
     /// The features that change the assignments of all nodes, so that every agent must support them while they are in use.
-    pub const OF_EVERY_AGENT: &[Self] = &[Self::Frontends];
+    pub const OF_EVERY_AGENT: &[Self] = &[Self::Frontends, Self::CaRotation];
 
     /// Returns the version that introduced the feature, and its name in messages.
     const fn entry(self) -> (u32, &'static str) {
         match self {
             Self::CompressedReplication => (2, "compressed replication"),
             Self::RelayedSessions => (2, "a relayed agent session"),
+            Self::EncryptionAtRest => (2, "encryption at rest"),
+            Self::CaRotation => (2, "a CA rotation"),
             Self::Probes => (2, "a probe"),
             Self::Hooks => (2, "a lifecycle hook"),
             Self::SharedVolumes => (2, "a shared volume"),

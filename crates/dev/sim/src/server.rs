@@ -229,6 +229,7 @@ impl World {
         let cluster = ClusterRecord {
             name: "sim".to_string(),
             created_at: self.start_time,
+            keys: Default::default(),
             root: RootCertificate {
                 certificate_pem: String::new(),
                 key_pem: String::new(),

@@ -78,6 +78,7 @@ fn bootstrap_ops(now: Timestamp) -> Vec<Op> {
     let cluster = ClusterRecord {
         name: "scale".to_string(),
         created_at: now,
+        keys: Default::default(),
         root: RootCertificate {
             certificate_pem: String::new(),
             key_pem: String::new(),

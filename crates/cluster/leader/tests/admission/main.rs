@@ -53,6 +53,7 @@ impl Cluster {
         let cluster = ClusterRecord {
             name: "test".to_string(),
             created_at: now,
+            keys: Default::default(),
             root: RootCertificate {
                 certificate_pem: String::new(),
                 key_pem: String::new(),

@@ -201,6 +201,7 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
         Object::from(ClusterRecord {
             name: "golden".to_string(),
             created_at: AT,
+            keys: Default::default(),
             root: RootCertificate {
                 certificate_pem: "certificate".to_string(),
                 key_pem: "key".to_string(),

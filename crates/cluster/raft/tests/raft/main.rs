@@ -6,6 +6,7 @@
 
 mod corruption;
 mod disk;
+mod encryption;
 mod feed;
 mod harness;
 mod kill;

@@ -272,6 +272,7 @@ fn cluster_strategy_is_the_default() {
     let cluster = ClusterRecord {
         name: "test".to_string(),
         created_at: NOW,
+        keys: Default::default(),
         root: RootCertificate {
             certificate_pem: String::new(),
             key_pem: String::new(),

@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{IngressNodes, Recovery};
+use super::{ClusterKeys, IngressNodes, KeyPolicy, Recovery, RootCertificate};
 use crate::net::Ipv4Net;
 use crate::spec::{Rebalance, Strategy};
-use crate::version::ClusterVersion;
+use crate::version::{ClusterVersion, Feature};
 use crate::{DurationMs, Encryption, KeyEpoch, Timestamp};
 
 /// The cluster's singleton record.
@@ -16,7 +16,10 @@ pub struct ClusterRecord {
     pub name: String,
     /// When the cluster was initialised.
     pub created_at: Timestamp,
-    /// The cluster CA.
+    /// The state of key and CA rotation.
+    #[serde(default, skip_serializing_if = "ClusterKeys::is_unused")]
+    pub keys: ClusterKeys,
+    /// The cluster CA; during a rotation, the old one.
     pub root: RootCertificate,
     /// Settings.
     pub config: ClusterConfig,
@@ -34,6 +37,29 @@ pub struct ClusterRecord {
     pub recovery: Option<Recovery>,
 }
 
+impl ClusterRecord {
+    /// Returns what the servers' data keys must match, or `None` if the cluster version requires unencrypted files.
+    #[must_use]
+    pub fn key_policy(&self) -> Option<KeyPolicy> {
+        let is_encrypted = self.config.version.supports(Feature::EncryptionAtRest);
+        is_encrypted.then(|| KeyPolicy {
+            generation: self.keys.data_key_generation,
+            unlock_key: self.keys.unlock_key.clone(),
+        })
+    }
+
+    /// Iterates over the trusted roots: the cluster's, and then the new one of a rotation.
+    pub fn roots(&self) -> impl Iterator<Item = &RootCertificate> {
+        std::iter::once(&self.root).chain(self.keys.ca_rotation.as_ref().map(|rotation| &rotation.root))
+    }
+
+    /// Returns the certificates of the trusted roots as a PEM bundle.
+    #[must_use]
+    pub fn trusted_pem(&self) -> String {
+        self.roots().map(|root| root.certificate_pem.as_str()).collect()
+    }
+}
+
 /// The stored state of the tunnel key rotation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -42,22 +68,6 @@ pub struct TunnelRotation {
     pub epoch: KeyEpoch,
     /// When the epoch started.
     pub since: Timestamp,
-}
-
-/// The cluster CA; its key never leaves the servers.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RootCertificate {
-    /// The certificate, PEM.
-    pub certificate_pem: String,
-    /// The private key, PEM.
-    pub key_pem: String,
-}
-
-impl std::fmt::Debug for RootCertificate {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("RootCertificate(..)")
-    }
 }
 
 /// Settings of the cluster, given at `cluster init`; see also [`ClusterConfig::changeable`].

@@ -36,6 +36,9 @@ pub struct IdentityRecord {
     /// For [`Role::User`]: the user that the identity authenticates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<UserRef>,
+    /// The digest of the last new root of a CA rotation from which it has stored a certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewed_by: Option<String>,
 }
 
 impl IdentityRecord {
@@ -51,6 +54,7 @@ impl IdentityRecord {
             revoked_at: None,
             leaving: false,
             user: None,
+            renewed_by: None,
         }
     }
 

@@ -6,6 +6,7 @@ mod data;
 mod identity;
 mod image;
 mod ingress_nodes;
+mod keys;
 mod node;
 mod pull;
 mod recovery;
@@ -18,12 +19,13 @@ mod stop_reason;
 mod token;
 mod volume;
 
-pub use cluster::{ClusterConfig, ClusterRecord, RootCertificate, TunnelRotation};
+pub use cluster::{ClusterConfig, ClusterRecord, TunnelRotation};
 pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, PortConflict};
 pub use data::DataRecord;
 pub use identity::{IdentityRecord, Revocation, RevocationList};
 pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata, TagRecord};
 pub use ingress_nodes::{IngressNodes, LABEL_INGRESS};
+pub use keys::{CaRotation, ClusterKeys, KeyPolicy, RootCertificate, UnlockKey};
 pub use node::{
     Availability, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT, LABEL_ZONE, Node, NodeFacts, NodeStatus, check_label,
     distinct_devices,

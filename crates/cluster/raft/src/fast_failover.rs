@@ -9,7 +9,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::Replicated;
+use crate::recovery::Stage;
+use crate::{Replicated, clock};
 
 /// Delay between two candidates, so that the first usually wins; an election takes a few milliseconds.
 const STAGGER: Duration = Duration::from_millis(100);
@@ -23,9 +24,9 @@ impl Replicated {
     pub async fn on_leader_disconnect(&self) {
         let inner = &self.inner;
         let appends = inner.appends_received.load(Ordering::Relaxed);
-        let lease = Duration::from_millis(inner.options.election_max_ms);
+        let lease = clock::real(Duration::from_millis(inner.options.election_max_ms));
         tokio::time::sleep(lease + MARGIN + STAGGER * self.servers_before()).await;
-        if inner.appends_received.load(Ordering::Relaxed) != appends {
+        if inner.appends_received.load(Ordering::Relaxed) != appends || inner.recovery.stage() != Stage::Complete {
             return;
         }
         tracing::info!("the leader disconnected and has not returned; starting an election");

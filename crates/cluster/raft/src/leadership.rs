@@ -4,16 +4,19 @@
 //! earlier entries.
 //! **Invariant:** a leader that loses its quorum reports that before another can be elected. Its lease, measured from
 //! the sending of the last heartbeat that a majority acknowledged, is no longer than the time for which that majority
-//! elects no other leader.
+//! elects no other leader. A lease that the cluster's election timeout lengthens may outlast that time on servers that have not
+//! applied the setting, which `ClusterConfig::inherited_lease` allows for.
 
 use std::time::Duration;
 
 use gantry_model::ServerId;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{Instant as _, ServerState};
+use openraft::{Raft, ServerState};
 use tokio::sync::watch;
 
+use crate::clock;
+use crate::machine::StateMachine;
 use crate::options::Options;
 use crate::types::{Metrics, TypeConfig};
 
@@ -43,14 +46,17 @@ pub async fn follow(
     mut metrics: WatchReceiverOf<TypeConfig, Metrics>,
     published: watch::Sender<Leadership>,
 ) {
-    let lease = Duration::from_millis(options.election_max_ms);
     // A lease expires without any event, so a leader checks it at least this often.
     let check = Duration::from_millis(options.heartbeat_ms / 2);
     loop {
         let (seen, leads, stopped) = {
             let metrics = metrics.borrow_watched();
             let leads = metrics.state == ServerState::Leader;
-            (observe(&metrics, lease), leads, metrics.running_state.is_err())
+            (
+                observe(&metrics, clock::configured()),
+                leads,
+                metrics.running_state.is_err(),
+            )
         };
         publish(&published, seen, stopped);
         if stopped {
@@ -64,6 +70,17 @@ pub async fn follow(
         if ended {
             let seen = published.borrow().clone();
             return publish(&published, seen, true);
+        }
+    }
+}
+
+/// Sends heartbeats at the usual rate while Raft's clock is slowed, since the clocks of the followers may not be.
+pub async fn keep_heartbeat_rate(raft: Raft<TypeConfig, StateMachine>, heartbeat_ms: u64) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(heartbeat_ms)).await;
+        // Only a leader acts on the trigger.
+        if clock::is_slowed() && raft.trigger().heartbeat().await.is_err() {
+            return;
         }
     }
 }
@@ -107,7 +124,7 @@ fn observe(metrics: &Metrics, lease: Duration) -> Leadership {
 fn holds_lease(metrics: &Metrics, lease: Duration) -> bool {
     let mut voters = metrics.membership_config.voter_ids();
     let is_only_voter = voters.next() == Some(metrics.id) && voters.next().is_none();
-    is_only_voter || metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < lease)
+    is_only_voter || metrics.last_quorum_acked.is_some_and(|at| at.real_elapsed() < lease)
 }
 
 pub fn address_of(metrics: &Metrics, id: u64) -> Option<String> {

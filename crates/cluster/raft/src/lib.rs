@@ -8,13 +8,15 @@
 //! or an error.
 //! **Invariant:** a term has one leader, so `Precondition::Term` rejects every write of a deposed leader.
 //!
-//! A server's files under [`Options::dir`]: `FORMAT` (layout version), `CLUSTER_VERSION`, `log/` (RocksDB: entries, vote,
+//! A server's files under [`Options::dir`]: `FORMAT` (layout version), `CLUSTER_VERSION`, `ORIGIN`, `log/` (RocksDB: entries, vote,
 //! committed, purged) and `snapshots/` (the newest state as one checksummed file). [`Options::keys`] encrypts entries and snapshots.
 //! Out of scope: gRPC and TLS (the caller supplies a [`Transport`]), what is written (`control-plane`), and its meaning
 //! (`state`).
 
+mod catch_up;
 mod change;
 mod cipher;
+mod clock;
 mod codec;
 mod commit_coalescer;
 mod dir;
@@ -38,6 +40,7 @@ mod proposal;
 mod propose;
 mod read;
 mod read_index_batcher;
+mod recovery;
 mod replicated;
 mod resource_history;
 mod runtime;

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 
+use gantry_env::{Env, System};
 use gantry_model::ServerId;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry as _;
@@ -26,6 +27,7 @@ use tokio::task::spawn_blocking;
 
 use crate::OpenError;
 use crate::cipher::key_id;
+use crate::clock;
 use crate::codec::{decode_checksummed, encode_checksummed};
 use crate::keyring::Keyring;
 use crate::log_cache::LogCache;
@@ -212,6 +214,8 @@ pub struct LogStore {
     flusher: mpsc::SyncSender<IOFlushed<TypeConfig>>,
     counters: Arc<Counters>,
     cache: Arc<LogCache>,
+    /// The votes stored since the last leader was elected.
+    elections: u32,
 }
 
 /// A newly opened log store.
@@ -283,6 +287,7 @@ impl LogStore {
             flusher: requests,
             counters: counters.clone(),
             cache: Arc::default(),
+            elections: 0,
         };
         let close_handle = CloseHandle {
             closed,
@@ -340,8 +345,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let started = System.monotonic();
         self.database.put_metadata(VOTE, vote)?;
-        self.flushed().await
+        self.flushed().await?;
+        self.elections = if vote.committed { 0 } else { self.elections + 1 };
+        clock::record_vote((System.monotonic() - started).to_std(), self.elections);
+        Ok(())
     }
 
     /// Not flushed: losing it only means that less is replayed at startup, until the leader reports the commit index.
@@ -494,7 +503,9 @@ fn flush_until_closed(database: &Database, counters: &Counters, waiting: &mpsc::
     while let Ok(first) = waiting.recv() {
         let mut covered = vec![first];
         covered.extend(waiting.try_iter());
+        let started = System.monotonic();
         let failure = database.flush().err().map(|error| error.to_string());
+        clock::record_fsync((System.monotonic() - started).to_std());
         counters.fsyncs.fetch_add(1, Ordering::Relaxed);
         for done in covered {
             done.io_completed(failure.clone().map_or(Ok(()), |failure| Err(io::Error::other(failure))));

@@ -13,6 +13,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use openraft::{EntryPayload, OptionalSend};
 use tokio::task::spawn_blocking;
 
+use crate::clock;
 use crate::dir::VersionFile;
 use crate::feed::{Feed, Update};
 use crate::log_store::Database;
@@ -42,6 +43,7 @@ impl StateMachine {
         dir_lock: Arc<Database>,
         version: VersionFile,
     ) -> Self {
+        clock::configure(&loaded.state);
         Self {
             state: loaded.state,
             applied: loaded.meta.last_log_id,
@@ -119,6 +121,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 responses.extend(responder.map(|responder| (responder, reply)));
             }
             self.version.record(self.state.cluster_version())?;
+            clock::configure(&self.state);
             self.publish(changes, &mut responses);
         }
         Ok(())
@@ -133,6 +136,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let loaded = spawn_blocking(move || file.load()).await??;
         self.version.record(loaded.state.cluster_version())?;
         spawn_blocking(move || snapshots.install(&meta, &snapshot)).await??;
+        clock::configure(&loaded.state);
         self.state = loaded.state;
         self.applied = loaded.meta.last_log_id;
         self.membership = loaded.meta.last_membership;

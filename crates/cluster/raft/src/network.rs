@@ -22,6 +22,7 @@ use openraft::raft::{
 };
 use tokio::sync::{mpsc, watch};
 
+use crate::clock;
 use crate::commit_coalescer::{LINGER, coalesce_commits};
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::transport::{Peer, Transport, TransportError};
@@ -71,6 +72,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 impl PeerClient {
     async fn request(&self, request: Request, timeout: Duration) -> Result<Response, RPCError<TypeConfig>> {
+        let timeout = clock::real(timeout);
         // The transport enforces the timeout; this one guards against a transport that hangs.
         tokio::time::timeout(timeout, self.transport.call(&self.peer, request, timeout))
             .await

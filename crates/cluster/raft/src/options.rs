@@ -1,8 +1,9 @@
-//! A server's Raft settings and timing.
+//! A server's Raft settings and timing. Heartbeats and elections are timed on Raft's `clock`.
 
 use std::path::PathBuf;
 
 use gantry_model::ServerId;
+use gantry_model::object::ELECTION_TIMEOUT_MIN;
 use gantry_model::version::VersionRange;
 use openraft::{Config, SnapshotPolicy};
 
@@ -21,6 +22,8 @@ pub struct Options {
     pub keys: Keyring,
     /// The cluster versions that this server supports.
     pub versions: VersionRange,
+    /// Whether the server has run before, so that a missing log is a lost one.
+    pub has_run: bool,
     /// Interval between heartbeats. At 150 ms, four fit into the shortest lease, so one lost packet does not depose a
     /// leader.
     pub heartbeat_ms: u64,
@@ -62,9 +65,10 @@ impl Options {
             dir: dir.into(),
             keys: Keyring::default(),
             versions: VersionRange::CURRENT,
+            has_run: false,
             heartbeat_ms: 150,
             election_min_ms: 500,
-            election_max_ms: 750,
+            election_max_ms: ELECTION_TIMEOUT_MIN.0,
             snapshot_every: 20_000,
             keep_entries: 5_000,
             deadline_ms: 10_000,
@@ -79,6 +83,10 @@ impl Options {
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             enable_pre_vote: Some(true),
+            // A follower that lost entries receives them again; `recovery` guards its votes meanwhile.
+            allow_log_reversion: Some(true),
+            // A leader that lost entries would write others under the same term and index.
+            enable_leader_restore: Some(false),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
             max_in_snapshot_log_to_keep: self.keep_entries,
             replication_lag_threshold: self.snapshot_every.saturating_add(self.keep_entries),

@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use crate::dir::{Dir, VersionFile};
 use crate::feed::{ChangeFeed, Feed};
 use crate::keyring::Keyring;
-use crate::leadership::{Leadership, follow};
+use crate::leadership::{Leadership, follow, keep_heartbeat_rate};
 use crate::log_cache::LogCache;
 use crate::log_store::{CloseHandle, Counters, Database, DiskStats, LogStore, OpenedLog};
 use crate::machine::StateMachine;
@@ -25,11 +25,12 @@ use crate::network::Network;
 use crate::options::Options;
 use crate::read::ReadIndexResult;
 use crate::read_index_batcher::ReadIndexBatcher;
+use crate::recovery::{Recovery, Stage};
 use crate::runtime::Runtime;
 use crate::snapshot::{LoadedSnapshot, Snapshots};
 use crate::transport::Transport;
 use crate::types::{Metrics, ServerAddress, TypeConfig};
-use crate::{ChangeError, OpenError};
+use crate::{ChangeError, OpenError, catch_up};
 
 /// Timeout of the leadership transfer at shutdown. If it expires, the other servers hold an election.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,6 +50,7 @@ pub struct Inner {
     pub transport: Arc<dyn Transport>,
     pub snapshots: Arc<Snapshots>,
     pub feed: Arc<Feed>,
+    pub recovery: Recovery,
     counters: Arc<Counters>,
     cache: Arc<LogCache>,
     /// Weak, so that the log closes when Raft stops.
@@ -71,6 +73,7 @@ struct Stores {
     snapshots: Snapshots,
     loaded: LoadedSnapshot,
     version: VersionFile,
+    recovery: Recovery,
 }
 
 impl Replicated {
@@ -80,10 +83,12 @@ impl Replicated {
     /// # Errors
     /// Fails if the directory cannot be used; see [`OpenError`].
     pub async fn open(options: Options, transport: Arc<dyn Transport>) -> Result<Self, OpenError> {
-        let config = options
+        let mut config = options
             .config()
             .map_err(|error| OpenError::Settings(error.to_string()))?;
         let stores = open_stores(options.clone()).await?;
+        let is_recovering = stores.recovery.stage() != Stage::Complete;
+        config.enable_elect = !is_recovering;
         let feed = Arc::new(Feed::new(stores.loaded.state.clone()));
         let snapshots = Arc::new(stores.snapshots);
         let machine = StateMachine::new(
@@ -120,12 +125,16 @@ impl Replicated {
         runtime
             .handle()
             .spawn(follow(options.clone(), raft.metrics(), published));
+        runtime
+            .handle()
+            .spawn(keep_heartbeat_rate(raft.clone(), options.heartbeat_ms));
         let inner = Inner {
             options,
             raft,
             transport,
             snapshots,
             feed,
+            recovery: stores.recovery,
             counters,
             leadership,
             close_handle: Mutex::new(close_handle),
@@ -136,7 +145,11 @@ impl Replicated {
             read_batcher: ReadIndexBatcher::default(),
             runtime,
         };
-        Ok(Self { inner: Arc::new(inner) })
+        let inner = Arc::new(inner);
+        if is_recovering {
+            inner.spawn(catch_up::run(Arc::downgrade(&inner)));
+        }
+        Ok(Self { inner })
     }
 
     /// Makes this server the only voter of a new cluster. Does nothing if it belongs to one already.
@@ -318,14 +331,24 @@ async fn open_stores(options: Options) -> Result<Stores, OpenError> {
     let opened = spawn_blocking(move || {
         let version = VersionFile::open(&options.dir, options.versions)?;
         let dir = Dir::open(&options.dir)?;
+        let failed = |source| OpenError::Io {
+            path: options.dir.clone(),
+            source,
+        };
+        if options.has_run && !dir.log.exists() {
+            Recovery::require(&options.dir).map_err(failed)?;
+        }
         // Open the log first, because its lock also keeps other processes out of the snapshots.
         let log = LogStore::open(&dir.log, options.id, options.keys.clone())?;
-        match Snapshots::open(&dir.snapshots, options.keys.clone()) {
-            Ok((snapshots, loaded)) => Ok(Stores {
+        let opened = Snapshots::open(&dir.snapshots, options.keys.clone())
+            .and_then(|snapshots| Ok((snapshots, Recovery::open(&options.dir).map_err(failed)?)));
+        match opened {
+            Ok(((snapshots, loaded), recovery)) => Ok(Stores {
                 log,
                 snapshots,
                 loaded,
                 version,
+                recovery,
             }),
             Err(error) => {
                 let OpenedLog {

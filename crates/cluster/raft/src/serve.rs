@@ -23,6 +23,11 @@ impl Replicated {
     pub async fn handle(&self, to: ServerId, request: Request) -> Result<Response, HandleError> {
         let (inner, raft) = (&self.inner, &self.inner.raft);
         inner.check_recipient(to)?;
+        if let Request::Vote(request) | Request::PreVote(request) = &request
+            && let Some(refusal) = inner.withhold_vote(request).await?
+        {
+            return Ok(Response::Vote(refusal));
+        }
         Ok(match request {
             Request::Append(request) => {
                 for entry in &request.entries {

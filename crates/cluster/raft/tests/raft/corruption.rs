@@ -31,7 +31,7 @@ async fn stopped_server_dir(entries: u64, snapshot_every: fn(&mut Options)) -> T
     copy
 }
 
-fn copy_all(from: &Path, to: &Path) {
+pub fn copy_all(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();

@@ -14,6 +14,7 @@ mod leadership;
 mod members;
 mod partition;
 mod proposals;
+mod recovery;
 mod restart;
 mod snapshots;
 mod versions;

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Context;
 use crate::registry::replicate_images;
 use crate::term::{
-    Standby, collect_garbage, fan_out_changes, lead, pull_images, remove_volumes, renew_certificates,
-    rotate_tunnel_keys,
+    Standby, collect_garbage, expire_previous_lease, fan_out_changes, lead, pull_images, remove_volumes,
+    renew_certificates, rotate_tunnel_keys,
 };
 use crate::term_state::TermHandle;
 
@@ -147,6 +147,7 @@ fn start_term(context: &Arc<Context>, term: u64, standby: Standby) -> LeaderTerm
     tokio::spawn(pull_images(context.clone(), handle.clone()));
     tokio::spawn(renew_certificates(context.clone(), handle.clone()));
     tokio::spawn(collect_garbage(context.clone(), handle.clone()));
+    tokio::spawn(expire_previous_lease(context.clone(), handle.clone()));
     tokio::spawn(remove_volumes(context.clone(), handle.clone()));
     tokio::spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
     tokio::spawn(replicate_images(context.clone(), term, handle.ended.clone()));

@@ -55,7 +55,7 @@ pub struct Context {
 }
 
 /// Heartbeat interval and lease duration of nodes.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     /// How often agents send heartbeats.
     pub heartbeat: DurationMs,

@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
-use gantry_model::version::ClusterVersion;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::version::{ClusterVersion, Feature};
+use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
@@ -30,6 +30,7 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
             version::check_change(state, servers, cluster.config.version, *target)?;
             cluster.config.version = *target;
         }
+        edit_timing(&mut cluster.config, state, request)?;
         edit(&mut cluster.config, request)
     };
     let changed = change(context, edit_record).await?;
@@ -72,6 +73,27 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
     }
     config.image_copies = request.image_copies.unwrap_or(config.image_copies);
     Ok(())
+}
+
+fn edit_timing(config: &mut ClusterConfig, state: &State, request: &UpdateClusterRequest) -> Result<(), ApiError> {
+    let before = (config.heartbeat, config.lease, config.election_timeout());
+    let (heartbeat, lease, election_timeout) = (
+        request.heartbeat_ms.map_or(before.0, DurationMs),
+        request.lease_ms.map_or(before.1, DurationMs),
+        request.election_timeout_ms.map_or(before.2, DurationMs),
+    );
+    if (heartbeat, lease, election_timeout) == before {
+        return Ok(());
+    }
+    // An older leader would keep sessions whose agents count with the previous lease.
+    if !state.supports(Feature::Timing) {
+        let (feature, since) = (Feature::Timing, Feature::Timing.since());
+        let hint = format!("upgrade all servers, then run `gantry cluster update --cluster-version {since}`");
+        return Err(invalid(format!("{feature} requires cluster version {since}")).hint(hint));
+    }
+    config.heartbeat = heartbeat;
+    config.set_timing(lease, election_timeout);
+    config.check_timing().map_err(invalid)
 }
 
 fn set<T: Convert<i32>>(setting: &mut T, field: &str, requested: Option<i32>) -> Result<(), ApiError> {

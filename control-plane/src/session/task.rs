@@ -2,7 +2,7 @@
 //!
 //! The task owns its node's assignment set. It sends the complete set first, and then a delta whenever the term has pending changes for
 //! the node. It passes reports to the controller and acknowledgements to the term. A session ends when its stream closes, the term
-//! ends, or the node opens a newer session.
+//! ends, the timing changes, or the node opens a newer session.
 
 use std::sync::Arc;
 
@@ -46,6 +46,9 @@ const SPREAD_MS_PER_NODE: u64 = 3;
 /// Up to this many nodes, nothing needs to be deferred.
 const SPREAD_NODES_MIN: usize = 100;
 
+/// Time for a node to open its next session after a change of timing, which makes all nodes reconnect at once.
+const RECONNECT_GRACE: DurationMs = DurationMs::secs(10);
+
 fn debounce(sessions: usize) -> DurationMs {
     DurationMs(sessions as u64 * DEBOUNCE_US_PER_SESSION / 1000).min(DEBOUNCE_MAX)
 }
@@ -77,7 +80,8 @@ pub(super) fn spawn(
     let (term, origin) = (admitted.term, admitted.origin);
     let (node, id) = (origin.node, context.env.session_id());
     let (outgoing, receiver) = mpsc::channel(OUTGOING_MAX);
-    let deadline = context.env.monotonic() + context.timing().lease;
+    let timing = context.timing();
+    let deadline = context.env.monotonic() + timing.lease;
     term.sources().insert(node, origin.source);
     let mut session = gantry_leader::Session::open(node, id, deadline, &mut term.leases(), &mut term.acks()).awaiting();
     session.set_digest(admitted.digest);
@@ -90,6 +94,7 @@ pub(super) fn spawn(
         id,
         session,
         outgoing,
+        timing,
         last_heartbeat_ms: 0,
         udp_heartbeat: None,
         debounce_until: DurationMs::ZERO,
@@ -112,6 +117,8 @@ struct SessionTask {
     id: SessionId,
     session: gantry_leader::Session,
     outgoing: mpsc::Sender<Bytes>,
+    /// The timing in the welcome, which the agent uses for the whole session.
+    timing: Timing,
     /// Send time of the latest heartbeat, on the node's clock.
     last_heartbeat_ms: u64,
     /// Set if the node may send UDP heartbeats.
@@ -260,11 +267,13 @@ impl SessionTask {
 
     /// Queues the first message before the response is returned, so that it shares a write with the response headers.
     fn queue_welcome(&mut self) {
-        let admitted = self.udp_heartbeats.register(&self.context, self.node, self.id);
+        let admitted = self
+            .udp_heartbeats
+            .register(&self.context, self.node, self.id, self.timing);
         let (udp_heartbeat, offer) = admitted.unzip();
         self.udp_heartbeat = udp_heartbeat;
         let members = self.context.raft.members();
-        let timing = self.context.timing();
+        let timing = self.timing;
         let servers = members.servers.iter().map(|server| server.address.clone()).collect();
         let leader = members.get(self.context.server).map(|own| own.address.clone());
         let followers = members.voters().chain(members.learners());
@@ -344,7 +353,18 @@ impl SessionTask {
 
     async fn handle_message(&mut self, message: AgentMessage) -> Result<(), ApiError> {
         let state = self.context.raft.shared_state();
-        let deadline = self.context.env.monotonic() + Timing::of(&state).lease;
+        let now = self.context.env.monotonic();
+        if Timing::of(&state) != self.timing {
+            // The agent does not learn of this renewal, so it only keeps the node ready.
+            self.session
+                .renew_lease(&state, now + RECONNECT_GRACE, &mut self.term.leases())?;
+            return Err(ApiError::new(
+                ErrorCode::Unavailable,
+                "session",
+                "the cluster's timing has changed",
+            ));
+        }
+        let deadline = now + self.timing.lease;
         self.session.renew_lease(&state, deadline, &mut self.term.leases())?;
         match message.message {
             Some(agent_message::Message::Heartbeat(heartbeat)) => {

@@ -59,6 +59,8 @@ pub struct HeartbeatSource {
     node: NodeId,
     session: SessionId,
     key: HeartbeatKey,
+    /// The session's timing. It renews no lease once the cluster's differs.
+    timing: Timing,
     /// Send time of the latest heartbeat, on the node's clock. Older heartbeats are rejected as replays.
     newest_ms: AtomicU64,
     /// Send time of the latest heartbeat that renewed the lease.
@@ -85,7 +87,9 @@ impl HeartbeatSource {
     /// Renews the lease for a heartbeat sent at `sent_ms`. Only successful renewals may be reported to the node, which
     /// relies on them.
     fn renew(&self, sent_ms: u64, state: &State, leases: &mut Leases, deadline: DurationMs) -> bool {
-        let is_renewed = state.is_ready(self.node) && leases.extend_by(self.node, self.session, deadline);
+        let is_renewed = Timing::of(state) == self.timing
+            && state.is_ready(self.node)
+            && leases.extend_by(self.node, self.session, deadline);
         if is_renewed {
             self.renewed_ms.store(sent_ms, Ordering::Relaxed);
         }
@@ -106,20 +110,21 @@ impl UdpHeartbeats {
         context: &Context,
         node: NodeId,
         session: SessionId,
+        timing: Timing,
     ) -> Option<(Arc<HeartbeatSource>, internal::UdpHeartbeatOffer)> {
-        let timing = context.timing();
         if !self.is_open.load(Ordering::Relaxed) || timing.lease.0 < timing.heartbeat.0 * HEARTBEATS_PER_LEASE_MIN {
             return None;
         }
         let mut secret = [0; KEY_BYTES];
         context.env.fill_random(&mut secret);
-        Some(self.insert(node, session, &secret))
+        Some(self.insert(node, session, timing, &secret))
     }
 
     fn insert(
         &self,
         node: NodeId,
         session: SessionId,
+        timing: Timing,
         secret: &[u8; KEY_BYTES],
     ) -> (Arc<HeartbeatSource>, internal::UdpHeartbeatOffer) {
         let mut sources = self.sources();
@@ -129,6 +134,7 @@ impl UdpHeartbeats {
             node,
             session,
             key: HeartbeatKey::new(secret),
+            timing,
             newest_ms: AtomicU64::new(0),
             renewed_ms: AtomicU64::new(0),
             received_at: AtomicU64::new(0),
@@ -272,8 +278,9 @@ mod tests {
     #[test]
     fn heartbeat_is_accepted_once_and_only_for_its_session() {
         let heartbeats = UdpHeartbeats::default();
-        let (source, offer) = heartbeats.insert(NodeId(1), SessionId(1), &[1; KEY_BYTES]);
-        let (other, _) = heartbeats.insert(NodeId(2), SessionId(2), &[2; KEY_BYTES]);
+        let (source, offer) =
+            heartbeats.insert(NodeId(1), SessionId(1), Timing::of(&State::default()), &[1; KEY_BYTES]);
+        let (other, _) = heartbeats.insert(NodeId(2), SessionId(2), Timing::of(&State::default()), &[2; KEY_BYTES]);
         let key = HeartbeatKey::new(&offer.key);
         let of = |datagram: &[u8]| heartbeats.sources().source_of(datagram).map(|(source, _)| source.node);
         let newer = key.sign(offer.number, 20);
@@ -290,7 +297,7 @@ mod tests {
     #[test]
     fn silent_source_falls_back_to_session_heartbeats() {
         let heartbeats = UdpHeartbeats::default();
-        let (source, _) = heartbeats.insert(NodeId(1), SessionId(1), &[1; KEY_BYTES]);
+        let (source, _) = heartbeats.insert(NodeId(1), SessionId(1), Timing::of(&State::default()), &[1; KEY_BYTES]);
         source.received_at.store(100, Ordering::Relaxed);
         source.set_active(true);
         heartbeats.expire_silent(DurationMs(100));

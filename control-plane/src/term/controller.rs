@@ -37,10 +37,17 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
     let Some(Prepared { state, fleet, feed }) = standby.take_over().await else {
         return;
     };
-    let deadline = context.env.monotonic() + context.timing().lease;
+    let now = context.env.monotonic();
+    let deadline = now + context.timing().lease;
+    // The standby's state may be older than the term.
+    let inherited = context
+        .raft
+        .state()
+        .cluster()
+        .map(|cluster| now + cluster.config.inherited_lease());
     {
         let mut leases = term.leases();
-        leases.inherit(deadline);
+        leases.inherit(inherited.unwrap_or(deadline));
         for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
             leases.extend(node.id, deadline);
         }

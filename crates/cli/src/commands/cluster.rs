@@ -122,6 +122,15 @@ pub struct UpdateArgs {
     /// Nodes that run the HTTP ingress and receive its TLS keys: all, or labeled (gantry.ingress=true)
     #[arg(long, value_name = "NODES")]
     ingress_nodes: Option<IngressNodes>,
+    /// Agent heartbeat interval
+    #[arg(long, value_name = "DURATION")]
+    heartbeat: Option<DurationMs>,
+    /// Time without a heartbeat after which a node is marked down
+    #[arg(long, value_name = "DURATION")]
+    lease: Option<DurationMs>,
+    /// Time without a heartbeat after which servers may replace their leader, from 750ms to 10s; raise it for slow disks or links
+    #[arg(long, value_name = "DURATION")]
+    election_timeout: Option<DurationMs>,
     /// Raise the cluster version once all servers are upgraded; this enables its features and ends the option to downgrade
     #[arg(long, value_name = "VERSION")]
     cluster_version: Option<u32>,
@@ -192,9 +201,12 @@ fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
     if pools.replicas.contains(pools.services.base()) || pools.services.contains(pools.replicas.base()) {
         errors.push("the replica and service pools overlap".to_string());
     }
-    if args.heartbeat.0 < 50 || args.lease.0 < args.heartbeat.0 * 2 {
-        errors.push("the heartbeat must be at least 50ms, and the lease at least two heartbeats".to_string());
-    }
+    let timing = ClusterConfig {
+        heartbeat: args.heartbeat,
+        lease: args.lease,
+        ..ClusterConfig::default()
+    };
+    errors.extend(timing.check_timing().err());
     if args.certificate_lifetime < DurationMs::secs(3600) {
         errors.push("the certificate lifetime must be at least one hour".to_string());
     }
@@ -245,6 +257,8 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
             ingress_nodes: args.ingress_nodes,
             encryption: args.encryption,
             tunnel_key_lifetime: args.tunnel_key_lifetime,
+            election_timeout: None,
+            previous_lease: None,
         },
     };
     let report = init(&config, &System)?;
@@ -358,6 +372,9 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let request = UpdateClusterRequest {
         placement: args.placement.as_ref().map(Convert::to_proto),
         rebalance: args.rebalance.as_ref().map(Convert::to_proto),
+        heartbeat_ms: args.heartbeat.map(|duration| duration.0),
+        lease_ms: args.lease.map(|duration| duration.0),
+        election_timeout_ms: args.election_timeout.map(|duration| duration.0),
         version: args.cluster_version,
         image_copies: args.image_copies,
         ingress_nodes: args.ingress_nodes.as_ref().map(Convert::to_proto),

@@ -51,6 +51,8 @@ struct Entry {
     deadline: Option<DurationMs>,
     /// The latest deadline ever granted to the node, which it may rely on regardless of the leader's current view.
     granted_until: DurationMs,
+    /// The deadline of the last renewal, which is earlier than `granted_until` after the lease was shortened.
+    renewed_until: DurationMs,
     session: Option<SessionId>,
     /// Whether the node has had a session in this term.
     has_connected: bool,
@@ -58,13 +60,14 @@ struct Entry {
 
 impl Entry {
     fn extend(&mut self, deadline: DurationMs) {
+        self.renewed_until = deadline;
         self.granted_until = self.granted_until.max(deadline);
         self.deadline = self.deadline.max(Some(deadline));
     }
 }
 
 impl Leases {
-    /// Starts a term. Leases granted by previous leaders expire by `deadline`, one lease duration later.
+    /// Starts a term. Leases granted by previous leaders expire by `deadline`.
     pub fn inherit(&mut self, deadline: DurationMs) {
         self.inherited = Some(deadline);
     }
@@ -86,7 +89,7 @@ impl Leases {
     pub fn last_renewal(&self, node: NodeId) -> (DurationMs, bool) {
         let entry = self.nodes.get(&node);
         entry.map_or((DurationMs::ZERO, false), |entry| {
-            (entry.granted_until, entry.session.is_some())
+            (entry.renewed_until, entry.session.is_some())
         })
     }
 

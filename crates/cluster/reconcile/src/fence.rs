@@ -113,7 +113,10 @@ fn time_until_fenced(builder: &PlanBuilder<'_>, replica: &Replica) -> Option<Dur
 /// replica.
 fn wait(state: &State, node: &Node, replica: &Replica) -> Option<DurationMs> {
     let revision = state.revision_of(replica.service, replica.revision)?;
-    let lease = state.cluster().map(|cluster| cluster.config.lease).unwrap_or_default();
+    let lease = state
+        .cluster()
+        .map(|cluster| cluster.config.inherited_lease())
+        .unwrap_or_default();
     let self_fences = node.facts.fences && revision.spec.is_leased();
     self_fences.then(|| replacement_delay(lease, &revision.spec))
 }

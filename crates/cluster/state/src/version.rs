@@ -174,10 +174,12 @@ impl Object {
             Self::Resource(resource) => resource.kind().feature().into_iter().collect(),
             Self::Cluster(cluster) => {
                 let has_backups = cluster.last_backup_at.is_some() || cluster.recovery.is_some();
+                let timing = cluster.config.election_timeout.or(cluster.config.previous_lease);
                 let used = [
                     cluster.keys.ca_rotation.as_ref().map(|_| Feature::CaRotation),
                     (!cluster.keys.is_unused()).then_some(Feature::EncryptionAtRest),
                     has_backups.then_some(Feature::Backups),
+                    timing.map(|_| Feature::Timing),
                 ];
                 used.into_iter().flatten().collect()
             }

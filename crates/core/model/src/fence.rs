@@ -14,7 +14,8 @@
 //!
 //! Clocks are never compared: each side measures durations on its own monotonic clock, and the margin covers drift. A
 //! new leader does not know which leases its predecessor renewed, so it assumes that every node has a full lease from
-//! the start of its term. A leader without a quorum renews no leases.
+//! the start of its term. A leader without a quorum renews no leases. A session ends when the lease setting changes, and a new leader
+//! assumes the longer setting until the last such lease has expired (`ClusterConfig::inherited_lease`).
 //!
 //! This applies only to replicas that may move: see [`ServiceSpec::is_leased`].
 //!

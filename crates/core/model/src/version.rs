@@ -61,6 +61,8 @@ pub enum Feature {
     EncryptionAtRest,
     /// A second trusted root, and cross-signed certificates.
     CaRotation,
+    /// Changes of the heartbeat interval, the lease and the election timeout.
+    Timing,
     /// Startup, readiness and liveness probes.
     Probes,
     /// Post-start and pre-stop hooks, including the user and the privileges that they run with.
@@ -92,6 +94,7 @@ impl Feature {
             Self::RelayedSessions => (2, "a relayed agent session"),
             Self::EncryptionAtRest => (2, "encryption at rest"),
             Self::CaRotation => (2, "a CA rotation"),
+            Self::Timing => (2, "a change of timing"),
             Self::Probes => (2, "a probe"),
             Self::Hooks => (2, "a lifecycle hook"),
             Self::SharedVolumes => (2, "a shared volume"),

@@ -106,17 +106,71 @@ pub struct ClusterConfig {
     /// Lifetime of tunnel keys. Rotation requires all nodes to be up.
     #[serde(default = "tunnel_key_lifetime_default")]
     pub tunnel_key_lifetime: DurationMs,
+    /// The election timeout, if it is longer than [`ELECTION_TIMEOUT_MIN`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub election_timeout: Option<DurationMs>,
+    /// The [inherited lease](Self::inherited_lease) of earlier settings, while it is longer and nodes may still hold it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_lease: Option<DurationMs>,
 }
 
+/// The default and shortest time without a heartbeat after which servers may replace their leader.
+pub const ELECTION_TIMEOUT_MIN: DurationMs = DurationMs(750);
+
+/// The longest election timeout. With it, replacing a failed leader takes up to twice as long.
+pub const ELECTION_TIMEOUT_MAX: DurationMs = DurationMs::secs(10);
+
 impl ClusterConfig {
+    /// Returns the time without a heartbeat after which servers may replace their leader.
+    #[must_use]
+    pub fn election_timeout(&self) -> DurationMs {
+        self.election_timeout.unwrap_or(ELECTION_TIMEOUT_MIN)
+    }
+
+    /// Returns how long after an election a node may still hold a lease of an earlier leader. With a lengthened election timeout,
+    /// that leader may have renewed leases for that long after it was replaced.
+    #[must_use]
+    pub fn inherited_lease(&self) -> DurationMs {
+        let current = self.lease + self.election_timeout.unwrap_or_default();
+        current.max(self.previous_lease.unwrap_or_default())
+    }
+
+    /// Changes the lease and the election timeout, and records a longer lease that nodes may still hold.
+    pub fn set_timing(&mut self, lease: DurationMs, election_timeout: DurationMs) {
+        let before = self.inherited_lease();
+        self.lease = lease;
+        self.election_timeout = Some(election_timeout).filter(|timeout| *timeout != ELECTION_TIMEOUT_MIN);
+        self.previous_lease = None;
+        self.previous_lease = Some(before).filter(|before| *before > self.inherited_lease());
+    }
+
+    /// Checks the heartbeat interval, the lease and the election timeout.
+    ///
+    /// # Errors
+    /// Returns the rule that they break.
+    pub fn check_timing(&self) -> Result<(), String> {
+        if self.heartbeat.0 < 50 || self.lease.0 / 2 < self.heartbeat.0 {
+            return Err("the heartbeat must be at least 50ms, and the lease at least two heartbeats".to_string());
+        }
+        if !(ELECTION_TIMEOUT_MIN..=ELECTION_TIMEOUT_MAX).contains(&self.election_timeout()) {
+            return Err(format!(
+                "the election timeout must be between {ELECTION_TIMEOUT_MIN} and {ELECTION_TIMEOUT_MAX}"
+            ));
+        }
+        Ok(())
+    }
+
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 5] {
+    pub fn changeable(&self) -> [(&'static str, String); 8] {
         [
             ("placement", self.placement.to_string()),
             ("rebalance", self.rebalance.to_string()),
             ("image-copies", self.image_copies.to_string()),
             ("ingress-nodes", self.ingress_nodes.to_string()),
+            ("heartbeat", self.heartbeat.to_string()),
+            ("lease", self.lease.to_string()),
+            ("election-timeout", self.election_timeout().to_string()),
             ("cluster-version", self.version.to_string()),
         ]
     }
@@ -151,6 +205,27 @@ impl Default for ClusterConfig {
             ingress_nodes: IngressNodes::All,
             encryption: Encryption::default(),
             tunnel_key_lifetime: tunnel_key_lifetime_default(),
+            election_timeout: None,
+            previous_lease: None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_leader_assumes_the_longest_lease_that_may_still_be_held() {
+        let mut config = ClusterConfig::default();
+        let mut set = |lease_s, election_ms| {
+            config.set_timing(DurationMs::secs(lease_s), DurationMs(election_ms));
+            (config.inherited_lease().0, config.previous_lease.is_some())
+        };
+        assert_eq!(set(60, 750), (60_000, false));
+        assert_eq!(set(20, 750), (60_000, true));
+        assert_eq!(set(5, 750), (60_000, true), "a second change keeps the first lease");
+        assert_eq!(set(60, 3_000), (63_000, false));
+        assert_eq!(set(60, 750), (63_000, true));
     }
 }

@@ -19,7 +19,7 @@ mod stop_reason;
 mod token;
 mod volume;
 
-pub use cluster::{ClusterConfig, ClusterRecord, TunnelRotation};
+pub use cluster::{ClusterConfig, ClusterRecord, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, TunnelRotation};
 pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, PortConflict};
 pub use data::DataRecord;
 pub use identity::{IdentityRecord, Revocation, RevocationList};

@@ -5,6 +5,7 @@
 mod cycles;
 mod headers;
 mod layers;
+mod package;
 mod rocksdb;
 mod sources;
 mod stored;
@@ -16,12 +17,17 @@ use std::process::ExitCode;
 const USAGE: &str = "usage: cargo xtask COMMAND
 
 commands:
+  package   Build a Debian package, a tarball and their checksums
+              --binary FILE        package this binary instead of building a release
+              --out DIR            default: package in the target directory
+              --compression LEVEL  gzip level, or 0 for none; default: 9
   rocksdb   Build RocksDB into the cache and print the environment variables that select it
   tidy      Check file headers, file lengths, terminology, stored types, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
     let outcome = match command.as_deref() {
+        Some("package") => package::build(&workspace_root(), std::env::args().skip(2)),
         Some("rocksdb") => rocksdb::build_cached(),
         Some("tidy") => tidy(),
         _ => {

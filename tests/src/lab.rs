@@ -162,6 +162,20 @@ impl Lab {
         Process(pid.trim().parse().expect("deploy/lab prints a process id"))
     }
 
+    /// Powers a host off and boots it with systemd and sshd. It then has a root file system of its own, which persists between boots.
+    pub fn boot(&self, host: &str) {
+        let _ = self.run(&["boot", host]).ok();
+    }
+
+    /// Returns the path on this machine of a booted host's root directory. `/usr` and `/etc` are not visible there.
+    #[must_use]
+    pub fn root(&self, host: &str) -> PathBuf {
+        Path::new("/var/tmp/gantry-lab")
+            .join(&self.name)
+            .join(host)
+            .join("root")
+    }
+
     /// Disconnects a host from the network.
     pub fn disconnect(&self, host: &str) {
         let _ = self.run(&["cut", host]).ok();

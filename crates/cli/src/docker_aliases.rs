@@ -130,6 +130,13 @@ fn translate(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
             rewrite_option(&words, "-o", "--output", |file| format!("--to={file}"))
         }
         ("container", "ls" | "ps") | ("ps", _) => rewrite_option(&words, "-n", "", |count| format!("--last={count}")),
+        // clap cannot give the global `--server HOST:PORT` another meaning in one subcommand.
+        ("node", "add") => {
+            for word in words[at..].iter_mut().filter(|word| **word == "--server") {
+                *word = "--with-server".into();
+            }
+            words
+        }
         ("top", _) => with_ps_options(words, at + 1),
         ("container", "top") => with_ps_options(words, at + 2),
         ("logs", _) => rewrite_option(&words, "-n", "", |lines| format!("--tail={lines}")),
@@ -221,6 +228,8 @@ mod tests {
     #[test]
     fn docker_command_lines_are_translated() {
         for (docker, ours) in [
+            ("node add a --server", "node add a --with-server"),
+            ("--server s node add --server=t a", "--server s node add --server=t a"),
             ("build -o out .", "build --export=type=local,dest=out ."),
             ("build -o - .", "build --export=type=tar,dest=- ."),
             ("build --output=type=tar,dest=x .", "build --export=type=tar,dest=x ."),

@@ -1,6 +1,7 @@
 //! Follows the pages in `docs/operations/`. Tests that are ignored as `long` run in `tests/run long`.
 
 // Installation and upgrades.
+mod install;
 
 // Backup and recovery.
 

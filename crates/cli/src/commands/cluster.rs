@@ -19,6 +19,7 @@ use gantry_rpc::{Idempotency, RetryPolicy, enroll};
 use serde_json::json;
 
 use super::pools::Pools;
+use super::provision;
 use super::server::AdvertisedFile;
 use super::{daemon, identity, pools, token};
 use crate::args::Global;
@@ -31,8 +32,8 @@ const TUNNEL_KEY_LIFETIME_MIN: DurationMs = DurationMs::secs(600);
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Command {
-    /// Initialize a cluster with this machine as its first server
-    Init(InitArgs),
+    /// Initialize a cluster with this machine, or one reached over SSH, as its first server
+    Init(Box<InitArgs>),
     /// Obtain a client identity using a user's or an admin's join token
     Join(JoinArgs),
     /// Show the servers, the leader, versions and object counts; fails without a quorum
@@ -105,6 +106,8 @@ pub struct InitArgs {
     /// Rotation interval for traffic encryption keys
     #[arg(long, value_name = "DURATION", default_value_t = ClusterConfig::default().tunnel_key_lifetime)]
     tunnel_key_lifetime: DurationMs,
+    #[command(flatten)]
+    remote: provision::init::SshArgs,
 }
 
 // Arguments of `gantry cluster update`.
@@ -174,7 +177,13 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         ..ChangeServerRequest::default()
     };
     match command {
-        Command::Init(args) => initialize(global, args),
+        Command::Init(args) => match &args.remote.ssh {
+            Some(destination) => {
+                let flags = InitArgs::augment_args(clap::Command::new("init"));
+                provision::init::run(global, destination, &args.remote, &flags).await
+            }
+            None => initialize(global, *args),
+        },
         Command::Join(args) => join(global, &args).await,
         Command::Status => status(global).await,
         Command::Update(args) => update(global, &args).await,

@@ -32,6 +32,7 @@ pub mod node;
 pub mod oci;
 pub mod plan;
 mod pools;
+mod provision;
 pub mod ps;
 pub mod registry;
 pub mod role;

@@ -11,6 +11,7 @@ use gantry_proto::Convert;
 use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, UpdateNodeRequest, change_server_request::Action};
 use gantry_rpc::Idempotency;
 
+use super::provision::{add, cloud_init};
 use super::{drain, plan};
 use crate::args::Global;
 use crate::complete;
@@ -20,6 +21,10 @@ use crate::output::{self, Column, InspectedObject, Table, age};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Command {
+    /// Install Gantry on machines over SSH and join them to the cluster
+    Add(add::AddArgs),
+    /// Print cloud-init user data with which a new machine joins the cluster
+    CloudInit(cloud_init::CloudInitArgs),
     /// List nodes
     Ls,
     /// Display detailed information on one or more nodes
@@ -111,6 +116,8 @@ fn key(text: &str) -> Result<String, String> {
 pub async fn run(global: &Global, command: Command) -> Outcome {
     let client = Client::open(global).await?;
     match command {
+        Command::Add(args) => add::run(global, &client, &args).await,
+        Command::CloudInit(args) => cloud_init::run(global, &client, &args).await,
         Command::Ls => list(global, &client).await,
         Command::Inspect(args) => inspect(global, &client, &args).await,
         Command::Update(args) => {
@@ -138,7 +145,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
     output::list(
         global.output,
         &table,
-        "no nodes found; add one with `gantry agent --join`",
+        "no nodes found; add one with `gantry node add USER@HOST`",
     )?;
     Ok(())
 }

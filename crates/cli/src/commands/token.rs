@@ -43,12 +43,12 @@ pub struct CreateArgs {
 pub async fn run(global: &Global, command: Command) -> Outcome {
     let client = Client::open(global).await?;
     match command {
-        Command::Create(args) => show(global, &args, &create(&client, &args).await?),
+        Command::Create(args) => show(global, &args, &create(&client, args.role, args.ttl).await?),
         Command::Ls => list(global, &client).await,
         Command::Rotate(args) => {
             // Revoke first: if the command is interrupted, having no valid token is safer than keeping a leaked one.
             revoke(&client, Some(args.role), "").await?;
-            show(global, &args, &create(&client, &args).await?)
+            show(global, &args, &create(&client, args.role, args.ttl).await?)
         }
         Command::Revoke { token } => {
             let revoked = match token.parse::<Role>() {
@@ -65,10 +65,11 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     }
 }
 
-async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, ApiError> {
+/// Creates a join token, by default with the lifetime that the server chooses.
+pub async fn create(client: &Client, role: Role, ttl: Option<DurationMs>) -> Result<CreateTokenReply, ApiError> {
     let request = CreateJoinTokenRequest {
-        role: args.role.to_proto(),
-        ttl_ms: args.ttl.unwrap_or_default().0,
+        role: role.to_proto(),
+        ttl_ms: ttl.unwrap_or_default().0,
     };
     client
         .call(Idempotency::NonIdempotent, |mut cluster| async move {
@@ -77,7 +78,8 @@ async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, 
         .await
 }
 
-async fn revoke(client: &Client, role: Option<Role>, id: &str) -> Result<u32, ApiError> {
+/// Revokes the tokens of a role or with an ID, and returns their number.
+pub async fn revoke(client: &Client, role: Option<Role>, id: &str) -> Result<u32, ApiError> {
     let request = RevokeTokensRequest {
         role: role.as_ref().map(Convert::to_proto),
         id: id.to_string(),

@@ -5,7 +5,7 @@ pub mod screen;
 pub mod style;
 mod table;
 pub mod template;
-mod yaml;
+pub mod yaml;
 
 use std::io::{self, Write};
 

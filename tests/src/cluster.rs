@@ -89,7 +89,12 @@ impl Cluster {
         self.binary.replace(binary.to_string());
     }
 
-    fn launch(lab: Lab, shape: ClusterSpec, options: &[&str], binary: String) -> Self {
+    /// Starts a cluster on an existing lab, with extra options for `cluster init` and the path of the binary on its hosts.
+    ///
+    /// # Panics
+    /// Panics if it does not become ready.
+    #[must_use]
+    pub fn launch(lab: Lab, shape: ClusterSpec, options: &[&str], binary: String) -> Self {
         let cluster = Self {
             binary: RefCell::new(binary),
             lab,
@@ -166,6 +171,12 @@ impl Cluster {
     #[must_use]
     pub fn token(&self, role: &'static str) -> String {
         self.tokens.borrow()[role].clone()
+    }
+
+    /// Creates a new join token for a role, which later servers or agents use.
+    pub fn renew_token(&self, role: &'static str) {
+        let token = self.gantry(&["cluster", "token", "create", role]).ok();
+        self.tokens.borrow_mut().insert(role, token.trim().to_string());
     }
 
     /// Saves a token in a new file that every host can read, and returns its path for `--token-file`.

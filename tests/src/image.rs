@@ -72,6 +72,34 @@ pub fn web_rootfs(dir: &Path, load: &Path) -> PathBuf {
     tar
 }
 
+/// Creates a root file system in `dir` with BusyBox, the PostgreSQL server that is installed in `installation`, and `/data` for the
+/// user `web`. Returns its tar.
+///
+/// # Panics
+/// Panics if the installation is incomplete.
+#[must_use]
+pub fn postgres_rootfs(dir: &Path, installation: &Path) -> PathBuf {
+    let _ = busybox_rootfs(dir);
+    let root = dir.join("root");
+    for file in ["bin/postgres", "bin/initdb", "lib/plpgsql.so", "lib/dict_snowball.so"] {
+        let path = installation.join(file);
+        add_program(&root, &path, path.to_string_lossy().trim_start_matches('/'));
+    }
+    let share = Path::new("/usr/share/postgresql").join(installation.file_name().expect("a version"));
+    let copied = Command::new("cp")
+        .args(["-rL", "--parents"])
+        .args([&share, &root])
+        .status();
+    assert!(copied.is_ok_and(|status| status.success()), "failed to copy {share:?}");
+    for part in ["data", "usr/share/zoneinfo"] {
+        std::fs::create_dir_all(root.join(part)).expect("create rootfs directory");
+    }
+    std::os::unix::fs::chown(root.join("data"), Some(1000), Some(1000)).expect("tests run as root");
+    let tar = dir.join("postgres.tar");
+    pack(&root, &tar);
+    tar
+}
+
 fn add_program(root: &Path, program: &Path, name: &str) {
     let target = root.join(name);
     std::fs::create_dir_all(target.parent().expect("file has a parent")).expect("create program directory");

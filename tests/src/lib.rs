@@ -21,7 +21,7 @@ mod wait;
 pub use cluster::{Cluster, ClusterSpec, binary};
 pub use debian::Debian;
 pub use docker::Docker;
-pub use image::{busybox_rootfs, program_rootfs, web_rootfs};
+pub use image::{busybox_rootfs, postgres_rootfs, program_rootfs, web_rootfs};
 pub use inspect::Container;
 pub use lab::{CommandOutput, Lab, Process};
 pub use load::{Load, LoadStats, Stream, under_load};

@@ -9,3 +9,7 @@ mod install;
 
 // Monitoring.
 mod status;
+
+// Node pressure, and the soak test.
+mod pressure;
+mod soak;

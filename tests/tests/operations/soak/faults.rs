@@ -1,0 +1,205 @@
+//! The faults of the soak test. Each ends by itself; recovery is left to the cluster.
+
+use std::time::Duration;
+
+use gantry_tests::{Cluster, Lab, until};
+
+use super::{BINARY, SHAPE, processes};
+
+/// What remains of a reboot once a host's processes are dead: only its disk survives.
+const REBOOT: &str = r#"
+findmnt -rn -o TARGET | grep ^/run/gantry/ | sort -r | xargs -r umount -l
+rm -rf /run/gantry/*
+nft flush ruleset
+for link in $(ls /sys/class/net); do
+    case $link in lo | eth0) ;; *) ip link del "$link" || true ;; esac
+done
+cat /proc/sys/kernel/random/uuid >/run/gantry/boot_id
+umount /proc/sys/kernel/random/boot_id 2>/dev/null || true
+mount --bind /run/gantry/boot_id /proc/sys/kernel/random/boot_id
+"#;
+const FILLER: &str = "/var/lib/gantry/filler";
+const SERVER_DIR: &str = "/var/lib/gantry/server";
+
+/// SplitMix64, so that a seed selects the same faults everywhere.
+pub struct Random(pub u64);
+
+impl Random {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
+    }
+
+    pub fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())].clone()
+    }
+
+    pub fn shuffled<T: Clone>(&mut self, items: &[T]) -> Vec<T> {
+        let mut items = items.to_vec();
+        for index in 1..items.len() {
+            items.swap(index, self.below(index + 1));
+        }
+        items
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    KillDaemon,
+    KillDatabase,
+    StopDaemon,
+    Partition,
+    Reboot,
+    FullDisk,
+    Upgrade,
+    CaRotation,
+    BackupAndRestore,
+}
+
+impl Fault {
+    pub const ALL: [Self; 9] = [
+        Self::KillDaemon,
+        Self::KillDatabase,
+        Self::StopDaemon,
+        Self::Partition,
+        Self::Reboot,
+        Self::FullDisk,
+        Self::Upgrade,
+        Self::CaRotation,
+        Self::BackupAndRestore,
+    ];
+
+    /// Whether it restarts every server, which would hide a leak.
+    pub const fn restarts_all(self) -> bool {
+        matches!(self, Self::Upgrade | Self::BackupAndRestore)
+    }
+
+    /// Whether the web service must serve every request. The other faults take a node, or its agent, away for longer than its lease.
+    pub const fn drops_no_request(self) -> bool {
+        !matches!(self, Self::StopDaemon | Self::Partition | Self::Reboot | Self::FullDisk)
+    }
+
+    /// Injects the fault, ends it, and returns its description. Nothing on the `spared` hosts is restarted.
+    pub fn inject(self, cluster: &Cluster, random: &mut Random, spared: &[&str]) -> String {
+        let mut hosts = [cluster.servers(), cluster.agents()].concat();
+        if matches!(self, Self::KillDaemon | Self::Reboot | Self::FullDisk) {
+            hosts.retain(|host| !spared.contains(&host.as_str()));
+        }
+        let host = random.pick(&hosts);
+        let role = if cluster.servers().contains(&host) {
+            "server"
+        } else {
+            "agent"
+        };
+        // Shorter or longer than the lease, except that a supervisor restarts a killed daemon soon.
+        let seconds_max = if self == Self::KillDaemon {
+            2
+        } else {
+            2 * SHAPE.lease_s as usize
+        };
+        let length = Duration::from_secs(1 + random.below(seconds_max) as u64);
+        let (lab, daemon) = (&cluster.lab, cluster.process(role, &host));
+        let restart = || match role {
+            "server" => cluster.start_server(&host),
+            _ => cluster.start_agent(&host),
+        };
+        let description = match self {
+            Self::KillDatabase | Self::Upgrade | Self::CaRotation | Self::BackupAndRestore => format!("{self:?}"),
+            _ => format!("{self:?} of {role} {host} for {length:?}"),
+        };
+        println!("injecting {description}");
+        match self {
+            Self::KillDaemon => {
+                daemon.kill();
+                std::thread::sleep(length);
+                restart();
+            }
+            Self::KillDatabase => {
+                let all = processes::of_host(lab, "h4").into_iter();
+                all.filter(|one| processes::read(*one, "comm") == "postgres\n")
+                    .for_each(|one| one.kill());
+            }
+            Self::StopDaemon => {
+                daemon.signal("STOP");
+                std::thread::sleep(length);
+                daemon.signal("CONT");
+            }
+            Self::Partition => {
+                lab.partition(&host);
+                std::thread::sleep(length);
+                lab.heal_partition();
+            }
+            Self::Reboot => {
+                lab.disconnect(&host);
+                power_off(lab, &host);
+                std::thread::sleep(length);
+                lab.reconnect(&host);
+                restart();
+            }
+            Self::FullDisk => {
+                let _ = lab.exec(&host, &["sh", "-c", "cat /dev/zero >$0", FILLER]);
+                std::thread::sleep(length);
+                let _ = lab.exec(&host, &["rm", FILLER]).ok();
+                // A server exits if it cannot write its log, and its supervisor restarts it.
+                if role == "server" && !daemon.is_alive() {
+                    restart();
+                }
+            }
+            Self::Upgrade => drop(cluster.gantry(&["cluster", "upgrade", BINARY, "--force"]).ok()),
+            Self::CaRotation => drop(cluster.gantry(&["cluster", "ca", "rotate"]).ok()),
+            Self::BackupAndRestore => restore_all_servers(cluster),
+        }
+        description
+    }
+}
+
+fn power_off(lab: &Lab, host: &str) {
+    until("the host's processes are dead", || {
+        let all = processes::of_host(lab, host);
+        // The host's init restarts its `sleep`.
+        let alive: Vec<_> = all
+            .into_iter()
+            .filter(|one| one.is_alive() && processes::read(*one, "comm") != "sleep\n")
+            .collect();
+        // Stopped first, so that none records the death of another.
+        alive.iter().for_each(|one| one.signal("STOP"));
+        alive.iter().for_each(|one| one.signal("KILL"));
+        if alive.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{alive:?}"))
+        }
+    });
+    let _ = lab.exec(host, &["sh", "-ec", REBOOT]).ok();
+}
+
+/// Takes a backup, destroys all servers with their data, and restores them.
+fn restore_all_servers(cluster: &Cluster) {
+    let file = "/srv/soak.backup";
+    let _ = cluster.gantry(&["cluster", "backup", file]).ok();
+    for host in cluster.servers() {
+        cluster.process("server", &host).kill();
+        let _ = cluster.lab.exec(&host, &["rm", "-r", SERVER_DIR]).ok();
+    }
+    let restore = [
+        "cluster",
+        "restore",
+        file,
+        "--data-dir",
+        SERVER_DIR,
+        "--advertise",
+        "10.77.0.1:7600",
+    ];
+    let _ = cluster.gantry(&restore).ok();
+    let _ = cluster.lab.exec("h1", &["rm", file]).ok();
+    cluster.start_server("h1");
+    cluster.until_servers(1);
+    let _ = cluster.gantry(&["cluster", "resume"]).ok();
+    cluster.renew_token("server");
+    for (count, host) in (2..).zip(&cluster.servers()[1..]) {
+        cluster.start_server(host);
+        cluster.until_servers(count);
+    }
+}

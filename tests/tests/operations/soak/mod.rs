@@ -1,0 +1,157 @@
+//! The soak test of `docs/operations/soak-test.md`: PostgreSQL and a web service run while faults come at random.
+//!
+//! `GANTRY_SOAK_SECONDS` sets the duration and `GANTRY_SOAK_SEED` the sequence of faults.
+
+mod faults;
+mod processes;
+mod usage;
+mod workload;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use gantry_tests::{Cluster, ClusterSpec, Lab, Load, Stopwatch, binary, machine_ms};
+
+use faults::{Fault, Random};
+use processes::InstanceWatch;
+use usage::Usage;
+use workload::Workload;
+
+const SHAPE: ClusterSpec = ClusterSpec {
+    servers: 3,
+    agents: 3,
+    lease_s: 10,
+};
+/// The host of the clients, which no fault affects.
+const CLIENT: &str = "h7";
+/// Every host has its own binary, which an upgrade replaces.
+const BINARY: &str = "/srv/gantry";
+/// A server and an agent that are not restarted in the second phase, so that a leak accumulates.
+const MEASURED: [(&str, &str); 2] = [("server", "h3"), ("agent", "h6")];
+/// The second phase has at least this many faults, however short the test is.
+const SAMPLES_MIN: usize = 6;
+
+/// The effect of all faults of one kind.
+#[derive(Default)]
+struct Impact {
+    count: u32,
+    requests: u64,
+    failed: u64,
+    recovery_ms_max: u128,
+}
+
+struct Soak<'a> {
+    cluster: &'a Cluster,
+    workload: Workload<'a>,
+    random: Random,
+    instances: InstanceWatch,
+    impacts: BTreeMap<Fault, Impact>,
+    violations: Vec<String>,
+}
+
+#[test]
+#[ignore = "long: runs for 30 minutes"]
+fn random_faults_lose_no_row_duplicate_no_instance_and_leak_nothing() {
+    let Some(postgres) = workload::find_postgres() else {
+        eprintln!("SKIP: PostgreSQL is not installed");
+        return;
+    };
+    let duration = Duration::from_secs(setting("GANTRY_SOAK_SECONDS").unwrap_or(30 * 60));
+    let seed = setting("GANTRY_SOAK_SEED").unwrap_or_else(machine_ms);
+    println!(
+        "FIGURE soak: GANTRY_SOAK_SEED={seed} GANTRY_SOAK_SECONDS={}",
+        duration.as_secs()
+    );
+    let cluster = start();
+    let mut soak = Soak {
+        cluster: &cluster,
+        instances: InstanceWatch::start(cluster.lab.name()),
+        workload: Workload::start(&cluster, &postgres),
+        random: Random(seed),
+        impacts: BTreeMap::new(),
+        violations: Vec::new(),
+    };
+    let watch = Stopwatch::start();
+    while soak.impacts.is_empty() || watch.elapsed() < duration / 3 {
+        for fault in soak.random.shuffled(&Fault::ALL) {
+            soak.inject(fault, &[]);
+        }
+    }
+    let partial: Vec<Fault> = Fault::ALL.into_iter().filter(|one| !one.restarts_all()).collect();
+    let mut samples = Vec::new();
+    while samples.len() < SAMPLES_MIN || watch.elapsed() < duration {
+        let fault = soak.random.pick(&partial);
+        soak.inject(fault, &MEASURED.map(|(_, host)| host));
+        samples.push(Usage::measure(&cluster));
+    }
+    soak.violations.extend(usage::report(&samples));
+    soak.finish(watch.elapsed());
+}
+
+fn setting(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("invalid {variable} '{text}': expected a number")),
+    )
+}
+
+fn start() -> Cluster {
+    let lab = Lab::up(SHAPE.servers + SHAPE.agents + 1);
+    for index in 1..=SHAPE.servers + SHAPE.agents {
+        let host = format!("h{index}");
+        let _ = lab
+            .exec(
+                &host,
+                &["mount", "-t", "tmpfs", "-o", "size=512m", "disk", "/var/lib/gantry"],
+            )
+            .ok();
+        let _ = lab.exec(&host, &["cp", &binary(), BINARY]).ok();
+    }
+    Cluster::launch(lab, SHAPE, &[], BINARY.to_string())
+}
+
+impl Soak<'_> {
+    /// Injects a fault under load, waits until everything has recovered, and checks the rows.
+    fn inject(&mut self, fault: Fault, spared: &[&str]) {
+        let loads = self.workload.load_web();
+        let description = fault.inject(self.cluster, &mut self.random, spared);
+        let recovery = Stopwatch::start();
+        self.workload.until_healthy();
+        let impact = self.impacts.entry(fault).or_default();
+        impact.count += 1;
+        impact.recovery_ms_max = impact.recovery_ms_max.max(recovery.ms());
+        for stats in loads.into_iter().map(Load::stop) {
+            impact.requests += stats.requests;
+            impact.failed += stats.failed;
+            if stats.failed > 0 && fault.drops_no_request() {
+                let (failed, failures) = (stats.failed, stats.failures);
+                self.violations
+                    .push(format!("{description}: {failed} requests failed: {failures:?}"));
+            }
+        }
+        let (_, lost) = self.workload.check_rows();
+        assert!(lost.is_empty(), "{description}: acknowledged rows are lost: {lost:?}");
+    }
+
+    fn finish(mut self, elapsed: Duration) {
+        for (fault, impact) in &self.impacts {
+            println!(
+                "FIGURE soak: {fault:?}: {} times, {} of {} requests failed, slowest recovery {} ms",
+                impact.count, impact.failed, impact.requests, impact.recovery_ms_max
+            );
+        }
+        let (acknowledged, lost) = self.workload.check_rows();
+        let (scans, overlaps) = self.instances.stop();
+        println!(
+            "FIGURE soak: {} s, {} of {acknowledged} acknowledged rows lost, two instances in {} of {scans} scans",
+            elapsed.as_secs(),
+            lost.len(),
+            overlaps.len()
+        );
+        self.violations
+            .extend(lost.iter().map(|row| format!("row {row} is lost")));
+        self.violations.extend(overlaps.into_iter().take(10));
+        assert!(self.violations.is_empty(), "{}", self.violations.join("\n"));
+    }
+}

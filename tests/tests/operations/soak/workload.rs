@@ -1,0 +1,194 @@
+//! The services of the soak test and their clients.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use gantry_tests::{Cluster, CommandOutput, Lab, Load, Stream, postgres_rootfs, until, web_rootfs};
+
+use super::{CLIENT, SHAPE};
+
+const LOAD: &str = env!("CARGO_BIN_EXE_load");
+const WEB_REPLICAS: usize = 4;
+
+/// `db` is pinned by its data, to a node that both phases restart. `single` is exclusive by its lease, and moves.
+const MANIFEST: &str = r#"
+name: soak
+services:
+  db:
+    image: postgres:v1
+    user: web
+    command:
+      - sh
+      - -ec
+      - |
+        if [ ! -d /data/db ]; then
+          rm -rf /data/new
+          POSTGRES/bin/initdb --auth trust --no-locale --wal-segsize 1 /data/new
+          echo 'host all all all trust' >>/data/new/pg_hba.conf
+          mv /data/new /data/db
+        fi
+        exec POSTGRES/bin/postgres -D /data/db -h '*' -k '' -c shared_buffers=16MB -c max_wal_size=16MB
+    ports: ["5432:5432"]
+    volumes: ["data:/data"]
+    stop_signal: SIGINT
+    deploy: { placement: { constraints: [node.hostname == h4] } }
+    x-gantry: { stateful: { exclusive: true } }
+  single:
+    image: web:v1
+    command: [tail, -f, /dev/null]
+    stop_grace_period: 1s
+    x-gantry: { stateful: { exclusive: true } }
+  web:
+    image: web:v1
+    command: [/usr/sbin/nginx, -c, /etc/nginx.conf]
+    configs: [{ source: site, target: /etc/nginx.conf }]
+    ports: ["8080:80"]
+    deploy: { replicas: 4 }
+volumes: { data: {} }
+configs:
+  site:
+    content: |
+      daemon off;
+      user root;
+      error_log stderr;
+      pid /tmp/nginx.pid;
+      events {}
+      http { access_log off; server { listen 80; root /www; } }
+"#;
+
+/// Inserts rows through each node in turn, and records those whose commit was acknowledged. `$0` is `psql`.
+const WRITER: &str = r#"
+row=0
+while :; do
+    row=$((row + 1))
+    if timeout 2 "$0" -Xq -h "10.77.0.$((4 + row % 3))" -U web postgres -c "insert into rows values ($row)" 2>/dev/null; then
+        echo "$row" >>/srv/acknowledged
+    fi
+    sleep 0.1
+done
+"#;
+
+/// Returns the installation directory of a PostgreSQL server.
+pub fn find_postgres() -> Option<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").ok()?.flatten();
+    versions
+        .map(|entry| entry.path())
+        .find(|dir| dir.join("bin/postgres").exists())
+}
+
+pub struct Workload<'a> {
+    cluster: &'a Cluster,
+    psql: String,
+}
+
+impl<'a> Workload<'a> {
+    /// Deploys the services and starts the writer.
+    pub fn start(cluster: &'a Cluster, postgres: &Path) -> Self {
+        let web = web_rootfs(cluster.dir(), Path::new(LOAD));
+        let database = postgres_rootfs(&cluster.dir().join("postgres"), postgres);
+        for (tar, reference) in [(web, "web:v1"), (database, "postgres:v1")] {
+            let _ = cluster
+                .gantry(&["image", "import", &tar.to_string_lossy(), reference])
+                .ok();
+        }
+        let path = cluster.manifest("soak.yaml", &MANIFEST.replace("POSTGRES", &postgres.to_string_lossy()));
+        let _ = cluster
+            .gantry(&["apply", "-f", &path, "--wait", "--timeout", "100s"])
+            .ok();
+        let psql = postgres.join("bin/psql").to_string_lossy().into_owned();
+        let workload = Self { cluster, psql };
+        workload.query("create table if not exists rows (id bigint primary key)");
+        let _ = cluster.lab.write(CLIENT, "acknowledged", "");
+        let _ = cluster
+            .lab
+            .spawn(CLIENT, "writer.log", &["sh", "-c", WRITER, &workload.psql]);
+        workload.until_healthy();
+        workload
+    }
+
+    /// Starts requests to the web service through every node.
+    pub fn load_web(&self) -> Vec<Load> {
+        let start = |node: String| {
+            let stream = Stream {
+                target: format!("{}:8080", Lab::address(&node)),
+                name: node,
+                host: CLIENT,
+                inside: None,
+                path: "/",
+                keep_alive: false,
+                connections: 1,
+            };
+            let mut load = self.cluster.load(Path::new(LOAD), &stream);
+            load.wait_started();
+            load
+        };
+        self.cluster.agents().into_iter().map(start).collect()
+    }
+
+    /// Waits until all members and replicas are back, and rows are written through every node again.
+    pub fn until_healthy(&self) {
+        let cluster = self.cluster;
+        cluster.until_servers(SHAPE.servers);
+        for host in cluster.servers() {
+            until(&format!("{host} has a leader"), || {
+                cluster.leader_via(&host)?.ok_or_else(String::new)
+            });
+        }
+        cluster.until_nodes_ready(SHAPE.agents);
+        for (service, count) in [("db", 1), ("single", 1), ("web", WEB_REPLICAS)] {
+            let _ = cluster.until_ready(service, count);
+        }
+        // A replica that the cluster still believes to be ready may have died with its host.
+        for host in cluster.agents() {
+            until(&format!("{host} serves reliably"), || {
+                (0..3 * WEB_REPLICAS).try_for_each(|_| cluster.fetch(&host, 8080).map(drop))
+            });
+        }
+        let before = self.acknowledged().len();
+        until("rows are written through every node", || {
+            let nodes: BTreeSet<u64> = self.acknowledged()[before..].iter().map(|row| row % 3).collect();
+            if nodes.len() == SHAPE.agents {
+                Ok(())
+            } else {
+                Err(format!("{nodes:?}"))
+            }
+        });
+    }
+
+    /// Returns the number of acknowledged rows, and those of them that the database does not have.
+    pub fn check_rows(&self) -> (usize, Vec<u64>) {
+        let mut rows = self.acknowledged();
+        let count = rows.len();
+        let stored = self.query("select id from rows");
+        let stored: BTreeSet<u64> = stored.lines().map(|line| line.parse().expect("an id")).collect();
+        rows.retain(|row| !stored.contains(row));
+        (count, rows)
+    }
+
+    fn acknowledged(&self) -> Vec<u64> {
+        let text = fs::read_to_string(self.cluster.lab.srv(CLIENT, "acknowledged")).expect("the file exists");
+        let complete = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        complete.map(|line| line.parse().expect("an id")).collect()
+    }
+
+    fn query(&self, sql: &str) -> String {
+        let command = [
+            "timeout",
+            "10",
+            &self.psql,
+            "-XqAt",
+            "-h",
+            "10.77.0.4",
+            "-U",
+            "web",
+            "postgres",
+            "-c",
+            sql,
+        ];
+        until("PostgreSQL responds", || {
+            let CommandOutput { code, out, err } = self.cluster.lab.exec(CLIENT, &command);
+            if code == 0 { Ok(out) } else { Err(err) }
+        })
+    }
+}

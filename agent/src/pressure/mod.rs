@@ -78,10 +78,10 @@ impl Monitor {
         let readings = blocking(move || signals::read(&data_dir, &containers)).await;
         let now = self.shared.clock.now();
         for resource in Resource::ALL {
-            let own = readings.iter().filter(|(kind, _)| *kind == resource);
+            let own = readings.iter().filter(|reading| reading.resource == resource);
             let tracker = self.trackers.entry(resource).or_default();
             let had_pressure = tracker.has_pressure;
-            tracker.update(resource, own.map(|(_, headroom)| *headroom), now);
+            tracker.update(own.copied(), now);
             match (had_pressure, tracker.has_pressure) {
                 (false, true) => tracing::warn!(?resource, "{} started", resource.condition()),
                 (true, false) => tracing::info!(?resource, "{} ended", resource.condition()),

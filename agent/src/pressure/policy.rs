@@ -76,6 +76,15 @@ impl Resource {
     }
 }
 
+/// The headroom below one limit on a resource.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reading {
+    pub(super) resource: Resource,
+    pub(super) headroom: Headroom,
+    /// Whether an eviction would increase the headroom. It would not on a separate file system for images.
+    pub(super) is_used_by_replicas: bool,
+}
+
 /// How far a resource is below its threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Shortage {
@@ -89,7 +98,7 @@ pub(super) struct Tracker {
     pub(super) has_pressure: bool,
     /// Pressure does not end before this time.
     pub(super) held_until: Timestamp,
-    /// The current shortage, and when it began.
+    /// The current shortage that evictions could end, and when it began.
     shortage: Option<(Shortage, Timestamp)>,
     /// When a victim was last searched for.
     searched_at: Timestamp,
@@ -97,19 +106,21 @@ pub(super) struct Tracker {
 
 impl Tracker {
     /// Takes the current headroom below each of the resource's limits.
-    pub(super) fn update(&mut self, resource: Resource, readings: impl Iterator<Item = Headroom>, now: Timestamp) {
+    pub(super) fn update(&mut self, readings: impl Iterator<Item = Reading>, now: Timestamp) {
         let (mut worst, mut has_recovered) = (None::<Shortage>, now >= self.held_until);
-        for Headroom { available, total } in readings {
-            let threshold = resource.threshold(total);
+        for reading in readings {
+            let Headroom { available, total } = reading.headroom;
+            let threshold = reading.resource.threshold(total);
+            self.has_pressure |= available < threshold;
             has_recovered &= available >= threshold * RECOVERY_PERCENT / 100;
             let missing = threshold.saturating_sub(available);
-            if missing > worst.map_or(0, |worst| worst.missing) {
+            if reading.is_used_by_replicas && missing > worst.map_or(0, |worst| worst.missing) {
                 worst = Some(Shortage { missing, threshold });
             }
         }
         let since = self.shortage.map_or(now, |(_, since)| since);
         self.shortage = worst.map(|shortage| (shortage, since));
-        self.has_pressure = worst.is_some() || (self.has_pressure && !has_recovered);
+        self.has_pressure &= !has_recovered;
     }
 
     /// Returns the shortage if it has lasted for `delay` and it is time to search for a victim.
@@ -171,11 +182,12 @@ mod tests {
 
     fn update(tracker: &mut Tracker, available_mib: u64, total_mib: u64, at: u64) -> bool {
         let (available, total) = (available_mib << 20, total_mib << 20);
-        tracker.update(
-            Resource::DiskSpace,
-            [Headroom { available, total }].into_iter(),
-            Timestamp(at),
-        );
+        let reading = Reading {
+            resource: Resource::DiskSpace,
+            headroom: Headroom { available, total },
+            is_used_by_replicas: true,
+        };
+        tracker.update([reading].into_iter(), Timestamp(at));
         tracker.has_pressure
     }
 

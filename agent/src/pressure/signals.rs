@@ -8,7 +8,7 @@ use gantry_model::ReplicaId;
 use gantry_sys::Errno;
 use gantry_sys::tree::{Entry, Visit, walk};
 
-use super::policy::Resource;
+use super::policy::{Reading, Resource};
 use crate::drivers::containers::Containers;
 use crate::facts::meminfo_value;
 
@@ -16,26 +16,42 @@ use crate::facts::meminfo_value;
 const BLOCK_BYTES: u64 = 512;
 
 /// Returns the headroom below every limit that applies to the node. A limit that cannot be read is omitted.
-pub(super) fn read(data_dir: &Path, containers: &Containers) -> Vec<(Resource, Headroom)> {
-    let mut found = vec![(Resource::Memory, host_memory()), (Resource::Pids, host_pids())];
+pub(super) fn read(data_dir: &Path, containers: &Containers) -> Vec<Reading> {
+    let mut readings = Vec::new();
+    let mut add = |resource, headroom: Option<Headroom>, is_used_by_replicas| {
+        readings.extend(headroom.map(|headroom| Reading {
+            resource,
+            headroom,
+            is_used_by_replicas,
+        }));
+    };
+    add(Resource::Memory, host_memory(), true);
+    add(Resource::Pids, host_pids(), true);
     let (_, layout, parent) = containers.launcher();
     // The root cgroup has limits if the node is itself a container.
     for group in ["", parent.as_str()].map(|name| Group::at(&layout, "", name)) {
-        found.push((Resource::Memory, group.memory_headroom()));
-        found.push((Resource::Pids, group.pids_headroom()));
+        add(Resource::Memory, group.memory_headroom(), true);
+        add(Resource::Pids, group.pids_headroom(), true);
     }
     // Each may be a mount point.
-    let directories = [".", "replicas", "images"].map(|name| data_dir.join(name));
-    for stat in directories.iter().flat_map(rustix::fs::statvfs) {
+    for name in [".", "replicas", "images"] {
+        let Ok(stat) = rustix::fs::statvfs(data_dir.join(name)) else {
+            continue;
+        };
         let [available, total] = [stat.f_bavail, stat.f_blocks].map(|blocks| blocks.saturating_mul(stat.f_frsize));
-        found.push((Resource::DiskSpace, Some(Headroom { available, total })));
+        add(
+            Resource::DiskSpace,
+            Some(Headroom { available, total }),
+            name == "replicas",
+        );
         let (available, total) = (stat.f_favail, stat.f_files);
-        found.push((Resource::Inodes, Some(Headroom { available, total })));
+        add(
+            Resource::Inodes,
+            Some(Headroom { available, total }),
+            name == "replicas",
+        );
     }
-    let found = found.into_iter();
-    found
-        .filter_map(|(resource, headroom)| Some((resource, headroom?)))
-        .collect()
+    readings
 }
 
 fn host_memory() -> Option<Headroom> {

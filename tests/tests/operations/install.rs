@@ -20,8 +20,14 @@ const ADDRESSES: [(&str, &str); 3] = [
     ("10.0.0.3", "10.77.0.4"),
 ];
 
-const MANIFEST: &str = "name: kept\nservices:\n  idle: { image: 'busybox:v1', command: [sleep, '100000'], stop_grace_period: 0s, \
-                        deploy: { mode: global } }\n";
+/// A container that ignored SIGTERM would delay every shutdown.
+const MANIFEST: &str = "name: kept
+services:
+  idle:
+    image: busybox:v1
+    command: [sh, -c, 'trap exit TERM; sleep 100000 & wait']
+    deploy: { mode: global }
+";
 
 fn checkout() -> PathBuf {
     Path::new(&std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests")).join("..")
@@ -258,7 +264,7 @@ fn user_data_joins_a_node(site: &Site) {
 }
 
 fn container_on(site: &Site, host: &str) -> String {
-    site.until_on(host, "the container runs", "pgrep -xf 'sleep 100000'")
+    site.until_on(host, "the container runs", "pgrep -of 'sleep 10000[0]'")
 }
 
 fn containers_survive_a_restart_of_the_agent(site: &Site) {

@@ -18,9 +18,11 @@ pub struct ServerConfig {
     pub listen: SocketAddr,
     /// Address advertised to other members, as `host:port`.
     pub advertise: String,
+    /// Whether `advertise` was detected instead of configured.
+    pub is_advertise_detected: bool,
     /// Additional names and addresses that registry clients use. They are included in the server certificate.
     pub names: Vec<String>,
-    /// Join settings, needed only on the first start.
+    /// Join settings, needed on the first start, and to find the other servers when all have moved.
     pub join: Option<JoinConfig>,
     /// The cluster versions that the server supports; fewer than the binary's if it emulates an older one.
     pub versions: VersionRange,

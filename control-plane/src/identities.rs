@@ -57,7 +57,13 @@ pub async fn revoke(
 /// Adds the revocation of an identity to `transaction`.
 pub fn add_revocation(transaction: &mut Transaction, state: &State, role: Role, id: &str) {
     let at = transaction.at;
-    edit(transaction, state, (role, id), |record| record.revoked_at = Some(at));
+    edit(transaction, state, (role, id), |record| {
+        record.revoked_at = Some(at);
+        // A server signs its own certificates, so its revocation must not expire with the last one on record.
+        if role == Role::Server {
+            record.expires_at = at.after(CA_LIFETIME);
+        }
+    });
 }
 
 /// Marks a server for revocation once it has left the Raft membership.

@@ -12,6 +12,7 @@
 //! Out of scope: decision logic (layer 1) and agent code. Server and agent share only `proto/`.
 
 mod access;
+mod address;
 mod audit;
 mod call;
 mod config;

@@ -23,14 +23,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::config::ServerConfig;
-use crate::context::{Context, PeerBuilds};
+use crate::context::{Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{AccessService, ClusterService, DiagnosticsService, EngineRelay, ResourcesService, with_discovery};
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::registry::Registry;
 use crate::session::{self, RelayService, SessionService, UdpHeartbeats};
-use crate::{access, join, leadership, memory, metrics, renewal, revocation};
+use crate::{access, address, join, leadership, memory, metrics, renewal, revocation};
 
 /// Runs a server until `shutdown` is cancelled, then transfers leadership if it is the leader.
 ///
@@ -56,6 +56,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         )
         .hint("is another server running? choose another --listen")
     })?;
+    let has_run = Identity::exists(&identity_dir(&config.data_dir)) && read_bootstrap(&config.data_dir)?.is_none();
     // Enrollment may block for minutes until the cluster is reachable.
     let Some(identity) = shutdown.run_until_cancelled(identity(&config)).await else {
         return Ok(());
@@ -68,10 +69,17 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         .map_err(|error| ApiError::new(ErrorCode::Exhausted, "agent runtime", error.to_string()))?;
     let options = Options {
         versions: config.versions,
+        has_run,
         ..Options::new(server, config.advertise.clone(), &raft_dir)
     };
     let peer_builds = Arc::<PeerBuilds>::default();
-    let transport = GrpcTransport::new(channels.clone(), config.versions, peer_builds.clone());
+    let peer_addresses = Arc::<PeerAddresses>::default();
+    let transport = GrpcTransport::new(
+        channels.clone(),
+        config.versions,
+        peer_builds.clone(),
+        peer_addresses.clone(),
+    );
     let raft = Replicated::open(options, Arc::new(transport)).await?;
     let context = Arc::new(Context {
         server,
@@ -85,6 +93,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         pending_audit: Default::default(),
         isolation: Default::default(),
         instruments: Default::default(),
+        peer_addresses,
         peer_builds,
     });
 
@@ -129,7 +138,10 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
 
     let membership = async {
         bootstrap_or_join(&context, &config).await?;
-        Err(revocation::removed(&context).await)
+        Err(tokio::select! {
+            problem = revocation::removed(&context) => problem,
+            problem = address::announce(&context, &config) => problem,
+        })
     };
     let outcome = tokio::select! {
         outcome = systemd::supervised("running", || context.raft.progress(), membership) => outcome,

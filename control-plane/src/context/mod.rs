@@ -6,6 +6,7 @@ mod audit;
 mod commit;
 mod instruments;
 mod isolation;
+mod peer_addresses;
 mod peer_builds;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use self::audit::PendingAudit;
 pub use self::instruments::Instruments;
 pub(crate) use self::isolation::Cost;
 use self::isolation::Isolation;
+pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
 use crate::term_state::{TermHandle, Warmup};
 
@@ -50,6 +52,8 @@ pub struct Context {
     pub isolation: Isolation,
     /// The counters and histograms of `/metrics`.
     pub instruments: Instruments,
+    /// Where the servers are, as far as they have announced it.
+    pub peer_addresses: Arc<PeerAddresses>,
     /// What the other servers run, as far as this one has learned it as leader.
     pub peer_builds: Arc<PeerBuilds>,
 }

@@ -185,12 +185,37 @@ async fn add(context: &Context, request: &ChangeServerRequest) -> Result<(), Api
     let versions = VersionRange::from_proto(request.cluster_versions)?;
     let state = context.raft.linearizable().await?;
     versions.check_cluster("cluster", context.cluster(&state)?.config.version)?;
+    let predecessor = predecessor(context, id, &request.address).await?;
     context.raft.add_server(id, request.address.clone()).await?;
+    if let Some(predecessor) = predecessor {
+        tracing::info!(%predecessor, server = %id, address = request.address, "replacing a reinstalled server");
+        remove(context, predecessor).await?;
+    }
     let voters = context.raft.members().voters().count();
     if voters < VOTERS_AUTOMATIC_MAX {
         context.raft.promote(id).await?;
     }
     Ok(())
+}
+
+/// Returns the member whose address a reinstalled server has taken. It has lost its data, and would count towards the quorum forever.
+async fn predecessor(context: &Context, id: ServerId, address: &str) -> Result<Option<ServerId>, ApiError> {
+    let members = context.raft.members();
+    let is_there = |member: &&Member| context.peer_addresses.resolve(member.id, &member.address) == address;
+    let Some(member) = members.servers.iter().filter(is_there).find(|member| member.id != id) else {
+        return Ok(None);
+    };
+    // Only the machine that responds at the address replaces its owner.
+    let probed = context.channels.probe(address, Remote::Server(id)).await;
+    probed.map_err(|failure| {
+        let reason = format!(
+            "belongs to server {}, and the new server does not respond there: {failure}",
+            member.id
+        );
+        let hint = format!("correct --advertise, or run `gantry cluster remove {}`", member.id);
+        ApiError::new(ErrorCode::Conflict, format!("address {address}"), reason).hint(hint)
+    })?;
+    Ok(Some(member.id))
 }
 
 /// Finds a server by ID, ID prefix or address.

@@ -120,6 +120,7 @@ impl Server {
             pending_audit: Default::default(),
             isolation: Default::default(),
             instruments: Default::default(),
+            peer_addresses: Default::default(),
             peer_builds: Default::default(),
         });
         let stop = CancellationToken::new();

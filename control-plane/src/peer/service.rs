@@ -4,15 +4,17 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_model::ServerId;
+use gantry_model::object::Role;
 use gantry_proto::internal::raft_server::Raft;
 use gantry_proto::internal::{
-    AppendReply, AppendRequest, ChangeMembersRequest, ForwardedReply, InstallSnapshotReply, ProposeRequest,
-    ReadIndexRequest, SnapshotFrame, TransferLeaderReply, TransferLeaderRequest, VoteReply, VoteRequest,
+    AnnounceReply, AnnounceRequest, AppendReply, AppendRequest, ChangeMembersRequest, ForwardedReply,
+    InstallSnapshotReply, ProposeRequest, RaftServerAddress, ReadIndexRequest, SnapshotFrame, TransferLeaderReply,
+    TransferLeaderRequest, VoteReply, VoteRequest,
 };
 use gantry_proto::{Convert, DecodeError};
 use gantry_raft::HandleError;
 use gantry_raft::wire::{self, Forwarded, Proposal};
-use gantry_rpc::Caller;
+use gantry_rpc::{Caller, Remote, require};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -164,6 +166,29 @@ impl Raft for RaftService {
         let request = forwarding::decode_change(change).map_err(malformed)?;
         self.forward(to, wire::Request::ChangeMembers(Forwarded { timeout_ms, request }))
             .await
+    }
+
+    async fn announce(&self, request: Request<AnnounceRequest>) -> Result<Response<AnnounceReply>, Status> {
+        let (context, addresses) = (&self.context, &self.context.peer_addresses);
+        let caller = require(&request, &[Role::Server])?.id.parse::<ServerId>();
+        let caller = caller.map_err(|_| Status::permission_denied("the certificate has no server ID"))?;
+        let members = context.raft.members();
+        let known = |id| addresses.resolve(id, members.get(id).map_or("", |member| member.address.as_str()));
+        let address = request.into_inner().address;
+        if !address.is_empty() && caller != context.server {
+            if address != known(caller) {
+                let probed = context.channels.probe(&address, Remote::Server(caller)).await;
+                probed.map_err(|failure| Status::failed_precondition(failure.to_string()))?;
+            }
+            addresses.set(caller, &address);
+        }
+        Ok(Response::new(AnnounceReply {
+            server: Some(RaftServerAddress {
+                id: context.server.0,
+                address: known(context.server),
+            }),
+            instance: addresses.instance,
+        }))
     }
 
     async fn install_snapshot(

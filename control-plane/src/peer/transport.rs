@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 
 use super::compression::Compression;
 use super::{consensus, forwarding};
-use crate::context::{Build, PeerBuilds};
+use crate::context::{Build, PeerAddresses, PeerBuilds};
 
 /// Maximum frame size: an append with one maximum-size proposal plus a full batch, and the frame's own fields.
 pub const FRAME_BYTES_MAX: usize = 2 * PROPOSAL_BYTES_MAX + (64 << 10);
@@ -38,22 +38,30 @@ pub struct GrpcTransport {
     channels: Channels,
     versions: VersionRange,
     peers: Arc<PeerBuilds>,
+    addresses: Arc<PeerAddresses>,
 }
 
 impl GrpcTransport {
     /// Creates a transport for a server with these versions. It records what the other servers run in `peers`.
     #[must_use]
-    pub const fn new(channels: Channels, versions: VersionRange, peers: Arc<PeerBuilds>) -> Self {
+    pub const fn new(
+        channels: Channels,
+        versions: VersionRange,
+        peers: Arc<PeerBuilds>,
+        addresses: Arc<PeerAddresses>,
+    ) -> Self {
         Self {
             channels,
             versions,
             peers,
+            addresses,
         }
     }
 
     fn client(&self, peer: &Peer) -> RaftClient<Channel> {
         let limit = FRAME_BYTES_MAX;
-        RaftClient::new(self.channels.channel(&peer.address, Remote::Server(peer.id)))
+        let address = self.addresses.resolve(peer.id, &peer.address);
+        RaftClient::new(self.channels.channel(&address, Remote::Server(peer.id)))
             .max_decoding_message_size(limit)
             .max_encoding_message_size(limit)
     }

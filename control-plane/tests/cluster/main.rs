@@ -7,6 +7,7 @@ mod membership;
 mod objects;
 mod permissions;
 mod relay;
+mod repair;
 mod resources;
 mod servers;
 mod service_resources;

@@ -122,7 +122,7 @@ fn members(table: &mut Table) {
     table.add_empty("Renew", AUTHENTICATED & !EDIT_TOKEN);
     table.service = "gantry.internal.v1.Raft";
     table.add_empty(
-        "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers",
+        "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce",
         NONE,
     );
     table.service = "gantry.internal.v1.Relay";

@@ -66,11 +66,22 @@ impl Server {
             data_dir: self.dir.path().to_path_buf(),
             listen: self.address,
             advertise: self.address.to_string(),
+            is_advertise_detected: false,
             join,
             versions: self.versions,
         };
         let task = tokio::spawn(gantry_control_plane::run(config, shutdown.clone()));
         self.running = Some((task, shutdown));
+    }
+
+    /// Gives a stopped server another address.
+    pub fn relocate(&mut self) {
+        self.address = unique_address();
+    }
+
+    /// Gives a stopped server an empty data directory.
+    pub fn wipe(&mut self) {
+        self.dir = TempDir::new().expect("create temp dir");
     }
 
     pub async fn stop(&mut self) {

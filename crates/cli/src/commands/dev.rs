@@ -62,6 +62,7 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
         data_dir: server_dir,
         listen: SocketAddr::new(args.address, SERVER_PORT),
         advertise: address.clone(),
+        is_advertise_detected: false,
         names: vec!["localhost".to_string()],
         join: None,
         versions: gantry_rpc::supported_versions()?,

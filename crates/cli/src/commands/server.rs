@@ -46,6 +46,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
     let servers = join.as_ref().map(|(servers, _)| servers.clone()).unwrap_or_default();
     let config = ServerConfig {
         advertise: advertised(&args, &servers),
+        is_advertise_detected: args.advertise.is_none() && AdvertisedFile::of(&args.data_dir).read().is_none(),
         data_dir: args.data_dir,
         listen: args.listen,
         names: [vec![daemon::host_name()], args.name].concat(),

@@ -4,6 +4,7 @@
 mod install;
 
 // Backup and recovery.
+mod repair;
 
 // Keys.
 

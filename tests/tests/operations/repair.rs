@@ -1,0 +1,195 @@
+//! Follows `docs/operations/repair.md` and `timing.md`.
+
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Child, Command, Stdio};
+
+use gantry_tests::{Cluster, ClusterSpec, binary, until};
+use serde_json::Value;
+
+const SERVER_DIR: &str = "/var/lib/gantry/server";
+
+fn start(servers: usize, agents: usize) -> Cluster {
+    Cluster::start(ClusterSpec {
+        servers,
+        agents,
+        lease_s: 3,
+    })
+}
+
+fn shell(cluster: &Cluster, host: &str, script: &str) -> String {
+    cluster.lab.exec(host, &["sh", "-ec", script]).ok()
+}
+
+fn until_logged(cluster: &Cluster, host: &str, log: &str, text: &str) {
+    until(&format!("{log} on {host} has '{text}'"), || {
+        let logged = std::fs::read_to_string(cluster.lab.dir(host).join(log)).unwrap_or_default();
+        logged.contains(text).then_some(()).ok_or(logged)
+    });
+}
+
+fn until_writable(cluster: &Cluster) {
+    until("a write succeeds", || {
+        cluster.json(&["cluster", "token", "create", "agent"])
+    });
+}
+
+/// Returns a script that runs Gantry with its wall clock shifted.
+fn shifted(cluster: &Cluster, offset: &str) -> String {
+    for host in cluster.servers().into_iter().chain(cluster.agents()) {
+        // The library names its files in /dev/shm by PID, and PIDs collide across hosts.
+        shell(cluster, &host, "mount -t tmpfs shm /dev/shm");
+    }
+    let script = format!(
+        "#!/bin/sh\nexec env LD_PRELOAD=/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1 FAKETIME={offset} \
+         FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0 {} \"$@\"\n",
+        std::env::consts::ARCH,
+        binary()
+    );
+    let path = cluster.manifest("shifted.sh", &script);
+    std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).expect("the script can be made executable");
+    path
+}
+
+/// Stops every member of a cluster whose agent is on `h3`, and starts them from another binary.
+fn restart_all(cluster: &Cluster, binary: &str) {
+    cluster.process("agent", "h3").kill();
+    for host in cluster.servers() {
+        cluster.process("server", &host).kill();
+    }
+    cluster.use_binary(binary);
+    for host in cluster.servers() {
+        cluster.start_server(&host);
+    }
+    cluster.start_agent("h3");
+    until_writable(cluster);
+}
+
+#[test]
+fn members_return_with_certificates_that_have_expired_or_are_not_valid_yet() {
+    let cluster = start(2, 1);
+    let node_ids = || -> Vec<Value> {
+        let nodes = cluster.json(&["node", "ls"]).expect("nodes can be listed");
+        nodes
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|node| node["id"].clone())
+            .collect()
+    };
+    let certificate = || shell(&cluster, "h3", "head -3 /var/lib/gantry/agent/identity/identity.pem");
+    let until_replaced = |before: String| {
+        until("the agent has a new certificate", || {
+            (certificate() != before).then_some(()).ok_or_else(String::new)
+        });
+        cluster.until_nodes_ready(1);
+    };
+    let (before, first) = (node_ids(), certificate());
+
+    restart_all(&cluster, &shifted(&cluster, "+100d"));
+    until_logged(&cluster, "h3", "agent.log", "it keeps its ID and volumes");
+    cluster.until_nodes_ready(0);
+    cluster.process("agent", "h3").kill();
+    cluster.renew_token("agent");
+    cluster.start_agent("h3");
+    until_replaced(first);
+
+    let second = certificate();
+    restart_all(&cluster, &binary());
+    until_replaced(second);
+    assert_eq!(node_ids(), before);
+}
+
+#[test]
+fn follower_that_lost_its_log_catches_up() {
+    let cluster = start(3, 0);
+    let leader = cluster.leader();
+    let followers: Vec<String> = cluster.servers().into_iter().filter(|host| *host != leader).collect();
+    cluster.process("server", &followers[0]).kill();
+    shell(&cluster, &followers[0], &format!("rm -r {SERVER_DIR}/raft"));
+    cluster.start_server(&followers[0]);
+    until_logged(&cluster, &followers[0], "server.log", "this server votes again");
+    cluster.process("server", &leader).kill();
+    until_writable(&cluster);
+}
+
+#[test]
+fn a_server_replaces_a_lost_admin_context() {
+    let cluster = start(1, 0);
+    std::fs::remove_dir_all(cluster.context()).expect("the context can be removed");
+    let identity = format!("{SERVER_DIR}/identity");
+    let as_server = ["--context", identity.as_str(), "--server", "127.0.0.1:7600"];
+    let created = cluster.json(&[&as_server[..], &["cluster", "token", "create", "admin"]].concat());
+    let token = cluster.token_file(created.expect("a token")["token"].as_str().expect("it is printed"));
+    let _ = cluster
+        .gantry(&["cluster", "join", "--token-file", &token, "10.77.0.1:7600"])
+        .ok();
+    until_writable(&cluster);
+}
+
+#[test]
+fn an_agent_follows_a_changed_lease() {
+    let cluster = start(1, 1);
+    let until_remaining = |seconds: std::ops::Range<f64>| {
+        until("the agent has the new lease", || {
+            let lease: Value =
+                serde_json::from_str(&shell(&cluster, "h2", "cat /run/gantry/lease.json")).unwrap_or_default();
+            let uptime = shell(&cluster, "h2", "cut -d' ' -f1 /proc/uptime");
+            let left = lease["until_ms"].as_f64().unwrap_or_default() / 1000.0
+                - uptime.trim().parse::<f64>().expect("seconds");
+            seconds.contains(&left).then_some(()).ok_or(format!("{left} s"))
+        });
+    };
+    let _ = cluster
+        .gantry(&["cluster", "update", "--lease", "10m", "--election-timeout", "2s"])
+        .ok();
+    until_remaining(500.0..601.0);
+    let shortened = cluster.json(&["cluster", "update", "--lease", "20s"]).expect("updated");
+    assert_eq!(shortened["previous_lease"], 602_000, "{shortened}");
+    until_remaining(0.0..21.0);
+    cluster.until_nodes_ready(1);
+}
+
+/// Delays every `fdatasync` of a process until it is dropped.
+struct SlowDisk(Child);
+
+impl Drop for SlowDisk {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl SlowDisk {
+    fn of(cluster: &Cluster, host: &str) -> Self {
+        let pid = cluster.process("server", host).0.to_string();
+        let mut strace = Command::new("strace");
+        strace.args([
+            "-f",
+            "-e",
+            "trace=fdatasync",
+            "-e",
+            "inject=fdatasync:delay_exit=700000",
+            "-p",
+            &pid,
+        ]);
+        let disk = Self(strace.stderr(Stdio::null()).spawn().expect("strace can be run"));
+        until("strace is attached", || {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+            (!status.contains("TracerPid:\t0\n")).then_some(()).ok_or(status)
+        });
+        disk
+    }
+}
+
+#[test]
+fn a_leader_is_elected_when_an_fsync_takes_longer_than_the_election_timeout() {
+    let cluster = start(3, 0);
+    let leader = cluster.leader();
+    let followers = cluster.servers().into_iter().filter(|host| *host != leader);
+    let _disks: Vec<SlowDisk> = followers.map(|host| SlowDisk::of(&cluster, &host)).collect();
+    cluster.process("server", &leader).kill();
+    until("the timeout is raised", || {
+        cluster.json(&["cluster", "update", "--election-timeout", "5s"])
+    });
+    until_writable(&cluster);
+}

@@ -6,12 +6,14 @@ use gantry_env::Env;
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_pki::Identity;
-use gantry_proto::api::RenewRequest;
 use gantry_proto::api::enrollment_client::EnrollmentClient;
+use gantry_proto::api::{EnrollReply, RenewRequest};
 use gantry_proto::internal::LocateImageRequest;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_rpc::status::Rejection;
-use gantry_rpc::{CONNECT_TIMEOUT, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, enroll, renewal};
+use gantry_rpc::{
+    CONNECT_TIMEOUT, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, enroll, enroll_again, renewal,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::AgentConfig;
@@ -99,17 +101,21 @@ fn member(identity: Identity, servers: Vec<String>) -> Result<Member, ApiError> 
     Ok(Member { id, identity, servers })
 }
 
-/// Renews the certificate as needed until shutdown.
+/// Renews the certificate as needed until shutdown. The join token, which may be empty, replaces one that is no longer valid.
 pub(crate) async fn renew_certificate(
     credentials: Credentials,
     disk: &Disk,
-    servers: ServerPool,
+    (servers, token): (ServerPool, String),
     env: &dyn Env,
     shutdown: CancellationToken,
 ) {
     let renew = |csr_der: Vec<u8>| {
-        let servers = servers.clone();
+        let (servers, identity, token) = (servers.clone(), credentials.identity(), token.as_str());
+        let is_valid = identity.peer().is_ok_and(|peer| peer.is_valid_at(env.now()));
         async move {
+            if !is_valid {
+                return replace_certificate(&servers, token, &identity, csr_der).await;
+            }
             let request = RenewRequest {
                 csr_der: csr_der.into(),
             };
@@ -120,7 +126,31 @@ pub(crate) async fn renew_certificate(
             renew.await
         }
     };
-    renewal::run(credentials, &disk.identity(), renew, env, shutdown).await;
+    renewal::run(credentials.clone(), &disk.identity(), renew, env, shutdown).await;
+}
+
+/// Obtains a certificate for the same node with a join token, since the servers do not accept the current one.
+async fn replace_certificate(
+    servers: &ServerPool,
+    token: &str,
+    identity: &Identity,
+    csr_der: Vec<u8>,
+) -> Result<EnrollReply, ApiError> {
+    let replaced = if token.is_empty() {
+        Err("there is no join token".to_string())
+    } else {
+        let addresses = servers.addresses();
+        let enrolled = enroll_again(&addresses, token, identity, csr_der).await;
+        enrolled.map_err(|problem| format!("{}: {}", problem.object, problem.reason))
+    };
+    replaced.map_err(|cause| {
+        let reason = format!("its certificate has expired or is not valid yet, and cannot be replaced: {cause}");
+        ApiError::new(ErrorCode::Denied, format!("node {}", identity.id), reason).hint(
+            "check the clock, then restart the agent with `--join HOST:PORT --token-file FILE` and a token from `gantry cluster token \
+             create agent`; it keeps its ID and volumes. If the node was removed or the CA was rotated, first delete \
+             identity/identity.pem in its data directory",
+        )
+    })
 }
 
 /// Returns the address to advertise: the configured one, or this host's source address towards the first server.

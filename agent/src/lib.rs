@@ -138,6 +138,8 @@ async fn listen(address: SocketAddr) -> Result<TcpListener, ApiError> {
 struct Agent {
     id: NodeId,
     token_id: Option<String>,
+    /// The join token; empty if there is none.
+    token: String,
     shared: Arc<Shared>,
     credentials: Credentials,
     servers: ServerPool,
@@ -228,6 +230,7 @@ impl Agent {
         Ok(Self {
             id: member.id,
             token_id: membership::token_id(&config),
+            token: config.join.as_ref().map(|join| join.token.clone()).unwrap_or_default(),
             shared,
             credentials,
             servers,
@@ -438,10 +441,10 @@ impl Agent {
 
     fn spawn_renewal(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
         let (shared, credentials, servers) = (Arc::clone(&self.shared), self.credentials.clone(), self.servers.clone());
-        let scope = scope.clone();
+        let (token, scope) = (self.token.clone(), scope.clone());
         tasks.spawn(async move {
             let env: &dyn Env = &System;
-            identity::renew_certificate(credentials, &shared.disk, servers, env, scope.clone()).await;
+            identity::renew_certificate(credentials, &shared.disk, (servers, token), env, scope.clone()).await;
             // If renewal stops, the agent keeps working until its certificate expires.
             scope.cancelled().await;
             Ok(())

@@ -12,8 +12,8 @@ use gantry_pki::{CertificateAuthority, Subject, Token, Validity};
 use gantry_proto::Convert;
 use gantry_proto::api::enrollment_server::Enrollment;
 use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
-use gantry_rpc::require;
 use gantry_rpc::status::{from_error, revoked, token_command};
+use gantry_rpc::{RetryPolicy, require};
 use gantry_state::{Key, Op, State, Transaction};
 use tonic::{Request, Response, Status};
 
@@ -37,6 +37,13 @@ impl EnrollmentService {
         let cluster = self.context.cluster(&state)?;
         let token: Token = request.token.parse()?;
         let record = self.verify(&state, &token)?;
+        if !request.previous_certificate_pem.is_empty() {
+            let subject = returning_agent(cluster, record, request)?;
+            let reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
+            self.record(&subject, None, &reply).await?;
+            tracing::info!(id = subject.id, token = %token.id, "replaced an agent's invalid certificate");
+            return Ok(reply);
+        }
         if !is_valid_name(&request.name) {
             let reason = "expected 1 to 253 bytes without spaces or control characters";
             return Err(ApiError::new(ErrorCode::Invalid, "name", reason).hint("choose another one with --name"));
@@ -130,6 +137,28 @@ impl EnrollmentService {
         Ok(reply)
     }
 
+    /// Signs this server's own request from its local state, because it cannot reach a quorum without a valid certificate. The
+    /// certificate is recorded in the background.
+    ///
+    /// # Errors
+    /// Fails if the server has no state yet, or knows that it was removed.
+    pub fn certify_locally(&self, subject: Subject, hosts: &[String], csr_der: &[u8]) -> Result<EnrollReply, ApiError> {
+        let state = self.context.raft.state();
+        if state.is_revoked(&subject.id) {
+            return Err(revoked(subject.role, &subject.id));
+        }
+        let reply = self.sign(self.context.cluster(&state)?, subject.clone(), hosts, csr_der)?;
+        let (service, issued) = (self.clone(), reply.clone());
+        tokio::spawn(async move {
+            let is_transient = |problem: &ApiError| matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout);
+            let recording = RetryPolicy::DAEMON.retry(is_transient, || service.record(&subject, None, &issued));
+            if let Err(problem) = recording.await {
+                tracing::warn!(%problem, "failed to record this server's certificate; it is listed as expired until its renewal");
+            }
+        });
+        Ok(reply)
+    }
+
     fn generate_id(&self, role: Role) -> String {
         match role {
             Role::Server => self.context.env.server_id().to_string(),
@@ -157,6 +186,26 @@ impl EnrollmentService {
             cluster_name: cluster.name.clone(),
         })
     }
+}
+
+/// Returns the agent that asks to keep its ID. A token alone is not enough: it also needs the key of an earlier certificate.
+fn returning_agent(cluster: &ClusterRecord, token: &TokenRecord, request: &EnrollRequest) -> Result<Subject, ApiError> {
+    if token.role != Role::Agent {
+        let reason = format!("is a token for the role {}", token.role);
+        let hint = format!("create an agent token with `{}`", token_command(Role::Agent));
+        return Err(ApiError::new(ErrorCode::Denied, "token", reason).hint(hint));
+    }
+    let (certificate, proof) = (&request.previous_certificate_pem, &request.previous_key_proof);
+    let peer = gantry_pki::endorser(&cluster.trusted_pem(), certificate, proof, &request.csr_der);
+    let peer = peer.filter(|peer| peer.role == Role::Agent).ok_or_else(|| {
+        let reason =
+            "is not an agent's certificate from the cluster's current CA, or its key has not signed the request";
+        ApiError::new(ErrorCode::Denied, "previous certificate", reason)
+    })?;
+    Ok(Subject {
+        role: peer.role,
+        id: peer.id,
+    })
 }
 
 #[tonic::async_trait]

@@ -1,4 +1,5 @@
-//! Renews the server's certificate. A server has the CA key, so it signs the renewal itself.
+//! Renews the server's certificate. A server has the CA key, so it signs the renewal itself, and needs no quorum if
+//! the certificate has expired or is not valid yet.
 //!
 //! Also ensures that the certificate covers the names that registry clients use. A certificate issued at join time or
 //! before an address change is replaced at startup.
@@ -38,6 +39,7 @@ pub async fn renew_server(
 ) {
     let env = context.env.clone();
     let hosts = certificate.hosts.clone();
+    let own = credentials.clone();
     let renew = move |csr_der: Vec<u8>| {
         let service = EnrollmentService::new(context.clone());
         let subject = Subject {
@@ -45,7 +47,17 @@ pub async fn renew_server(
             id: context.server.to_string(),
         };
         let hosts = hosts.clone();
-        async move { service.certify(subject, &hosts, &csr_der).await as Result<EnrollReply, ApiError> }
+        let is_valid = own
+            .identity()
+            .peer()
+            .is_ok_and(|peer| peer.is_valid_at(context.env.now()));
+        async move {
+            if is_valid {
+                return service.certify(subject, &hosts, &csr_der).await as Result<EnrollReply, ApiError>;
+            }
+            tracing::warn!("the server's certificate is not valid by this machine's clock; signing a new one");
+            service.certify_locally(subject, &hosts, &csr_der)
+        }
     };
     let mut backoff = Backoff::new(INITIAL_BACKOFF, RETRY_DELAY);
     while !covers_hosts(&credentials, &certificate.hosts) {

@@ -7,6 +7,7 @@
 
 mod base32;
 mod ca;
+mod continuity;
 mod error;
 mod identity;
 mod peer;
@@ -18,6 +19,7 @@ mod request;
 mod token;
 
 pub use ca::{CA_LIFETIME, CLOCK_SKEW_MAX, CertificateAuthority, Subject, Validity, is_host_name};
+pub use continuity::endorser;
 pub use error::PkiError;
 pub use identity::{IDENTITY_FILE, Identity};
 pub use peer::Peer;

@@ -43,6 +43,12 @@ impl Peer {
         })
     }
 
+    /// Returns whether the certificate is valid at this time.
+    #[must_use]
+    pub fn is_valid_at(&self, now: Timestamp) -> bool {
+        (self.not_before..self.not_after).contains(&now)
+    }
+
     /// For messages: `agent 0123456789abc`.
     #[must_use]
     pub fn object(&self) -> String {
@@ -94,7 +100,7 @@ fn text_of(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, PkiError> {
+pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, PkiError> {
     x509_parser::parse_x509_certificate(der)
         .map(|(_, certificate)| certificate)
         .map_err(|error| PkiError::Certificate(error.to_string()))

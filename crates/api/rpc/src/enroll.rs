@@ -2,8 +2,8 @@
 
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::{CaDigest, Identity, KeyRequest, Token};
-use gantry_proto::api::EnrollRequest;
 use gantry_proto::api::enrollment_client::EnrollmentClient;
+use gantry_proto::api::{EnrollReply, EnrollRequest};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -39,28 +39,65 @@ pub fn enroll_channel(address: &str, ca_digest: CaDigest) -> Result<Channel, Api
 /// # Errors
 /// Fails if the token is malformed or rejected, the servers belong to another cluster, or the retry deadline passes.
 pub async fn enroll(servers: &[String], token: &str, name: &str, policy: RetryPolicy) -> Result<Enrolled, ApiError> {
-    let token: Token = token.parse().map_err(ApiError::from)?;
+    let key = KeyRequest::generate()?;
+    let request = EnrollRequest {
+        token: token.to_string(),
+        csr_der: key.csr_der.clone().into(),
+        name: name.to_string(),
+        ..EnrollRequest::default()
+    };
+    let reply = send(servers, request, policy).await?;
+    Ok(Enrolled {
+        identity: key.into_identity(&reply.certificate_pem, &reply.ca_pem)?,
+        servers: reply.servers,
+        cluster_name: reply.cluster_name,
+    })
+}
+
+/// Gets a CSR signed under the ID of an agent whose certificate is no longer valid. Retries like [`enroll`].
+///
+/// # Errors
+/// As [`enroll`], and if the node was removed.
+pub async fn enroll_again(
+    servers: &[String],
+    token: &str,
+    previous: &Identity,
+    csr_der: Vec<u8>,
+) -> Result<EnrollReply, ApiError> {
+    let request = EnrollRequest {
+        token: token.to_string(),
+        previous_certificate_pem: previous.cert_pem.clone(),
+        previous_key_proof: previous.endorse(&csr_der)?.into(),
+        csr_der: csr_der.into(),
+        ..EnrollRequest::default()
+    };
+    send(servers, request, RetryPolicy::DAEMON).await
+}
+
+async fn send(servers: &[String], mut request: EnrollRequest, policy: RetryPolicy) -> Result<EnrollReply, ApiError> {
+    let token: Token = request.token.parse().map_err(ApiError::from)?;
+    request.token = token.to_string();
     policy
         .retry(
             |problem| problem.code == ErrorCode::Unavailable,
-            || enroll_once(servers, &token, name),
+            || enroll_once(servers, &token, &request),
         )
         .await
 }
 
 /// Tries each server once. The result is final unless it is [`ErrorCode::Unavailable`].
-async fn enroll_once(servers: &[String], token: &Token, name: &str) -> Result<Enrolled, ApiError> {
+async fn enroll_once(servers: &[String], token: &Token, request: &EnrollRequest) -> Result<EnrollReply, ApiError> {
     let mut last = ApiError::new(ErrorCode::Invalid, "join", "no server address was given")
         .hint("specify the address of any server as HOST:PORT");
     let mut not_ready = None;
     for address in servers {
-        match enroll_at(address, token, name).await {
+        match enroll_at(address, token, request).await {
             Err(EnrollFailure::NotReady(problem)) => not_ready = Some(problem),
             Err(EnrollFailure::Transient(problem)) => last = problem,
             Err(EnrollFailure::OtherCluster(problem)) if last.code != ErrorCode::Unavailable => last = problem,
             Err(EnrollFailure::OtherCluster(_)) => {}
             Err(EnrollFailure::Permanent(problem)) => return Err(problem),
-            Ok(enrolled) => return Ok(enrolled),
+            Ok(reply) => return Ok(reply),
         }
     }
     Err(not_ready.unwrap_or(last))
@@ -109,16 +146,10 @@ fn classify_failure(status: &Status, object: &str) -> EnrollFailure {
     EnrollFailure::OtherCluster(problem)
 }
 
-async fn enroll_at(address: &str, token: &Token, name: &str) -> Result<Enrolled, EnrollFailure> {
-    let request = KeyRequest::generate().map_err(ApiError::from)?;
+async fn enroll_at(address: &str, token: &Token, request: &EnrollRequest) -> Result<EnrollReply, EnrollFailure> {
     let mut client = EnrollmentClient::new(enroll_channel(address, token.ca_digest)?).with_limits();
     let object = Remote::AnyServer.object(address);
-    let call = client.enroll(EnrollRequest {
-        token: token.to_string(),
-        csr_der: request.csr_der.clone().into(),
-        name: name.to_string(),
-    });
-    let reply = tokio::time::timeout(CALL_TIMEOUT, call)
+    let reply = tokio::time::timeout(CALL_TIMEOUT, client.enroll(request.clone()))
         .await
         .map_err(|_| {
             ApiError::new(
@@ -129,15 +160,9 @@ async fn enroll_at(address: &str, token: &Token, name: &str) -> Result<Enrolled,
         })?
         .map_err(|status| classify_failure(&status, &object))?
         .into_inner();
-    let identity = request.into_identity(&reply.certificate_pem, &reply.ca_pem);
-    let identity = identity.map_err(ApiError::from)?;
-    if identity.ca_digest().map_err(ApiError::from)? != token.ca_digest {
+    if CaDigest::from_pem(&reply.ca_pem).map_err(ApiError::from)? != token.ca_digest {
         let reason = "responded with a CA that does not match the token";
         return Err(ApiError::new(ErrorCode::Denied, object, reason).into());
     }
-    Ok(Enrolled {
-        identity,
-        servers: reply.servers,
-        cluster_name: reply.cluster_name,
-    })
+    Ok(reply)
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use gantry_env::Env;
+use gantry_env::{Env, System};
 use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_pki::{KeyRequest, renew_at};
 use gantry_proto::api::EnrollReply;
@@ -16,7 +16,7 @@ use crate::Credentials;
 pub const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum interval between clock checks. The clock may jump, and timers stop while a machine is suspended.
-const CLOCK_CHECK_MAX: Duration = Duration::from_secs(600);
+const CLOCK_CHECK_MAX: Duration = Duration::from_secs(5);
 
 /// Renews the credentials repeatedly until shutdown. Each renewal generates a new key, saves it to `dir` and
 /// activates it immediately.
@@ -32,7 +32,11 @@ where
             Ok(due) => due,
             Err(problem) => return tracing::error!(%problem, "failed to schedule certificate renewal"),
         };
-        if shutdown.run_until_cancelled(wait_until(due, env)).await.is_none() {
+        if shutdown
+            .run_until_cancelled(wait_until(due, &credentials, env))
+            .await
+            .is_none()
+        {
             return;
         }
         let Some(outcome) = shutdown
@@ -41,11 +45,18 @@ where
         else {
             return;
         };
-        let Err(problem) = outcome else {
-            tracing::info!(identity = ?credentials.identity(), "certificate renewed");
-            continue;
-        };
-        tracing::warn!(%problem, retry_s = RETRY_DELAY.as_secs(), "failed to renew the certificate");
+        match outcome {
+            Ok(()) => {
+                tracing::info!(identity = ?credentials.identity(), "certificate renewed");
+                // On a machine whose clock is ahead, a new certificate may be due at once.
+                if self::due(&credentials, env).is_ok_and(|due| due > env.now()) {
+                    continue;
+                }
+            }
+            Err(problem) => {
+                tracing::warn!(%problem, retry_s = RETRY_DELAY.as_secs(), "failed to renew the certificate")
+            }
+        }
         if shutdown
             .run_until_cancelled(tokio::time::sleep(RETRY_DELAY))
             .await
@@ -61,10 +72,15 @@ fn due(credentials: &Credentials, env: &dyn Env) -> Result<Timestamp, ApiError> 
     Ok(renew_at(peer.not_before, peer.not_after, env.random_u64()))
 }
 
-async fn wait_until(due: Timestamp, env: &dyn Env) {
+/// Also returns if the certificate is not valid yet, because it was issued while a clock was ahead.
+async fn wait_until(due: Timestamp, credentials: &Credentials, env: &dyn Env) {
+    let not_before = credentials
+        .identity()
+        .peer()
+        .map_or(Timestamp(0), |peer| peer.not_before);
     loop {
         let left = due.since(env.now());
-        if left == DurationMs::ZERO {
+        if left == DurationMs::ZERO || env.now() < not_before {
             return;
         }
         tokio::time::sleep(left.to_std().min(CLOCK_CHECK_MAX)).await;
@@ -83,6 +99,11 @@ where
     let request = KeyRequest::generate()?;
     let reply = renew(request.csr_der.clone()).await?;
     let identity = request.into_identity(&reply.certificate_pem, &reply.ca_pem)?;
+    if !identity.peer()?.is_valid_at(System.now()) {
+        let reason = "is not valid by this machine's clock, so the previous one stays in use";
+        let problem = ApiError::new(gantry_model::ErrorCode::Invalid, "new certificate", reason);
+        return Err(problem.hint("correct the clock of this machine or of the servers; see `gantry doctor`"));
+    }
     // Save first, so that a crash in between leaves the new identity on disk instead of the old one.
     let (saved, dir) = (identity.clone(), dir.to_path_buf());
     tokio::task::spawn_blocking(move || saved.save(&dir))

@@ -285,7 +285,7 @@ pub fn to_error(status: &Status, object: &str) -> ApiError {
             object,
             format!("rejected this client's certificate ({alert})"),
         )
-        .hint("the certificate is from another cluster, expired or revoked: join again with a new token");
+        .hint("the certificate is from another cluster, expired or revoked: check the clocks, or join again with a new token");
     }
     let message = status.message();
     if status.code() == Code::OutOfRange && message.contains("message length too large") {

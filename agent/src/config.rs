@@ -55,6 +55,9 @@ pub struct AgentConfig {
     pub ingress: gantry_ingress::Config,
     /// The cluster versions that the agent supports; fewer than the binary's if it emulates an older one.
     pub versions: VersionRange,
+    /// Why the agent accepts no new binary through the API. If it does, the caller of `run` must follow it with
+    /// `gantry_upgrade::restart_if_upgrading`.
+    pub upgrade_refusal: Option<&'static str>,
 }
 
 /// When replicas are evicted under node pressure.
@@ -115,6 +118,7 @@ impl Default for AgentConfig {
             eviction: EvictionConfig::default(),
             ingress: gantry_ingress::Config::default(),
             versions: VersionRange::CURRENT,
+            upgrade_refusal: Some("runs inside another command"),
         }
     }
 }

@@ -56,8 +56,10 @@ use gantry_env::{Env, System};
 use gantry_image_store::Store;
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::api::engine_server::EngineServer;
+use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
 use gantry_rpc::{Channels, Credentials, ServeOptions, ServerPool, WithLimits};
+use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -80,6 +82,7 @@ use crate::engine::store::RecordStore;
 use crate::grpc::NodeService;
 use crate::grpc::local::LocalSocket;
 use crate::grpc::registry::Registries;
+use crate::grpc::upgrade::UpgradeService;
 use crate::host_ports::HostPorts;
 use crate::identity::Member;
 use crate::ingress::NodeIngress;
@@ -152,6 +155,7 @@ struct Agent {
     builder: Arc<gantry_build::Builder>,
     socket: LocalSocket,
     pressure: pressure::Monitor,
+    upgrader: Upgrader,
     data_dir: PathBuf,
     shutdown: CancellationToken,
 }
@@ -227,6 +231,12 @@ impl Agent {
         })
         .await?;
         let socket = LocalSocket::bind(&config.run_dir)?;
+        let upgrader = Upgrader::new(
+            format!("node {}", node_info.name),
+            &config.data_dir,
+            config.upgrade_refusal,
+            shutdown.clone(),
+        );
         Ok(Self {
             id: member.id,
             token_id: membership::token_id(&config),
@@ -243,6 +253,7 @@ impl Agent {
             builder,
             socket,
             pressure,
+            upgrader,
             data_dir: config.data_dir,
             shutdown,
         })
@@ -382,6 +393,12 @@ impl Agent {
             paths: http::paths(&self.shared).merge(metrics::paths(sources, self.servers.clone())),
             ..ServeOptions::default()
         };
+        let upgrade = UpgradeService {
+            shared: Arc::clone(&self.shared),
+            upgrader: self.upgrader,
+        };
+        let trial = grpc::upgrade::pass_trial(Arc::clone(&self.shared));
+        tokio::spawn(scope.clone().run_until_cancelled_owned(trial));
         let service = NodeService {
             shared: self.shared,
             containers: self.containers,
@@ -402,6 +419,7 @@ impl Agent {
         };
         let mut routes = tonic::service::Routes::builder();
         routes.add_service(NodeAgentServer::new(service.clone()).with_limits());
+        routes.add_service(UpgradeServer::new(upgrade));
         routes.add_service(EngineServer::new(service.clone()).with_limits());
         let (routes, credentials) = (
             gantry_rpc::check_compatibility(routes.routes(), versions),

@@ -13,11 +13,13 @@ use gantry_proto::api::cluster_server::ClusterServer;
 use gantry_proto::api::diagnostics_server::DiagnosticsServer;
 use gantry_proto::api::enrollment_server::EnrollmentServer;
 use gantry_proto::api::resources_server::ResourcesServer;
+use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::raft_server::RaftServer;
 use gantry_raft::{Options, Replicated};
 use gantry_rpc::{AgentRuntime, Channels, Credentials, ENROLL_BYTES_MAX, ServeOptions, WithLimits, systemd};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_exiting_process;
+use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -25,7 +27,9 @@ use tonic::service::Routes;
 use crate::config::ServerConfig;
 use crate::context::{Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
-use crate::grpc::{AccessService, ClusterService, DiagnosticsService, EngineRelay, ResourcesService, with_discovery};
+use crate::grpc::{
+    AccessService, ClusterService, DiagnosticsService, EngineRelay, ResourcesService, UpgradeService, with_discovery,
+};
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::registry::Registry;
@@ -38,6 +42,8 @@ use crate::{access, address, join, leadership, memory, metrics, renewal, revocat
 /// Fails if the server has no identity and cannot obtain one, its data directory is unusable, its address is in use, or
 /// its Raft store fails.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<(), ApiError> {
+    // An upgrade stops the server, but not the caller.
+    let shutdown = shutdown.child_token();
     let env: Arc<dyn Env> = Arc::new(System);
     gantry_pki::ensure_private_dir(&config.data_dir)?;
     let raft_dir = config.data_dir.join("raft");
@@ -101,10 +107,21 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let stop = CancellationToken::new();
     let revoking = tokio::spawn(revocation::follow(context.clone(), stop.clone()));
     let diagnostics = DiagnosticsService::new(context.clone(), credentials.clone(), config.data_dir.clone());
+    let upgrader = Upgrader::new(
+        format!("server {}", config.advertise),
+        &config.data_dir,
+        config.upgrade_refusal,
+        shutdown.clone(),
+    );
+    let upgrade = UpgradeService::new(context.clone(), upgrader);
+    tokio::spawn(
+        stop.clone()
+            .run_until_cancelled_owned(UpgradeService::pass_trial(context.clone())),
+    );
     let serving = tokio::spawn(gantry_rpc::serve_with_options(
         listener,
         credentials.clone(),
-        routes(&context, diagnostics, udp_heartbeats.clone()),
+        routes(&context, diagnostics, upgrade, udp_heartbeats.clone()),
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
@@ -165,7 +182,12 @@ fn store_failed(data_dir: &Path, reason: &str) -> ApiError {
         .hint("free space on its file system or repair the disk, then restart the server")
 }
 
-fn routes(context: &Arc<Context>, diagnostics: DiagnosticsService, udp_heartbeats: Arc<UdpHeartbeats>) -> Routes {
+fn routes(
+    context: &Arc<Context>,
+    diagnostics: DiagnosticsService,
+    upgrade: UpgradeService,
+    udp_heartbeats: Arc<UdpHeartbeats>,
+) -> Routes {
     let enrollment = EnrollmentServer::new(EnrollmentService::new(context.clone()));
     let sessions = SessionService::new(context.clone(), udp_heartbeats);
     let services = Routes::new(enrollment.max_decoding_message_size(ENROLL_BYTES_MAX))
@@ -173,6 +195,7 @@ fn routes(context: &Arc<Context>, diagnostics: DiagnosticsService, udp_heartbeat
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())))
         .add_service(AccessServer::new(AccessService::new(context.clone())))
         .add_service(DiagnosticsServer::new(diagnostics))
+        .add_service(UpgradeServer::new(upgrade))
         .add_service(EngineRelay::new(context.clone()))
         .add_service(RelayService::new(sessions.clone()))
         .add_service(sessions)

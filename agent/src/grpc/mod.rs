@@ -15,6 +15,7 @@ mod logs;
 pub(crate) mod names;
 pub(crate) mod registry;
 mod streams;
+pub(crate) mod upgrade;
 
 use std::sync::Arc;
 

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    AUDIT, BUILDS, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NODES, NODES_PROXY, REPLICAS, REPLICAS_EXEC, REPLICAS_LOG,
-    SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
+    AUDIT, BINARIES, BUILDS, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NODES, NODES_PROXY, REPLICAS, REPLICAS_EXEC,
+    REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Scope};
@@ -222,6 +222,11 @@ pub fn logs(message: Bytes, _: &Identity) -> Derived {
     let request: api::LogsRequest = decode(message)?;
     let (namespace, name) = qualify(&request.namespace, &request.replica);
     Ok(Requirement::new(GET, REPLICAS_LOG, Scope::of(namespace)).targeting(name))
+}
+
+pub fn start_upgrade(message: Bytes, _: &Identity) -> Derived {
+    let options = decode::<api::StartUpgradeRequest>(message)?.options.unwrap_or_default();
+    Ok(Requirement::new(UPDATE, BINARIES, Scope::Cluster).targeting(&format!("{}@{}", options.member, options.digest)))
 }
 
 pub fn exec(message: Bytes, _: &Identity) -> Derived {

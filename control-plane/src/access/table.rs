@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, NODES, NODES_PROXY, REGISTRY_TOKENS, SERVERS,
+    BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, NODES, NODES_PROXY, REGISTRY_TOKENS, SERVERS,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE};
 use gantry_auth::{Attributes, Scope};
@@ -87,6 +87,8 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
         ("gantry.api.v1.Diagnostics", "Diagnose") => unary(Rule::Fixed(GET, SERVERS, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
+        ("gantry.api.v1.Upgrade", "GetUpgradeStatus") => unary(Rule::Fixed(GET, BINARIES, Scope::Cluster), Audit::Read),
+        ("gantry.api.v1.Upgrade", "StartUpgrade") => stream(Rule::ByRequest(requests::start_upgrade), Audit::Before),
         ("gantry.api.v1.Access", "WhoAmI") => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Access", "ReviewAccess") => read(requests::review_access),
         ("gantry.api.v1.Access", "CreateToken") => write(requests::create_user_token),

@@ -447,6 +447,8 @@ fn nodes(table: &mut Table) {
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
         InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec";
     table.add_empty(methods, CLUSTER_ADMINS);
+    table.service = "gantry.api.v1.Upgrade";
+    table.add_empty("GetUpgradeStatus StartUpgrade", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Diagnostics";
     table.add_empty("Diagnose", CLUSTER_ADMINS);
     table.service = "gantry.internal.v1.NodeAgent";

@@ -69,6 +69,7 @@ impl Server {
             is_advertise_detected: false,
             join,
             versions: self.versions,
+            upgrade_refusal: Some("runs in a test"),
         };
         let task = tokio::spawn(gantry_control_plane::run(config, shutdown.clone()));
         self.running = Some((task, shutdown));

@@ -43,6 +43,9 @@ const EXIT_USAGE: u8 = 2;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
+    if let Some(outcome) = gantry_upgrade::run_step() {
+        exit_fast(outcome.map_or_else(|problem| Failure::from(problem).report(), |()| 0));
+    }
     if let Some(code) = commands::oci::run_if_invoked(std::env::args_os()) {
         exit_fast(code);
     }

@@ -65,6 +65,8 @@ pub mod resource {
     pub const CLUSTER: &str = "cluster";
     /// The Raft membership.
     pub const SERVERS: &str = "servers";
+    /// The binaries of servers and agents. Updating one is equivalent to root on every member.
+    pub const BINARIES: &str = "binaries";
     /// Join tokens. Creating one is equivalent to full access.
     pub const JOIN_TOKENS: &str = "jointokens";
     /// Registry tokens.
@@ -99,6 +101,7 @@ pub mod resource {
         NETWORKS,
         CLUSTER,
         SERVERS,
+        BINARIES,
         JOIN_TOKENS,
         REGISTRY_TOKENS,
         IDENTITIES,

@@ -12,7 +12,7 @@ use gantry_model::spec::{GenericResource, UserNamespace};
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu};
 
 use super::container;
-use super::daemon::{self, JoinArgs, LogArgs};
+use super::daemon::{self, JoinArgs, LogArgs, RemoteUpgradeArgs};
 use crate::failure::Outcome;
 
 // Arguments of `gantry agent`.
@@ -41,6 +41,8 @@ pub struct AgentArgs {
     node: NodeArgs,
     #[command(flatten)]
     join: JoinArgs,
+    #[command(flatten)]
+    upgrade: RemoteUpgradeArgs,
     #[command(flatten)]
     log: LogArgs,
 }
@@ -169,6 +171,7 @@ pub async fn run(args: AgentArgs) -> Outcome {
     let fixed = (!args.listen.ip().is_unspecified()).then(|| args.listen.to_string());
     let config = AgentConfig {
         versions: gantry_rpc::supported_versions()?,
+        upgrade_refusal: args.upgrade.refusal(),
         data_dir: args.data_dir,
         run_dir: args.run_dir,
         listen: args.listen,
@@ -179,8 +182,9 @@ pub async fn run(args: AgentArgs) -> Outcome {
         runs_server: gantry_pki::Identity::exists(&gantry_control_plane::identity_dir(daemon::SERVER_DIR.as_ref())),
         ..args.node.into_config()
     };
-    gantry_agent::run(config, daemon::shutdown_on_signal()?).await?;
-    Ok(())
+    let shutdown = daemon::shutdown_on_signal()?;
+    gantry_agent::run(config, shutdown.clone()).await?;
+    Ok(daemon::restart_if_upgrading(&shutdown)?)
 }
 
 #[cfg(test)]

@@ -40,6 +40,8 @@ pub enum Command {
     Status,
     /// Update cluster settings and print the result
     Update(UpdateArgs),
+    /// Upgrade all servers and then all agents, one at a time
+    Upgrade(super::upgrade::UpgradeArgs),
     /// Manage join tokens
     #[command(subcommand)]
     Token(token::Command),
@@ -187,6 +189,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Join(args) => join(global, &args).await,
         Command::Status => status(global).await,
         Command::Update(args) => update(global, &args).await,
+        Command::Upgrade(args) => super::upgrade::run(global, &args).await,
         Command::Token(command) => token::run(global, command).await,
         Command::Identity(command) => identity::run(global, command).await,
         Command::Promote(arg) => change_server(global, change(Action::Promote, &arg.target)).await,

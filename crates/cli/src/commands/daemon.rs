@@ -83,6 +83,29 @@ pub fn read_token(file: Option<&Path>) -> Result<String, ApiError> {
     }
 }
 
+// Options for `gantry cluster upgrade`.
+#[derive(Debug, Clone, Args)]
+pub struct RemoteUpgradeArgs {
+    /// Refuse binaries from `gantry cluster upgrade`
+    #[arg(long)]
+    no_remote_upgrade: bool,
+}
+
+impl RemoteUpgradeArgs {
+    /// Returns why the daemon accepts no binary.
+    pub fn refusal(&self) -> Option<&'static str> {
+        self.no_remote_upgrade.then_some("runs with --no-remote-upgrade")
+    }
+}
+
+/// Continues an upgrade for which the daemon has stopped, unless a signal has cancelled `shutdown` meanwhile.
+pub fn restart_if_upgrading(shutdown: &CancellationToken) -> std::io::Result<()> {
+    match shutdown.is_cancelled() {
+        true => Ok(()),
+        false => gantry_upgrade::restart_if_upgrading(),
+    }
+}
+
 /// Noisy log targets and their maximum levels, which apply unless the filter names them.
 const NOISY_TARGETS: [(&str, &str); 4] = [
     ("openraft", "error"),

@@ -65,6 +65,7 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
         is_advertise_detected: false,
         names: vec!["localhost".to_string()],
         join: None,
+        upgrade_refusal: Some("runs inside another command"),
         versions: gantry_rpc::supported_versions()?,
     };
     let server = gantry_control_plane::run(server, shutdown.clone());

@@ -42,6 +42,7 @@ pub mod server;
 pub mod service;
 pub mod system;
 mod token;
+mod upgrade;
 mod upload;
 pub mod user;
 pub mod volume;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use gantry_control_plane::{JoinConfig, SERVER_PORT, ServerConfig};
 
-use super::daemon::{self, JoinArgs, LogArgs};
+use super::daemon::{self, JoinArgs, LogArgs, RemoteUpgradeArgs};
 use crate::failure::Outcome;
 
 // Arguments of `gantry server`.
@@ -33,6 +33,8 @@ pub struct ServerArgs {
     #[command(flatten)]
     join: JoinArgs,
     #[command(flatten)]
+    upgrade: RemoteUpgradeArgs,
+    #[command(flatten)]
     log: LogArgs,
 }
 
@@ -52,9 +54,11 @@ pub async fn run(args: ServerArgs) -> Outcome {
         names: [vec![daemon::host_name()], args.name].concat(),
         join: join.map(|(servers, token)| JoinConfig { servers, token }),
         versions: gantry_rpc::supported_versions()?,
+        upgrade_refusal: args.upgrade.refusal(),
     };
-    gantry_control_plane::run(config, daemon::shutdown_on_signal()?).await?;
-    Ok(())
+    let shutdown = daemon::shutdown_on_signal()?;
+    gantry_control_plane::run(config, shutdown.clone()).await?;
+    Ok(daemon::restart_if_upgrading(&shutdown)?)
 }
 
 /// Returns the advertised address. An address given here or to `cluster init` is saved and used until another one is

@@ -1,0 +1,50 @@
+//! The `gantry.api.v1.Upgrade` service of an agent, which servers call on behalf of an admin.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use gantry_model::object::Role;
+use gantry_proto::api::upgrade_server::Upgrade;
+use gantry_proto::api::{Empty, StartUpgradeRequest, UpgradeStatus, UpgradeStatusRequest};
+use gantry_rpc::require;
+use gantry_rpc::status::from_error;
+use gantry_upgrade::Upgrader;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::shared::Shared;
+
+/// Implements the service.
+pub(crate) struct UpgradeService {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) upgrader: Upgrader,
+}
+
+/// If this agent is a new binary on trial, reports once it has kept a session.
+pub(crate) async fn pass_trial(shared: Arc<Shared>) {
+    Upgrader::pass_trial(move || std::future::ready(shared.has_session.load(Ordering::Relaxed))).await;
+}
+
+#[tonic::async_trait]
+impl Upgrade for UpgradeService {
+    async fn get_upgrade_status(
+        &self,
+        request: Request<UpgradeStatusRequest>,
+    ) -> Result<Response<UpgradeStatus>, Status> {
+        require(&request, &[Role::Server])?;
+        let mut status = self.upgrader.status().await.map_err(|problem| from_error(&problem))?;
+        status.ready = self.shared.has_session.load(Ordering::Relaxed);
+        Ok(Response::new(status))
+    }
+
+    async fn start_upgrade(&self, request: Request<Streaming<StartUpgradeRequest>>) -> Result<Response<Empty>, Status> {
+        require(&request, &[Role::Server])?;
+        let mut input = request.into_inner();
+        let started = async move {
+            let options = gantry_upgrade::first_message(&mut input).await?;
+            let (staged, _) = self.upgrader.stage(&options, input).await?;
+            self.upgrader.activate(&staged)
+        };
+        started.await.map_err(|problem| from_error(&problem))?;
+        Ok(Response::new(Empty {}))
+    }
+}

@@ -1,0 +1,254 @@
+//! The guard, which runs the new binary on trial and then installs it or rolls back, and the other steps that `main` runs for an upgrade.
+//!
+//! **Invariant:** every release keeps the step `describe`, its output, and [`TRIAL_VARIABLE`], because another release relies on them.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use gantry_env::{WriteOptions, write_atomic};
+use gantry_model::version::VersionRange;
+use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+use serde::{Deserialize, Serialize};
+use tokio::process::Child;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use crate::binary::{self, RUNNING_BINARY};
+
+/// Holds a [`Step`] as JSON.
+const STEP_VARIABLE: &str = "GANTRY_UPGRADE_STEP";
+/// Set for a daemon on trial: the file that it creates once it has been ready for a while.
+pub(crate) const TRIAL_VARIABLE: &str = "GANTRY_UPGRADE_TRIAL";
+
+/// The interval at which the guard looks for that file.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a daemon that passed its trial may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for any other.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a binary reports about itself.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Description {
+    /// The release number.
+    pub release: String,
+    /// The cluster versions that it supports.
+    pub versions: VersionRange,
+}
+
+/// What the binary does instead of the command in its arguments.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Step {
+    /// Prints the [`Description`].
+    Describe,
+    /// Runs the guard.
+    Guard(Plan),
+    /// Executes this binary so that it dies with the guard. Otherwise it could keep the ports from a restarted daemon.
+    Launch(PathBuf),
+}
+
+/// One upgrade of one member.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Plan {
+    /// The path that the daemon is started from.
+    pub(crate) installed: PathBuf,
+    /// The new binary, in the same directory.
+    pub(crate) staged: PathBuf,
+    pub(crate) digest: Digest,
+    pub(crate) timeout: DurationMs,
+    pub(crate) data_dir: PathBuf,
+}
+
+impl Step {
+    /// Makes a command run this step.
+    pub(crate) fn select(&self, command: &mut Command) {
+        command.env(STEP_VARIABLE, serde_json::to_string(self).unwrap_or_default());
+    }
+}
+
+/// Returns the file that holds the reason why the last upgrade failed.
+pub(crate) fn failure_file(data_dir: &Path) -> PathBuf {
+    data_dir.join("upgrade-failure")
+}
+
+/// Returns a command with the arguments of this process.
+pub(crate) fn same_command(program: impl AsRef<Path>) -> Command {
+    let (mut command, mut arguments) = (Command::new(program.as_ref()), std::env::args_os());
+    command.arg0(arguments.next().unwrap_or_default());
+    command.args(arguments).env_remove(STEP_VARIABLE);
+    command
+}
+
+/// Runs the step that the environment selects, or returns `None` if there is none. Must be called first in `main`.
+#[must_use]
+pub fn run_step() -> Option<Result<(), ApiError>> {
+    let step = std::env::var(STEP_VARIABLE).ok()?;
+    let outcome = match serde_json::from_str(&step) {
+        Ok(Step::Describe) => describe(),
+        Ok(Step::Guard(plan)) => guard(&plan),
+        Ok(Step::Launch(program)) => launch(&program),
+        Err(error) => Err(io::Error::from(error)),
+    };
+    Some(outcome.map_err(|error| ApiError::new(ErrorCode::Internal, "upgrade", error.to_string())))
+}
+
+fn describe() -> io::Result<()> {
+    let description = Description {
+        release: env!("CARGO_PKG_VERSION").to_string(),
+        versions: gantry_rpc::supported_versions().map_err(io::Error::other)?,
+    };
+    writeln!(io::stdout(), "{}", serde_json::to_string(&description)?)
+}
+
+fn launch(program: &Path) -> io::Result<()> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    Err(same_command(program).exec())
+}
+
+/// Returns only if the daemon was asked to stop, or no binary can be executed.
+fn guard(plan: &Plan) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let stop = CancellationToken::new();
+    let work = async {
+        cancel_on_signal(stop.clone())?;
+        let (verdict, plan) = (trial(plan, &stop).await, plan.clone());
+        let concluding = tokio::task::spawn_blocking(move || conclude(&plan, verdict));
+        concluding.await.map_err(io::Error::other)
+    };
+    let program = runtime.block_on(gantry_rpc::systemd::supervised("upgrading", || async {}, work))?;
+    if stop.is_cancelled() {
+        return Ok(());
+    }
+    // The file may have been deleted.
+    drop(same_command(program).exec());
+    Err(same_command(RUNNING_BINARY).exec())
+}
+
+fn cancel_on_signal(stop: CancellationToken) -> io::Result<()> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => stop.cancel(),
+            _ = interrupt.recv() => stop.cancel(),
+        }
+    });
+    Ok(())
+}
+
+/// Runs the new binary until it is ready, and stops it. Returns the reason if it never was.
+async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<(), String> {
+    let ready_file = plan.data_dir.join("upgrade-ready");
+    let _ = fs::remove_file(&ready_file);
+    let mut command = same_command(RUNNING_BINARY);
+    Step::Launch(plan.staged.clone()).select(&mut command);
+    command.env(TRIAL_VARIABLE, &ready_file).env_remove("NOTIFY_SOCKET");
+    let spawned = tokio::process::Command::from(command).spawn();
+    let mut child = spawned.map_err(|error| format!("failed to start the new binary: {error}"))?;
+    let ready = async {
+        while fs::remove_file(&ready_file).is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let verdict = tokio::select! {
+        () = ready => Ok(()),
+        status = child.wait() => {
+            let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+            Err(format!("the new binary exited ({status})"))
+        }
+        () = tokio::time::sleep(plan.timeout.to_std()) => Err(format!("the new binary was not ready within {}", plan.timeout)),
+        () = stop.cancelled() => Err("it was stopped during the upgrade".to_string()),
+    };
+    terminate(&mut child, if verdict.is_ok() { STOP_TIMEOUT } else { ABORT_TIMEOUT }).await;
+    verdict
+}
+
+async fn terminate(child: &mut Child, timeout: Duration) {
+    // A child that has exited has no ID.
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+        let _ = kill_process(pid, Signal::TERM);
+    }
+    if tokio::time::timeout(timeout, child.wait()).await.is_err() {
+        let _ = child.kill().await;
+    }
+}
+
+/// Installs the new binary or rolls back, and returns the binary to run.
+fn conclude(plan: &Plan, verdict: Result<(), String>) -> PathBuf {
+    // A server and an agent may share the file, and the other one may have replaced it.
+    let is_installed = binary::has_digest(&plan.installed, plan.digest);
+    let outcome = match verdict {
+        Ok(()) if !is_installed => binary::replace(&plan.staged, &plan.installed)
+            .map_err(|error| format!("failed to replace {}: {error}", plan.installed.display())),
+        verdict => verdict,
+    };
+    // This also frees the space for the old binary.
+    let _ = fs::remove_file(&plan.staged);
+    let Err(mut reason) = outcome else {
+        let _ = fs::remove_file(failure_file(&plan.data_dir));
+        return plan.installed.clone();
+    };
+    let mut program = plan.installed.clone();
+    if is_installed && let Err(error) = restore(plan) {
+        reason.push_str(&format!("; failed to restore {}: {error}", plan.installed.display()));
+        let _ = fs::remove_file(&plan.staged);
+        program = RUNNING_BINARY.into();
+    }
+    // If this fails, the file still reports an interrupted upgrade.
+    let _ = write_atomic(&failure_file(&plan.data_dir), reason.as_bytes(), WriteOptions::PRIVATE);
+    program
+}
+
+fn restore(plan: &Plan) -> io::Result<()> {
+    fs::copy(RUNNING_BINARY, &plan.staged)?;
+    File::open(&plan.staged)?.sync_all()?;
+    binary::replace(&plan.staged, &plan.installed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Concludes an upgrade to the content `new`, and returns the installed content and the recorded failure.
+    fn concluded(installed: &str, verdict: Result<(), String>) -> (Vec<u8>, Option<String>) {
+        let dir = tempfile::tempdir().unwrap();
+        let plan = Plan {
+            installed: dir.path().join("gantry"),
+            staged: dir.path().join("staged"),
+            digest: binary::digest(b"new".as_slice()).unwrap(),
+            timeout: DurationMs::secs(5),
+            data_dir: dir.path().to_path_buf(),
+        };
+        fs::write(&plan.installed, installed).unwrap();
+        fs::write(&plan.staged, "new").unwrap();
+        fs::write(failure_file(dir.path()), "interrupted").unwrap();
+        assert_eq!(conclude(&plan, verdict), plan.installed);
+        assert!(!plan.staged.exists());
+        let failure = fs::read_to_string(failure_file(dir.path())).ok();
+        (fs::read(&plan.installed).unwrap(), failure)
+    }
+
+    #[test]
+    fn only_a_binary_that_was_ready_is_installed() {
+        assert_eq!(concluded("old", Ok(())), (b"new".to_vec(), None));
+        assert_eq!(
+            concluded("old", Err("exited".into())),
+            (b"old".to_vec(), Some("exited".into()))
+        );
+    }
+
+    #[test]
+    fn a_rollback_restores_a_file_that_another_member_has_replaced() {
+        assert!(concluded("new", Err("exited".into())).0 == fs::read(RUNNING_BINARY).unwrap());
+    }
+
+    #[test]
+    fn the_describe_step_keeps_its_encoding() {
+        assert_eq!(serde_json::to_string(&Step::Describe).unwrap(), "\"describe\"");
+    }
+}

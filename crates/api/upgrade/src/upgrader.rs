@@ -1,0 +1,313 @@
+//! The daemon's part of an upgrade: receives and checks a binary, stops for the guard, and reports readiness while on trial.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use gantry_env::{WriteOptions, write_atomic};
+use gantry_model::version::ClusterVersion;
+use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
+use gantry_proto::api::{StartUpgradeRequest, UpgradeOptions, UpgradeStatus};
+use sha2::{Digest as _, Sha256};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
+use tokio_util::sync::CancellationToken;
+use tonic::Streaming;
+
+use crate::binary::{self, RUNNING_BINARY};
+use crate::guard::{Description, Plan, Step, TRIAL_VARIABLE, failure_file, same_command};
+
+/// Several times the size of a debug build.
+const BINARY_BYTES_MAX: usize = 1 << 30;
+/// How long the next part of a binary, or its description, may take.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A daemon passes its trial after this many successful checks in a row, which take two seconds.
+const READY_CHECKS: u32 = 20;
+const READY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The upgrade for which this process stops. It is global because it replaces the whole process.
+static PENDING: OnceLock<Plan> = OnceLock::new();
+
+/// Upgrades the daemon that runs in this process.
+#[derive(Debug)]
+pub struct Upgrader {
+    /// The member in messages.
+    object: String,
+    data_dir: PathBuf,
+    refusal: Option<&'static str>,
+    stop: CancellationToken,
+    digest: OnceCell<Digest>,
+    staging: Arc<Mutex<()>>,
+}
+
+/// A binary on disk that is deleted unless it is passed to [`Upgrader::activate`].
+#[derive(Debug)]
+pub struct Staged {
+    plan: Plan,
+    _lock: OwnedMutexGuard<()>,
+}
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if PENDING.get().is_none() {
+            let _ = fs::remove_file(&self.plan.staged);
+        }
+    }
+}
+
+impl Upgrader {
+    /// Creates the upgrader of a daemon that has locked `data_dir`, and that stops when `stop` is cancelled. With a `refusal`, such as
+    /// `runs with --no-remote-upgrade`, it accepts no binary.
+    #[must_use]
+    pub fn new(object: String, data_dir: &Path, refusal: Option<&'static str>, stop: CancellationToken) -> Self {
+        let upgrader = Self {
+            object,
+            data_dir: data_dir.to_path_buf(),
+            refusal,
+            stop,
+            digest: OnceCell::new(),
+            staging: Arc::default(),
+        };
+        if !is_in_progress() {
+            if let Ok(reason) = fs::read_to_string(failure_file(data_dir)) {
+                tracing::warn!(reason, "the last upgrade was rolled back");
+            }
+            // A crash may have left it behind.
+            let _ = upgrader.paths().and_then(|(_, staged)| fs::remove_file(staged));
+        }
+        upgrader
+    }
+
+    /// Returns the installed binary and the place for a new one, which differs between the daemons of a machine.
+    fn paths(&self) -> io::Result<(PathBuf, PathBuf)> {
+        let installed = binary::installed_path()?;
+        let member = binary::digest(self.data_dir.as_os_str().as_bytes())?.hex();
+        let staged = installed.with_file_name(format!(".gantry-upgrade-{}", &member[..12]));
+        Ok((installed, staged))
+    }
+
+    /// If the daemon is on trial, reports to the guard once it has been ready for a while. Otherwise returns at once.
+    pub async fn pass_trial<F: Future<Output = bool>>(is_ready: impl Fn() -> F) {
+        let Some(file) = std::env::var_os(TRIAL_VARIABLE) else {
+            return;
+        };
+        let mut passed = 0;
+        while passed < READY_CHECKS {
+            tokio::time::sleep(READY_INTERVAL).await;
+            passed = if is_ready().await { passed + 1 } else { 0 };
+        }
+        match File::create(file) {
+            Ok(_) => tracing::info!("the new binary is ready; restarting once more to install it"),
+            Err(error) => tracing::error!(%error, "failed to report that the new binary is ready"),
+        }
+    }
+
+    /// Returns the digest of the running binary.
+    ///
+    /// # Errors
+    /// Fails if that cannot be read.
+    pub async fn digest(&self) -> Result<Digest, ApiError> {
+        if let Some(digest) = self.digest.get() {
+            return Ok(*digest);
+        }
+        let hashed = tokio::task::spawn_blocking(|| File::open(RUNNING_BINARY).and_then(binary::digest)).await;
+        let hashed = hashed.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let digest = hashed.map_err(|error| self.io_error("read", Path::new(RUNNING_BINARY), &error))?;
+        let _ = self.digest.set(digest);
+        Ok(digest)
+    }
+
+    /// Returns the status, except for `ready`.
+    ///
+    /// # Errors
+    /// Fails if the running binary cannot be read.
+    pub async fn status(&self) -> Result<UpgradeStatus, ApiError> {
+        let mut status = UpgradeStatus {
+            release: env!("CARGO_PKG_VERSION").to_string(),
+            architecture: binary::architecture_of(Path::new(RUNNING_BINARY)).unwrap_or_default(),
+            refusal: self.refusal.unwrap_or_default().to_string(),
+            failure: fs::read_to_string(failure_file(&self.data_dir)).unwrap_or_default(),
+            in_progress: is_in_progress(),
+            ..UpgradeStatus::default()
+        };
+        if status.in_progress {
+            status.failure.clear();
+            return Ok(status);
+        }
+        let digest = self.digest().await?;
+        let is_installed = move |path: PathBuf| binary::is_running(&path) || binary::has_digest(&path, digest);
+        let installed = tokio::task::spawn_blocking(move || binary::installed_path().is_ok_and(is_installed));
+        status.installed = installed.await.unwrap_or_default();
+        status.digest = digest.to_string();
+        Ok(status)
+    }
+
+    /// Stores a binary next to the installed one, and checks its digest, its architecture and its versions.
+    ///
+    /// # Errors
+    /// Fails if the daemon accepts no binary, is being upgraded, or cannot use this one.
+    pub async fn stage(
+        &self,
+        options: &UpgradeOptions,
+        input: Streaming<StartUpgradeRequest>,
+    ) -> Result<(Staged, Description), ApiError> {
+        if let Some(refusal) = self.refusal {
+            return Err(self
+                .invalid(refusal)
+                .hint("replace its binary and restart it on its machine"));
+        }
+        let digest = options.digest.parse::<Digest>();
+        let digest = digest.map_err(|_| self.invalid(format!("invalid digest '{}'", options.digest)))?;
+        if !(5_000..=3_600_000).contains(&options.timeout_ms) {
+            return Err(self.invalid("invalid upgrade timeout: expected 5s to 1h"));
+        }
+        let lock = Arc::clone(&self.staging)
+            .try_lock_owned()
+            .ok()
+            .filter(|_| !is_in_progress());
+        let lock = lock.ok_or_else(|| ApiError::new(ErrorCode::Conflict, self.object.as_str(), "is being upgraded"))?;
+        let paths = self.paths();
+        let (installed, path) = paths.map_err(|error| self.io_error("read", Path::new(RUNNING_BINARY), &error))?;
+        let staged = Staged {
+            plan: Plan {
+                installed,
+                staged: path.clone(),
+                digest,
+                timeout: DurationMs(options.timeout_ms),
+                data_dir: self.data_dir.clone(),
+            },
+            _lock: lock,
+        };
+        let received = receive(&path, input).await;
+        let received = received.map_err(|error| self.io_error("write", &path, &error))?;
+        if received != digest {
+            let reason = format!("received a binary with the digest {received} instead of {digest}");
+            return Err(self.invalid(reason).hint("run the command again"));
+        }
+        let description = self.describe(&path).await?;
+        let (versions, required) = (description.versions, ClusterVersion(options.cluster_version));
+        if !versions.contains(required) {
+            let reason =
+                format!("the new binary supports cluster versions {versions}, but the cluster is at {required}");
+            return Err(self
+                .invalid(reason)
+                .hint("upgrade by one cluster version at a time, and raise it in between"));
+        }
+        Ok((staged, description))
+    }
+
+    /// Runs the binary, which also shows whether the machine has the libraries that it needs.
+    async fn describe(&self, path: &Path) -> Result<Description, ApiError> {
+        let own = binary::architecture_of(Path::new(RUNNING_BINARY)).unwrap_or_default();
+        match binary::architecture_of(path) {
+            Some(theirs) if theirs == own => {}
+            Some(theirs) => return Err(self.invalid(format!("runs on {own}, but the new binary is for {theirs}"))),
+            None => return Err(self.invalid("the new binary is not an ELF executable")),
+        }
+        let mut command = Command::new(path);
+        Step::Describe.select(&mut command);
+        let mut command = tokio::process::Command::from(command);
+        let run = command.stdin(Stdio::null()).kill_on_drop(true).output();
+        let reason = match tokio::time::timeout(STEP_TIMEOUT, run).await {
+            Ok(Ok(output)) => match serde_json::from_slice::<Description>(&output.stdout) {
+                Ok(description) => return Ok(description),
+                Err(_) => {
+                    let errors = String::from_utf8_lossy(&output.stderr);
+                    let first: String = errors.lines().next().unwrap_or_default().chars().take(300).collect();
+                    format!("{} {first}", output.status)
+                }
+            },
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "timed out".to_string(),
+        };
+        let reason = format!("the new binary did not report its versions: {}", reason.trim_end());
+        Err(self
+            .invalid(reason)
+            .hint("use a release of gantry that runs on this machine's distribution"))
+    }
+
+    /// Stops the daemon, whose process must then call [`restart_if_upgrading`].
+    ///
+    /// # Errors
+    /// Fails if the data directory is not writable.
+    pub fn activate(&self, staged: &Staged) -> Result<(), ApiError> {
+        // The guard replaces or deletes this, unless it is killed.
+        let (file, reason) = (failure_file(&self.data_dir), b"the upgrade was interrupted");
+        write_atomic(&file, reason, WriteOptions::PRIVATE).map_err(|error| self.io_error("write", &file, &error))?;
+        let plan = PENDING.get_or_init(|| staged.plan.clone());
+        tracing::info!(digest = %plan.digest, "restarting to upgrade");
+        self.stop.cancel();
+        Ok(())
+    }
+
+    fn invalid(&self, reason: impl Into<String>) -> ApiError {
+        ApiError::new(ErrorCode::Invalid, self.object.as_str(), reason)
+    }
+
+    fn io_error(&self, action: &str, path: &Path, error: &io::Error) -> ApiError {
+        let reason = format!("failed to {action} {}: {error}", path.display());
+        ApiError::new(ErrorCode::Internal, self.object.as_str(), reason)
+            .hint("the directory of the binary must be writable and have space for a second one")
+    }
+}
+
+fn is_in_progress() -> bool {
+    PENDING.get().is_some() || std::env::var_os(TRIAL_VARIABLE).is_some()
+}
+
+/// Writes the stream to a new executable file, and returns its digest. A broken stream yields another digest than expected.
+async fn receive(path: &Path, mut input: Streaming<StartUpgradeRequest>) -> io::Result<Digest> {
+    // A process from an earlier trial may still be running the old file.
+    let _ = fs::remove_file(path);
+    let mut file = tokio::fs::File::from_std(File::create_new(path)?);
+    let (mut hasher, mut size) = (Sha256::new(), 0);
+    while let Ok(Ok(Some(message))) = tokio::time::timeout(STEP_TIMEOUT, input.message()).await {
+        size += message.data.len();
+        if size > BINARY_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        hasher.update(&message.data);
+        file.write_all(&message.data).await?;
+    }
+    file.flush().await?;
+    // The umask of a server would keep users from running the CLI.
+    fs::set_permissions(path, fs::metadata(RUNNING_BINARY)?.permissions())?;
+    file.sync_all().await?;
+    // A file that is open for writing cannot be executed.
+    drop(file.into_std().await);
+    Ok(Digest::from_bytes(hasher.finalize().into()))
+}
+
+/// Reads the options of a `StartUpgrade` call.
+///
+/// # Errors
+/// Fails if the first message has none, or has data.
+pub async fn first_message(input: &mut Streaming<StartUpgradeRequest>) -> Result<UpgradeOptions, ApiError> {
+    let first = input.message().await.ok().flatten();
+    let options = first
+        .filter(|first| first.data.is_empty())
+        .and_then(|first| first.options);
+    options.ok_or_else(|| {
+        ApiError::new(
+            ErrorCode::Invalid,
+            "upgrade",
+            "the first message must have only the options",
+        )
+    })
+}
+
+/// Replaces this process by the guard if its daemon has stopped for an upgrade.
+///
+/// # Errors
+/// Fails if the guard cannot be executed.
+pub fn restart_if_upgrading() -> io::Result<()> {
+    let Some(plan) = PENDING.get() else { return Ok(()) };
+    let mut command = same_command(RUNNING_BINARY);
+    Step::Guard(plan.clone()).select(&mut command);
+    Err(command.exec())
+}

@@ -1,0 +1,132 @@
+//! Reads the binary to upgrade to: a file of its own, or the one in a release tarball or a Debian package.
+
+use std::io::{self, Read};
+use std::path::Path;
+
+use bytes::Bytes;
+use flate2::read::GzDecoder;
+use gantry_model::{ApiError, ErrorCode};
+
+use crate::failure::file_error;
+
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+const AR_MAGIC: &[u8] = b"!<arch>\n";
+const AR_HEADER_BYTES: usize = 60;
+
+/// A binary for one architecture.
+#[derive(Clone)]
+pub struct Binary {
+    pub content: Bytes,
+    pub digest: String,
+    pub architecture: String,
+}
+
+impl Binary {
+    /// Reads a binary or a package.
+    pub fn read(path: &Path) -> Result<Self, ApiError> {
+        let file = std::fs::read(path).map_err(|error| file_error("be read", path, &error))?;
+        Self::parse(file).map_err(|error| {
+            ApiError::new(ErrorCode::Invalid, path.display().to_string(), error.to_string())
+                .hint("use the gantry binary, or the .deb or .tar.gz of a release")
+        })
+    }
+
+    fn parse(file: Vec<u8>) -> io::Result<Self> {
+        let content = if let Some(members) = file.strip_prefix(AR_MAGIC) {
+            from_tarball(deb_data(members).ok_or_else(|| io::Error::other("has no complete data.tar or data.tar.gz"))?)?
+        } else if file.starts_with(GZIP_MAGIC) {
+            from_tarball(&file)?
+        } else {
+            file
+        };
+        let architecture = gantry_upgrade::architecture(&content);
+        Ok(Self {
+            architecture: architecture
+                .ok_or_else(|| io::Error::other("is neither a Linux executable nor a package"))?,
+            digest: gantry_upgrade::digest(content.as_slice())?.to_string(),
+            content: content.into(),
+        })
+    }
+}
+
+/// Returns the tarball with the files of a Debian package; see `deb(5)`.
+fn deb_data(mut members: &[u8]) -> Option<&[u8]> {
+    loop {
+        let (header, rest) = members.split_at_checked(AR_HEADER_BYTES)?;
+        let header = std::str::from_utf8(header).ok()?;
+        let size: usize = header.get(48..58)?.trim().parse().ok()?;
+        if matches!(
+            header.get(..16)?.trim_end_matches([' ', '/']),
+            "data.tar" | "data.tar.gz"
+        ) {
+            return rest.get(..size);
+        }
+        members = rest.get(size.next_multiple_of(2)..)?;
+    }
+}
+
+fn from_tarball(tarball: &[u8]) -> io::Result<Vec<u8>> {
+    let reader: Box<dyn Read + '_> = match tarball.starts_with(GZIP_MAGIC) {
+        true => Box::new(GzDecoder::new(tarball)),
+        false => Box::new(tarball),
+    };
+    let (mut archive, mut content) = (tar::Archive::new(reader), Vec::new());
+    for entry in archive.entries()? {
+        let mut entry = entry?;
+        if content.is_empty() && entry.header().entry_type().is_file() && entry.path()?.ends_with("bin/gantry") {
+            entry.read_to_end(&mut content)?;
+        }
+    }
+    // The checksum of gzip is at the end.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    if content.is_empty() {
+        return Err(io::Error::other("does not contain bin/gantry"));
+    }
+    Ok(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
+
+    use super::*;
+
+    const ELF: &[u8] = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x03\0\x3e\0";
+
+    fn tarball() -> Vec<u8> {
+        let mut builder = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+        for (path, content) in [
+            ("usr/share/completions/gantry", b"other".as_slice()),
+            ("usr/bin/gantry", ELF),
+        ] {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            builder.append_data(&mut header, path, content).unwrap();
+        }
+        builder.into_inner().unwrap().finish().unwrap()
+    }
+
+    #[test]
+    fn the_binary_is_found_in_each_format() {
+        let mut deb = AR_MAGIC.to_vec();
+        for (name, content) in [("control.tar.gz", b"odd".to_vec()), ("data.tar.gz", tarball())] {
+            deb.extend(format!("{name:<48}{:<10}`\n", content.len()).bytes());
+            deb.extend(content);
+            deb.resize(deb.len().next_multiple_of(2), b'\n');
+        }
+        for file in [ELF.to_vec(), tarball(), deb] {
+            let binary = Binary::parse(file).unwrap();
+            assert_eq!((&binary.content[..], binary.architecture.as_str()), (ELF, "amd64"));
+        }
+    }
+
+    #[test]
+    fn a_damaged_package_is_rejected() {
+        let mut damaged = tarball();
+        let checksum = damaged.len() - 8;
+        damaged[checksum] ^= 1;
+        assert!(Binary::parse(damaged).is_err());
+        assert!(Binary::parse(b"#!/bin/sh".to_vec()).is_err());
+    }
+}

@@ -25,6 +25,9 @@ use crate::context::{Context, Timing};
 /// accounted for half of an idle leader's CPU time.
 const POLLS_PER_HEARTBEAT: u64 = 10;
 
+/// After the heartbeat interval was raised, open sessions still have their short leases.
+const POLL_INTERVAL_MS_MAX: u64 = 100;
+
 /// Socket receive buffer size. The kernel accounts about 800 bytes per datagram, so this holds 5,000.
 const RECV_BUFFER_BYTES: usize = 4 << 20;
 
@@ -207,7 +210,7 @@ pub async fn listen(
     };
     loop {
         let heartbeat = context.timing().heartbeat;
-        let wait = DurationMs((heartbeat.0 / POLLS_PER_HEARTBEAT).max(1));
+        let wait = DurationMs((heartbeat.0 / POLLS_PER_HEARTBEAT).clamp(1, POLL_INTERVAL_MS_MAX));
         let wait = tokio::time::sleep(wait.to_std());
         if stop.run_until_cancelled(wait).await.is_none() {
             return;

@@ -1,5 +1,6 @@
 //! The task of a recovering server, and the votes that it grants meanwhile. See `recovery`.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -39,9 +40,14 @@ pub async fn run(inner: Weak<Inner>) {
             return;
         };
         let server = Replicated { inner };
+        let appends = || server.inner.appends_received.load(Ordering::Relaxed);
+        let before = appends();
         let read = tokio::time::timeout(ROUND_TIMEOUT, server.linearizable()).await;
         if matches!(read, Ok(Ok(_))) {
             return complete(server.inner).await;
+        }
+        if appends() != before {
+            continue;
         }
         if server.inner.find_floor().await.is_none() && round % ROUNDS_PER_WARNING == 2 {
             tracing::warn!(
@@ -99,6 +105,10 @@ impl Inner {
         let floor = responses.iter().filter_map(|response| response.last_log_id).max();
         let newest_term = responses.iter().map(term).max().unwrap_or_default();
         let own = self.raft.pre_vote(probe()).await.ok()?;
+        // The first server is the only voter at the start of the log that another leader is resending.
+        if peers.is_empty() && term(&own) > 0 && own.vote.leader_id.voted_for != self.options.id.0 {
+            return None;
+        }
         if self.recovery.stage() == Stage::Unknown && term(&own) < newest_term {
             let abstention = VoteRequest::new(Vote::new(newest_term, NO_CANDIDATE), own.last_log_id);
             let stored = self.raft.vote(abstention).await.ok()?;

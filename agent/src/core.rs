@@ -10,8 +10,9 @@
 //! servers assume that this node no longer routes to them. The saved endpoints are therefore withheld until a leader
 //! sends a set, or until enough time has passed that no leader relies on that assumption.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use gantry_model::assignment::{Assignment, PeerAssignment, ReplicaAssignment};
 use gantry_model::assignment_digest::AssignmentDigest;
@@ -33,6 +34,9 @@ use crate::replica::{Command, Worker, WorkerExit};
 use crate::shared::{ClusterView, Shared};
 use gantry_lifecycle::{AssignmentSet, Update};
 
+/// Interval at which a new replica checks whether the orphans have stopped.
+const ORPHAN_POLL: Duration = Duration::from_millis(100);
+
 /// Messages from the session to the core.
 #[derive(Debug)]
 pub(crate) enum Incoming {
@@ -40,7 +44,11 @@ pub(crate) enum Incoming {
     SessionStarted {
         /// The session number.
         epoch: u64,
+        /// The leader's state may be older than this node's.
+        is_recovered: bool,
     },
+    /// A recovered cluster requests that these replicas stop before it opens a session.
+    Stop(Vec<ReplicaId>),
     /// A session is about to be opened, so only a full set is accepted next.
     SessionOpening {
         /// Receives the digest of the node's current set, if known.
@@ -81,6 +89,11 @@ pub(crate) struct Core {
     /// The peers that the network was last built from, and their converted form.
     peers: (OrdMap<NodeId, Arc<PeerAssignment>>, OrdMap<NodeId, Peer>),
     epoch: u64,
+    /// Whether the session's cluster was recovered recently.
+    is_recovered: bool,
+    /// Replicas that a recovered cluster does not know. They keep their anonymous volumes, and no replica starts until they have
+    /// stopped, since it may be an earlier one of the same slot.
+    orphans: BTreeSet<ReplicaId>,
     /// Whether the node held its lease at the last check.
     has_lease: bool,
     /// The saved set, and the time to start using its endpoints if no leader has sent a set by then.
@@ -105,6 +118,8 @@ enum TaskResult {
     Saved(DurationMs),
     /// Replicas that have state on this node.
     OnNode(Vec<ReplicaId>),
+    /// The anonymous volumes of this orphan are now named volumes.
+    VolumesRetained(ReplicaId),
 }
 
 enum Wake {
@@ -150,6 +165,8 @@ impl Core {
             set,
             peers: Default::default(),
             epoch: 0,
+            is_recovered: false,
+            orphans: BTreeSet::new(),
             withheld,
             dynamic_info,
             attached: BTreeMap::new(),
@@ -207,7 +224,15 @@ impl Core {
 
     fn apply(&mut self, wake: Wake) {
         match wake {
-            Wake::Incoming(Incoming::SessionStarted { epoch }) => self.epoch = epoch,
+            Wake::Incoming(Incoming::SessionStarted { epoch, is_recovered }) => {
+                (self.epoch, self.is_recovered) = (epoch, is_recovered);
+            }
+            Wake::Incoming(Incoming::Stop(ids)) => ids.into_iter().for_each(|id| self.send(id, Command::Fence)),
+            Wake::Task(TaskResult::VolumesRetained(id)) => {
+                if self.orphans.contains(&id) {
+                    self.send(id, Command::Unassigned);
+                }
+            }
             Wake::Incoming(Incoming::SessionOpening { held }) => {
                 // The attempt may have been cancelled.
                 drop(held.send(self.set.begin_session()));
@@ -265,6 +290,9 @@ impl Core {
         self.shared.cluster_view.store(Arc::new(ClusterView::of(&self.set)));
         // Publish before notifying the workers, so that the bridge is ready sooner when they attach.
         self.publish_network();
+        if delta.complete && self.is_recovered {
+            self.find_orphans();
+        }
         for id in delta.replicas_put {
             if let Some(item) = self.set.replica(id).cloned() {
                 self.put(item);
@@ -282,7 +310,23 @@ impl Core {
             .get_or_insert_with(|| self.shared.clock.now().after(self.save_delay));
     }
 
+    /// Stops the replicas that the set omits. Each is removed once its anonymous volumes are safe.
+    fn find_orphans(&mut self) {
+        let omitted = self.workers.keys().filter(|id| self.set.replica(**id).is_none());
+        for id in omitted.copied().collect::<Vec<_>>() {
+            if self.orphans.insert(id) {
+                tracing::warn!(replica = %id, "stopping a replica that the recovered cluster does not know");
+                self.send(id, Command::Fence);
+                let others = self.auxiliaries.iter().filter(|(_, replica)| **replica == id);
+                let containers = others.map(|(container, _)| *container).chain([id]).collect();
+                self.background
+                    .spawn(retain_volumes(Arc::clone(&self.shared), id, containers));
+            }
+        }
+    }
+
     fn put(&mut self, item: ReplicaAssignment) {
+        self.orphans.remove(&item.id);
         match self.workers.get(&item.id) {
             Some(worker) => {
                 worker.send_replace(Some(Command::Put(Arc::new(item))));
@@ -302,8 +346,14 @@ impl Core {
     }
 
     fn remove_worker(&mut self, id: ReplicaId) {
+        if !self.orphans.contains(&id) {
+            self.send(id, Command::Unassigned);
+        }
+    }
+
+    fn send(&self, id: ReplicaId, command: Command) {
         if let Some(worker) = self.workers.get(&id) {
-            worker.send_replace(Some(Command::Unassigned));
+            worker.send_replace(Some(command));
         }
     }
 
@@ -336,8 +386,22 @@ impl Core {
 
     fn spawn(&mut self, item: ReplicaAssignment) {
         let inbox = self.register(&item);
+        let id = item.id;
         let worker = Worker::new(Arc::clone(&self.shared), item, inbox, self.shutdown.clone());
-        self.tasks.spawn(worker.run());
+        if self.orphans.is_empty() {
+            self.tasks.spawn(worker.run());
+            return;
+        }
+        let (stopped, shutdown) = (
+            all_stopped(Arc::clone(&self.shared), self.orphans.clone()),
+            self.shutdown.clone(),
+        );
+        self.tasks.spawn(async move {
+            match shutdown.run_until_cancelled(stopped).await {
+                Some(()) => worker.run().await,
+                None => WorkerExit::Shutdown(id),
+            }
+        });
     }
 
     fn recover(&mut self, record: Record) {
@@ -366,6 +430,7 @@ impl Core {
 
     fn on_worker_exit(&mut self, id: ReplicaId) {
         self.workers.remove(&id);
+        self.orphans.remove(&id);
         self.auxiliaries.retain(|_, replica| *replica != id);
         let again = self
             .set
@@ -419,6 +484,25 @@ async fn save_set(shared: Arc<Shared>, set: AssignmentSet) -> TaskResult {
         tracing::warn!(%problem, "failed to save the assignment set");
     }
     TaskResult::Saved(shared.clock.now().since(start))
+}
+
+/// An orphan whose volumes cannot be retained stays on the node, stopped.
+async fn retain_volumes(shared: Arc<Shared>, id: ReplicaId, containers: Vec<ReplicaId>) -> TaskResult {
+    for container in containers {
+        if let Err(problem) = shared.drivers.volumes.retain_anonymous(container).await {
+            tracing::error!(%problem, replica = %id, "failed to retain anonymous volumes; keeping the replica");
+            return TaskResult::Done;
+        }
+    }
+    TaskResult::VolumesRetained(id)
+}
+
+async fn all_stopped(shared: Arc<Shared>, replicas: BTreeSet<ReplicaId>) {
+    for id in replicas {
+        while shared.outbox.phase(id).is_some_and(|phase| !phase.is_terminal()) {
+            tokio::time::sleep(ORPHAN_POLL).await;
+        }
+    }
 }
 
 async fn scan_replicas(shared: Arc<Shared>) -> TaskResult {

@@ -58,6 +58,7 @@ use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::api::engine_server::EngineServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
+use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_rpc::{Channels, Credentials, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
@@ -90,7 +91,7 @@ use crate::lease::Lease;
 use crate::limits::{INCOMING_QUEUE_CAPACITY, LINK_NAME_MAX};
 use crate::membership::Rejected;
 use crate::outbox::StatusOutbox;
-use crate::session::{NodeInfo, Session};
+use crate::session::{NodeInfo, RecoveryService, Session};
 use crate::shared::Shared;
 
 pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
@@ -269,7 +270,7 @@ impl Agent {
         };
         let port = listener.local_addr().map_or(AGENT_PORT, |address| address.port());
         let datapath = datapath.with_host_ports(HostPorts::new(self.servers.clone(), port));
-        let sessions = session.opened();
+        let (sessions, recovery) = (session.opened(), session.recovery_service());
         self.spawn_persistence(&mut tasks, session.opened(), &scope);
         let (rejected, mut rejection) = oneshot::channel::<Rejected>();
         tasks.spawn(core.run());
@@ -297,7 +298,7 @@ impl Agent {
             Ok(())
         });
         self.spawn_monitors(&mut tasks, &scope);
-        self.spawn_services(&mut tasks, listener, sessions, &scope);
+        self.spawn_services(&mut tasks, listener, sessions, recovery, &scope);
         let mut outcome = Ok(());
         while let Some(ended) = tasks.join_next().await {
             let crashed = |_| Err(ApiError::new(ErrorCode::Internal, "agent", "a task crashed"));
@@ -380,6 +381,7 @@ impl Agent {
         tasks: &mut JoinSet<Result<(), ApiError>>,
         listener: TcpListener,
         sessions: watch::Receiver<u64>,
+        recovery: RecoveryService,
         scope: &CancellationToken,
     ) {
         let versions = self.shared.versions;
@@ -420,6 +422,7 @@ impl Agent {
         let mut routes = tonic::service::Routes::builder();
         routes.add_service(NodeAgentServer::new(service.clone()).with_limits());
         routes.add_service(UpgradeServer::new(upgrade));
+        routes.add_service(RecoveryServer::new(recovery));
         routes.add_service(EngineServer::new(service.clone()).with_limits());
         let (routes, credentials) = (
             gantry_rpc::check_compatibility(routes.routes(), versions),

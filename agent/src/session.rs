@@ -5,6 +5,7 @@
 //! Out of scope: the choice of the server, and heartbeats (`gantry_rpc::session`).
 
 mod announcements;
+mod recovery;
 mod stream;
 mod verification;
 
@@ -29,6 +30,7 @@ use crate::dynamic_info::NodeDynamicInfo;
 use crate::membership::Rejected;
 use crate::shared::Shared;
 use announcements::LeaderAnnouncements;
+pub(crate) use recovery::RecoveryService;
 use stream::SessionStream;
 use verification::Verification;
 
@@ -103,6 +105,15 @@ impl Session {
         }
     }
 
+    /// Returns the service through which a recovered cluster redirects this session.
+    pub(crate) fn recovery_service(&self) -> RecoveryService {
+        RecoveryService {
+            shared: Arc::clone(&self.shared),
+            servers: self.servers.clone(),
+            core: self.channels.incoming.clone(),
+        }
+    }
+
     /// Subscribes to the session number, which increases with every session.
     pub(crate) fn opened(&self) -> watch::Receiver<u64> {
         self.opened.subscribe()
@@ -160,7 +171,7 @@ impl Session {
             Err(status) => return self.refused(address, &status),
         };
         if self.servers.addresses() != known_servers {
-            self.save_servers();
+            save_servers(&self.shared, &self.servers);
         }
         if self.verification.is_some() {
             return ControlFlow::Break(());
@@ -228,13 +239,13 @@ impl Session {
         });
         ControlFlow::Break(())
     }
+}
 
-    fn save_servers(&self) {
-        let (shared, servers) = (Arc::clone(&self.shared), self.servers.clone());
-        tokio::task::spawn_blocking(move || {
-            if let Err(problem) = shared.disk.save_servers(|| servers.addresses().to_vec()) {
-                tracing::warn!(%problem, "failed to save the server addresses");
-            }
-        });
-    }
+fn save_servers(shared: &Arc<Shared>, servers: &ServerPool) {
+    let (shared, servers) = (Arc::clone(shared), servers.clone());
+    tokio::task::spawn_blocking(move || {
+        if let Err(problem) = shared.disk.save_servers(|| servers.addresses().to_vec()) {
+            tracing::warn!(%problem, "failed to save the server addresses");
+        }
+    });
 }

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use gantry_model::object::ClusterConfig;
 use gantry_model::version::VersionRange;
 
+use crate::backup::BackupSchedule;
+
 /// Default server port.
 pub const SERVER_PORT: u16 = gantry_model::system_ports::SERVER_PORT;
 
@@ -29,6 +31,10 @@ pub struct ServerConfig {
     /// Why the server accepts no new binary through the API. If it does, the caller of `run` must follow it with
     /// `gantry_upgrade::restart_if_upgrading`.
     pub upgrade_refusal: Option<&'static str>,
+    /// The schedule of this server's backups.
+    pub backups: Option<BackupSchedule>,
+    /// Make this server the only member of its cluster before it starts.
+    pub force_new_cluster: bool,
 }
 
 impl ServerConfig {

@@ -18,7 +18,7 @@ use crate::config::{InitConfig, host_of};
 use crate::grpc::TOKEN_TTL_DEFAULT;
 
 /// Lifetime of the initial admin certificate: one year, because it is renewed only when used.
-const ADMIN_LIFETIME: DurationMs = DurationMs::secs(365 * 24 * 3600);
+pub const ADMIN_LIFETIME: DurationMs = DurationMs::secs(365 * 24 * 3600);
 
 /// The initial state that the first server stores on its first start.
 #[derive(Debug, Serialize, Deserialize)]

@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
+use crate::recovery;
 use crate::registry::replicate_images;
 use crate::term::{
     Standby, collect_garbage, expire_previous_lease, fan_out_changes, lead, pull_images, remove_volumes,
@@ -91,6 +92,9 @@ fn remaining(since: DurationMs, now: DurationMs, grace: DurationMs) -> Option<Du
 
 /// Tracks leadership changes until `stop` is cancelled.
 pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
+    if stop.run_until_cancelled(recovery::hold(&context)).await.is_none() {
+        return;
+    }
     let mut leadership = context.raft.leadership();
     let mut leading: Option<LeaderTerm> = None;
     let mut standby: Option<Standby> = None;
@@ -150,6 +154,7 @@ fn start_term(context: &Arc<Context>, term: u64, standby: Standby) -> LeaderTerm
     tokio::spawn(expire_previous_lease(context.clone(), handle.clone()));
     tokio::spawn(remove_volumes(context.clone(), handle.clone()));
     tokio::spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
+    tokio::spawn(recovery::announce_to_absent(context.clone(), handle.clone()));
     tokio::spawn(replicate_images(context.clone(), term, handle.ended.clone()));
     LeaderTerm {
         handle,

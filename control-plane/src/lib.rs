@@ -14,6 +14,7 @@
 mod access;
 mod address;
 mod audit;
+pub mod backup;
 mod call;
 mod config;
 mod context;
@@ -29,8 +30,10 @@ mod metrics;
 mod node_images;
 mod node_volumes;
 mod peer;
+mod recovery;
 mod registry;
 mod renewal;
+mod restore;
 mod revocation;
 mod server;
 mod session;
@@ -39,4 +42,5 @@ mod term_state;
 
 pub use config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
 pub use init::{InitReport, identity_dir, init};
+pub use restore::restore;
 pub use server::run;

@@ -108,5 +108,6 @@ pub(crate) fn sync_names(state: &State, request: &SyncImageNamesRequest) -> Sync
     SyncImageNamesReply {
         removed: request.known.iter().filter(is_removed).cloned().collect(),
         recorded: tagged.map(|named| named.reference.clone()).collect(),
+        recovered_at_ms: state.recovery().map_or(0, |recovery| recovery.at.0),
     }
 }

@@ -9,12 +9,14 @@ use gantry_env::{Env, System};
 use gantry_model::{ApiError, ErrorCode, ServerId};
 use gantry_pki::Identity;
 use gantry_proto::api::access_server::AccessServer;
+use gantry_proto::api::backups_server::BackupsServer;
 use gantry_proto::api::cluster_server::ClusterServer;
 use gantry_proto::api::diagnostics_server::DiagnosticsServer;
 use gantry_proto::api::enrollment_server::EnrollmentServer;
 use gantry_proto::api::resources_server::ResourcesServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::raft_server::RaftServer;
+use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_raft::{Options, Replicated};
 use gantry_rpc::{AgentRuntime, Channels, Credentials, ENROLL_BYTES_MAX, ServeOptions, WithLimits, systemd};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
@@ -28,13 +30,15 @@ use crate::config::ServerConfig;
 use crate::context::{Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{
-    AccessService, ClusterService, DiagnosticsService, EngineRelay, ResourcesService, UpgradeService, with_discovery,
+    AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, ResourcesService, UpgradeService,
+    with_discovery,
 };
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
+use crate::recovery::Fence;
 use crate::registry::Registry;
 use crate::session::{self, RelayService, SessionService, UdpHeartbeats};
-use crate::{access, address, join, leadership, memory, metrics, renewal, revocation};
+use crate::{access, address, backup, join, leadership, memory, metrics, renewal, restore, revocation};
 
 /// Runs a server until `shutdown` is cancelled, then transfers leadership if it is the leader.
 ///
@@ -78,6 +82,8 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         has_run,
         ..Options::new(server, config.advertise.clone(), &raft_dir)
     };
+    let fence = Fence::open(&config.data_dir, server)?;
+    restore::force_new_cluster(&config, &options, &channels, env.now()).await?;
     let peer_builds = Arc::<PeerBuilds>::default();
     let peer_addresses = Arc::<PeerAddresses>::default();
     let transport = GrpcTransport::new(
@@ -121,7 +127,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let serving = tokio::spawn(gantry_rpc::serve_with_options(
         listener,
         credentials.clone(),
-        routes(&context, diagnostics, upgrade, udp_heartbeats.clone()),
+        routes(&context, fence.clone(), diagnostics, upgrade, udp_heartbeats.clone()),
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
@@ -141,6 +147,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     ));
     let auditing = tokio::spawn(context.clone().write_audit_batches(stop.clone()));
     let leading = tokio::spawn(leadership::follow(context.clone(), stop.clone()));
+    let backing_up = tokio::spawn(backup::run_schedule(
+        context.clone(),
+        config.backups.clone(),
+        stop.clone(),
+    ));
     let releasing = tokio::spawn(memory::release_after_bursts(context.clone(), stop.clone()));
     let renewing = tokio::spawn(renewal::renew_server(
         context.clone(),
@@ -163,6 +174,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let outcome = tokio::select! {
         outcome = systemd::supervised("running", || context.raft.progress(), membership) => outcome,
         () = shutdown.cancelled() => Ok(()),
+        problem = fence.replaced() => Err(problem),
         reason = context.raft.stopped() => match gantry_raft::check_version(&raft_dir, config.versions) {
             Ok(()) => Err(store_failed(&config.data_dir, &reason)),
             Err(error) => Err(error.into()),
@@ -171,7 +183,9 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     tracing::info!("stopping");
     context.raft.clone().shutdown().await;
     stop.cancel();
-    let _ = tokio::join!(serving, heartbeats, leading, releasing, renewing, revoking, auditing);
+    let _ = tokio::join!(
+        serving, backing_up, heartbeats, leading, releasing, renewing, revoking, auditing
+    );
     outcome
 }
 
@@ -184,6 +198,7 @@ fn store_failed(data_dir: &Path, reason: &str) -> ApiError {
 
 fn routes(
     context: &Arc<Context>,
+    fence: Fence,
     diagnostics: DiagnosticsService,
     upgrade: UpgradeService,
     udp_heartbeats: Arc<UdpHeartbeats>,
@@ -196,6 +211,8 @@ fn routes(
         .add_service(AccessServer::new(AccessService::new(context.clone())))
         .add_service(DiagnosticsServer::new(diagnostics))
         .add_service(UpgradeServer::new(upgrade))
+        .add_service(BackupsServer::new(BackupService(context.clone())))
+        .add_service(RecoveryServer::new(fence))
         .add_service(EngineRelay::new(context.clone()))
         .add_service(RelayService::new(sessions.clone()))
         .add_service(sessions)

@@ -183,7 +183,13 @@ impl NodeImages {
                     .await
             }
         });
-        let internal::SyncImageNamesReply { recorded, removed } = settled.await?;
+        let internal::SyncImageNamesReply {
+            recorded,
+            removed,
+            recovered_at_ms,
+        } = settled.await?;
+        let names = self.names.clone();
+        blocking(move || names.follow_recovery(recovered_at_ms)).await;
         let reported = request
             .created
             .iter()

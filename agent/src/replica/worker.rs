@@ -40,7 +40,7 @@ pub(crate) enum Command {
     Put(Arc<ReplicaAssignment>),
     /// The replica is no longer in the assignment set.
     Unassigned,
-    /// The replica is exclusive, and the node has lost its lease.
+    /// The replica must stop although it is still assigned: it is exclusive and the lease has expired, or the cluster was recovered.
     Fence,
 }
 

@@ -86,7 +86,10 @@ impl<'a> SessionStream<'a> {
         self.announcements.drain();
         // Start the lease before the core receives replicas that depend on it.
         self.shared.lease.begin(hello_ms, self.lease);
-        let started = Incoming::SessionStarted { epoch: self.epoch };
+        let started = Incoming::SessionStarted {
+            epoch: self.epoch,
+            is_recovered: self.link.welcome().is_recovered,
+        };
         self.channels.incoming.send(started).await.ok()?;
         self.channels.inventory.mark_changed();
         loop {

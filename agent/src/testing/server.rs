@@ -277,7 +277,11 @@ impl Session for Server {
         let recorded: Vec<String> = images.into_iter().flat_map(|image| image.references).collect();
         state.names.extend(recorded.iter().cloned());
         let removed = Vec::new();
-        Ok(Response::new(SyncImageNamesReply { recorded, removed }))
+        Ok(Response::new(SyncImageNamesReply {
+            recorded,
+            removed,
+            recovered_at_ms: 0,
+        }))
     }
 
     async fn sync_image_names(
@@ -290,7 +294,11 @@ impl Session for Server {
         let removed: Vec<String> = known.into_iter().filter(|name| !state.names.contains(name)).collect();
         let recorded: Vec<String> = created.into_iter().map(|named| named.reference).collect();
         state.names.extend(recorded.iter().cloned());
-        Ok(Response::new(SyncImageNamesReply { recorded, removed }))
+        Ok(Response::new(SyncImageNamesReply {
+            recorded,
+            removed,
+            recovered_at_ms: 0,
+        }))
     }
 
     async fn authorize_scrape(

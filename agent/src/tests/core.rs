@@ -39,6 +39,30 @@ async fn a_replica_runs_and_its_set_is_acknowledged() {
 }
 
 #[tokio::test]
+async fn a_replica_unknown_to_a_recovered_cluster_keeps_its_volumes_and_stops_before_another_starts() {
+    let fixture = Fixture::new();
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent.send_full(vec![item(2)]).await;
+    agent.until_phase(2, Phase::Running).await;
+    fixture.machine.state().ignores_signals = true;
+    agent.begin_recovered_session().await;
+    agent.send_full(vec![item(1)]).await;
+    agent.until_acknowledged().await;
+    until("it is signalled and its volumes are retained", || {
+        let is_signalled = fixture.machine.container(2).is_some_and(|one| !one.signals.is_empty());
+        is_signalled && fixture.machine.state().volumes_kept.contains(&ReplicaId(2))
+    })
+    .await;
+    assert_eq!(agent.shared.outbox.phase(ReplicaId(1)), None);
+    fixture.machine.exit(2, 0);
+    agent.until_phase(1, Phase::Running).await;
+    let dir = agent.shared.disk.replica(ReplicaId(2));
+    until("it is removed", || !dir.exists()).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn mismatched_delta_requests_a_full_set() {
     let fixture = Fixture::new();
     let mut agent = fixture.start();

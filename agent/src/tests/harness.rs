@@ -155,12 +155,23 @@ pub(super) struct Agent {
 
 impl Agent {
     pub(super) async fn begin_session(&mut self) {
+        self.begin_session_with(false).await;
+    }
+
+    pub(super) async fn begin_recovered_session(&mut self) {
+        self.begin_session_with(true).await;
+    }
+
+    async fn begin_session_with(&mut self, is_recovered: bool) {
         self.epoch += 1;
         self.number = 0;
         self.shared.lease.begin(since_boot_ms(), DurationMs::secs(60));
         let (held, _) = oneshot::channel();
         let epoch = self.epoch;
-        for event in [Incoming::SessionOpening { held }, Incoming::SessionStarted { epoch }] {
+        for event in [
+            Incoming::SessionOpening { held },
+            Incoming::SessionStarted { epoch, is_recovered },
+        ] {
             self.incoming.send(event).await.expect("the core runs");
         }
     }

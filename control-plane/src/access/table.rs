@@ -4,7 +4,8 @@
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, NODES, NODES_PROXY, REGISTRY_TOKENS, SERVERS,
+    BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, NODES, NODES_PROXY, REGISTRY_TOKENS,
+    SERVERS,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE};
 use gantry_auth::{Attributes, Scope};
@@ -74,7 +75,9 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.internal.v1.Raft" | "gantry.internal.v1.NodeAgent", _) => {
             unary(Rule::Member(Role::Server), Audit::Read)
         }
-        ("gantry.internal.v1.Relay", "Open") => unary(Rule::Member(Role::Server), Audit::Read),
+        ("gantry.internal.v1.Relay", "Open") | ("gantry.internal.v1.Recovery", "Announce") => {
+            unary(Rule::Member(Role::Server), Audit::Read)
+        }
         ("gantry.internal.v1.Session", _) => unary(Rule::Member(Role::Agent), Audit::Read),
         ("gantry.api.v1.Enrollment", "Enroll") | ("grpc.health.v1.Health", "Check" | "Watch") => {
             unary(Rule::Public, Audit::Read)
@@ -89,6 +92,9 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
         ("gantry.api.v1.Upgrade", "GetUpgradeStatus") => unary(Rule::Fixed(GET, BINARIES, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Upgrade", "StartUpgrade") => stream(Rule::ByRequest(requests::start_upgrade), Audit::Before),
+        ("gantry.api.v1.Backups", "Create") => stream(Rule::Fixed(CREATE, BACKUPS, Scope::Cluster), Audit::Before),
+        ("gantry.api.v1.Backups", "Confirm") => unary(Rule::Fixed(CREATE, BACKUPS, Scope::Cluster), Audit::Write),
+        ("gantry.api.v1.Backups", "Resume") => unary(Rule::Fixed(UPDATE, SERVERS, Scope::Cluster), Audit::Write),
         ("gantry.api.v1.Access", "WhoAmI") => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Access", "ReviewAccess") => read(requests::review_access),
         ("gantry.api.v1.Access", "CreateToken") => write(requests::create_user_token),

@@ -101,6 +101,10 @@ async fn describe(context: &Context, health: Health) -> ClusterStatusReply {
         available_version: version::available(&state, &servers).map(|version| version.0),
         servers,
         applied: state.revision(),
+        recovery_hold: state
+            .recovery_hold()
+            .map(|hold| hold.reason.clone())
+            .unwrap_or_default(),
         nodes_ready: count(counts.nodes_ready),
         nodes_down: count(counts.nodes_down),
         services: count(counts.services),
@@ -185,6 +189,10 @@ async fn add(context: &Context, request: &ChangeServerRequest) -> Result<(), Api
     let versions = VersionRange::from_proto(request.cluster_versions)?;
     let state = context.raft.linearizable().await?;
     versions.check_cluster("cluster", context.cluster(&state)?.config.version)?;
+    if let Some(hold) = state.recovery_hold() {
+        let reason = format!("accepts no server until its recovery is complete: {}", hold.reason);
+        return Err(ApiError::new(ErrorCode::Conflict, "cluster", reason));
+    }
     let predecessor = predecessor(context, id, &request.address).await?;
     context.raft.add_server(id, request.address.clone()).await?;
     if let Some(predecessor) = predecessor {

@@ -4,6 +4,7 @@
 mod access;
 mod actions;
 mod applications;
+mod backups;
 mod conditions;
 mod deletion;
 mod diagnostics;
@@ -34,6 +35,7 @@ mod views;
 mod wire;
 
 pub use access::AccessService;
+pub use backups::BackupService;
 pub use diagnostics::DiagnosticsService;
 pub use discovery::with_discovery;
 pub use relay::EngineRelay;

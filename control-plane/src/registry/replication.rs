@@ -46,6 +46,9 @@ const CONCURRENT_ACTIONS_MAX: usize = 8;
 /// Timeout for an agent to fetch an image, after which the action is retried on the same or another node.
 const PIN_TIMEOUT: Duration = Duration::from_secs(1800);
 
+/// How long unreferenced images stay pinned after a recovery, which may have lost the only record of their tags.
+const RECOVERY_RETENTION: DurationMs = DurationMs::secs(7 * 24 * 3600);
+
 /// Maximum nesting depth of image indexes.
 const INDEX_DEPTH_MAX: usize = 4;
 
@@ -93,6 +96,12 @@ pub(crate) fn plan(state: &State, now: Timestamp) -> Plan {
                 let left = pending_removal_nodes(state, image, since, now);
                 plan.actions
                     .extend(left.map(|node| ReplicationAction::Remove(node.id, digest)));
+                continue;
+            }
+            if state
+                .recovery()
+                .is_some_and(|one| now.since(one.at) < RECOVERY_RETENTION)
+            {
                 continue;
             }
             let ready = pinned_on.filter(ready);

@@ -27,6 +27,7 @@ use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
 use super::{registration, report};
 use crate::context::{Context, Timing};
 use crate::node_images;
+use crate::recovery;
 use crate::term_state::{Permit, Priority, SessionNotifier, TermHandle, Waiter};
 
 /// Maximum number of queued messages per agent. When the queue is full, the session task blocks and changes coalesce.
@@ -290,6 +291,7 @@ impl SessionTask {
             is_relayed: self.origin.is_relayed,
             relays,
             spread_ms: nodes as u64 * SPREAD_MS_PER_NODE,
+            is_recovered: recovery::is_recent(&self.context.raft.shared_state(), self.context.env.now()),
         }));
         let queued = self
             .outgoing

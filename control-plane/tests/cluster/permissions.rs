@@ -125,6 +125,8 @@ fn members(table: &mut Table) {
         "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce",
         NONE,
     );
+    table.service = "gantry.internal.v1.Recovery";
+    table.add_empty("Announce", NONE);
     table.service = "gantry.internal.v1.Relay";
     table.add_empty("Open", NONE);
     table.service = "gantry.internal.v1.Session";
@@ -369,6 +371,8 @@ fn workloads(table: &mut Table) {
 }
 
 fn administration(table: &mut Table) {
+    table.service = "gantry.api.v1.Backups";
+    table.add_empty("Create Confirm Resume", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Cluster";
     table.add_empty(
         "UpdateCluster ChangeServer CreateToken CreateRegistryToken",

@@ -70,6 +70,8 @@ impl Server {
             join,
             versions: self.versions,
             upgrade_refusal: Some("runs in a test"),
+            backups: None,
+            force_new_cluster: false,
         };
         let task = tokio::spawn(gantry_control_plane::run(config, shutdown.clone()));
         self.running = Some((task, shutdown));

@@ -65,6 +65,22 @@ impl AcknowledgedNames {
         self.change(|recorded| recorded.extend(current));
     }
 
+    /// Makes all names local once after each recovery of the cluster, which may have lost their tags. Those that it has kept are then
+    /// acknowledged again. `recovered_at` is 0 if there was none.
+    pub(super) fn follow_recovery(&self, recovered_at: u64) {
+        let (path, stamp) = (self.path.with_file_name("names-recovery"), recovered_at.to_string());
+        if recovered_at == 0 || fs::read_to_string(&path).is_ok_and(|known| known == stamp) {
+            return;
+        }
+        let mut recorded = self.lock();
+        recorded.clear();
+        // The stamp is written last, so that a failure repeats this.
+        let saved = save(&self.path, &recorded);
+        if let Err(error) = saved.and_then(|()| gantry_image_store::replace_index_file(&path, stamp.as_bytes())) {
+            tracing::warn!(%error, path = %path.display(), "failed to record the recovery of the cluster");
+        }
+    }
+
     /// Drops the names that no longer exist or point to a different image.
     pub(super) fn retain(&self, store: &Store) {
         self.change(|recorded| recorded.retain(|reference, digest| target(store, reference) == Some(*digest)));
@@ -145,6 +161,19 @@ mod tests {
         let _ = with_image(&store, "two");
         names.record(&store, [(WEB.to_string(), previous), ("gone:v1".to_string(), previous)]);
         assert_eq!(names.recorded(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_recovery_makes_names_local_once() {
+        let dir = tempfile::tempdir().expect("a temp dir");
+        let store = Store::open(dir.path().join("images")).expect("a store");
+        let digest = with_image(&store, "one");
+        for (recovered_at, is_kept) in [(0, true), (5, false), (5, true), (9, false)] {
+            let names = AcknowledgedNames::open(&store);
+            names.record(&store, [(WEB.to_string(), digest)]);
+            names.follow_recovery(recovered_at);
+            assert_eq!(AcknowledgedNames::open(&store).contains(WEB), is_kept, "{recovered_at}");
+        }
     }
 
     #[test]

@@ -67,6 +67,8 @@ pub mod resource {
     pub const SERVERS: &str = "servers";
     /// The binaries of servers and agents. Updating one is equivalent to root on every member.
     pub const BINARIES: &str = "binaries";
+    /// Backups. Creating one is equivalent to full access.
+    pub const BACKUPS: &str = "backups";
     /// Join tokens. Creating one is equivalent to full access.
     pub const JOIN_TOKENS: &str = "jointokens";
     /// Registry tokens.
@@ -102,6 +104,7 @@ pub mod resource {
         CLUSTER,
         SERVERS,
         BINARIES,
+        BACKUPS,
         JOIN_TOKENS,
         REGISTRY_TOKENS,
         IDENTITIES,

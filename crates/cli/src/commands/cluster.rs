@@ -21,7 +21,7 @@ use serde_json::json;
 use super::pools::Pools;
 use super::provision;
 use super::server::AdvertisedFile;
-use super::{daemon, identity, pools, token};
+use super::{backup, daemon, identity, pools, token};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Column, Table, age};
@@ -42,6 +42,12 @@ pub enum Command {
     Update(UpdateArgs),
     /// Upgrade all servers and then all agents, one at a time
     Upgrade(super::upgrade::UpgradeArgs),
+    /// Save the cluster's state to a file
+    Backup(backup::BackupArgs),
+    /// Create the first server of a lost cluster from a backup
+    Restore(backup::RestoreArgs),
+    /// Resume scheduling after a recovery, stopping the replicas that the recovered state lacks
+    Resume,
     /// Manage join tokens
     #[command(subcommand)]
     Token(token::Command),
@@ -190,6 +196,9 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Status => status(global).await,
         Command::Update(args) => update(global, &args).await,
         Command::Upgrade(args) => super::upgrade::run(global, &args).await,
+        Command::Backup(args) => backup::backup(global, &args).await,
+        Command::Restore(args) => backup::restore(global, args).await,
+        Command::Resume => backup::resume(global).await,
         Command::Token(command) => token::run(global, command).await,
         Command::Identity(command) => identity::run(global, command).await,
         Command::Promote(arg) => change_server(global, change(Action::Promote, &arg.target)).await,
@@ -434,7 +443,7 @@ pub(super) fn status_json(reply: &ClusterStatusReply) -> serde_json::Value {
         "servers": servers, "version": reply.version, "available_version": reply.available_version,
         "nodes_ready": reply.nodes_ready, "nodes_down": reply.nodes_down, "services": reply.services,
         "replicas_running": reply.replicas_running, "replicas_desired": reply.replicas_desired,
-        "replicas_unknown": reply.replicas_unknown,
+        "replicas_unknown": reply.replicas_unknown, "recovery_hold": reply.recovery_hold,
     })
 }
 
@@ -499,11 +508,15 @@ fn format_status(reply: &ClusterStatusReply) -> String {
         0 => String::new(),
         count => format!(", {count} unknown"),
     };
+    let paused = match reply.recovery_hold.as_str() {
+        "" => String::new(),
+        reason => format!("\nPaused     {reason}"),
+    };
     let raise = reply
         .available_version
         .map(|next| format!(", can be raised with `gantry cluster update --cluster-version {next}`"));
     format!(
-        "Cluster {}: {leader}, revision {}\nVersion    {}{}\nNodes      {} ready, {} down\nServices   {}\nReplicas   {} of {} ready{unknown}\n\n{}",
+        "Cluster {}: {leader}, revision {}\nVersion    {}{}\nNodes      {} ready, {} down\nServices   {}\nReplicas   {} of {} ready{unknown}{paused}\n\n{}",
         reply.name,
         reply.applied,
         reply.version,
@@ -554,6 +567,7 @@ mod tests {
             replicas_unknown: 2,
             version: 1,
             available_version: Some(2),
+            recovery_hold: String::new(),
         };
         let expected = "\
 Cluster prod: leader aa, term 3, revision 12

@@ -66,6 +66,8 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
         names: vec!["localhost".to_string()],
         join: None,
         upgrade_refusal: Some("runs inside another command"),
+        backups: None,
+        force_new_cluster: false,
         versions: gantry_rpc::supported_versions()?,
     };
     let server = gantry_control_plane::run(server, shutdown.clone());

@@ -4,6 +4,7 @@ pub mod agent;
 pub mod apply;
 pub mod audit;
 pub mod auth;
+mod backup;
 pub mod build;
 pub mod check;
 pub mod cluster;

@@ -2,10 +2,13 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use gantry_control_plane::backup::{BackupSchedule, Recipient};
 use gantry_control_plane::{JoinConfig, SERVER_PORT, ServerConfig};
+use gantry_model::DurationMs;
 
 use super::daemon::{self, JoinArgs, LogArgs, RemoteUpgradeArgs};
 use crate::failure::Outcome;
@@ -30,12 +33,52 @@ pub struct ServerArgs {
     /// Additional name or IP address for the registry's TLS certificate, such as a load balancer's
     #[arg(long = "tls-name", value_name = "HOST")]
     name: Vec<String>,
+    /// After the permanent loss of a majority, make this server the only member and revoke the others; acts only once
+    #[arg(long)]
+    force_new_cluster: bool,
+    #[command(flatten)]
+    backups: ScheduleArgs,
     #[command(flatten)]
     join: JoinArgs,
     #[command(flatten)]
     upgrade: RemoteUpgradeArgs,
     #[command(flatten)]
     log: LogArgs,
+}
+
+// Options of scheduled backups.
+#[derive(Debug, Args)]
+struct ScheduleArgs {
+    /// Write backups to this directory on a schedule
+    #[arg(long, value_name = "DIR")]
+    backup_dir: Option<PathBuf>,
+    /// Time between scheduled backups
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_interval, requires = "backup_dir")]
+    backup_interval: DurationMs,
+    /// Number of scheduled backups to retain
+    #[arg(long, value_name = "COUNT", default_value = "48", requires = "backup_dir")]
+    backup_keep: NonZeroUsize,
+    /// Encrypt scheduled backups to this public key from age-keygen; may be repeated
+    #[arg(long, value_name = "KEY", requires = "backup_dir")]
+    backup_recipient: Vec<Recipient>,
+}
+
+impl ScheduleArgs {
+    fn into_schedule(self) -> Option<BackupSchedule> {
+        Some(BackupSchedule {
+            dir: self.backup_dir?,
+            interval: self.backup_interval,
+            keep: self.backup_keep,
+            recipients: self.backup_recipient,
+        })
+    }
+}
+
+/// File names have a resolution of one second.
+fn parse_interval(text: &str) -> Result<DurationMs, &'static str> {
+    let interval = text.parse::<DurationMs>().ok();
+    let interval = interval.filter(|interval| *interval >= DurationMs::secs(1));
+    interval.ok_or("expected a duration of at least 1s, such as 6h")
 }
 
 /// Runs the server until it receives a signal.
@@ -51,6 +94,8 @@ pub async fn run(args: ServerArgs) -> Outcome {
         is_advertise_detected: args.advertise.is_none() && AdvertisedFile::of(&args.data_dir).read().is_none(),
         data_dir: args.data_dir,
         listen: args.listen,
+        backups: args.backups.into_schedule(),
+        force_new_cluster: args.force_new_cluster,
         names: [vec![daemon::host_name()], args.name].concat(),
         join: join.map(|(servers, token)| JoinConfig { servers, token }),
         versions: gantry_rpc::supported_versions()?,

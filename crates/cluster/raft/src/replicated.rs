@@ -68,12 +68,12 @@ pub struct Inner {
     runtime: Runtime,
 }
 
-struct Stores {
-    log: OpenedLog,
-    snapshots: Snapshots,
-    loaded: LoadedSnapshot,
-    version: VersionFile,
-    recovery: Recovery,
+pub struct Stores {
+    pub log: OpenedLog,
+    pub snapshots: Snapshots,
+    pub loaded: LoadedSnapshot,
+    pub version: VersionFile,
+    pub recovery: Recovery,
 }
 
 impl Replicated {
@@ -327,7 +327,7 @@ impl Inner {
     }
 }
 
-async fn open_stores(options: Options) -> Result<Stores, OpenError> {
+pub async fn open_stores(options: Options) -> Result<Stores, OpenError> {
     let opened = spawn_blocking(move || {
         let version = VersionFile::open(&options.dir, options.versions)?;
         let dir = Dir::open(&options.dir)?;

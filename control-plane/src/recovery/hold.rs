@@ -1,0 +1,301 @@
+//! The pause after a recovery, in which the leader compares the replicas on the nodes with its state.
+//!
+//! **Invariant:** while it lasts, no session opens, so no replica starts and no lease is renewed. It ends only when no node that
+//! responds runs a replica that the state lacks, and the leased replicas of all other nodes must have stopped.
+//! **Invariant:** such a replica is stopped only after an admin has agreed.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use gantry_leader::admission::{Decision, unchanged};
+use gantry_model::fence::replacement_delay;
+use gantry_model::limits::truncate;
+use gantry_model::object::{NodeStatus, RecoveryHold};
+use gantry_model::phase::{Desired, Phase};
+use gantry_model::{ApiError, DurationMs, NodeId, plural};
+use gantry_proto::internal::AnnounceRecoveryReply;
+use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
+
+use super::announce;
+use crate::context::{Context, Timing};
+
+/// Delay between two comparisons.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of replicas or nodes that a message names.
+const NAMED_MAX: usize = 20;
+
+/// Maximum length of a name that an agent reports.
+const NAME_BYTES_MAX: usize = 200;
+
+/// Maximum number of operations in one write.
+const OPS_MAX: usize = 2_000;
+
+/// Completes when the cluster is not, or no longer, on hold. No server joins before that.
+pub(crate) async fn hold(context: &Context) {
+    let mut since = context.env.monotonic();
+    while context.raft.state().recovery_hold().is_some() {
+        let is_leader = context.raft.leadership().borrow().is_leader;
+        if is_leader {
+            match compare(context, &mut since).await {
+                Ok(true) => return,
+                Ok(false) => {}
+                Err(problem) => tracing::warn!(%problem, "failed to compare the nodes with the recovered state"),
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Records an admin's agreement to stop unknown replicas. Does nothing without a hold.
+///
+/// # Errors
+/// Fails if the write fails.
+pub(crate) async fn confirm(context: &Context) -> Result<(), ApiError> {
+    let edit = |hold: &RecoveryHold| match hold.is_confirmed {
+        true => Some(hold.clone()),
+        false => Some(RecoveryHold {
+            reason: "an admin has confirmed; contacting the nodes".to_string(),
+            is_confirmed: true,
+        }),
+    };
+    update(context, edit).await
+}
+
+/// Compares all nodes once, and returns whether the hold has ended. `since` is the last time that a former server may have renewed a
+/// lease.
+async fn compare(context: &Context, since: &mut DurationMs) -> Result<bool, ApiError> {
+    let waited = context.env.monotonic().saturating_sub(*since);
+    let state = context.raft.linearizable().await?;
+    let Some(is_confirmed) = state.recovery_hold().map(|hold| hold.is_confirmed) else {
+        return Ok(true);
+    };
+    let nodes = state.nodes().map(|node| node.id).collect();
+    let replies = announce::to_nodes(context, &state, nodes, is_confirmed).await;
+    let findings = Findings::of(&state, &replies);
+    if !findings.attached.is_empty() {
+        *since = context.env.monotonic();
+        if is_confirmed {
+            announce::to_former_servers(context, &state).await;
+        }
+    }
+    if let Some(reason) = findings.blocker(&state, is_confirmed, waited) {
+        let edit = |hold: &RecoveryHold| match hold.is_confirmed == is_confirmed {
+            true => Some(RecoveryHold {
+                reason: reason.clone(),
+                is_confirmed,
+            }),
+            false => Some(hold.clone()),
+        };
+        return update(context, edit).await.map(|()| false);
+    }
+    for ops in findings.corrections.chunks(OPS_MAX) {
+        let transaction = Transaction::new(context.env.now(), ops.to_vec());
+        context.raft.propose(transaction).await?;
+    }
+    update(context, |_| None).await.map(|()| true)
+}
+
+/// Replaces the hold, if there is one, and records the change as an event.
+async fn update(context: &Context, edit: impl Fn(&RecoveryHold) -> Option<RecoveryHold>) -> Result<(), ApiError> {
+    let decide = |state: &State| -> Result<Decision, ApiError> {
+        let mut transaction = Transaction::new(context.env.now(), Vec::new()).requiring(unchanged(state, Key::Cluster));
+        let mut cluster = context.cluster(state)?.clone();
+        if let (Some(recovery), Some(before)) = (&mut cluster.recovery, state.recovery_hold()) {
+            recovery.hold = edit(before);
+            if recovery.hold.as_ref() != Some(before) {
+                let message = match &recovery.hold {
+                    Some(hold) => format!("scheduling is paused: {}", hold.reason),
+                    None => "scheduling has resumed".to_string(),
+                };
+                tracing::info!("{message}");
+                let event = NewEvent::new("cluster", "recovery", message);
+                transaction.ops = vec![Op::put(cluster), Op::Record(event)];
+            }
+        }
+        Ok(Decision {
+            transaction,
+            changes: Vec::new(),
+        })
+    };
+    context.commit(decide).await.map(drop)
+}
+
+/// How the nodes differ from the state.
+#[derive(Debug, Default)]
+struct Findings {
+    /// Nodes that have a session, which can only be with a former server.
+    attached: BTreeSet<String>,
+    /// Replicas that the state lacks and that are meant to run.
+    unknown: BTreeSet<String>,
+    /// Whether any of those is still running.
+    is_unknown_running: bool,
+    /// Ready nodes that did not respond.
+    silent: BTreeSet<String>,
+    /// The writes that make the state agree with the nodes that responded.
+    corrections: Vec<Op>,
+}
+
+impl Findings {
+    fn of(state: &State, replies: &[(NodeId, AnnounceRecoveryReply)]) -> Self {
+        let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
+        let mut findings = Self {
+            silent: ready.map(|node| node.name.clone()).collect(),
+            ..Self::default()
+        };
+        for (id, reply) in replies {
+            let Some(node) = state.node(*id) else { continue };
+            findings.silent.remove(&node.name);
+            if reply.has_session {
+                findings.attached.insert(node.name.clone());
+                continue;
+            }
+            let known: BTreeSet<u64> = state.replicas_on(*id).map(|replica| replica.id.0).collect();
+            let wanted = reply.replicas.iter().filter(|one| one.is_running || one.is_leased);
+            for one in wanted.filter(|one| !known.contains(&one.id)) {
+                let name = truncate(&one.name, NAME_BYTES_MAX).escape_debug().to_string();
+                findings.unknown.insert(format!("{name} on {}", node.name));
+                findings.is_unknown_running |= one.is_running;
+            }
+            // The node has removed these since. Assigning them again would start them under their old status, or repeat a finished job.
+            let present: BTreeSet<u64> = reply.replicas.iter().map(|one| one.id).collect();
+            for gone in state.replicas_on(*id).filter(|one| !present.contains(&one.id.0)) {
+                findings.corrections.extend(match gone.observed.phase {
+                    phase if phase.is_terminal() => (gone.desired < Desired::Stop).then(|| Op::SetDesiredState {
+                        replica: gone.id,
+                        desired: Desired::Stop,
+                        reason: "its node removed it before the recovery".into(),
+                    }),
+                    phase => (phase > Phase::Assigned).then_some(Op::Delete(Key::Replica(gone.id))),
+                });
+            }
+        }
+        if !findings.silent.is_empty() {
+            let message = format!("not compared with the recovered state: {}", list(&findings.silent));
+            let event = NewEvent::new("cluster", EVENT_WARNING, message);
+            findings.corrections.push(Op::Record(event));
+        }
+        findings
+    }
+
+    /// Returns why the hold must continue, `waited` after the last lease may have been renewed.
+    fn blocker(&self, state: &State, is_confirmed: bool, waited: DurationMs) -> Option<String> {
+        if !self.attached.is_empty() {
+            let nodes = list(&self.attached);
+            return Some(format!(
+                "a former server still leads the nodes {nodes}; stop the former servers"
+            ));
+        }
+        if !self.unknown.is_empty() && !is_confirmed {
+            return Some(format!(
+                "the recovered state lacks {}: {}; apply your current manifests, then run `gantry cluster resume` to replace them",
+                plural(self.unknown.len(), "replica"),
+                list(&self.unknown)
+            ));
+        }
+        if self.is_unknown_running {
+            return Some(format!("stopping {}", list(&self.unknown)));
+        }
+        let lease = Timing::of(state).lease;
+        let leased = state.revisions().filter(|revision| revision.spec.is_leased());
+        match leased.map(|revision| replacement_delay(lease, &revision.spec)).max() {
+            Some(delay) if waited < lease + delay => Some(format!(
+                "waiting {} until exclusive replicas must have stopped on every node",
+                lease + delay
+            )),
+            _ if waited < lease && !self.silent.is_empty() => {
+                Some(format!("waiting up to {lease} for the nodes {}", list(&self.silent)))
+            }
+            _ => None,
+        }
+    }
+}
+
+fn list(names: &BTreeSet<String>) -> String {
+    let named: Vec<&str> = names.iter().take(NAMED_MAX).map(String::as_str).collect();
+    match names.len() - named.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::{ReplicaId, ServiceId, Timestamp};
+    use gantry_proto::internal::LocalReplica;
+    use gantry_state::Object;
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+    const LONG: DurationMs = DurationMs::secs(60);
+
+    /// A state with one node, which runs replica 7.
+    fn state() -> State {
+        let node = json!({
+            "id": NODE, "name": "alpha", "address": "", "subnet": "10.128.0.0/24", "status": "ready", "status_since": 0,
+            "joined_at": 0, "facts": gantry_model::object::NodeFacts::default(),
+        });
+        let replica = json!({
+            "id": ReplicaId(7), "service": ServiceId(5), "namespace": "shop", "service_name": "db", "slot": { "index": 1 },
+            "revision": 1, "node": NODE, "address": "10.128.0.5", "created_at": 1, "observed": { "phase": "running" },
+        });
+        let ops = vec![
+            Op::put(from_value::<gantry_model::object::Node>(node).expect("a node")),
+            Op::put(Object::Replica(from_value(replica).expect("a replica"))),
+        ];
+        let mut state = State::default();
+        state.apply(1, 1, &Transaction::new(Timestamp(1), ops));
+        state
+    }
+
+    fn findings(id: u64, is_running: bool) -> Findings {
+        let replica = LocalReplica {
+            id,
+            name: "shop/db.1".to_string(),
+            is_running,
+            is_leased: false,
+        };
+        let reply = AnnounceRecoveryReply {
+            has_session: false,
+            replicas: vec![replica],
+        };
+        Findings::of(&state(), &[(NODE, reply)])
+    }
+
+    #[test]
+    fn an_unchanged_cluster_resumes_at_once() {
+        let findings = findings(7, true);
+        assert_eq!(findings.blocker(&state(), false, DurationMs::ZERO), None);
+        assert_eq!(findings.corrections, []);
+    }
+
+    #[test]
+    fn a_newer_replica_needs_a_confirmation_and_stops_before_its_predecessor_is_replaced() {
+        let running = findings(8, true);
+        let reason = running.blocker(&state(), false, LONG).expect("on hold");
+        assert!(
+            reason.contains("shop/db.1 on alpha") && reason.contains("resume"),
+            "{reason}"
+        );
+        assert!(running.blocker(&state(), true, LONG).is_some());
+        let stopped = findings(8, false);
+        assert_eq!(stopped.blocker(&state(), true, LONG), None);
+        assert_eq!(stopped.corrections, [Op::Delete(Key::Replica(ReplicaId(7)))]);
+    }
+
+    #[test]
+    fn a_silent_node_is_awaited_for_a_lease_and_one_with_a_session_for_ever() {
+        let silent = Findings::of(&state(), &[]);
+        assert!(silent.blocker(&state(), false, DurationMs::ZERO).is_some());
+        assert_eq!(silent.blocker(&state(), false, LONG), None);
+        let reply = AnnounceRecoveryReply {
+            has_session: true,
+            replicas: Vec::new(),
+        };
+        let attached = Findings::of(&state(), &[(NODE, reply)]);
+        assert!(attached.blocker(&state(), true, LONG).is_some());
+        assert_eq!(attached.corrections, []);
+    }
+}

@@ -1,0 +1,244 @@
+//! `gantry cluster backup`, `restore` and `resume`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use clap::Args;
+use gantry_client::{Client, Config, Context, stream_problem};
+use gantry_control_plane::SERVER_PORT;
+use gantry_control_plane::backup::{Backup, Encryption, Recipient, decrypt, encrypt, is_encrypted};
+use gantry_env::{Env, System, WriteOptions, write_atomic};
+use gantry_model::{ApiError, ErrorCode, plural};
+use gantry_pki::{CaDigest, certificate_der};
+use gantry_proto::api::backups_client::BackupsClient;
+use gantry_proto::api::{BackupSummary, ConfirmBackupRequest, CreateBackupRequest, Empty};
+use gantry_rpc::BearerChannel;
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::daemon;
+use super::server::AdvertisedFile;
+use crate::args::Global;
+use crate::failure::{Outcome, file_error};
+use crate::output::{self, age};
+
+/// Interval between checks of a paused cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+// Arguments of `gantry cluster backup`.
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// File to write; an existing one is replaced only by a complete backup
+    file: PathBuf,
+    /// Encrypt to this public key from age-keygen; may be repeated
+    #[arg(long, value_name = "KEY", conflicts_with = "passphrase_file")]
+    recipient: Vec<Recipient>,
+    /// Encrypt with the passphrase in this file, or - for stdin
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+}
+
+// Arguments of `gantry cluster restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// Backup file
+    file: PathBuf,
+    /// Server data directory, which must not contain a server
+    #[arg(long, value_name = "DIR", default_value = daemon::SERVER_DIR)]
+    data_dir: PathBuf,
+    /// Address advertised to other machines [default: this machine's address, port 7600]
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise: Option<String>,
+    /// File with the backup's passphrase, age identity or unlock key, or - for stdin
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Only verify the backup and describe it
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Writes a backup, and then records that in the cluster.
+pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
+    let passphrase = args.passphrase_file.as_deref().map(read_secret).transpose()?;
+    let encryption = match &passphrase {
+        Some(passphrase) => Some(Encryption::Passphrase(passphrase)),
+        None => (!args.recipient.is_empty()).then_some(Encryption::Recipients(&args.recipient)),
+    };
+    if fs::metadata(&args.file).is_ok_and(|found| !found.is_file()) {
+        let object = args.file.display().to_string();
+        return Err(ApiError::new(ErrorCode::Invalid, object, "is not a regular file").into());
+    }
+    let mut backups = connect(&Client::open(global).await?).await?;
+    let (mut file, summary) = download(&mut backups, encryption.is_some()).await?;
+    if let Some(encryption) = encryption {
+        file = encrypt(&file, encryption, &System)?;
+    }
+    let written = write_atomic(&args.file, &file, WriteOptions::PRIVATE);
+    written.map_err(|error| file_error("be written", &args.file, &error))?;
+    let confirmation = ConfirmBackupRequest {
+        taken_at_ms: summary.taken_at_ms,
+    };
+    if let Err(status) = backups.confirm(confirmation).await {
+        let problem = stream_problem(&status);
+        output::note(&format!(
+            "warning: the backup is complete, but its time was not recorded: {problem}"
+        ));
+    }
+    let protection = match (is_encrypted(&file), encryption) {
+        (true, Some(_)) => "encrypted",
+        (true, None) => "encrypted with the unlock key",
+        (false, _) => {
+            output::note(
+                "warning: the backup holds the CA key and all secrets; encrypt it with --recipient or --passphrase-file",
+            );
+            "not encrypted"
+        }
+    };
+    let (path, revision) = (args.file.display().to_string(), summary.revision);
+    let json = json!({
+        "file": path, "bytes": file.len(), "revision": revision, "taken_at": summary.taken_at_ms,
+        "encrypted": is_encrypted(&file),
+    });
+    output::object(global.output, &path, &json, || {
+        format!(
+            "Saved revision {revision} to {path}: {} bytes, {protection}.\n",
+            file.len()
+        )
+    })?;
+    Ok(())
+}
+
+async fn connect(client: &Client) -> Result<BackupsClient<BearerChannel>, ApiError> {
+    client.channel().await.map(BackupsClient::new)
+}
+
+/// Receives a backup and verifies its checksum.
+async fn download(
+    backups: &mut BackupsClient<BearerChannel>,
+    client_encrypts: bool,
+) -> Result<(Vec<u8>, BackupSummary), ApiError> {
+    let response = backups.create(CreateBackupRequest { client_encrypts }).await;
+    let mut parts = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let (mut file, mut summary) = (Vec::new(), None);
+    while let Some(part) = parts.message().await.map_err(|status| stream_problem(&status))? {
+        file.extend_from_slice(&part.data);
+        summary = part.summary;
+    }
+    match summary {
+        Some(summary) if summary.sha256[..] == Sha256::digest(&file)[..] => Ok((file, summary)),
+        Some(_) | None => {
+            Err(ApiError::new(ErrorCode::Unavailable, "backup", "arrived incomplete or corrupt").hint("try again"))
+        }
+    }
+}
+
+/// Writes a backup to a new data directory, and saves an admin context for the restored cluster.
+pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
+    let versions = gantry_rpc::supported_versions()?;
+    let backup = Backup::decode(&read_backup(&args)?, versions)?;
+    let cluster = backup.state.cluster().cloned();
+    let cluster = cluster.ok_or_else(|| ApiError::new(ErrorCode::Invalid, "backup", "contains no cluster"))?;
+    let (state, name) = (&backup.state, cluster.name);
+    let (nodes, services, replicas) = (
+        state.nodes().count(),
+        state.services().count(),
+        state.replicas().count(),
+    );
+    let mut json = json!({
+        "cluster": name, "revision": state.revision(), "taken_at": backup.taken_at,
+        "nodes": nodes, "services": services, "replicas": replicas,
+    });
+    let description = format!(
+        "Backup of cluster {name} at revision {}, taken {}: {}, {}, {}.\n",
+        state.revision(),
+        age::ago(System.now(), backup.taken_at),
+        plural(nodes, "node"),
+        plural(services, "service"),
+        plural(replicas, "replica"),
+    );
+    if args.dry_run {
+        output::object(global.output, &name, &json, || description)?;
+        return Ok(());
+    }
+    let config = Config::from(global);
+    let ca = certificate_der(&cluster.root.certificate_pem).map_err(ApiError::from)?;
+    config.check_overwrite(Some(CaDigest::of(&ca)))?;
+    let advertise = match &args.advertise {
+        Some(advertise) => daemon::with_port(advertise, SERVER_PORT),
+        None => daemon::local_address(&[], SERVER_PORT),
+    };
+    // The snapshot holds the CA key and every secret.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    let admin = gantry_control_plane::restore(backup, &args.data_dir, &advertise, versions, &System).await?;
+    if args.advertise.is_some() {
+        AdvertisedFile::of(&args.data_dir).write(&advertise);
+    }
+    let context = Context {
+        cluster: name.clone(),
+        servers: vec![advertise.clone()],
+    };
+    let dir = context.save(&config, &admin)?;
+    (json["advertise"], json["context"]) = (json!(advertise), json!(dir));
+    output::object(global.output, &name, &json, || {
+        format!(
+            "{description}Changes after it are lost, including revocations, and its servers are revoked. Your identity is in {}.\n\n\
+             Start the server here; it contacts the nodes:\n    gantry server --data-dir {} --advertise {advertise}\n\n\
+             Then check whether the cluster waits for you:\n    gantry cluster status\n",
+            dir.display(),
+            args.data_dir.display(),
+        )
+    })?;
+    Ok(())
+}
+
+/// Returns the content of the backup file, decrypted.
+fn read_backup(args: &RestoreArgs) -> Result<Vec<u8>, ApiError> {
+    let file = fs::read(&args.file).map_err(|error| file_error("be read", &args.file, &error))?;
+    let object = args.file.display().to_string();
+    match (&args.key_file, is_encrypted(&file)) {
+        (Some(key_file), true) => decrypt(&file, &read_secret(key_file)?),
+        (None, false) => Ok(file),
+        (None, true) => Err(ApiError::new(ErrorCode::Invalid, object, "is encrypted")
+            .hint("name a file with its passphrase, age identity or unlock key with --key-file")),
+        // Otherwise anyone could substitute a file for one that a passphrase authenticates.
+        (Some(_), false) => Err(ApiError::new(ErrorCode::Invalid, object, "is not encrypted").hint("omit --key-file")),
+    }
+}
+
+/// Reads a file, or stdin for `-`, without its final line break.
+fn read_secret(path: &Path) -> Result<String, ApiError> {
+    let text = match path == Path::new("-") {
+        true => io::read_to_string(io::stdin()),
+        false => fs::read_to_string(path),
+    };
+    let text = text.map_err(|error| file_error("be read", path, &error))?;
+    match text.trim_end_matches(['\r', '\n']) {
+        "" => Err(ApiError::new(
+            ErrorCode::Invalid,
+            path.display().to_string(),
+            "is empty",
+        )),
+        secret => Ok(secret.to_string()),
+    }
+}
+
+/// Agrees to stop the replicas that a recovered cluster does not know, and waits until it schedules again.
+pub async fn resume(global: &Global) -> Outcome {
+    let client = Client::open(global).await?;
+    let confirmed = connect(&client).await?.resume(Empty {}).await;
+    confirmed.map_err(|status| stream_problem(&status))?;
+    let mut shown = String::new();
+    loop {
+        let hold = client.status().await?.recovery_hold;
+        if hold.is_empty() {
+            output::emit("The cluster is scheduling.\n")?;
+            return Ok(());
+        }
+        if hold != shown {
+            output::note(&hold);
+            shown = hold;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -103,10 +103,10 @@ fn node_target(node: &Node) -> MemberTarget {
     (Remote::Agent(node.id), known)
 }
 
-fn server_target(member: Member) -> MemberTarget {
+fn server_target(context: &Context, member: &Member) -> MemberTarget {
     let known = MemberProbe {
         id: member.id.to_string(),
-        address: member.address,
+        address: context.peer_addresses.resolve(member.id, &member.address),
         ..MemberProbe::default()
     };
     (Remote::Server(member.id), known)
@@ -116,7 +116,7 @@ async fn probe_servers(context: &Arc<Context>) -> Vec<MemberProbe> {
     let mut probes = Vec::new();
     for member in context.raft.members().servers {
         if member.id != context.server {
-            probes.push(probe(context.clone(), server_target(member)));
+            probes.push(probe(context.clone(), server_target(context, &member)));
         }
     }
     join_all(probes).await

@@ -43,6 +43,9 @@ pub fn quorum(survey: &Survey) -> Check {
         };
         let reason = "no quorum: no change is accepted and no failed replica is replaced; replicas keep running";
         check.add(Status::Error, "cluster", reason, remedy);
+    } else if !status.recovery_hold.is_empty() {
+        let reason = format!("nothing is scheduled after its recovery: {}", status.recovery_hold);
+        check.add(Status::Error, "cluster", reason, "see `gantry cluster resume --help`");
     } else if total > 1 && responding <= needed {
         let remedy = match responding == total {
             true => "add a third server",
@@ -118,6 +121,8 @@ pub fn nodes(survey: &Survey) -> Check {
         let remedy = "repair or remove the members that do not respond, and run `gantry doctor` again";
         check.add(Status::Warning, "cluster", reason, remedy);
     }
+    // Otherwise a missing session is an effect of what `quorum` reports.
+    let accepts_sessions = survey.has_quorum() && survey.status().is_some_and(|status| status.recovery_hold.is_empty());
     for node in nodes {
         let name = object(node);
         let has_no_session = node.report.as_ref().is_some_and(|report| !report.has_session);
@@ -129,7 +134,7 @@ pub fn nodes(survey: &Survey) -> Check {
             let remedy = "on its machine, run `systemctl start gantry-agent` and read `journalctl -u gantry-agent`; if it is running, \
                           allow its TCP port from the servers; if it is lost for good, use `gantry node rm`";
             check.add(Status::Error, &name, reason, remedy);
-        } else if survey.has_quorum() && (has_no_session || node.down_since_ms.is_some()) {
+        } else if accepts_sessions && (has_no_session || node.down_since_ms.is_some()) {
             let remedy = "see the check of ports, and read `journalctl -u gantry-agent` on its machine";
             check.add(Status::Error, &name, "runs, but has no session with the leader", remedy);
         }

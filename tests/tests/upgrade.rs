@@ -1,7 +1,7 @@
 //! A rolling upgrade under load loses no request and no write, and restarts no container.
 //!
 //! The previous version is the binary in `GANTRY_PREVIOUS_BIN`, which must support one cluster version less. Without it, the binary
-//! under test emulates version 1.
+//! under test emulates version 1. The members are upgraded from it manually, and then again by `gantry cluster upgrade`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -51,6 +51,9 @@ services:
     stop_grace_period: 0s
     deploy: { placement: { constraints: ["node.hostname==h5"] } }
 "#;
+
+/// The binary under test on each host, which `gantry cluster upgrade` replaces.
+const INSTALLED: &str = "/srv/gantry";
 
 /// Returns the path of the previous version.
 fn previous_binary(dir: &Path) -> String {
@@ -201,11 +204,49 @@ fn upgrade(cluster: &Cluster, old: &Release, new: &Release) {
     start_server(cluster, "h2", new);
 }
 
+/// Upgrades all members to a binary that differs in its last bytes.
+fn upgrade_with_command(cluster: &Cluster) {
+    let next = cluster.dir().join("next");
+    let mut content = fs::read(binary()).expect("the binary is readable");
+    content.extend(b"next");
+    fs::write(&next, &content).expect("the binary can be written");
+    let command = [
+        "cluster",
+        "upgrade",
+        next.to_str().expect("a UTF-8 path"),
+        "--parallelism",
+        "2",
+    ];
+    let leader = format!("server {}:7600: upgrading", Lab::address(&cluster.leader()));
+    let output = cluster.gantry(&command);
+    assert_eq!(output.code, 0, "{output:?}");
+    let order: Vec<&str> = output
+        .err
+        .lines()
+        .filter(|line| line.ends_with(": upgrading"))
+        .collect();
+    assert_eq!((order.len(), order[2]), (5, leader.as_str()), "{order:?}");
+    for (role, hosts) in [("server", cluster.servers()), ("agent", cluster.agents())] {
+        for host in hosts {
+            let installed = fs::metadata(cluster.lab.srv(&host, "gantry")).expect("the binary exists");
+            assert_eq!(installed.len(), content.len() as u64, "{host}");
+            assert!(cluster.process(role, &host).is_alive(), "{host}");
+        }
+    }
+}
+
 #[test]
 fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
     let dir = TempDir::new().expect("temporary directory");
     let previous = previous_binary(dir.path());
     let cluster = Cluster::start_from(&previous, SHAPE);
+    for host in [cluster.servers(), cluster.agents()].concat() {
+        let installed = cluster.lab.srv(&host, "gantry");
+        let linked = fs::hard_link(binary(), &installed);
+        linked
+            .or_else(|_| fs::copy(binary(), &installed).map(drop))
+            .expect("the binary can be copied");
+    }
     cluster.import_busybox(&["busybox:v1"]);
     let _ = cluster
         .gantry(&["apply", "-f", &cluster.manifest("web.yaml", WEB)])
@@ -223,7 +264,7 @@ fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
         version,
     };
     let new = Release {
-        binary: binary(),
+        binary: INSTALLED.to_string(),
         version: version + 1,
     };
 
@@ -248,7 +289,10 @@ fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
         let (context, counter, releases) = (&context, &counter, [&old, &new]);
         let writer = scope.spawn(move || write(lab, context, counter, releases, &done));
         let program = Path::new(env!("CARGO_BIN_EXE_load"));
-        let event = || upgrade(&cluster, &old, &new);
+        let event = || {
+            upgrade(&cluster, &old, &new);
+            upgrade_with_command(&cluster);
+        };
         let loads = under_load(&cluster, program, &streams, ("upgrade", "rolling upgrade"), event);
         drop(running);
         (loads, writer.join().expect("every write succeeds"))

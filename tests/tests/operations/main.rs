@@ -1,7 +1,10 @@
 //! Follows the pages in `docs/operations/`. Tests that are ignored as `long` run in `tests/run long`.
 
+mod machine;
+
 // Installation and upgrades.
 mod install;
+mod upgrade;
 
 // Backup and recovery.
 mod repair;
@@ -9,6 +12,7 @@ mod repair;
 // Keys.
 
 // Monitoring.
+mod logs;
 mod status;
 
 // Node pressure, and the soak test.

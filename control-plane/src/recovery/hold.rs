@@ -17,7 +17,7 @@ use gantry_proto::internal::AnnounceRecoveryReply;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
 
 use super::announce;
-use crate::context::{Context, Timing};
+use crate::context::Context;
 
 /// Delay between two comparisons.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -196,7 +196,8 @@ impl Findings {
         if self.is_unknown_running {
             return Some(format!("stopping {}", list(&self.unknown)));
         }
-        let lease = Timing::of(state).lease;
+        let config = state.cluster().map(|cluster| cluster.config.clone());
+        let lease = config.unwrap_or_default().inherited_lease();
         let leased = state.revisions().filter(|revision| revision.spec.is_leased());
         match leased.map(|revision| replacement_delay(lease, &revision.spec)).max() {
             Some(delay) if waited < lease + delay => Some(format!(

@@ -7,6 +7,7 @@ mod install;
 mod upgrade;
 
 // Backup and recovery.
+mod backup;
 mod repair;
 
 // Keys.

@@ -101,7 +101,7 @@ fn member(identity: Identity, servers: Vec<String>) -> Result<Member, ApiError> 
     Ok(Member { id, identity, servers })
 }
 
-/// Renews the certificate as needed until shutdown. The join token, which may be empty, replaces one that is no longer valid.
+/// Renews the certificate, and follows CA rotations, until shutdown. The join token, which may be empty, replaces one that is no longer valid.
 pub(crate) async fn renew_certificate(
     credentials: Credentials,
     disk: &Disk,
@@ -126,7 +126,11 @@ pub(crate) async fn renew_certificate(
             renew.await
         }
     };
-    renewal::run(credentials.clone(), &disk.identity(), renew, env, shutdown).await;
+    let dir = disk.identity();
+    tokio::select! {
+        () = renewal::run(credentials.clone(), &dir, renew, env, shutdown) => {}
+        () = renewal::follow_ca(&credentials, &dir, &servers, env) => {}
+    }
 }
 
 /// Obtains a certificate for the same node with a join token, since the servers do not accept the current one.

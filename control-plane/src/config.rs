@@ -28,6 +28,8 @@ pub struct ServerConfig {
     pub join: Option<JoinConfig>,
     /// The cluster versions that the server supports; fewer than the binary's if it emulates an older one.
     pub versions: VersionRange,
+    /// A file with unlock keys, one per line. If the data directory needs another, the server waits for it.
+    pub unlock_key_file: Option<PathBuf>,
     /// Why the server accepts no new binary through the API. If it does, the caller of `run` must follow it with
     /// `gantry_upgrade::restart_if_upgrading`.
     pub upgrade_refusal: Option<&'static str>,

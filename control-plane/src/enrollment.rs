@@ -8,10 +8,10 @@ use gantry_leader::admission::{Decision, unchanged};
 use gantry_leader::is_valid_name;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_pki::{CertificateAuthority, Subject, Token, Validity};
+use gantry_pki::{CaDigest, CertificateAuthority, Peer, Subject, Token, Validity};
 use gantry_proto::Convert;
 use gantry_proto::api::enrollment_server::Enrollment;
-use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
+use gantry_proto::api::{EnrollReply, EnrollRequest, KeyPolicy, RenewRequest, SyncTrustReply};
 use gantry_rpc::status::{from_error, revoked, token_command};
 use gantry_rpc::{RetryPolicy, require};
 use gantry_state::{Key, Op, State, Transaction};
@@ -39,7 +39,12 @@ impl EnrollmentService {
         let record = self.verify(&state, &token)?;
         if !request.previous_certificate_pem.is_empty() {
             let subject = returning_agent(cluster, record, request)?;
-            let reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
+            let mut reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
+            let policy = cluster.key_policy().filter(|_| subject.role == Role::Server);
+            reply.key_policy = policy.map(|policy| KeyPolicy {
+                generation: policy.generation,
+                unlock_key: policy.unlock_key.map(|key| key.as_str().to_string()),
+            });
             self.record(&subject, None, &reply).await?;
             tracing::info!(id = subject.id, token = %token.id, "replaced an agent's invalid certificate");
             return Ok(reply);
@@ -159,6 +164,41 @@ impl EnrollmentService {
         Ok(reply)
     }
 
+    /// Returns what a member must trust. Records that it has stored a certificate of the new root of a rotation.
+    ///
+    /// # Errors
+    /// Fails without a quorum, or if the identity is revoked.
+    pub async fn sync_trust(&self, peer: &Peer, issuer: &str) -> Result<SyncTrustReply, ApiError> {
+        let mut reply = SyncTrustReply::default();
+        let decide = |state: &State| -> Result<Decision, ApiError> {
+            if state.is_revoked(&peer.id) {
+                return Err(revoked(peer.role, &peer.id));
+            }
+            let cluster = self.context.cluster(state)?;
+            let rotation = cluster.keys.rotation_for(peer.role);
+            let signer = rotation.map_or(&cluster.root, |rotation| &rotation.root);
+            reply = SyncTrustReply {
+                ca_pem: cluster.trusted_pem(),
+                signer: CaDigest::from_pem(&signer.certificate_pem)?.to_string(),
+            };
+            let now = self.context.env.now();
+            let new = || IdentityRecord::new(peer.role, &peer.id, "", now, peer.not_after);
+            let mut record = state.identity(&peer.id).cloned().unwrap_or_else(new);
+            let precondition = unchanged(state, Key::Identity(peer.id.clone()));
+            let mut transaction = Transaction::new(now, Vec::new()).requiring(precondition);
+            if rotation.is_some() && issuer == reply.signer && record.renewed_by.as_deref() != Some(issuer) {
+                record.renewed_by = Some(issuer.to_string());
+                transaction.ops.push(Op::put(record));
+            }
+            Ok(Decision {
+                transaction,
+                changes: Vec::new(),
+            })
+        };
+        self.context.commit(decide).await?;
+        Ok(reply)
+    }
+
     fn generate_id(&self, role: Role) -> String {
         match role {
             Role::Server => self.context.env.server_id().to_string(),
@@ -173,7 +213,7 @@ impl EnrollmentService {
         hosts: &[String],
         csr_der: &[u8],
     ) -> Result<EnrollReply, ApiError> {
-        let ca = CertificateAuthority::load(&cluster.root)?;
+        let ca = CertificateAuthority::signer(cluster, subject.role)?;
         let validity = Validity::starting(self.context.env.now(), cluster.config.certificate_lifetime);
         let certificate_pem = ca.sign_for_hosts(csr_der, &subject, hosts, validity, self.context.env.as_ref())?;
         let members = self.context.raft.members();
@@ -181,9 +221,10 @@ impl EnrollmentService {
             id: subject.id,
             role: subject.role.to_proto(),
             certificate_pem,
-            ca_pem: cluster.root.certificate_pem.clone(),
+            ca_pem: cluster.trusted_pem(),
             servers: members.servers.iter().map(|server| server.address.clone()).collect(),
             cluster_name: cluster.name.clone(),
+            key_policy: None,
         })
     }
 }

@@ -3,6 +3,7 @@
 //! The CA, the first server's identity and the initial tokens are written to the server's data directory. On its first
 //! start, the server stores them in the replicated state and deletes the bootstrap file.
 
+use std::borrow::Cow;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -12,6 +13,7 @@ use gantry_env::{Env, FreshIds};
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Token, Validity};
+use gantry_raft::Keyring;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{InitConfig, host_of};
@@ -19,6 +21,9 @@ use crate::grpc::TOKEN_TTL_DEFAULT;
 
 /// Lifetime of the initial admin certificate: one year, because it is renewed only when used.
 pub const ADMIN_LIFETIME: DurationMs = DurationMs::secs(365 * 24 * 3600);
+
+/// The file of the initial state. It is encrypted if the server has a data key.
+const BOOTSTRAP_FILE: &str = "bootstrap.json";
 
 /// The initial state that the first server stores on its first start.
 #[derive(Debug, Serialize, Deserialize)]
@@ -97,7 +102,11 @@ pub fn init(config: &InitConfig, env: &dyn Env) -> Result<InitReport, ApiError> 
     };
     let valid = bootstrap.cluster.validate();
     valid.map_err(|violations| violations.into_error("cluster settings"))?;
-    write_bootstrap(&config.data_dir, &bootstrap)?;
+    let keys = Keyring::open(&config.data_dir, &[])?;
+    if let Some(policy) = bootstrap.cluster.key_policy() {
+        keys.rotate(&policy)?;
+    }
+    write_bootstrap(&keys, &config.data_dir, &bootstrap)?;
     server.save(&dir)?;
     Ok(InitReport {
         admin,
@@ -114,17 +123,18 @@ pub fn identity_dir(data_dir: &Path) -> PathBuf {
 }
 
 fn bootstrap_file(data_dir: &Path) -> PathBuf {
-    data_dir.join("bootstrap.json")
+    data_dir.join(BOOTSTRAP_FILE)
 }
 
 /// Reads the bootstrap file, which exists only until the first server's first start.
 ///
 /// # Errors
 /// Fails if the file exists but cannot be read.
-pub fn read_bootstrap(data_dir: &Path) -> Result<Option<Bootstrap>, ApiError> {
+pub fn read_bootstrap(keys: &Keyring, data_dir: &Path) -> Result<Option<Bootstrap>, ApiError> {
     let path = bootstrap_file(data_dir);
     let problem = |reason: String| ApiError::new(ErrorCode::Internal, path.display().to_string(), reason);
-    match fs::read(&path) {
+    let decrypt = |stored: Vec<u8>| keys.decrypt(BOOTSTRAP_FILE.as_bytes(), &stored).map(Cow::into_owned);
+    match fs::read(&path).and_then(decrypt) {
         Ok(bytes) => serde_json::from_slice(&bytes)
             .map(Some)
             .map_err(|error| problem(error.to_string())),
@@ -148,13 +158,16 @@ pub fn delete_bootstrap(data_dir: &Path) -> Result<(), ApiError> {
     })
 }
 
-fn write_bootstrap(data_dir: &Path, bootstrap: &Bootstrap) -> Result<(), ApiError> {
+fn write_bootstrap(keys: &Keyring, data_dir: &Path, bootstrap: &Bootstrap) -> Result<(), ApiError> {
     let path = bootstrap_file(data_dir);
     let problem = |reason: String| {
         ApiError::new(ErrorCode::Internal, path.display().to_string(), reason)
             .hint("check the directory's owner and free space")
     };
     let bytes = serde_json::to_vec(bootstrap).map_err(|error| problem(error.to_string()))?;
+    let bytes = keys
+        .encrypt(BOOTSTRAP_FILE.as_bytes(), bytes)
+        .map_err(|error| problem(error.to_string()))?;
     let mut file = fs::OpenOptions::new()
         .write(true)
         .create(true)

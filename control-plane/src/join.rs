@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use gantry_model::{ApiError, ErrorCode};
-use gantry_pki::Identity;
 use gantry_proto::Convert;
 use gantry_proto::api::ChangeServerRequest;
 use gantry_proto::api::change_server_request::Action;
 use gantry_proto::api::cluster_client::ClusterClient;
-use gantry_rpc::{Idempotency, RetryPolicy, ServerPool, WithLimits};
+use gantry_rpc::{Enrolled, Idempotency, RetryPolicy, ServerPool, WithLimits};
 
 use crate::config::JoinConfig;
 use crate::context::Context;
@@ -17,15 +16,14 @@ use crate::context::Context;
 ///
 /// # Errors
 /// Fails if the token is rejected or is not a server token, or no server is reachable.
-pub async fn enroll(join: &JoinConfig, name: &str) -> Result<Identity, ApiError> {
+pub async fn enroll(join: &JoinConfig, name: &str) -> Result<Enrolled, ApiError> {
     let token: gantry_pki::Token = join.token.parse().map_err(ApiError::from)?;
     if token.role != gantry_model::object::Role::Server {
         let reason = format!("is a token for the role {}", token.role);
         return Err(ApiError::new(ErrorCode::Invalid, "token", reason)
             .hint("create a server token with `gantry cluster token create server`"));
     }
-    let enrolled = gantry_rpc::enroll(&join.servers, &join.token, name, RetryPolicy::DAEMON).await?;
-    Ok(enrolled.identity)
+    gantry_rpc::enroll(&join.servers, &join.token, name, RetryPolicy::DAEMON).await
 }
 
 /// Requests that the cluster add this server, unless it is already a member.

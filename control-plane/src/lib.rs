@@ -24,6 +24,7 @@ mod http;
 mod identities;
 mod init;
 mod join;
+mod keys;
 mod leadership;
 mod memory;
 mod metrics;
@@ -42,5 +43,6 @@ mod term_state;
 
 pub use config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
 pub use init::{InitReport, identity_dir, init};
+pub use keys::{export_identity, unlock};
 pub use restore::restore;
 pub use server::run;

@@ -11,9 +11,9 @@ use gantry_env::Backoff;
 use gantry_model::ApiError;
 use gantry_model::object::Role;
 use gantry_pki::Subject;
-use gantry_proto::api::EnrollReply;
+use gantry_proto::api::{EnrollReply, SyncTrustReply};
 use gantry_rpc::Credentials;
-use gantry_rpc::renewal::{RETRY_DELAY, renew_once};
+use gantry_rpc::renewal::{Authority, RETRY_DELAY, follow_ca, renew_once};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -30,8 +30,49 @@ pub struct ServerCertificate {
     pub hosts: Vec<String>,
 }
 
-/// Renews the certificate until `stop` is cancelled.
+/// The CA in this server's own process.
+struct LocalAuthority {
+    service: EnrollmentService,
+    credentials: Credentials,
+    hosts: Vec<String>,
+}
+
+#[tonic::async_trait]
+impl Authority for LocalAuthority {
+    async fn renew(&self, csr_der: Vec<u8>) -> Result<EnrollReply, ApiError> {
+        let subject = Subject {
+            role: Role::Server,
+            id: self.credentials.identity().id.clone(),
+        };
+        self.service.certify(subject, &self.hosts, &csr_der).await
+    }
+
+    async fn sync(&self, issuer: String) -> Result<SyncTrustReply, ApiError> {
+        let peer = self.credentials.identity().peer()?;
+        self.service.sync_trust(&peer, &issuer).await
+    }
+}
+
+/// Renews the certificate, and follows CA rotations, until `stop` is cancelled.
 pub async fn renew_server(
+    context: Arc<Context>,
+    credentials: Credentials,
+    certificate: ServerCertificate,
+    stop: CancellationToken,
+) {
+    let (env, dir) = (context.env.clone(), certificate.dir.clone());
+    let authority = LocalAuthority {
+        service: EnrollmentService::new(context.clone()),
+        credentials: credentials.clone(),
+        hosts: certificate.hosts.clone(),
+    };
+    tokio::select! {
+        () = renew_when_due(context, credentials, certificate, stop) => {}
+        () = follow_ca(&authority.credentials, &dir, &authority, env.as_ref()) => {}
+    }
+}
+
+async fn renew_when_due(
     context: Arc<Context>,
     credentials: Credentials,
     certificate: ServerCertificate,

@@ -96,7 +96,7 @@ pub async fn restore(
     };
     gantry_raft::write_new_cluster(&options, state, term).await?;
     // Last, because a server does not start without it.
-    server.save(&identity_dir(data_dir))?;
+    crate::keys::save_identity(&keys, data_dir, &server)?;
     fs::remove_file(&marker).map_err(|error| failed(&marker, &error))?;
     Ok(admin)
 }

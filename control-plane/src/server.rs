@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use gantry_env::{Env, System};
+use gantry_model::version::Feature;
 use gantry_model::{ApiError, ErrorCode, ServerId};
 use gantry_pki::Identity;
 use gantry_proto::api::access_server::AccessServer;
@@ -13,11 +14,12 @@ use gantry_proto::api::backups_server::BackupsServer;
 use gantry_proto::api::cluster_server::ClusterServer;
 use gantry_proto::api::diagnostics_server::DiagnosticsServer;
 use gantry_proto::api::enrollment_server::EnrollmentServer;
+use gantry_proto::api::keys_server::KeysServer;
 use gantry_proto::api::resources_server::ResourcesServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::raft_server::RaftServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
-use gantry_raft::{Options, Replicated};
+use gantry_raft::{Keyring, Options, Replicated};
 use gantry_rpc::{AgentRuntime, Channels, Credentials, ENROLL_BYTES_MAX, ServeOptions, WithLimits, systemd};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_exiting_process;
@@ -30,10 +32,11 @@ use crate::config::ServerConfig;
 use crate::context::{Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{
-    AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, ResourcesService, UpgradeService,
-    with_discovery,
+    AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, KeysService, ResourcesService,
+    UpgradeService, with_discovery,
 };
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
+use crate::keys::{self, LocalKeys};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::recovery::Fence;
 use crate::registry::Registry;
@@ -58,6 +61,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     {
         return Ok(());
     }
+    // Unlock before listening, so that the clients of a locked server fail over at once.
+    let opening = keys::open(&config.data_dir, config.unlock_key_file.as_deref());
+    let Some(keys) = shutdown.run_until_cancelled(opening).await.transpose()? else {
+        return Ok(());
+    };
     let listener = TcpListener::bind(config.listen).await.map_err(|error| {
         ApiError::new(
             ErrorCode::Unavailable,
@@ -66,9 +74,10 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         )
         .hint("is another server running? choose another --listen")
     })?;
-    let has_run = Identity::exists(&identity_dir(&config.data_dir)) && read_bootstrap(&config.data_dir)?.is_none();
+    let has_run =
+        Identity::exists(&identity_dir(&config.data_dir)) && read_bootstrap(&keys, &config.data_dir)?.is_none();
     // Enrollment may block for minutes until the cluster is reachable.
-    let Some(identity) = shutdown.run_until_cancelled(identity(&config)).await else {
+    let Some(identity) = shutdown.run_until_cancelled(identity(&config, &keys)).await else {
         return Ok(());
     };
     let identity = identity?;
@@ -79,6 +88,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         .map_err(|error| ApiError::new(ErrorCode::Exhausted, "agent runtime", error.to_string()))?;
     let options = Options {
         versions: config.versions,
+        keys,
         has_run,
         ..Options::new(server, config.advertise.clone(), &raft_dir)
     };
@@ -112,6 +122,8 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let udp_heartbeats = Arc::new(UdpHeartbeats::default());
     let stop = CancellationToken::new();
     let revoking = tokio::spawn(revocation::follow(context.clone(), stop.clone()));
+    let local_keys = LocalKeys::new(context.clone(), credentials.clone(), &config);
+    let rotating = tokio::spawn(local_keys.clone().follow(stop.clone()));
     let diagnostics = DiagnosticsService::new(context.clone(), credentials.clone(), config.data_dir.clone());
     let upgrader = Upgrader::new(
         format!("server {}", config.advertise),
@@ -119,7 +131,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         config.upgrade_refusal,
         shutdown.clone(),
     );
-    let upgrade = UpgradeService::new(context.clone(), upgrader);
+    let upgrade = UpgradeService::new(context.clone(), upgrader, local_keys.clone());
     tokio::spawn(
         stop.clone()
             .run_until_cancelled_owned(UpgradeService::pass_trial(context.clone())),
@@ -127,7 +139,14 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let serving = tokio::spawn(gantry_rpc::serve_with_options(
         listener,
         credentials.clone(),
-        routes(&context, fence.clone(), diagnostics, upgrade, udp_heartbeats.clone()),
+        routes(
+            &context,
+            fence.clone(),
+            diagnostics,
+            local_keys,
+            upgrade,
+            udp_heartbeats.clone(),
+        ),
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
@@ -184,7 +203,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     context.raft.clone().shutdown().await;
     stop.cancel();
     let _ = tokio::join!(
-        serving, backing_up, heartbeats, leading, releasing, renewing, revoking, auditing
+        serving, backing_up, heartbeats, leading, releasing, renewing, rotating, revoking, auditing
     );
     outcome
 }
@@ -200,6 +219,7 @@ fn routes(
     context: &Arc<Context>,
     fence: Fence,
     diagnostics: DiagnosticsService,
+    local_keys: Arc<LocalKeys>,
     upgrade: UpgradeService,
     udp_heartbeats: Arc<UdpHeartbeats>,
 ) -> Routes {
@@ -213,6 +233,7 @@ fn routes(
         .add_service(UpgradeServer::new(upgrade))
         .add_service(BackupsServer::new(BackupService(context.clone())))
         .add_service(RecoveryServer::new(fence))
+        .add_service(KeysServer::new(KeysService::new(context.clone(), local_keys)))
         .add_service(EngineRelay::new(context.clone()))
         .add_service(RelayService::new(sessions.clone()))
         .add_service(sessions)
@@ -228,10 +249,9 @@ fn routes(
 }
 
 /// Loads the identity from disk, or enrolls with the join token.
-async fn identity(config: &ServerConfig) -> Result<Identity, ApiError> {
-    let dir = identity_dir(&config.data_dir);
-    if Identity::exists(&dir) {
-        return Ok(Identity::load(&dir)?);
+async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, ApiError> {
+    if Identity::exists(&identity_dir(&config.data_dir)) {
+        return keys::load_identity(keyring, &config.data_dir);
     }
     let join = config.join.as_ref().ok_or_else(|| {
         let object = config.data_dir.display().to_string();
@@ -240,9 +260,14 @@ async fn identity(config: &ServerConfig) -> Result<Identity, ApiError> {
         )
     })?;
     let enrolling = join::enroll(join, &config.advertise);
-    let identity = systemd::supervised("joining the cluster", || async {}, enrolling).await?;
-    identity.save(&dir)?;
-    Ok(identity)
+    let enrolled = systemd::supervised("joining the cluster", || async {}, enrolling).await?;
+    if let Some(policy) = &enrolled.key_policy
+        && config.versions.supports(Feature::EncryptionAtRest)
+    {
+        keyring.rotate(policy)?;
+    }
+    keys::save_identity(keyring, &config.data_dir, &enrolled.identity)?;
+    Ok(enrolled.identity)
 }
 
 fn server_id(identity: &Identity) -> Result<ServerId, ApiError> {
@@ -258,7 +283,7 @@ fn server_id(identity: &Identity) -> Result<ServerId, ApiError> {
 
 /// Bootstraps or joins the cluster if necessary.
 async fn bootstrap_or_join(context: &Arc<Context>, config: &ServerConfig) -> Result<(), ApiError> {
-    if let Some(bootstrap) = read_bootstrap(&config.data_dir)? {
+    if let Some(bootstrap) = read_bootstrap(context.raft.keys(), &config.data_dir)? {
         context.raft.bootstrap().await.map_err(ApiError::from)?;
         let mut ops = vec![Op::Put(Box::new(Object::from(bootstrap.cluster)))];
         ops.extend(

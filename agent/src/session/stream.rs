@@ -182,6 +182,7 @@ impl<'a> SessionStream<'a> {
             server_message::Message::Revocations(update) => {
                 self.revocations.merge(Convert::from_proto(update)?);
             }
+            server_message::Message::CaGeneration(generation) => self.revocations.announce_ca(generation),
             server_message::Message::UdpHeartbeatStatus(_)
             | server_message::Message::Welcome(_)
             | server_message::Message::Part(_) => {}

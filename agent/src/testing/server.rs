@@ -348,6 +348,7 @@ impl Server {
             ca_pem: self.ca.certificate_pem().to_string(),
             servers: vec![self.address.to_string()],
             cluster_name: "test".into(),
+            key_policy: None,
         }
     }
 }

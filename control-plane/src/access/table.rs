@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, NODES, NODES_PROXY, REGISTRY_TOKENS,
-    SERVERS,
+    BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, KEYS, NODES, NODES_PROXY,
+    REGISTRY_TOKENS, SERVERS,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE};
 use gantry_auth::{Attributes, Scope};
@@ -43,7 +43,7 @@ pub enum Audit {
     Read,
     /// With its first commit, or else after it returns.
     Write,
-    /// Before it is admitted, because its effect is on a node.
+    /// Before it is admitted, because its effect is on a node or it reveals a key.
     Before,
 }
 
@@ -87,6 +87,7 @@ pub fn method(path: &str) -> Option<Method> {
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
             "ServerReflectionInfo",
         ) => stream(Rule::Authenticated, Audit::Read),
+        ("gantry.api.v1.Keys", _) => keys(name)?,
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
         ("gantry.api.v1.Diagnostics", "Diagnose") => unary(Rule::Fixed(GET, SERVERS, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
@@ -148,6 +149,18 @@ fn cluster(name: &str) -> Option<Method> {
         "ExportImage" => stream(Rule::Fixed(GET, IMAGES_CONTENT, Scope::Cluster), Audit::Read),
         "RemoveImage" => cluster_write(DELETE, IMAGES),
         "SetTags" => write(requests::set_tags),
+        _ => return None,
+    })
+}
+
+fn keys(name: &str) -> Option<Method> {
+    let admin = |verb, audit| unary(Rule::Fixed(verb, KEYS, Scope::Cluster), audit);
+    Some(match name {
+        "ListServerKeys" | "GetCa" => admin(LIST, Audit::Read),
+        "GetUnlockKey" => admin(GET, Audit::Before),
+        "RotateDataKeys" | "RotateCa" => admin(UPDATE, Audit::Write),
+        "GetServerKeys" => unary(Rule::Member(Role::Server), Audit::Read),
+        "SyncTrust" => unary(Rule::Certificate, Audit::Read),
         _ => return None,
     })
 }

@@ -21,6 +21,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{find, members, wire};
 use crate::context::Context;
+use crate::keys::LocalKeys;
 
 /// How long a readiness check waits for a quorum.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,11 +29,14 @@ const READY_TIMEOUT: Duration = Duration::from_secs(1);
 const PART_BYTES: u64 = 256 << 10;
 /// The parts that are buffered for a member.
 const PARTS_MAX: usize = 4;
+/// The refusal of a server that cannot restart unattended.
+const LOCKED: &str = "would stay locked, because it has no --unlock-key-file with the unlock key";
 
 /// Implements the service.
 pub struct UpgradeService {
     context: Arc<Context>,
     upgrader: Upgrader,
+    keys: Arc<LocalKeys>,
 }
 
 /// Another member.
@@ -44,8 +48,12 @@ struct Peer {
 impl UpgradeService {
     /// Creates the service.
     #[must_use]
-    pub const fn new(context: Arc<Context>, upgrader: Upgrader) -> Self {
-        Self { context, upgrader }
+    pub const fn new(context: Arc<Context>, upgrader: Upgrader, keys: Arc<LocalKeys>) -> Self {
+        Self {
+            context,
+            upgrader,
+            keys,
+        }
     }
 
     /// If this server is a new binary on trial, reports once it has kept up with a leader.
@@ -86,6 +94,9 @@ impl UpgradeService {
         let Some(mut peer) = self.peer(&request.member)? else {
             let mut status = self.upgrader.status().await?;
             status.ready = is_ready(self.context.clone()).await;
+            if status.refusal.is_empty() && self.keys.waits_for_unlock() {
+                status.refusal = LOCKED.to_string();
+            }
             return Ok(status);
         };
         match peer.client.get_upgrade_status(request).await {
@@ -138,6 +149,10 @@ impl UpgradeService {
         self.check_agents(description.versions)?;
         // The upload may have taken minutes.
         check_servers(&self.context).await?;
+        if self.keys.waits_for_unlock() {
+            let object = format!("server {}", self.context.server);
+            return Err(ApiError::new(ErrorCode::Invalid, object, LOCKED).hint("add the key to that file"));
+        }
         self.upgrader.activate(&staged)?;
         Ok(Empty {})
     }

@@ -7,7 +7,7 @@ use axum::http::Extensions;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
-use gantry_model::object::{RegistryAction, RegistryToken, Role};
+use gantry_model::object::{RegistryAction, RegistryToken, Role, RootCertificate};
 use gantry_model::{DurationMs, Timestamp, TokenId};
 use gantry_pki::RegistrySecret;
 use gantry_registry_server::{Access, Allowed, IssuedToken, Login, RegistryError};
@@ -87,7 +87,9 @@ pub(super) fn login(context: &Context, login: &Login) -> Result<Option<Access>, 
             Ok(token.map(access))
         }
         Login::Bearer(text) => {
-            let Some(claims) = decode_token(&key(context)?, text).filter(|claims| now < claims.expires_at) else {
+            let mut roots = context.cluster(&state).map_err(RegistryError::from)?.roots();
+            let claims = roots.find_map(|root| decode_token(&key(root), text));
+            let Some(claims) = claims.filter(|claims| now < claims.expires_at) else {
                 return Ok(None);
             };
             // A bearer token is revoked with the registry token or the identity (`ROLE ID`) that it was issued to.
@@ -130,20 +132,22 @@ pub(super) fn issue(context: &Context, access: Access) -> Result<IssuedToken, Re
         access,
         expires_at: context.env.now().after(BEARER_TTL),
     };
+    let state = context.raft.state();
+    let cluster = context.cluster(&state).map_err(RegistryError::from)?;
+    // The newest root, so that the token outlives a CA rotation.
+    let root = cluster.roots().last().unwrap_or(&cluster.root);
     Ok(IssuedToken {
-        token: encode_token(&key(context)?, &claims),
+        token: encode_token(&key(root), &claims),
         expires_in_s: BEARER_TTL.0 / 1000,
     })
 }
 
-fn key(context: &Context) -> Result<[u8; 32], RegistryError> {
-    let state = context.raft.state();
-    let cluster = context.cluster(&state).map_err(RegistryError::from)?;
-    Ok(Sha256::new()
+fn key(root: &RootCertificate) -> [u8; 32] {
+    Sha256::new()
         .chain_update(b"gantry registry bearer\0")
-        .chain_update(&cluster.root.key_pem)
+        .chain_update(&root.key_pem)
         .finalize()
-        .into())
+        .into()
 }
 
 fn encode_token(key: &[u8; 32], claims: &Claims) -> String {

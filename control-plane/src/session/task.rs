@@ -154,6 +154,7 @@ enum Wake {
     /// UDP heartbeats started or stopped arriving.
     UdpHeartbeat,
     Revocations,
+    CaGeneration,
     TermEnded,
 }
 
@@ -181,12 +182,19 @@ impl SessionTask {
     async fn event_loop(&mut self, incoming: &mut Incoming, notifier: &SessionNotifier) -> Result<(), ApiError> {
         let mut revocations = self.context.channels.revocations().subscribe();
         self.send_revocations(&mut revocations).await?;
+        let mut ca_generation = self.context.channels.revocations().ca_generation();
+        if *ca_generation.borrow() > 0 {
+            ca_generation.mark_changed();
+        }
         let (mut waiter, mut priority) = (Waiter::default(), Priority::Low);
         loop {
             if self.due > PendingUpdate::Nothing {
                 waiter.enqueue(&self.term.send_limiter, priority);
             }
-            match self.select(incoming, notifier, &mut waiter, &mut revocations).await {
+            match self
+                .select(incoming, notifier, &mut waiter, (&mut revocations, &mut ca_generation))
+                .await
+            {
                 Wake::Agent(Ok(None)) => return Ok(()),
                 Wake::Agent(Err(problem)) => return Err(problem),
                 Wake::Agent(Ok(Some(message))) => waiter.run_without_permit(self.handle_message(message)).await?,
@@ -214,6 +222,10 @@ impl SessionTask {
                         .run_without_permit(self.send_revocations(&mut revocations))
                         .await?
                 }
+                Wake::CaGeneration => {
+                    let message = server_message::Message::CaGeneration(*ca_generation.borrow());
+                    waiter.run_without_permit(self.send(message)).await?;
+                }
                 Wake::TermEnded => {
                     return Err(ApiError::new(
                         ErrorCode::Unavailable,
@@ -231,7 +243,7 @@ impl SessionTask {
         incoming: &mut Incoming,
         notifier: &SessionNotifier,
         waiter: &mut Waiter,
-        revocations: &mut watch::Receiver<RevocationList>,
+        (revocations, ca_generation): (&mut watch::Receiver<RevocationList>, &mut watch::Receiver<u64>),
     ) -> Wake {
         let debounce = self.debounce_until.saturating_sub(self.context.env.monotonic());
         let pending = async {
@@ -255,6 +267,7 @@ impl SessionTask {
             () = pending => Wake::Pending(Priority::Low),
             () = udp_heartbeat => Wake::UdpHeartbeat,
             Ok(()) = revocations.changed() => Wake::Revocations,
+            Ok(()) = ca_generation.changed() => Wake::CaGeneration,
         }
     }
 

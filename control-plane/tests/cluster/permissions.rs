@@ -120,6 +120,13 @@ fn members(table: &mut Table) {
     table.service = "gantry.api.v1.Enrollment";
     table.add_empty("Enroll", ALL);
     table.add_empty("Renew", AUTHENTICATED & !EDIT_TOKEN);
+    table.service = "gantry.api.v1.Keys";
+    table.add_empty("SyncTrust", AUTHENTICATED & !EDIT_TOKEN);
+    table.add_empty("GetServerKeys", NONE);
+    table.add_empty(
+        "ListServerKeys RotateDataKeys GetUnlockKey GetCa RotateCa",
+        CLUSTER_ADMINS,
+    );
     table.service = "gantry.internal.v1.Raft";
     table.add_empty(
         "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce",

@@ -69,6 +69,7 @@ impl Server {
             is_advertise_detected: false,
             join,
             versions: self.versions,
+            unlock_key_file: None,
             upgrade_refusal: Some("runs in a test"),
             backups: None,
             force_new_cluster: false,

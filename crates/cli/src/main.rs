@@ -151,7 +151,7 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Role(command) => commands::role::run(global, command).await,
         Command::Auth(command) => commands::auth::run(global, command).await,
         Command::Audit(args) => commands::audit::run(global, &args).await,
-        Command::Context(command) => commands::context::run(global, &command),
+        Command::Context(command) => commands::context::run(global, &command).await,
         Command::Check(args) => commands::check::run(global, &args),
         Command::Apply(args) => commands::apply::apply(global, &args).await,
         Command::Plan(args) => commands::plan::run(global, &args).await,

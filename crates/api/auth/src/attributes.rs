@@ -75,6 +75,8 @@ pub mod resource {
     pub const REGISTRY_TOKENS: &str = "registrytokens";
     /// Issued identities.
     pub const IDENTITIES: &str = "identities";
+    /// The CA and the keys of the servers' files. `get` reveals the unlock key.
+    pub const KEYS: &str = "keys";
     /// The credentials of a user. Creating one is equivalent to being that user.
     pub const USERS_TOKEN: &str = "users/token";
     /// Groups, which are only used with the verb `bind`.
@@ -108,6 +110,7 @@ pub mod resource {
         JOIN_TOKENS,
         REGISTRY_TOKENS,
         IDENTITIES,
+        KEYS,
         USERS_TOKEN,
         GROUPS,
         AUDIT,

@@ -3,6 +3,7 @@
 mod access;
 mod cluster;
 mod events;
+mod keys;
 mod objects;
 mod servers;
 mod watch;
@@ -10,10 +11,10 @@ mod watch;
 use gantry_env::{Env, System};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
-use gantry_pki::{AccessSecret, CaDigest, KeyRequest, Peer, certificate_der};
+use gantry_pki::{AccessSecret, CaDigest, KeyRequest, Peer, certificates_der};
+use gantry_proto::api::Empty;
 use gantry_proto::api::cluster_client::ClusterClient;
-use gantry_proto::api::enrollment_client::EnrollmentClient;
-use gantry_proto::api::{Empty, RenewRequest};
+use gantry_rpc::renewal::Authority;
 use gantry_rpc::{
     Bearer, BearerChannel, Channels, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, status,
 };
@@ -58,7 +59,7 @@ pub struct Client {
 
 impl Client {
     /// Creates a client with the bearer token of the environment, or else with the identity of the context. Renews that
-    /// identity if it is past half its lifetime, and refreshes a stale server list.
+    /// identity if it is past half its lifetime, refreshes a stale server list, and follows a CA rotation.
     ///
     /// # Errors
     /// Fails if there is no usable context.
@@ -76,8 +77,15 @@ impl Client {
             // The old certificate is still valid, so a failure is ignored and the next client retries.
             let _ = tokio::time::timeout(RENEWAL_TIMEOUT, renew(config, &credentials, &pool)).await;
         }
-        if Context::is_stale(config, System.now()) {
-            let _ = tokio::time::timeout(SERVERS_TIMEOUT, refresh_servers(config, &pool)).await;
+        let is_stale = Context::is_stale(config, System.now());
+        let is_rotating = credentials.identity().roots().is_ok_and(|roots| roots.len() > 1);
+        if is_stale || is_rotating {
+            // A failure is ignored, because a rotation waits for this identity and names it.
+            let dir = config.read_dir_path();
+            let trust = keys::sync_context(&credentials, &dir, &pool);
+            let servers = async { is_stale && refresh_servers(config, &pool).await.is_ok() };
+            let refreshing = async { tokio::join!(trust, servers) };
+            let _ = tokio::time::timeout(SERVERS_TIMEOUT, refreshing).await;
         }
         let bearer = Bearer::default();
         Ok(Self { pool, bearer, is_user })
@@ -88,8 +96,9 @@ impl Client {
     /// # Errors
     /// Fails if the CA certificate or the servers are unknown.
     pub fn with_token(config: &Config, secret: &AccessSecret) -> Result<Self, ApiError> {
-        let ca = certificate_der(&config.ca_pem()?)?;
-        let channels = Channels::anonymous(CaDigest::of(&ca))?;
+        let roots = certificates_der(&config.ca_pem()?)?;
+        let digests: Vec<CaDigest> = roots.iter().map(|root| CaDigest::of(root)).collect();
+        let channels = Channels::anonymous(&digests)?;
         Ok(Self {
             pool: ServerPool::with_channels(Context::servers(config)?, channels),
             bearer: Bearer::new(secret),
@@ -139,15 +148,7 @@ fn is_renewal_due(peer: &Peer, now: Timestamp) -> bool {
 /// Renews the user's certificate and updates the saved server addresses.
 async fn renew(config: &Config, credentials: &Credentials, pool: &ServerPool) -> Result<(), ApiError> {
     let request = KeyRequest::generate()?;
-    let renewal = RenewRequest {
-        csr_der: request.csr_der.clone().into(),
-    };
-    let reply = pool
-        .call(Idempotency::Idempotent, |channel| {
-            let renewal = renewal.clone();
-            async move { EnrollmentClient::new(channel).with_limits().renew(renewal).await }
-        })
-        .await?;
+    let reply = pool.renew(request.csr_der.clone()).await?;
     let identity = request.into_identity(&reply.certificate_pem, &reply.ca_pem)?;
     let context = Context {
         cluster: reply.cluster_name,

@@ -147,8 +147,8 @@ impl Config {
     /// Returns [`ErrorCode::Conflict`] if the directory holds another cluster's identity.
     pub fn check_overwrite(&self, ca: Option<CaDigest>) -> Result<(), ApiError> {
         let dir = self.write_dir_path();
-        let existing = Identity::load(&dir).ok().and_then(|identity| identity.ca_digest().ok());
-        if existing.is_none() || existing == ca {
+        let existing = Identity::load(&dir).ok().and_then(|identity| identity.roots().ok());
+        if existing.is_none_or(|roots| ca.is_some_and(|ca| roots.contains(&ca))) {
             return Ok(());
         }
         let object = format!("context {}", dir.display());
@@ -157,7 +157,7 @@ impl Config {
             object,
             "already contains an identity for another cluster",
         )
-        .hint("use a different directory with --context, or remove this one if its cluster no longer exists"))
+        .hint("use a different directory with --context, or remove this one if its cluster no longer exists or has another CA"))
     }
 
     /// Checks that joining as a user would not overwrite an admin identity, which may be the cluster's only one.

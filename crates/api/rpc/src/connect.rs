@@ -101,7 +101,8 @@ impl ConnectFailure {
             }
             Self::Tls { source, expected, .. } => {
                 ApiError::new(ErrorCode::Unavailable, object, describe_tls_error(source, expected)).hint(
-                    "check that the address is a server of this cluster and that both machines' clocks are correct",
+                    "check that the address is a server of this cluster and that both machines' clocks are correct; \
+                     whatever missed a CA rotation must join again",
                 )
             }
         }
@@ -182,12 +183,12 @@ impl Channels {
         }
     }
 
-    /// Creates a cache whose channels present no certificate, and accept the members of the CA with the given digest.
+    /// Creates a cache whose channels present no certificate, and accept the members of the CAs with the given digests.
     ///
     /// # Errors
     /// Fails if TLS cannot be configured.
-    pub fn anonymous(ca_digest: gantry_pki::CaDigest) -> Result<Self, CredentialsError> {
-        let config = Arc::new(tls::pinned_config(ca_digest).map_err(|error| CredentialsError::Ca(error.to_string()))?);
+    pub fn anonymous(ca_digests: &[gantry_pki::CaDigest]) -> Result<Self, CredentialsError> {
+        let config = Arc::new(tls::pinned_config(ca_digests).map_err(|error| CredentialsError::Ca(error.to_string()))?);
         Ok(Self {
             config: Arc::new(move || config.clone()),
             revocations: Revocations::default(),
@@ -268,7 +269,7 @@ impl Channels {
 
 /// Returns a channel without a client certificate, to a server whose CA is pinned.
 pub(crate) fn pinned(address: &str, ca_digest: gantry_pki::CaDigest) -> Result<Channel, rustls::Error> {
-    let config = Arc::new(tls::pinned_config(ca_digest)?);
+    let config = Arc::new(tls::pinned_config(&[ca_digest])?);
     Ok(lazy(
         endpoint(),
         address,

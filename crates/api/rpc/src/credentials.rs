@@ -1,11 +1,13 @@
 //! This process's identity, replaceable while connections are open.
 
-use std::sync::Arc;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
+use gantry_model::ApiError;
 use gantry_pki::{Identity, PkiError};
 use rustls::{ClientConfig, ServerConfig};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, MutexGuard, watch};
 
 use crate::{Revocations, tls};
 
@@ -28,9 +30,9 @@ pub enum CredentialsError {
     Ca(String),
 }
 
-impl From<CredentialsError> for gantry_model::ApiError {
+impl From<CredentialsError> for ApiError {
     fn from(error: CredentialsError) -> Self {
-        gantry_model::ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string())
+        ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string())
     }
 }
 
@@ -44,7 +46,12 @@ struct Inner {
     active: ArcSwap<Active>,
     replacements: watch::Sender<u64>,
     revocations: Revocations,
+    /// Held from reading the identity until its successor is active, so that an update never overwrites a later one.
+    updating: Mutex<()>,
+    writer: OnceLock<Writer>,
 }
+
+type Writer = Box<dyn Fn(&Identity) -> Result<(), ApiError> + Send + Sync>;
 
 struct Active {
     identity: Arc<Identity>,
@@ -79,11 +86,13 @@ impl Credentials {
                 active: ArcSwap::from_pointee(Active::new(identity)?),
                 replacements: watch::Sender::new(0),
                 revocations: Revocations::default(),
+                updating: Mutex::default(),
+                writer: OnceLock::new(),
             }),
         })
     }
 
-    /// Uses a new identity for all future connections; existing ones are closed a minute later.
+    /// Uses a new identity for all future connections; existing ones are closed within a minute.
     ///
     /// # Errors
     /// As for [`Credentials::new`]; the current identity then stays active.
@@ -103,6 +112,23 @@ impl Credentials {
     #[must_use]
     pub fn revocations(&self) -> &Revocations {
         &self.inner.revocations
+    }
+
+    /// Makes renewals store the identity with a blocking `writer` instead of [`Identity::save`]. Only the first call has an effect.
+    pub fn set_writer(&self, writer: impl Fn(&Identity) -> Result<(), ApiError> + Send + Sync + 'static) {
+        self.inner.writer.get_or_init(|| Box::new(writer));
+    }
+
+    /// Stores an identity. Blocking.
+    pub(crate) fn save(&self, identity: &Identity, dir: &Path) -> Result<(), ApiError> {
+        match self.inner.writer.get() {
+            Some(writer) => writer(identity),
+            None => Ok(identity.save(dir)?),
+        }
+    }
+
+    pub(crate) async fn lock(&self) -> MutexGuard<'_, ()> {
+        self.inner.updating.lock().await
     }
 
     pub(crate) fn server_config(&self) -> Arc<ServerConfig> {

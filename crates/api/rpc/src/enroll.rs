@@ -1,5 +1,6 @@
 //! The client side of enrolment, which exchanges a join token for a certificate.
 
+use gantry_model::object::KeyPolicy;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::{CaDigest, Identity, KeyRequest, Token};
 use gantry_proto::api::enrollment_client::EnrollmentClient;
@@ -19,6 +20,8 @@ pub struct Enrolled {
     pub servers: Vec<String>,
     /// Name of the cluster.
     pub cluster_name: String,
+    /// For a server: how to encrypt its files, unless the cluster version requires unencrypted ones.
+    pub key_policy: Option<KeyPolicy>,
 }
 
 /// Returns a channel to the server at `address` that presents no certificate and accepts only a server of the pinned
@@ -47,7 +50,15 @@ pub async fn enroll(servers: &[String], token: &str, name: &str, policy: RetryPo
         ..EnrollRequest::default()
     };
     let reply = send(servers, request, policy).await?;
+    let key_policy = match reply.key_policy {
+        Some(policy) => Some(KeyPolicy {
+            generation: policy.generation,
+            unlock_key: policy.unlock_key.as_deref().map(str::parse).transpose()?,
+        }),
+        None => None,
+    };
     Ok(Enrolled {
+        key_policy,
         identity: key.into_identity(&reply.certificate_pem, &reply.ca_pem)?,
         servers: reply.servers,
         cluster_name: reply.cluster_name,
@@ -140,8 +151,8 @@ fn classify_failure(status: &Status, object: &str) -> EnrollFailure {
         return EnrollFailure::from(problem);
     }
     let problem = ApiError::new(ErrorCode::Denied, problem.object, problem.reason).hint(
-        "check the address; if it is correct, the token belongs to another cluster: create one for this cluster \
-         with `gantry cluster token create`",
+        "check the address; if it is correct, the token belongs to another cluster or predates a CA rotation: \
+         create one for this cluster with `gantry cluster token create`",
     );
     EnrollFailure::OtherCluster(problem)
 }

@@ -41,7 +41,7 @@ pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections are closed and re-established after this time, so that a replaced certificate stops working.
 pub const CONNECTION_AGE_MAX: Duration = Duration::from_secs(12 * 3600);
 
-/// Connections that use replaced credentials stay open for this long.
+/// Connections that use replaced credentials stay open for between half of this time and all of it.
 pub(crate) const REPLACED_GRACE: Duration = Duration::from_secs(60);
 
 /// A closing connection may finish its calls for this long. After that, streams are aborted and their owners reopen

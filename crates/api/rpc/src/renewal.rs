@@ -1,14 +1,17 @@
 //! Online certificate renewal, well before expiry.
 
+mod trust;
+
 use std::path::Path;
 use std::time::Duration;
 
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, DurationMs, Timestamp};
-use gantry_pki::{KeyRequest, renew_at};
+use gantry_pki::{Identity, KeyRequest, renew_at};
 use gantry_proto::api::EnrollReply;
 use tokio_util::sync::CancellationToken;
 
+pub use self::trust::{Authority, follow_ca, sync_trust};
 use crate::Credentials;
 
 /// Delay after a failed renewal. With half of the lifetime left at the first attempt, there is time for thousands of
@@ -96,19 +99,46 @@ where
     F: Fn(Vec<u8>) -> Fut,
     Fut: Future<Output = Result<EnrollReply, ApiError>>,
 {
+    let _updating = credentials.lock().await;
     let request = KeyRequest::generate()?;
     let reply = renew(request.csr_der.clone()).await?;
+    accept(credentials, dir, request, reply).await
+}
+
+async fn accept(
+    credentials: &Credentials,
+    dir: &Path,
+    request: KeyRequest,
+    reply: EnrollReply,
+) -> Result<(), ApiError> {
     let identity = request.into_identity(&reply.certificate_pem, &reply.ca_pem)?;
     if !identity.peer()?.is_valid_at(System.now()) {
         let reason = "is not valid by this machine's clock, so the previous one stays in use";
         let problem = ApiError::new(gantry_model::ErrorCode::Invalid, "new certificate", reason);
         return Err(problem.hint("correct the clock of this machine or of the servers; see `gantry doctor`"));
     }
-    // Save first, so that a crash in between leaves the new identity on disk instead of the old one.
-    let (saved, dir) = (identity.clone(), dir.to_path_buf());
-    tokio::task::spawn_blocking(move || saved.save(&dir))
+    activate(credentials, dir, identity).await
+}
+
+/// Stores the active identity again, after the way in which it is stored has changed.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub async fn save_again(credentials: &Credentials, dir: &Path) -> Result<(), ApiError> {
+    let _updating = credentials.lock().await;
+    save(credentials, dir, Identity::clone(&credentials.identity())).await
+}
+
+async fn save(credentials: &Credentials, dir: &Path, identity: Identity) -> Result<(), ApiError> {
+    let (credentials, dir) = (credentials.clone(), dir.to_path_buf());
+    tokio::task::spawn_blocking(move || credentials.save(&identity, &dir))
         .await
-        .map_err(|error| ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string()))??;
+        .map_err(|error| ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string()))?
+}
+
+async fn activate(credentials: &Credentials, dir: &Path, identity: Identity) -> Result<(), ApiError> {
+    // Save first, so that a crash in between leaves the new identity on disk instead of the old one.
+    save(credentials, dir, identity.clone()).await?;
     credentials.replace(identity)?;
     Ok(())
 }

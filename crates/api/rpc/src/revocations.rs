@@ -8,30 +8,46 @@ use tokio::sync::watch;
 
 /// A handle to the list. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Revocations(watch::Sender<RevocationList>);
+pub struct Revocations {
+    list: watch::Sender<RevocationList>,
+    /// Changes with each step of a CA rotation, which ends by revoking a root.
+    ca_generation: watch::Sender<u64>,
+}
 
 impl Revocations {
     /// Adds entries. Open connections of the added identities are closed.
     pub fn merge(&self, update: RevocationList) {
-        self.0.send_modify(|list| list.merge(update, System.now()));
+        self.list.send_modify(|list| list.merge(update, System.now()));
     }
 
     /// Returns whether the identity is revoked.
     #[must_use]
     pub fn contains(&self, id: &str) -> bool {
-        self.0.borrow().contains(id)
+        self.list.borrow().contains(id)
     }
 
     /// Returns the state revision of the latest known revocation.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        self.0.borrow().revision
+        self.list.borrow().revision
     }
 
     /// Returns a receiver that is notified of every update.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<RevocationList> {
-        self.0.subscribe()
+        self.list.subscribe()
+    }
+
+    /// Publishes the cluster's CA generation to this process.
+    pub fn announce_ca(&self, generation: u64) {
+        self.ca_generation
+            .send_if_modified(|known| std::mem::replace(known, generation) != generation);
+    }
+
+    /// Returns a receiver of the CA generation, which is 0 until a rotation is announced.
+    #[must_use]
+    pub fn ca_generation(&self) -> watch::Receiver<u64> {
+        self.ca_generation.subscribe()
     }
 
     /// Completes when the identity is revoked.

@@ -226,7 +226,9 @@ async fn connection(
             () = shared.shutdown.cancelled() => "shutdown",
             () = tokio::time::sleep(age_max) => "age",
             Ok(()) = replacements.changed() => {
-                tokio::time::sleep(REPLACED_GRACE).await;
+                // Spread over half of the period, so that the agents of a large cluster do not all reconnect at once.
+                let early = Duration::from_millis(System.random_below(REPLACED_GRACE.as_secs() * 1000 / 2));
+                tokio::time::sleep(REPLACED_GRACE.saturating_sub(early)).await;
                 "replaced credentials"
             }
         }

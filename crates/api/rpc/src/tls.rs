@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use gantry_model::object::Role;
-use gantry_pki::{CaDigest, Identity, certificate_der, private_key_der};
+use gantry_pki::{CaDigest, Identity, certificates_der, private_key_der};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
@@ -31,17 +31,19 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-fn roots(ca: CertificateDer<'static>) -> Result<Arc<RootCertStore>, rustls::Error> {
+fn roots(certificates: Vec<CertificateDer<'static>>) -> Result<Arc<RootCertStore>, rustls::Error> {
     let mut roots = RootCertStore::empty();
-    roots.add(ca)?;
+    for certificate in certificates {
+        roots.add(certificate)?;
+    }
     Ok(Arc::new(roots))
 }
 
-/// Presents the identity with its CA certificate, so that a new member can pin it, and verifies the client certificate
+/// Presents the identity with its roots, so that a new member can pin one, and verifies the client certificate
 /// if there is one.
 pub(crate) fn server_config(identity: &Identity) -> Result<ServerConfig, CredentialsError> {
-    let ca = certificate_der(&identity.ca_pem)?;
-    let chain = vec![certificate_der(&identity.cert_pem)?, ca.clone()];
+    let ca = certificates_der(&identity.ca_pem)?;
+    let chain = [certificates_der(&identity.cert_pem)?, ca.clone()].concat();
     let roots = roots(ca).map_err(|error| CredentialsError::Ca(error.to_string()))?;
     let clients = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .allow_unauthenticated()
@@ -64,8 +66,8 @@ pub(crate) fn server_config(identity: &Identity) -> Result<ServerConfig, Credent
 
 /// Presents the identity, and accepts servers of the same CA.
 pub(crate) fn client_config(identity: &Identity) -> Result<ClientConfig, CredentialsError> {
-    let ca = certificate_der(&identity.ca_pem)?;
-    let chain = vec![certificate_der(&identity.cert_pem)?];
+    let ca = certificates_der(&identity.ca_pem)?;
+    let chain = certificates_der(&identity.cert_pem)?;
     let roots = roots(ca).map_err(|error| CredentialsError::Ca(error.to_string()))?;
     let unusable = |source| CredentialsError::Tls {
         identity: format!("{} {}", identity.role, identity.id),
@@ -84,10 +86,10 @@ pub(crate) fn client_config(identity: &Identity) -> Result<ClientConfig, Credent
     Ok(config)
 }
 
-/// Presents no certificate, and accepts servers whose CA has the given digest.
-pub(crate) fn pinned_config(ca: CaDigest) -> Result<ClientConfig, rustls::Error> {
+/// Presents no certificate, and accepts servers whose CA has one of the given digests.
+pub(crate) fn pinned_config(pins: &[CaDigest]) -> Result<ClientConfig, rustls::Error> {
     let verifier = Arc::new(PinnedCaVerifier {
-        ca,
+        pins: pins.to_vec(),
         provider: provider(),
     });
     let config = ClientConfig::builder_with_provider(provider())
@@ -104,10 +106,10 @@ fn without_resumption(mut config: ClientConfig) -> ClientConfig {
     config
 }
 
-/// Accepts a server whose chain includes the CA with the pinned digest and is valid under that CA.
+/// Accepts a server whose chain includes a CA with a pinned digest and is valid under that CA.
 #[derive(Debug)]
 struct PinnedCaVerifier {
-    ca: CaDigest,
+    pins: Vec<CaDigest>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -120,11 +122,15 @@ impl ServerCertVerifier for PinnedCaVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let pinned = intermediates
+        let pinned: Vec<CertificateDer<'static>> = intermediates
             .iter()
-            .find(|certificate| CaDigest::of(certificate) == self.ca)
-            .ok_or(CertificateError::UnknownIssuer)?;
-        let roots = roots(pinned.clone().into_owned())?;
+            .filter(|certificate| self.pins.contains(&CaDigest::of(certificate)))
+            .map(|certificate| certificate.clone().into_owned())
+            .collect();
+        if pinned.is_empty() {
+            return Err(CertificateError::UnknownIssuer.into());
+        }
+        let roots = roots(pinned)?;
         WebPkiServerVerifier::builder_with_provider(roots, self.provider.clone())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?

@@ -21,7 +21,7 @@ use serde_json::json;
 use super::pools::Pools;
 use super::provision;
 use super::server::AdvertisedFile;
-use super::{backup, daemon, identity, pools, token};
+use super::{backup, ca, daemon, encryption, identity, pools, token};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Column, Table, age};
@@ -54,6 +54,14 @@ pub enum Command {
     /// List and revoke identities
     #[command(subcommand)]
     Identity(identity::Command),
+    /// Show and rotate the certificate authority
+    #[command(subcommand)]
+    Ca(ca::Command),
+    /// Manage the keys that encrypt the servers' files
+    #[command(subcommand)]
+    Encryption(encryption::Command),
+    /// Give the unlock key, from stdin or a prompt, to the server on this machine
+    Unlock(encryption::UnlockArgs),
     /// Promote a server to voter
     Promote(ServerArg),
     /// Demote a voter to a non-voting learner
@@ -201,6 +209,9 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Resume => backup::resume(global).await,
         Command::Token(command) => token::run(global, command).await,
         Command::Identity(command) => identity::run(global, command).await,
+        Command::Ca(command) => ca::run(global, command).await,
+        Command::Encryption(command) => encryption::run(global, command).await,
+        Command::Unlock(args) => encryption::unlock(&args).await,
         Command::Promote(arg) => change_server(global, change(Action::Promote, &arg.target)).await,
         Command::Demote(arg) => change_server(global, change(Action::Demote, &arg.target)).await,
         Command::Remove(arg) => change_server(global, change(Action::Remove, &arg.target)).await,

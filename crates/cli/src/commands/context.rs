@@ -1,8 +1,8 @@
 //! `gantry context`: manages the named contexts of this machine.
 
 use clap::Subcommand;
-use gantry_client::{Config, Context, named};
-use gantry_model::Name;
+use gantry_client::{Client, Config, Context, named};
+use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_pki::Identity;
 use serde_json::json;
 
@@ -25,12 +25,14 @@ pub enum Command {
         /// Context name
         name: Name,
     },
-    /// Print the cluster's CA certificate
+    /// Print the cluster's CA certificate, or both of them during a rotation
     Ca,
+    /// Renew the context's certificate and trusted roots, if a CA rotation requires it
+    Renew,
 }
 
 /// Runs a `gantry context` subcommand.
-pub fn run(global: &Global, command: &Command) -> Outcome {
+pub async fn run(global: &Global, command: &Command) -> Outcome {
     match command {
         Command::Ls => list(global)?,
         Command::Use { name } => {
@@ -43,6 +45,13 @@ pub fn run(global: &Global, command: &Command) -> Outcome {
         Command::Rm { name } => {
             named::remove(name)?;
             output::emit(&format!("{name}\n"))?;
+        }
+        Command::Renew => {
+            if !Client::sync_trust(global).await? {
+                let problem = ApiError::new(ErrorCode::Invalid, "bearer token", "has no certificate to renew");
+                return Err(problem.hint("unset GANTRY_ACCESS_TOKEN to use the context").into());
+            }
+            output::note("the context is up to date");
         }
         Command::Ca => output::emit(&format!("{}\n", Config::from(global).ca_pem()?.trim_end()))?,
     }

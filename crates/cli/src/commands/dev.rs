@@ -65,6 +65,7 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
         is_advertise_detected: false,
         names: vec!["localhost".to_string()],
         join: None,
+        unlock_key_file: None,
         upgrade_refusal: Some("runs inside another command"),
         backups: None,
         force_new_cluster: false,

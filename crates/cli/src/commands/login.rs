@@ -67,7 +67,7 @@ pub async fn login(args: &LoginArgs) -> Outcome {
     };
     let password = match &args.password {
         Some(password) => password.clone(),
-        None => read_password(args.password_stdin)?,
+        None => read_secret("password", args.password_stdin)?,
     };
     if password.is_empty() {
         return Err(ApiError::new(ErrorCode::Invalid, "password", "is empty")
@@ -123,7 +123,8 @@ fn read_username() -> Result<String, ApiError> {
     Ok(text.trim().to_string())
 }
 
-fn read_password(from_input: bool) -> Result<String, ApiError> {
+/// Reads a secret from stdin, with a prompt and without echo if that is a terminal.
+pub(super) fn read_secret(prompt: &str, from_input: bool) -> Result<String, ApiError> {
     let failed =
         |error: std::io::Error| ApiError::new(ErrorCode::Invalid, "standard input", format!("cannot be read: {error}"));
     let mut text = String::new();
@@ -131,7 +132,7 @@ fn read_password(from_input: bool) -> Result<String, ApiError> {
         std::io::stdin().read_to_string(&mut text).map_err(failed)?;
         return Ok(text.trim_end_matches(['\n', '\r']).to_string());
     }
-    output::note("password:");
+    output::note(&format!("{prompt}:"));
     let original = tcgetattr(stdio::stdin()).map_err(|error| failed(error.into()))?;
     let mut silent = original.clone();
     silent.local_modes.remove(LocalModes::ECHO);

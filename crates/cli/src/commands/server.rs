@@ -33,6 +33,9 @@ pub struct ServerArgs {
     /// Additional name or IP address for the registry's TLS certificate, such as a load balancer's
     #[arg(long = "tls-name", value_name = "HOST")]
     name: Vec<String>,
+    /// File with the cluster's unlock key, if it has one; may list several [default: wait for `gantry cluster unlock`]
+    #[arg(long, value_name = "FILE")]
+    unlock_key_file: Option<PathBuf>,
     /// After the permanent loss of a majority, make this server the only member and revoke the others; acts only once
     #[arg(long)]
     force_new_cluster: bool,
@@ -96,6 +99,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
         listen: args.listen,
         backups: args.backups.into_schedule(),
         force_new_cluster: args.force_new_cluster,
+        unlock_key_file: args.unlock_key_file,
         names: [vec![daemon::host_name()], args.name].concat(),
         join: join.map(|(servers, token)| JoinConfig { servers, token }),
         versions: gantry_rpc::supported_versions()?,

@@ -87,6 +87,7 @@ impl Enrollment for TestEnrollment {
             ca_pem: self.ca.certificate_pem().to_string(),
             servers: vec!["10.0.0.1:7600".to_string()],
             cluster_name: request.name,
+            key_policy: None,
         }))
     }
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use gantry_tests::{Cluster, Lab, until};
+use gantry_tests::{Cluster, Lab, binary, until};
 
-use super::{BINARY, SHAPE, processes};
+use super::{SHAPE, processes};
 
 /// What remains of a reboot once a host's processes are dead: only its disk survives.
 const REBOOT: &str = r#"
@@ -147,7 +147,7 @@ impl Fault {
                     restart();
                 }
             }
-            Self::Upgrade => drop(cluster.gantry(&["cluster", "upgrade", BINARY, "--force"]).ok()),
+            Self::Upgrade => drop(cluster.gantry(&["cluster", "upgrade", &binary(), "--force"]).ok()),
             Self::CaRotation => drop(cluster.gantry(&["cluster", "ca", "rotate"]).ok()),
             Self::BackupAndRestore => restore_all_servers(cluster),
         }

@@ -42,11 +42,11 @@ pub async fn rotate(context: &Context, request: &RotateCaRequest) -> Result<CaSt
         let message = match request.step() {
             Step::Unspecified => return Err(ApiError::new(ErrorCode::Invalid, "step", "is required")),
             Step::Start => start(context, &mut cluster)?,
-            Step::SwitchServers | Step::Retire if request.new_root == status.root => None,
-            Step::SwitchServers | Step::Retire if request.new_root != status.new_root => {
+            Step::SwitchMembers | Step::Retire if request.new_root == status.root => None,
+            Step::SwitchMembers | Step::Retire if request.new_root != status.new_root => {
                 return Err(conflict("is not in progress").hint("see `gantry cluster ca status`"));
             }
-            Step::SwitchServers => switch_servers(&mut cluster, &status, request)?,
+            Step::SwitchMembers => switch_members(&mut cluster, &status, request)?,
             Step::Retire => {
                 ops.extend(state.tokens().map(|token| Op::Delete(Key::Token(token.id))));
                 Some(retire(&mut cluster, &status, request)?)
@@ -75,13 +75,13 @@ fn start(context: &Context, cluster: &mut ClusterRecord) -> Result<Option<String
     Ok(Some("started a CA rotation".to_string()))
 }
 
-fn switch_servers(
+fn switch_members(
     cluster: &mut ClusterRecord,
     status: &CaStatus,
     request: &RotateCaRequest,
 ) -> Result<Option<String>, ApiError> {
     let rotation = cluster.keys.ca_rotation.as_mut();
-    let Some(rotation) = rotation.filter(|rotation| !rotation.signs_servers) else {
+    let Some(rotation) = rotation.filter(|rotation| !rotation.signs_members) else {
         return Ok(None);
     };
     if !status.token_holders.is_empty() && !request.ca_installed {
@@ -91,14 +91,16 @@ fn switch_servers(
             "give them both roots, which `gantry context ca` prints, then run `gantry cluster ca rotate --ca-installed`",
         ));
     }
-    rotation.signs_servers = true;
-    Ok(Some("the new root signs the certificates of servers".to_string()))
+    rotation.signs_members = true;
+    Ok(Some(
+        "the new root signs the certificates of servers and agents".to_string(),
+    ))
 }
 
 fn retire(cluster: &mut ClusterRecord, status: &CaStatus, request: &RotateCaRequest) -> Result<String, ApiError> {
     let rotation = cluster.keys.ca_rotation.take();
-    let rotation = rotation.filter(|rotation| rotation.signs_servers);
-    let rotation = rotation.ok_or_else(|| conflict("has not switched the servers"))?;
+    let rotation = rotation.filter(|rotation| rotation.signs_members);
+    let rotation = rotation.ok_or_else(|| conflict("does not sign for servers and agents yet"))?;
     let name = |one: &PendingIdentity| format!("{} ({})", one.name, one.id);
     let blocking = status.pending.iter().filter(|one| one.required || !request.force);
     let blocking: Vec<String> = blocking.map(name).collect();
@@ -125,7 +127,7 @@ fn describe(context: &Context, state: &State, caller: &str) -> Result<CaStatus, 
     if let Some(rotation) = &cluster.keys.ca_rotation {
         status.new_root = CaDigest::from_pem(&rotation.root.certificate_pem)?.to_string();
         status.started_at_ms = rotation.started_at.0;
-        status.signs_servers = rotation.signs_servers;
+        status.signs_members = rotation.signs_members;
         status.pending = pending(context, state, &status.new_root, caller);
         status.token_holders = token_holders(state, context.env.now());
     }

@@ -105,7 +105,7 @@ impl CertificateAuthority {
             root: next.to_root(),
             cross_signed_pem: cross_signed.pem(),
             started_at: env.now(),
-            signs_servers: false,
+            signs_members: false,
         })
     }
 

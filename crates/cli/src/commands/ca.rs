@@ -60,7 +60,7 @@ async fn rotate(global: &Global, client: &Client, args: &RotateArgs) -> Outcome 
     Client::sync_trust(global).await?;
     // The first client presents the old certificate.
     let client = &Client::open(global).await?;
-    step(client, args, Step::SwitchServers, &new_root).await?;
+    step(client, args, Step::SwitchMembers, &new_root).await?;
     let last = wait_for_renewals(client, args, deadline).await?;
     let retired = step(client, args, Step::Retire, &new_root).await?;
     for lost in &last.pending {
@@ -136,7 +136,7 @@ fn name(identity: &PendingIdentity) -> String {
 
 fn remedy(status: &CaStatus, identity: &PendingIdentity) -> &'static str {
     match role(identity) {
-        Some(Role::Server) if !status.signs_servers => "none: servers renew last",
+        Some(Role::Server | Role::Agent) if !status.signs_members => "run `gantry cluster ca rotate`",
         Some(Role::Server | Role::Agent) => "start it and see its log, or remove it from the cluster",
         Some(Role::Admin | Role::User) | None => "run `gantry context renew` there, or revoke it",
     }
@@ -152,7 +152,7 @@ fn show(global: &Global, status: &CaStatus) -> Outcome {
     }
     let rotation = (!status.new_root.is_empty()).then(|| {
         json!({
-            "new_root": status.new_root, "started_at": status.started_at_ms, "signs_servers": status.signs_servers,
+            "new_root": status.new_root, "started_at": status.started_at_ms, "signs_members": status.signs_members,
             "pending": pending, "token_holders": status.token_holders,
         })
     });
@@ -164,7 +164,7 @@ fn show(global: &Global, status: &CaStatus) -> Outcome {
         }
         let started = age::ago(System.now(), Timestamp(status.started_at_ms));
         text.push_str(&format!("New root   {}\nStarted    {started}\n", status.new_root));
-        if !status.signs_servers && !status.token_holders.is_empty() {
+        if !status.signs_members && !status.token_holders.is_empty() {
             text.push_str(&format!(
                 "Install    both roots for: {}\n",
                 status.token_holders.join(", ")

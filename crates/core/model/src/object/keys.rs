@@ -38,7 +38,7 @@ impl ClusterKeys {
     #[must_use]
     pub fn rotation_for(&self, role: Role) -> Option<&CaRotation> {
         let rotation = self.ca_rotation.as_ref();
-        rotation.filter(|rotation| role != Role::Server || rotation.signs_servers)
+        rotation.filter(|rotation| matches!(role, Role::Admin | Role::User) || rotation.signs_members)
     }
 }
 
@@ -68,8 +68,8 @@ pub struct CaRotation {
     pub cross_signed_pem: String,
     /// When the rotation started.
     pub started_at: Timestamp,
-    /// Whether the new root also signs for servers. They switch last, because other TLS libraries reject the cross-signed certificate.
-    pub signs_servers: bool,
+    /// Whether the new root also signs for servers and agents. They switch last, because their other clients reject the cross-signed certificate.
+    pub signs_members: bool,
 }
 
 /// What a server's data key must match.

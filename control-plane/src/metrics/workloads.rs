@@ -55,12 +55,17 @@ fn describe_services(scrape: &mut Scrape, state: &State, services: &[&Service]) 
         |counts| counts.updated,
     );
 
+    // A job is not available until it has completed.
+    scrape.gauges(
+        "service_available",
+        "Whether every desired replica serves",
+        &rows,
+        |(service, status)| {
+            let status = status.filter(|_| !service.spec.mode.is_job())?;
+            Some(holds(status, ConditionKind::Available))
+        },
+    );
     for (name, help, kind) in [
-        (
-            "service_available",
-            "Whether every desired replica serves or has completed",
-            ConditionKind::Available,
-        ),
         (
             "service_failed",
             "Whether the service needs a user to converge",
@@ -73,7 +78,7 @@ fn describe_services(scrape: &mut Scrape, state: &State, services: &[&Service]) 
         ),
     ] {
         scrape.gauges(name, help, &rows, |(_, status)| {
-            status.map(|status| f64::from(status.condition(kind).is_some_and(|condition| condition.holds)))
+            status.map(|status| holds(status, kind))
         });
     }
 
@@ -95,6 +100,10 @@ fn describe_services(scrape: &mut Scrape, state: &State, services: &[&Service]) 
     scrape.gauges("cron_last_success_timestamp_seconds", help, &rows, |(service, _)| {
         service.job.last_success.map(seconds)
     });
+}
+
+fn holds(status: &ServiceStatus, kind: ConditionKind) -> f64 {
+    f64::from(status.condition(kind).is_some_and(|condition| condition.holds))
 }
 
 fn describe_certificates<'a>(scrape: &mut Scrape, state: &State, claimants: impl Iterator<Item = Claimant<'a>>) {

@@ -1,0 +1,146 @@
+"""A Kubernetes control plane and one node on the lab host h1, without kube-proxy, DNS or a registry.
+
+Invariant: nothing outlives the lab. The kubelet gets private copies of the kernel settings that it would overwrite.
+"""
+
+import json
+import os
+import pathlib
+import shutil
+
+from lab import Failed, run, until
+
+VERSION = "1.34.3"
+PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kubectl")
+CNI_PLUGINS = "/usr/lib/cni"
+ADDRESS = "10.77.0.1"
+API = f"https://{ADDRESS}:6443"
+KUBELET = f"https://{ADDRESS}:10250"
+
+CONTAINERD = """\
+version = 2
+disabled_plugins = ["io.containerd.internal.v1.opt"]
+[plugins."io.containerd.grpc.v1.cri"]
+restrict_oom_score_adj = true
+disable_apparmor = true
+cni = { bin_dir = "%s", conf_dir = "%s" }
+"""
+# Runs in a mount namespace of its own. Its arguments are the kubelet's command line.
+ISOLATE_KUBELET = """\
+set -e
+mount -t tmpfs tmpfs /var/log
+mount --make-rshared /
+for key in vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oops kernel/keys/root_maxkeys kernel/keys/root_maxbytes; do
+    [ -e "/proc/sys/$key" ] || continue
+    cat "/proc/sys/$key" >"/run/${key//\\//.}"
+    mount --bind "/run/${key//\\//.}" "/proc/sys/$key"
+done
+exec "$@"
+"""
+
+
+def install():
+    """Adds the programs to PATH, from conda-forge if they are missing."""
+    cache = pathlib.Path(os.environ.get("GANTRY_CACHE") or pathlib.Path.home() / ".cache/gantry")
+    prefix = cache / f"kubernetes-{VERSION}"
+    os.environ["PATH"] += f":{prefix}/bin"
+    if not all(map(shutil.which, PROGRAMS)) and shutil.which("micromamba"):
+        run(["micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge", f"kubernetes={VERSION}", "etcd"])
+    missing = [program for program in (*PROGRAMS, "containerd", f"{CNI_PLUGINS}/bridge") if not shutil.which(program)]
+    if missing:
+        raise Failed(f"missing {', '.join(missing)}: install micromamba, containerd and containernetworking-plugins")
+
+
+def version():
+    return run(["kubelet", "--version"]).strip()
+
+
+class Kubernetes:
+    """A cluster of one machine, with default settings except those that the lab requires."""
+
+    def __init__(self, lab, directory):
+        self.lab, self.directory = lab, pathlib.Path(directory)
+        self.kubeconfig = self.directory / "kubeconfig"
+
+    def start(self):
+        """Starts all components and waits until the node is ready."""
+        self.create_credentials()
+        self.start_control_plane()
+        self.start_node()
+        for condition in ("create", "condition=Ready"):
+            self.lab.run("h1", ["kubectl", "--kubeconfig", self.kubeconfig, "--cache-dir", self.directory / "cache",
+                                "wait", "node/h1", "--for", condition, "--timeout", "120s"])
+
+    def get(self, url, check=True):
+        credentials = ["--cert", self.directory / "admin.crt", "--key", self.directory / "admin.key"]
+        return self.lab.run("h1", ["curl", "-sSf", "-m", "10", "--noproxy", "*", "--cacert", self.directory / "ca.crt", *credentials, url], check=check)
+
+    def scrape(self):
+        """Scrapes the API server and the kubelet. The other components are left unscraped, which can only lower their memory."""
+        for url in (f"{API}/metrics", f"{KUBELET}/metrics", f"{KUBELET}/metrics/cadvisor"):
+            self.get(url)
+
+    def create_credentials(self):
+        def certificate(name, subject, *options):
+            run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", subject,
+                 "-keyout", self.directory / f"{name}.key", "-out", self.directory / f"{name}.crt", *options])
+
+        certificate("ca", "/CN=bench")
+        signed = ["-CA", self.directory / "ca.crt", "-CAkey", self.directory / "ca.key", "-addext", "basicConstraints=CA:FALSE", "-addext"]
+        certificate("server", "/CN=server", *signed, f"subjectAltName=IP:{ADDRESS}")
+        certificate("admin", "/O=system:masters/CN=admin", *signed, "extendedKeyUsage=clientAuth")
+        run(["openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", self.directory / "accounts.key"])
+        self.kubeconfig.write_text(json.dumps({
+            "apiVersion": "v1", "kind": "Config", "current-context": "bench",
+            "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "admin"}}],
+            "clusters": [{"name": "bench", "cluster": {"server": API, "certificate-authority": "ca.crt"}}],
+            "users": [{"name": "admin", "user": {"client-certificate": "admin.crt", "client-key": "admin.key"}}],
+        }))
+
+    def start_control_plane(self):
+        files, accounts = self.directory, self.directory / "accounts.key"
+        self.spawn("etcd", "--data-dir", files / "etcd")
+        self.spawn("kube-apiserver", "--etcd-servers", "http://127.0.0.1:2379", "--advertise-address", ADDRESS,
+                   "--service-cluster-ip-range", "10.96.0.0/16", "--authorization-mode", "RBAC",
+                   "--tls-cert-file", files / "server.crt", "--tls-private-key-file", files / "server.key", "--client-ca-file", files / "ca.crt",
+                   "--service-account-issuer", "https://kubernetes.default.svc",
+                   "--service-account-key-file", accounts, "--service-account-signing-key-file", accounts,
+                   # conda-forge's etcd does not report the progress that this feature needs.
+                   "--feature-gates", "WatchList=false")
+        until("the API server is ready", lambda: self.get(f"{API}/readyz", check=False), pause_s=0.2)
+        common = ["--kubeconfig", self.kubeconfig, "--leader-elect=false", "--secure-port", "0"]
+        self.spawn("kube-controller-manager", *common, "--root-ca-file", files / "ca.crt",
+                   "--service-account-private-key-file", accounts, "--flex-volume-plugin-dir", files / "plugins")
+        self.spawn("kube-scheduler", *common)
+
+    def start_node(self):
+        files = self.directory
+        (files / "cni").mkdir()
+        bridge = {"type": "bridge", "bridge": "pods0", "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}
+        (files / "cni/pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}))
+        (files / "containerd.toml").write_text(CONTAINERD % (CNI_PLUGINS, files / "cni"))
+        self.spawn("containerd", "--config", files / "containerd.toml")
+        until("containerd responds", lambda: self.lab.run("h1", ["ctr", "version"], check=False), pause_s=0.1)
+        (files / "kubelet.json").write_text(json.dumps({
+            "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
+            "authentication": {"x509": {"clientCAFile": "ca.crt"}}, "tlsCertFile": "server.crt", "tlsPrivateKeyFile": "server.key",
+            "cgroupDriver": "cgroupfs", "cgroupRoot": f"/{self.create_cgroup()}", "failSwapOn": False, "oomScoreAdj": 0, "resolvConf": "",
+            "volumePluginDir": "/var/lib/plugins", "imageGCHighThresholdPercent": 100, "evictionHard": {"nodefs.available": "0%"},
+        }))
+        kubelet = ["kubelet", "--config", files / "kubelet.json", "--kubeconfig", self.kubeconfig, "--hostname-override", "h1", "--node-ip", ADDRESS]
+        self.lab.spawn("h1", "kubelet.log", ["unshare", "--mount", "bash", "-c", ISOLATE_KUBELET, "isolate", *kubelet])
+
+    def create_cgroup(self):
+        """Creates the parent of the pods' cgroups, under a name that the lab removes."""
+        name, root = f"gantry-{self.lab.name}-kubelet", pathlib.Path("/sys/fs/cgroup")
+        if (root / "cgroup.controllers").exists():
+            (root / name).mkdir()
+            return name
+        for tree in root.iterdir():
+            (tree / name).mkdir(exist_ok=True)
+        for file in ("cpuset.cpus", "cpuset.mems"):
+            (root / "cpuset" / name / file).write_text((root / "cpuset" / file).read_text())
+        return name
+
+    def spawn(self, program, *arguments):
+        self.lab.spawn("h1", f"{program}.log", [program, *arguments])

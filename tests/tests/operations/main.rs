@@ -14,6 +14,7 @@ mod repair;
 
 // Monitoring.
 mod logs;
+mod monitoring;
 mod status;
 
 // Node pressure, and the soak test.

@@ -10,6 +10,7 @@ mod tokens;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
@@ -28,6 +29,9 @@ use tokens::TokenCache;
 
 /// Scrapes that are computed at once. Each takes a thread.
 const SCRAPES_MAX: usize = 2;
+
+/// How long a scrape waits for the ingress process, which must not hide the node's other metrics.
+const INGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the metrics are read from.
 pub(crate) struct Sources {
@@ -57,7 +61,11 @@ async fn metrics(State(exporter): State<Exporter>, headers: HeaderMap) -> Result
     let visibility = exporter.tokens.authorize(&headers).await?;
     let permit = exporter.scrapes.acquire_owned().await;
     let sources = exporter.sources;
-    let report = sources.shared.ingress.report("").await;
+    let report = tokio::time::timeout(INGRESS_TIMEOUT, sources.shared.ingress.report("")).await;
+    let report = report.unwrap_or_else(|_| Report {
+        problems: vec!["does not respond".to_string()],
+        ..Report::default()
+    });
     blocking(move || {
         let _permit = permit;
         sources.scrape(&visibility, &report).map(IntoResponse::into_response)

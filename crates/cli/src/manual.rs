@@ -166,7 +166,7 @@ mod tests {
             let words = shlex::split(line).unwrap_or_else(|| panic!("invalid quoting in `{line}`"));
             let words = words.into_iter().skip_while(|word| word != "gantry");
             words
-                .take_while(|word| !["|", ">", "&&"].contains(&word.as_str()))
+                .take_while(|word| !["|", ">", ">>", "&&"].contains(&word.as_str()))
                 .collect()
         };
         let lines = scripts.flat_map(str::lines).map(arguments);

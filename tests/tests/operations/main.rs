@@ -11,6 +11,7 @@ mod backup;
 mod repair;
 
 // Keys.
+mod keys;
 
 // Monitoring.
 mod logs;

@@ -148,7 +148,8 @@ impl Fault {
                 }
             }
             Self::Upgrade => drop(cluster.gantry(&["cluster", "upgrade", &binary(), "--force"]).ok()),
-            Self::CaRotation => drop(cluster.gantry(&["cluster", "ca", "rotate"]).ok()),
+            // A restore replaces the context, and the rotation must not wait for the earlier one.
+            Self::CaRotation => drop(cluster.gantry(&["cluster", "ca", "rotate", "--force"]).ok()),
             Self::BackupAndRestore => restore_all_servers(cluster),
         }
         description

@@ -119,3 +119,38 @@ async fn certificate_for_another_key_is_rejected() {
     assert_eq!(credentials.identity(), before);
     assert!(!gantry_pki::Identity::exists(dir.path()));
 }
+
+#[tokio::test]
+async fn during_a_ca_rotation_any_two_members_connect_and_afterwards_only_renewed_ones() {
+    let old = ca();
+    let rotation = old.start_rotation("test", &System).expect("a new root");
+    let new = CertificateAuthority::load(&rotation.root).expect("load CA");
+    let both = format!("{}{}", old.certificate_pem(), new.certificate_pem());
+    // Unaware of the rotation, trusting both roots, renewed, and after the retirement.
+    let stages = |role| {
+        let (unaware, mut renewed) = (identity(&old, role), identity(&new, role));
+        renewed.cert_pem.push_str(&rotation.cross_signed_pem);
+        renewed.ca_pem.clone_from(&both);
+        let renewed = gantry_pki::Identity::parse(&renewed.to_text()).expect("a valid file");
+        assert_eq!(renewed.issuer().ok(), Some(new.digest()));
+        assert!(unaware.with_roots(new.certificate_pem()).is_err());
+        let trusting = unaware.with_roots(&both).expect("its issuer is trusted");
+        let retired = renewed
+            .with_roots(new.certificate_pem())
+            .expect("its issuer is trusted");
+        [unaware, trusting, renewed, retired]
+    };
+    for (server_stage, identity) in stages(Role::Server).into_iter().enumerate() {
+        let server = server_with(&old, identity).await;
+        for (agent_stage, identity) in stages(Role::Agent).into_iter().enumerate() {
+            let agent = Credentials::new(identity).expect("usable credentials");
+            let outcome = whoami(&mut client(&server.address, &agent)).await;
+            let is_accepted = !matches!((server_stage, agent_stage), (3, 0 | 1) | (0 | 1, 3));
+            assert_eq!(
+                outcome.is_ok(),
+                is_accepted,
+                "{server_stage} and {agent_stage}: {outcome:?}"
+            );
+        }
+    }
+}

@@ -6,14 +6,12 @@ use gantry_env::Env;
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_pki::Identity;
-use gantry_proto::api::enrollment_client::EnrollmentClient;
-use gantry_proto::api::{EnrollReply, RenewRequest};
+use gantry_proto::api::EnrollReply;
 use gantry_proto::internal::LocateImageRequest;
 use gantry_proto::internal::session_client::SessionClient;
+use gantry_rpc::renewal::Authority;
 use gantry_rpc::status::Rejection;
-use gantry_rpc::{
-    CONNECT_TIMEOUT, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, enroll, enroll_again, renewal,
-};
+use gantry_rpc::{CONNECT_TIMEOUT, Credentials, RetryPolicy, ServerPool, WithLimits, enroll, enroll_again, renewal};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::AgentConfig;
@@ -116,14 +114,7 @@ pub(crate) async fn renew_certificate(
             if !is_valid {
                 return replace_certificate(&servers, token, &identity, csr_der).await;
             }
-            let request = RenewRequest {
-                csr_der: csr_der.into(),
-            };
-            let renew = servers.call(Idempotency::Idempotent, |channel| {
-                let request = request.clone();
-                async move { EnrollmentClient::new(channel).with_limits().renew(request).await }
-            });
-            renew.await
+            servers.renew(csr_der).await
         }
     };
     let dir = disk.identity();

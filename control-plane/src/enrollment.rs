@@ -39,12 +39,7 @@ impl EnrollmentService {
         let record = self.verify(&state, &token)?;
         if !request.previous_certificate_pem.is_empty() {
             let subject = returning_agent(cluster, record, request)?;
-            let mut reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
-            let policy = cluster.key_policy().filter(|_| subject.role == Role::Server);
-            reply.key_policy = policy.map(|policy| KeyPolicy {
-                generation: policy.generation,
-                unlock_key: policy.unlock_key.map(|key| key.as_str().to_string()),
-            });
+            let reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
             self.record(&subject, None, &reply).await?;
             tracing::info!(id = subject.id, token = %token.id, "replaced an agent's invalid certificate");
             return Ok(reply);
@@ -57,7 +52,12 @@ impl EnrollmentService {
             role: record.role,
             id: self.generate_id(record.role),
         };
-        let reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
+        let mut reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
+        let policy = cluster.key_policy().filter(|_| subject.role == Role::Server);
+        reply.key_policy = policy.map(|policy| KeyPolicy {
+            generation: policy.generation,
+            unlock_key: policy.unlock_key.map(|key| key.as_str().to_string()),
+        });
         self.record(&subject, Some((&token, request.name.as_str())), &reply)
             .await?;
         tracing::info!(role = %subject.role, id = subject.id, name = request.name, token = %token.id, "enrolled");

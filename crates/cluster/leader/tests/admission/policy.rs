@@ -522,3 +522,24 @@ fn quota_covers_the_revision_that_an_update_replaces() {
         .write("db", sized(1, 64), EDITOR)
         .expect("the earlier revision is unused");
 }
+
+#[test]
+fn later_namespace_does_not_share_a_network_by_accident() {
+    let attached = |namespace: &str, key: &str| {
+        let spec = with(|spec| spec.networks = [(name(key), NetworkAttachment::default())].into());
+        let mut application = application(&[("web", spec)]);
+        application.namespace = name(namespace);
+        application.networks.insert(name(key), NetworkSpec::default());
+        application
+    };
+    let mut cluster = Cluster::new();
+    let transaction = cluster.checked(&attached("shop", "eu_back"), EDITOR);
+    cluster.commit(&transaction.expect("shop_eu does not exist"));
+    assert_fails(
+        cluster.checked(&attached("shop_eu", "back"), ADMIN).map(drop),
+        ErrorCode::Denied,
+        "network 'shop_eu_back' is in use by namespace shop",
+    );
+    let unused = cluster.checked(&attached("shop_eu", "front"), ADMIN);
+    unused.expect("it is unused");
+}

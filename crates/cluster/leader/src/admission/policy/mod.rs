@@ -196,18 +196,25 @@ fn check_service(
     if !found.is_empty() {
         return Err(denied(service.object(), level, &found));
     }
-    check_occupied_volumes(state, service)?;
+    check_occupied_names(state, service)?;
     check_images(state, service)
 }
 
-/// Keeps a caller who is exempt from Pod Security from unknowingly storing data in a volume that another namespace can read.
-fn check_occupied_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
-    let Some((volume, other)) = ownership::occupied_volume(state, service) else {
+/// Keeps a caller who is exempt from Pod Security from unknowingly sharing a volume or a network with another namespace.
+fn check_occupied_names(state: &State, service: &Service) -> Result<(), ApiError> {
+    let (reason, hint) = if let Some((volume, other)) = ownership::occupied_volume(state, service) {
+        let reason = format!("volume '{volume}' is in use by namespace {other}");
+        (reason, "rename the volume, or declare it external to share it")
+    } else if let Some((network, other)) = ownership::occupied_network(state, service) {
+        let reason = format!("network '{network}' is in use by namespace {other}");
+        (
+            reason,
+            "rename the network, or share one made with `gantry network create`",
+        )
+    } else {
         return Ok(());
     };
-    let reason = format!("volume '{volume}' is in use by namespace {other}");
-    Err(ApiError::new(ErrorCode::Denied, service.object(), reason)
-        .hint("rename the volume, or declare it external to share it"))
+    Err(ApiError::new(ErrorCode::Denied, service.object(), reason).hint(hint))
 }
 
 /// Keeps images whose tags the editors of a namespace can move out of services with host access.

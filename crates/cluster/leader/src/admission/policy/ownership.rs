@@ -80,13 +80,33 @@ fn uses_volume(state: &State, namespace: &Name, volume: &str) -> bool {
 }
 
 pub(super) fn owns_network(state: &State, namespace: &Name, network: &str) -> bool {
-    state.network(network).is_none()
-        && owns(state, namespace, network, |other| {
-            let stored = state.stored_claimants(Kind::Frontend, other).into_iter();
-            let mut frontends = stored.filter_map(Claimant::frontend);
-            state.network_users(network).any(|service| service.namespace == *other)
-                || frontends.any(|one| one.networks.contains_key(network))
-        })
+    state.network(network).is_none() && owns(state, namespace, network, |other| uses_network(state, other, network))
+}
+
+/// Like [`occupied_volume`], for networks. A user-defined network is shared on purpose.
+pub(super) fn occupied_network(state: &State, service: &Service) -> Option<(String, Name)> {
+    let namespace = &service.namespace;
+    prefixes(namespace.as_str()).find_map(|other| {
+        let prefix = format!("{namespace}_");
+        let attachments = service.spec.networks.iter();
+        let mut names = attachments.map(|(key, attachment)| attachment.name_in(namespace, key));
+        let network = names.find(|network| {
+            network.starts_with(&prefix)
+                && state.network(network).is_none()
+                && uses_network(state, &other, network)
+                && !uses_network(state, namespace, network)
+        })?;
+        Some((network, other))
+    })
+}
+
+fn uses_network(state: &State, namespace: &Name, network: &str) -> bool {
+    let stored = state.stored_claimants(Kind::Frontend, namespace).into_iter();
+    let mut frontends = stored.filter_map(Claimant::frontend);
+    state
+        .network_users(network)
+        .any(|service| service.namespace == *namespace)
+        || frontends.any(|one| one.networks.contains_key(network))
 }
 
 /// Returns whether `name` is `NAMESPACE_KEY` for this namespace only. Since namespaces and keys may contain `_`, every `_` ends the

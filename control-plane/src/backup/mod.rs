@@ -3,7 +3,7 @@
 //! **Invariant:** a backup holds every write that was acknowledged before it began, and depends on no key of a data directory.
 //! Out of scope: restoring one (`restore`), and images and volumes, which are stored on nodes.
 
-mod age;
+mod encryption;
 mod file;
 mod schedule;
 
@@ -14,7 +14,7 @@ use gantry_state::{Key, Op, State, Transaction};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-pub use self::age::{Encryption, Recipient, decrypt, encrypt, is_encrypted};
+pub use self::encryption::{Encryption, Recipient, decrypt, encrypt, is_encrypted};
 pub use self::file::Backup;
 pub use self::schedule::BackupSchedule;
 pub(crate) use self::schedule::run_schedule;
@@ -47,7 +47,7 @@ pub(crate) async fn take(context: &Context, protection: Protection) -> Result<Ta
     let taken_at = context.env.now();
     let state = context.raft.linearizable().await?;
     let unlock_key = context.cluster(&state)?.keys.unlock_key.clone();
-    let (members, revision, env) = (context.raft.members(), state.revision(), context.env.clone());
+    let (members, revision) = (context.raft.members(), state.revision());
     let backup = Backup {
         taken_at,
         term: members.term,
@@ -62,7 +62,7 @@ pub(crate) async fn take(context: &Context, protection: Protection) -> Result<Ta
             (Protection::Recipients(_), Some(key)) => Encryption::RandomKey(key.as_str()),
             (Protection::Recipients(_), None) | (Protection::None, _) => return Ok(plain),
         };
-        encrypt(&plain, encryption, env.as_ref())
+        encrypt(&plain, encryption)
     });
     Ok(Taken {
         file: encoding.await.map_err(internal)??,

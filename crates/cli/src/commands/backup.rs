@@ -72,7 +72,7 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
     let mut backups = connect(&Client::open(global).await?).await?;
     let (mut file, summary) = download(&mut backups, encryption.is_some()).await?;
     if let Some(encryption) = encryption {
-        file = encrypt(&file, encryption, &System)?;
+        file = encrypt(&file, encryption)?;
     }
     let written = write_atomic(&args.file, &file, WriteOptions::PRIVATE);
     written.map_err(|error| file_error("be written", &args.file, &error))?;

@@ -1,6 +1,7 @@
 //! Tests of the simulator: determinism, detection of injected bugs, and regression scripts.
 
 use gantry_sim::{InjectedBug, Script, run, shrink};
+use serde_json::json;
 
 /// Every injected bug must be detected within this many seeds.
 const SEEDS_PER_BUG: u64 = 400;
@@ -62,7 +63,6 @@ fn injected_bugs_are_detected() {
         (InjectedBug::Unfenced, "exclusive", 22),
         (InjectedBug::LoseVolumes, "data", 16),
         (InjectedBug::NoFence, "surge", 48),
-        (InjectedBug::StaleNode, "linearizable", 111),
         (InjectedBug::AllAtOnce, "budget", 0),
         (InjectedBug::EarlySuccessor, "exclusive", 6),
         (InjectedBug::Unordered, "order", 0),
@@ -101,6 +101,25 @@ fn ready_node_without_session_does_not_block_convergence() {
         violated_invariant(&script, Some(InjectedBug::NoLease)),
         Some("convergence")
     );
+    assert_eq!(violated_invariant(&script, None), None);
+}
+
+/// Only one seed in several hundred has a write to a node in flight when the leader marks the node down.
+#[test]
+fn marking_a_node_down_loses_no_concurrent_write() {
+    let fault = |fault| json!({ "at": 2000, "action": { "fault": { "fault": fault, "duration_ms": 12_000 } } });
+    let mut steps = vec![fault(json!({ "agent_down": 0 }))];
+    steps.extend((0..3).map(|server| fault(json!({ "slow_disk": [server, 200] }))));
+    steps.extend((30..110_u64).map(|tick| {
+        let action = match tick % 4 {
+            0 => json!({ "write": { "node": 0, "value": tick } }),
+            _ => json!({ "read": { "node": 0 } }),
+        };
+        json!({ "at": tick * 100, "action": action })
+    }));
+    let script: Script = serde_json::from_value(json!({ "seed": 1, "steps": steps })).expect("a script");
+    let stale = violated_invariant(&script, Some(InjectedBug::StaleNode));
+    assert_eq!(stale, Some("linearizable"));
     assert_eq!(violated_invariant(&script, None), None);
 }
 

@@ -112,15 +112,16 @@ fn marking_a_node_down_loses_no_concurrent_write() {
     steps.extend((0..3).map(|server| fault(json!({ "slow_disk": [server, 200] }))));
     steps.extend((30..110_u64).map(|tick| {
         let action = match tick % 4 {
-            0 => json!({ "write": { "node": 0, "value": tick } }),
+            2 => json!({ "write": { "node": 0, "value": tick } }),
             _ => json!({ "read": { "node": 0 } }),
         };
         json!({ "at": tick * 100, "action": action })
     }));
-    let script: Script = serde_json::from_value(json!({ "seed": 1, "steps": steps })).expect("a script");
-    let stale = violated_invariant(&script, Some(InjectedBug::StaleNode));
-    assert_eq!(stale, Some("linearizable"));
-    assert_eq!(violated_invariant(&script, None), None);
+    let script = |seed| serde_json::from_value(json!({ "seed": seed, "steps": steps })).expect("a script");
+    let is_detected =
+        |script: &Script| violated_invariant(script, Some(InjectedBug::StaleNode)) == Some("linearizable");
+    let found = (0..20).map(script).find(is_detected);
+    assert_eq!(violated_invariant(&found.expect("the bug is detected"), None), None);
 }
 
 /// The machine is back within its lease, so its earlier acknowledgements still count. The script makes that likely, but

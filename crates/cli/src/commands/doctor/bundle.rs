@@ -26,7 +26,7 @@ const EVENTS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Writes whatever could be collected.
 pub async fn write(path: &Path, client: &Client, survey: &Survey, checks: &Value) -> Result<(), ApiError> {
-    let own = json!({ "release": env!("CARGO_PKG_VERSION"), "time_ms": survey.now.0, "servers": client.servers() });
+    let own = json!({ "release": env!("CARGO_PKG_VERSION"), "time_ms": survey.now, "servers": client.servers() });
     let mut files = vec![
         ("doctor.json", format!("{checks:#}\n")),
         ("client.json", format!("{own:#}\n")),
@@ -55,7 +55,7 @@ async fn events(client: &Client, address: &str) -> Result<Value, ApiError> {
         let batch = batch.await?;
         for event in batch.events {
             let event = Event::from_proto(event)?;
-            all.push(json!({ "at_ms": event.at.0, "object": event.object, "kind": event.kind }));
+            all.push(json!({ "at_ms": event.at, "object": event.object, "kind": event.kind }));
         }
         if !batch.has_more {
             return Ok(Value::Array(all));

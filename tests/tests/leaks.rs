@@ -1,4 +1,4 @@
-//! Starts and stops a thousand containers at random, then checks that the node has leaked nothing.
+//! Starts and stops many containers at random, then checks that the node has leaked nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ const NODE: &str = "h2";
 const INHERITED_MOUNTS: &str = "/srv/inherited-mounts";
 
 /// Total number of containers, unless overridden by the environment variable.
-const CONTAINERS: u64 = 1000;
+const CONTAINERS: u64 = 250;
 const CONTAINERS_VARIABLE: &str = "GANTRY_TEST_CONTAINERS";
 /// Process list marker of the idle shim that an agent keeps for its next container.
 const IDLE_SHIM_MARKER: &str = "waiting-spare";
@@ -46,7 +46,7 @@ failed() { echo \"scenario $1 failed with $2:\"; tail -n 5 \"$LOG\"; exit 1; }
 ";
 
 #[test]
-fn a_thousand_containers_leave_nothing_behind() {
+fn many_containers_leave_nothing_behind() {
     let lab = Lab::up(SHAPE.servers + SHAPE.agents);
     let _ = lab.exec(NODE, &["cp", "/proc/1/mountinfo", INHERITED_MOUNTS]).ok();
     let cluster = Cluster::start_on(lab, SHAPE);

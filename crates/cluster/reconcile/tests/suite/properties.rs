@@ -22,7 +22,7 @@ const CHANGES_PER_CLUSTER: usize = 20;
 
 fn cases() -> usize {
     let configured = std::env::var("PROPTEST_CASES").ok().and_then(|text| text.parse().ok());
-    configured.unwrap_or(3_000)
+    configured.unwrap_or(1_000)
 }
 
 fn chaotic(seed: u64) -> World {

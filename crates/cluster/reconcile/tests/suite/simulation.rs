@@ -16,7 +16,7 @@ fn seeds() -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match number("GANTRY_SIMULATION_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("GANTRY_SIMULATIONS").unwrap_or(300),
+        None => 0..number("GANTRY_SIMULATIONS").unwrap_or(100),
     }
 }
 

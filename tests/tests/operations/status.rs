@@ -192,6 +192,14 @@ fn every_command_and_path_reports_a_lost_quorum() {
     until_http(&cluster, "h4", "7601/readyz", "200");
     let _ = cluster.gantry(&["cluster", "status"]).ok();
     cluster.process("server", &frozen[1]).signal("CONT");
+    let healthy = ["quorum", "servers", "nodes", "ports"].map(|name| (name, r#""status":"ok""#));
+    let _ = until_doctor_finds(&cluster, &healthy);
+
+    // An election is not a lost quorum.
+    let leader = cluster.process("server", &cluster.leader());
+    leader.signal("STOP");
+    let _ = cluster.gantry(&["cluster", "status"]).ok();
+    leader.signal("CONT");
 }
 
 #[test]

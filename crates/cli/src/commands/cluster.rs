@@ -388,11 +388,18 @@ async fn user_name(global: &Global, id: &str) -> Option<String> {
 }
 
 async fn status(global: &Global) -> Outcome {
-    let reply = Client::open(global).await?.status().await?;
-    show(global, &reply)?;
-    if !reply.leader.is_empty() {
-        return Ok(());
+    let client = Client::open(global).await?;
+    let mut reply = client.status().await?;
+    if reply.leader.is_empty() && client.add_servers(&Config::from(global), &reply) {
+        reply = client.status().await?;
     }
+    if !reply.leader.is_empty() {
+        return show(global, &reply);
+    }
+    // The list of servers may be out of date, so it is not saved.
+    output::object(global.output, &reply.name, &status_json(&reply), || {
+        format_status(&reply)
+    })?;
     let reason = "no quorum: no server that responds has a leader with a majority of the servers";
     let hint = "bring back a majority of the servers; `gantry doctor` shows why they do not respond";
     Err(ApiError::new(ErrorCode::Unavailable, "cluster", reason)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gantry_env::{Env, System};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
@@ -10,10 +11,14 @@ use gantry_rpc::{BearerChannel, REPLY_BYTES_MAX, Remote, WithLimits, status};
 use tokio::task::JoinSet;
 use tonic::{Response, Status};
 
-use super::{Client, is_transient};
+use super::{Client, RECONNECT_DELAY, is_transient};
+use crate::Config;
 
 /// Covers a connection, a server's wait for a quorum, and its request to the leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A server without a leader is asked again for this long. Its first attempt may have gone to a leader that hangs and is being replaced.
+const ELECTION_WAIT_MS: u64 = 3_000;
 
 /// Longer than the time that a server spends on probing nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(90);
@@ -23,6 +28,19 @@ impl Client {
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
         self.pool.addresses().to_vec()
+    }
+
+    /// Adds the servers that a status names, unless `config` selects the servers, and returns whether one is new. The servers that a
+    /// context knows may be the minority of a cluster that has grown.
+    pub fn add_servers(&self, config: &Config, status: &ClusterStatusReply) -> bool {
+        let known = self.servers();
+        let named = status.servers.iter().map(|server| server.address.clone());
+        let new: Vec<String> = named.filter(|address| !known.contains(address)).collect();
+        let is_added = config.servers.is_empty() && !new.is_empty();
+        if is_added {
+            self.pool.set_addresses([known, new].concat());
+        }
+        is_added
     }
 
     /// Sends a request to one server, once.
@@ -59,9 +77,7 @@ impl Client {
         for address in self.servers() {
             let client = self.clone();
             calls.spawn(async move {
-                let call =
-                    |mut cluster: ClusterClient<BearerChannel>| async move { cluster.cluster_status(Empty {}).await };
-                let result = client.call_server(&address, STATUS_TIMEOUT, call).await;
+                let result = client.status_of(&address).await;
                 (address, result)
             });
         }
@@ -93,6 +109,19 @@ impl Client {
             }
         }
         Ok(newest)
+    }
+
+    async fn status_of(&self, address: &str) -> Result<ClusterStatusReply, ApiError> {
+        let started = System.monotonic();
+        loop {
+            let call =
+                |mut cluster: ClusterClient<BearerChannel>| async move { cluster.cluster_status(Empty {}).await };
+            let reply = self.call_server(address, STATUS_TIMEOUT, call).await?;
+            if !reply.leader.is_empty() || System.monotonic().0.saturating_sub(started.0) >= ELECTION_WAIT_MS {
+                return Ok(reply);
+            }
+            tokio::time::sleep(RECONNECT_DELAY).await;
+        }
     }
 }
 

@@ -57,23 +57,18 @@ impl Survey {
     /// # Errors
     /// Fails if no server replies and one refuses the request, which is not a problem of the cluster.
     pub async fn collect(global: &Global, client: &Client, workloads: bool) -> Result<Self, ApiError> {
-        let identity = Context::load(&Config::from(global)).ok();
+        let config = Config::from(global);
+        let identity = Context::load(&config).ok();
         let mut survey = Self {
             own_certificate: identity.and_then(|(identity, _)| identity.peer().ok()),
             ..Self::default()
         };
-        let mut calls = JoinSet::new();
-        for address in client.servers() {
-            calls.spawn(ask(client.clone(), address));
+        survey.ask_servers(client).await;
+        // An election may be in progress, or the majority may consist of servers that the context does not know.
+        if let Some(status) = survey.status().filter(|status| status.leader.is_empty()) {
+            client.add_servers(&config, status);
+            survey.ask_servers(client).await;
         }
-        for result in calls.join_all().await {
-            match result {
-                Ok(view) => survey.views.push(view),
-                Err(failure) => survey.failures.push(failure),
-            }
-        }
-        survey.failures.sort_by(|one, other| one.0.cmp(&other.0));
-        survey.views.sort_by_key(|view| std::cmp::Reverse(view.rank()));
         survey.now = System.now();
         if let Some(problem) = survey.refusal().filter(|_| survey.views.is_empty()) {
             return Err(problem);
@@ -94,6 +89,23 @@ impl Survey {
             Err(problem) => survey.nodes_failure = Some(problem),
         }
         Ok(survey)
+    }
+
+    async fn ask_servers(&mut self, client: &Client) {
+        self.views.clear();
+        self.failures.clear();
+        let mut calls = JoinSet::new();
+        for address in client.servers() {
+            calls.spawn(ask(client.clone(), address));
+        }
+        for result in calls.join_all().await {
+            match result {
+                Ok(view) => self.views.push(view),
+                Err(failure) => self.failures.push(failure),
+            }
+        }
+        self.failures.sort_by(|one, other| one.0.cmp(&other.0));
+        self.views.sort_by_key(|view| std::cmp::Reverse(view.rank()));
     }
 
     fn refusal(&self) -> Option<ApiError> {

@@ -286,7 +286,12 @@ fn containers_survive_a_restart_of_the_agent(site: &Site) {
 
 fn removed_node_is_added_again(site: &Site) {
     let before = site.json("node inspect h6")["id"].clone();
-    site.local_ok("gantry node rm --force h6; gantry node add root@10.77.0.6");
+    // Two names of one machine behave like two concurrent commands.
+    site.local_ok("gantry node rm --force h6; gantry node add root@10.77.0.6 admin@10.77.0.6");
+    site.on(
+        "h6",
+        "systemctl is-enabled gantry-agent; systemctl is-active gantry-agent",
+    );
     assert_ne!(site.json("node inspect h6")["id"], before);
     site.on("h6", "dpkg --purge gantry; [ $(systemctl is-active gantry-agent) = inactive ]; test ! -e /usr/bin/gantry; test -d /var/lib/gantry/agent");
     site.local_ok("gantry node rm --force h6");
@@ -297,7 +302,7 @@ fn units_need_no_quorum_and_return_after_a_reboot(site: &Site) {
     container_on(site, "h3");
     site.on(
         "h2",
-        "mkdir /etc/systemd/system/gantry-.service.d; printf '[Service]\\nWatchdogSec=4\\n' >/etc/systemd/system/gantry-.service.d/test.conf",
+        "mkdir /etc/systemd/system/gantry-.service.d; printf '[Service]\\nWatchdogSec=10\\n' >/etc/systemd/system/gantry-.service.d/test.conf",
     );
     site.shut_down("h3", "poweroff");
     site.shut_down("h4", "poweroff");

@@ -6,7 +6,7 @@ use clap::Args;
 use futures::StreamExt;
 use gantry_client::{Client, Config, Context};
 use gantry_model::ApiError;
-use gantry_model::object::{IdentityRecord, Role};
+use gantry_model::object::Role;
 use serde_json::json;
 
 use super::machine::{InstallArgs, Machine};
@@ -47,10 +47,9 @@ struct Member {
 /// Adds every machine that it can, and fails if there is one that it cannot add.
 pub async fn run(global: &Global, client: &Client, args: &AddArgs) -> Outcome {
     let servers = Context::from_status(&client.status().await?).servers;
-    let identities = client.identities().await?;
     let unique = args.machines.iter().enumerate();
     let unique = unique.filter(|(index, machine)| !args.machines[..*index].contains(machine));
-    let additions = unique.map(|(_, machine)| add(client, args, machine, &servers, &identities));
+    let additions = unique.map(|(_, machine)| add(client, args, machine, &servers));
     let mut results = futures::stream::iter(additions).buffer_unordered(args.parallel.get());
     let (mut members, mut outcome) = (Vec::new(), Ok(()));
     while let Some(result) = results.next().await {
@@ -86,7 +85,6 @@ async fn add(
     args: &AddArgs,
     destination: &Destination,
     servers: &[String],
-    identities: &[IdentityRecord],
 ) -> Result<Vec<Member>, ApiError> {
     let machine = Machine::inspect(destination, &args.install, servers).await?;
     let (mut members, mut new_roles) = (Vec::new(), Vec::new());
@@ -95,7 +93,7 @@ async fn add(
         if !is_requested {
             continue;
         }
-        let id = machine.member(client, identities, role).await?;
+        let id = machine.member(client, role).await?;
         let result = match id {
             Some(_) => "already a member",
             None if args.check => "can be added",
@@ -117,6 +115,10 @@ async fn add(
     machine.install().await?;
     for member in &mut members {
         member.id = Some(machine.ensure_ready(client, member.role, member.id.take()).await?);
+        // A running agent would report the server only after some later restart, and replicas would move then.
+        if member.role == Role::Server && new_roles.contains(&Role::Server) && machine.facts.has("agent.active") {
+            machine.ssh.call("restart the agent", &["restart_agent"]).await?;
+        }
     }
     Ok(members)
 }

@@ -51,9 +51,7 @@ pub async fn run(global: &Global, destination: &Destination, args: &SshArgs, fla
     let (client, context) = connect(&machine, &config).await?;
     if !args.install.no_agent {
         let machine = Machine::inspect(destination, &args.install, &context.servers).await?;
-        let member = machine
-            .member(&client, &client.identities().await?, Role::Agent)
-            .await?;
+        let member = machine.member(&client, Role::Agent).await?;
         machine.ensure_ready(&client, Role::Agent, member).await?;
     }
     let dir = config.read_dir_path();

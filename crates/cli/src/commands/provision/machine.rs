@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::object::{IdentityRecord, NodeStatus, Role};
+use gantry_model::object::{NodeStatus, Role};
 use gantry_model::system_ports::host_of;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{Peer, Token, certificate_der};
@@ -98,17 +98,18 @@ impl<'a> Machine<'a> {
     ///
     /// # Errors
     /// Fails if joining would require deleting data.
-    pub async fn member(
-        &self,
-        client: &Client,
-        identities: &[IdentityRecord],
-        role: Role,
-    ) -> Result<Option<String>, ApiError> {
+    pub async fn member(&self, client: &Client, role: Role) -> Result<Option<String>, ApiError> {
         if !self.has_identity(role) {
             return Ok(None);
         }
         let id = self.id(client, &self.facts, role).await?;
+        let identities = client.identities().await?;
+        let is_duplicate = role == Role::Agent && self.facts.has("agent.duplicate");
         let reason = match identities.iter().find(|record| Some(&record.id) == id.as_ref()) {
+            // The node that the cluster reports as ready would be the other machine.
+            Some(record) if is_duplicate && record.revoked_at.is_none() => {
+                format!("its agent was rejected as a copy of node {}", record.id)
+            }
             // With a new token, an agent whose certificate has expired keeps its ID.
             Some(record) if role == Role::Agent && record.expires_at <= System.now() => return Ok(None),
             Some(record) if record.revoked_at.is_none() => return Ok(id),
@@ -245,7 +246,10 @@ impl<'a> Machine<'a> {
         let ttl = DurationMs(self.args.timeout.0.saturating_add(TOKEN_MARGIN.0));
         let secret = token::create(client, role, Some(ttl)).await?.token;
         let (servers, seconds) = (serde_json::json!(self.servers).to_string(), self.timeout_seconds());
-        let words = ["join", role.as_str(), &servers, &secret, &seconds];
+        let key = format!("{role}.certificate");
+        let known = self.facts.has(&key).then(|| format!("{key}={}", self.facts.get(&key)));
+        let known = known.unwrap_or_default();
+        let words = ["join", role.as_str(), &servers, &secret, &seconds, &known];
         let joined = self.ssh.call(&format!("join the {role}"), &words).await;
         self.revoke(client, &secret.parse::<Token>()?).await;
         let reply = joined?;

@@ -62,6 +62,7 @@ facts() {
         until [ -e "$dir" ]; do dir=$(dirname "$dir"); done
         echo "$role.disk=$(df -B1 --output=fstype,avail "$dir" | tail -n 1)"
     done
+    ! grep -qs '"duplicate_named": *"' "$(data_dir agent)/identity/rejected.json" || echo agent.duplicate=yes
     for server; do
         address=${server%:*}
         if timeout 3 bash -c ': <"/dev/tcp/$1/$2"' - "${address//[][]/}" "${server##*:}" 2>/dev/null; then
@@ -128,6 +129,8 @@ start() {
     systemctl start "gantry-$1" || fail "$(log "$1")"
 }
 
+restart_agent() { systemctl try-restart gantry-agent || fail "$(log agent)"; }
+
 # configure ROLE KEY VALUE: sets a key, unless the operator has.
 configure() {
     local file=/etc/gantry/$1.yaml marker='# set by gantry node add'
@@ -139,10 +142,19 @@ configure() {
     sync "$file"
 }
 
-# join ROLE SERVERS TOKEN SECONDS: starts the unit and waits for a new identity. Leaves the unit disabled if it gets none.
+# join ROLE SERVERS TOKEN SECONDS CERTIFICATE: starts the unit and waits for a new identity. CERTIFICATE is the line that `facts` printed,
+# if any. A unit that ends up without any identity is left disabled.
 join() {
-    local role=$1 unit=gantry-$1 file before pid end=$((SECONDS + $4))
+    local role=$1 unit=gantry-$1 file before pid end
     lock
+    end=$((SECONDS + $4))
+    # Another command, or an interrupted one, may have finished since.
+    before=$(certificate "$role")
+    if [ -n "$before" ] && [ "$before" != "$5" ]; then
+        start "$role"
+        echo "$before"
+        return
+    fi
     file=$(identity "$role")
     before=$(cksum "$file" 2>/dev/null || true)
     configure "$role" join "$2"
@@ -158,7 +170,7 @@ join() {
     fi
     if [ "$(cksum "$file" 2>/dev/null)" = "$before" ]; then
         log "$role" >&2
-        systemctl disable --quiet --now "$unit"
+        [ -n "$before" ] || systemctl disable --quiet --now "$unit"
         exit 1
     fi
     certificate "$role"
@@ -177,6 +189,6 @@ admin_token() {
         [[ $SECONDS -lt $end && $result != *"no cluster identity"* ]] || fail "$result"
         sleep 0.2
     done
-    echo "token=$result"
+    echo "token=$(grep ^GNTRY <<<"$result")"
     echo "status=$(gantry cluster status --output json | tr -d '\n')"
 }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use gantry_model::DurationMs;
 use gantry_model::object::ClusterConfig;
 use gantry_model::version::VersionRange;
 
@@ -10,6 +11,9 @@ use crate::backup::BackupSchedule;
 
 /// Default server port.
 pub const SERVER_PORT: u16 = gantry_model::system_ports::SERVER_PORT;
+
+/// Default token lifetime. Swarm's tokens never expire; a day is enough to set up machines.
+pub const TOKEN_TTL_DEFAULT: DurationMs = DurationMs::secs(24 * 3600);
 
 /// Settings of one server process.
 #[derive(Debug, Clone)]

@@ -16,8 +16,7 @@ use gantry_pki::{CertificateAuthority, Identity, Subject, Token, Validity};
 use gantry_raft::Keyring;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{InitConfig, host_of};
-use crate::grpc::TOKEN_TTL_DEFAULT;
+use crate::config::{InitConfig, TOKEN_TTL_DEFAULT, host_of};
 
 /// Lifetime of the initial admin certificate: one year, because it is renewed only when used.
 pub const ADMIN_LIFETIME: DurationMs = DurationMs::secs(365 * 24 * 3600);

@@ -4,8 +4,8 @@
 //! leader's controller; the `leader` crate decides what they write and send. All writes go through `raft`, and all
 //! components follow its change feed.
 //!
-//! The modules have no import cycles (`cargo xtask tidy`). From the bottom up: `audit`, `call`, `term_state` and `context`; `access`; the writes
-//! that several services share (`identities`, `node_images`); `registry` and `term`; `session`; `grpc`; `server`.
+//! The modules have no import cycles (`cargo xtask tidy`). From the bottom up: `audit`, `call`, `find`, `term_state` and `context`;
+//! `access`; the writes that several services share (`identities`, `node_images`); `registry` and `term`; `session`; `grpc`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
 //!
@@ -19,6 +19,7 @@ mod call;
 mod config;
 mod context;
 mod enrollment;
+mod find;
 mod grpc;
 mod http;
 mod identities;

@@ -34,14 +34,13 @@ use tracing::{Instrument, Span, field};
 
 use crate::call::Call;
 use crate::context::{Context, Instruments};
-use crate::grpc::find;
+use crate::find;
 use grant::{Grant, OpenCall};
 use identity::{Credential, Identity};
 use requests::Requirement;
 use table::{Audit, Method, Rule};
 
 pub use identity::certified;
-pub use requests::qualify;
 pub use scrape::{authorize_agent_scrape, authorize_scrape};
 
 /// Concurrent linearizable reads for credentials that the local state does not know. Any client can cause them.

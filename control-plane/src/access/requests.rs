@@ -1,7 +1,7 @@
 //! The permissions that depend on a call's first message.
 //!
 //! **Invariant:** each function reads the message as its handler does. In particular, `NAMESPACE/NAME` overrides the namespace field
-//! exactly where the handler looks the object up through `grpc::find`.
+//! exactly where the handler looks the object up through `find`.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +23,7 @@ use gantry_proto::api;
 use prost::Message;
 
 use super::identity::Identity;
+use crate::find::qualify;
 
 /// What a call needs.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +32,7 @@ pub struct Requirement {
     pub permissions: Vec<Attributes>,
     /// The target as the caller named it, for the audit log. It may be an id or a prefix.
     pub target: String,
-    /// Whether the handler resolves the target through `grpc::find`, so that it may be in any namespace of the permission.
+    /// Whether the handler resolves the target through `find`, so that it may be in any namespace of the permission.
     pub is_reference: bool,
     /// Whether the call stores nothing.
     pub is_dry_run: bool,
@@ -70,11 +71,6 @@ impl Requirement {
         self.is_reference = true;
         self
     }
-}
-
-/// Returns the namespace and name that a reference denotes. `NAMESPACE/NAME` takes precedence over `namespace`.
-pub fn qualify<'a>(namespace: &'a str, name: &'a str) -> (&'a str, &'a str) {
-    name.split_once('/').unwrap_or((namespace, name))
 }
 
 fn decode<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {

@@ -13,8 +13,8 @@ use gantry_proto::api::{self, access_server::Access};
 use gantry_state::State;
 use tonic::{Request, Response, Status};
 
-use super::tokens::TOKEN_TTL_DEFAULT;
 use super::wire::{caller, invalid_page_token, page_size, respond};
+use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
 
 /// Maximum lifetime of a user's token.

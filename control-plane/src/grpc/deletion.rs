@@ -11,8 +11,9 @@ use gantry_model::{ApiError, Name, NodeId};
 use gantry_proto::api::{DeleteServicesReply, DeleteServicesRequest, DeletedVolume, VolumeDisposition};
 use gantry_state::State;
 
-use super::{find, wire};
+use super::wire;
 use crate::context::Context;
+use crate::find;
 use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
 
 /// Deletes the services of the request.

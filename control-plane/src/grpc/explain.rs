@@ -13,9 +13,9 @@ use gantry_reconcile::{Target, converged, demand_of_new_slot, remaining, replica
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
 
-use super::{conditions, find, members};
-use crate::access::qualify;
+use super::{conditions, members};
 use crate::context::{Context, Cost};
+use crate::find::{self, qualify};
 use crate::session::report;
 
 /// Upper bound of the headroom search, in replicas.

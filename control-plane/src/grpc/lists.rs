@@ -12,7 +12,7 @@ use gantry_proto::api::{
 };
 use gantry_state::State;
 
-use super::find;
+use crate::find;
 
 /// Returns the names of the namespaces that have services, settings, roles or bindings. Empty `only` selects all.
 pub fn namespace_names<'a>(state: &'a State, only: &str) -> BTreeSet<&'a Name> {

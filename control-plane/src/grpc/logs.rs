@@ -18,10 +18,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::find;
 use super::proxy::{ResponseStream, agent, node_of};
-use crate::access::qualify;
 use crate::context::Context;
+use crate::find::{self, qualify};
 
 /// Maximum number of records buffered per client. A slow client applies backpressure to the agents.
 const RECORDS_MAX: usize = 256;

@@ -6,8 +6,8 @@ use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Precondition, State, Transaction};
 
-use super::find;
 use crate::context::Context;
+use crate::find;
 use crate::identities;
 use gantry_leader::admission::Decision;
 

@@ -22,8 +22,9 @@ use gantry_state::State;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::{find, tags, wire};
+use super::{tags, wire};
 use crate::context::Context;
+use crate::find;
 use crate::node_images;
 
 /// A tonic response stream.

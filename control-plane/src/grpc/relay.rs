@@ -20,8 +20,9 @@ use tonic::codegen::http;
 use tonic::server::NamedService;
 use tower::ServiceExt;
 
-use super::{find, proxy};
+use super::proxy;
 use crate::context::Context;
+use crate::find;
 
 /// Header that selects the node by name or ID. If it is absent, the server picks a node for calls that any node can
 /// serve.

@@ -15,11 +15,11 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-use super::find;
 use super::selection::{PAGE_BYTES, Position, Selection};
 use super::views::{Place, View};
 use super::wire::invalid_page_token;
 use crate::context::Context;
+use crate::find;
 
 const PAGE_SIZE_DEFAULT: usize = 500;
 const PAGE_SIZE_MAX: usize = 5_000;

@@ -17,8 +17,9 @@ use gantry_state::{Key, Object, State, Stored, Table};
 use prost::Message;
 use tonic::Status;
 
+use super::lists;
 use super::views::{self, Place, View};
-use super::{find, lists};
+use crate::find;
 
 /// A page ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
 pub const PAGE_BYTES: usize = 2 << 20;

@@ -23,12 +23,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::ResponseStream;
 use super::{
-    actions, applications, deletion, events, explain, find, lists, logs, members, nodes, plan, proxy, removal,
-    settings, tags, tokens, wire,
+    actions, applications, deletion, events, explain, lists, logs, members, nodes, plan, proxy, removal, settings,
+    tags, tokens, wire,
 };
-use crate::access::qualify;
 use crate::call::Call;
 use crate::context::{Context, Cost};
+use crate::find::{self, qualify};
 use crate::identities;
 use crate::registry::resolve_cluster_reference;
 use gantry_leader::admission::{self, Decision, ServiceEdit};

@@ -15,8 +15,9 @@ use gantry_raft::Topic;
 use gantry_state::{Key, Object, Op, State, Table, Transaction};
 
 use super::views::{View, versioned};
-use super::{applications, find, wire};
+use super::{applications, wire};
 use crate::context::Context;
+use crate::find;
 
 /// Whether a write needs the service to exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

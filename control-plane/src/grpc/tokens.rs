@@ -10,11 +10,9 @@ use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
 use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, Transaction};
 
+use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
 use gantry_leader::admission::Decision;
-
-/// Default token lifetime. Swarm's tokens never expire; a day is enough to set up machines.
-pub const TOKEN_TTL_DEFAULT: DurationMs = DurationMs::secs(24 * 3600);
 
 /// Creates a join token. The secret is returned only in this response.
 ///

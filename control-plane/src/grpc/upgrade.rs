@@ -19,8 +19,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{find, members, wire};
+use super::{members, wire};
 use crate::context::Context;
+use crate::find;
 use crate::keys::LocalKeys;
 
 /// How long a readiness check waits for a quorum.

@@ -6,10 +6,13 @@ use gantry_model::object::{Node, Replica, Service};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::State;
 
-use crate::access::qualify;
-
 /// Minimum length of an ID prefix.
 const ID_PREFIX_MIN: usize = 3;
+
+/// Returns the namespace and name that a reference denotes. `NAMESPACE/NAME` takes precedence over `namespace`.
+pub fn qualify<'a>(namespace: &'a str, name: &'a str) -> (&'a str, &'a str) {
+    name.split_once('/').unwrap_or((namespace, name))
+}
 
 /// Returns whether an object's namespace is the requested one, or all namespaces are requested.
 #[must_use]

@@ -1,5 +1,6 @@
 # The steps that `gantry node add` and `gantry cluster init --ssh` run as root on a machine. ssh.rs sends this file, followed by a call
 # of one function, to bash's stdin, so no argument appears in a process list. Results are `KEY=VALUE` lines on stdout.
+# shellcheck shell=bash disable=SC1003,SC2016
 set -euo pipefail
 export LC_ALL=C DEBIAN_FRONTEND=noninteractive PATH=/usr/sbin:/usr/bin:/sbin:/bin
 umask 022

@@ -103,7 +103,7 @@ pub fn init(config: &InitConfig, env: &dyn Env) -> Result<InitReport, ApiError> 
     valid.map_err(|violations| violations.into_error("cluster settings"))?;
     let keys = Keyring::open(&config.data_dir, &[])?;
     if let Some(policy) = bootstrap.cluster.key_policy() {
-        keys.rotate(&policy)?;
+        keys.initialize(&policy)?;
     }
     write_bootstrap(&keys, &config.data_dir, &bootstrap)?;
     server.save(&dir)?;

@@ -264,7 +264,7 @@ async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, 
     if let Some(policy) = &enrolled.key_policy
         && config.versions.supports(Feature::EncryptionAtRest)
     {
-        keyring.rotate(policy)?;
+        keyring.initialize(policy)?;
     }
     keys::save_identity(keyring, &config.data_dir, &enrolled.identity)?;
     Ok(enrolled.identity)

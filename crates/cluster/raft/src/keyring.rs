@@ -92,14 +92,16 @@ impl Keyring {
             if !keys.ciphers.is_empty() && (keys.policy == *policy || keys.policy.generation > policy.generation) {
                 return None;
             }
-            let is_unique = |new: &Cipher| keys.ciphers.iter().all(|old| old.id != new.id);
-            let new = std::iter::repeat_with(Cipher::generate).find(is_unique)?;
-            Some(Keys {
-                policy: policy.clone(),
-                ciphers: keys.ciphers.iter().cloned().chain([Arc::new(new)]).collect(),
-                is_rotating: true,
-            })
+            keys.with_new_key(policy)
         })
+    }
+
+    /// Generates and stores the key of a new server, whatever the generation of the keys that an earlier server left. Blocking.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn initialize(&self, policy: &KeyPolicy) -> Result<(), OpenError> {
+        self.change(|keys| keys.with_new_key(policy))
     }
 
     /// Deletes the earlier keys. Since the last [`Keyring::rotate`], the caller must have run [`crate::Replicated::reencrypt`] and
@@ -174,6 +176,16 @@ impl Keyring {
 }
 
 impl Keys {
+    fn with_new_key(&self, policy: &KeyPolicy) -> Option<Self> {
+        let is_unique = |new: &Cipher| self.ciphers.iter().all(|old| old.id != new.id);
+        let new = std::iter::repeat_with(Cipher::generate).find(is_unique)?;
+        Some(Self {
+            policy: policy.clone(),
+            ciphers: self.ciphers.iter().cloned().chain([Arc::new(new)]).collect(),
+            is_rotating: true,
+        })
+    }
+
     fn encode(&self) -> io::Result<Vec<u8>> {
         let stored = Stored {
             generation: self.policy.generation,
@@ -236,6 +248,16 @@ mod tests {
         open().finish_rotation().unwrap();
         assert!(open().decrypt(b"", &first).is_err());
         assert_eq!(&*open().decrypt(b"", &second).unwrap(), b"second");
+    }
+
+    #[test]
+    fn a_new_server_follows_its_cluster_despite_the_keys_of_another() {
+        let dir = tempfile::tempdir().unwrap();
+        let keys = Keyring::open(dir.path(), &[]).unwrap();
+        keys.rotate(&policy(9, None)).unwrap();
+        keys.initialize(&policy(0, None)).unwrap();
+        keys.rotate(&policy(1, Some(7))).unwrap();
+        assert!(keys.has_unlock_key());
     }
 
     #[test]

@@ -120,7 +120,8 @@ async fn step(client: &Client, args: &RotateArgs, step: Step, new_root: &str) ->
     sent.await
 }
 
-async fn status(client: &Client) -> Result<CaStatus, ApiError> {
+/// Returns the roots, and the state of a rotation.
+pub async fn status(client: &Client) -> Result<CaStatus, ApiError> {
     let sent = client.keys(&Empty {}, |mut keys, request| async move { keys.get_ca(request).await });
     sent.await
 }

@@ -102,6 +102,12 @@ pub fn certificates(survey: &Survey) -> Check {
             check.add(Status::Warning, "CA", reason, "run `gantry cluster ca rotate`");
         }
     }
+    if let Some(ca) = survey.ca.as_ref().filter(|ca| !ca.new_root.is_empty()) {
+        let started = age::ago(survey.now, Timestamp(ca.started_at_ms));
+        let reason = format!("its rotation started {started} and is not finished, so the old root is still trusted");
+        let remedy = "see `gantry cluster ca status`, then run `gantry cluster ca rotate`";
+        check.add(Status::Warning, "CA", reason, remedy);
+    }
     if let Some(own) = &survey.own_certificate
         && let Some(reason) = certificate_problem(own.not_before, own.not_after, survey.now)
     {

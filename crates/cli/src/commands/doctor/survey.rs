@@ -1,14 +1,22 @@
 //! Collects the measurements of all servers and nodes.
 
+use std::time::Duration;
+
 use gantry_client::{Client, Config, Context};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_pki::Peer;
-use gantry_proto::api::{ClusterStatusReply, DiagnoseReply, DiagnoseRequest, MemberProbe, MemberReport, ServerStatus};
+use gantry_proto::api::{
+    CaStatus, ClusterStatusReply, DiagnoseReply, DiagnoseRequest, MemberProbe, MemberReport, ServerStatus,
+};
 use gantry_rpc::diagnostics::clock_skew_ms;
 use tokio::task::JoinSet;
 
 use crate::args::Global;
+use crate::commands::ca;
+
+/// The quorum may be lost after it was seen.
+const CA_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reply of a server that this client reached.
 #[derive(Debug, Default)]
@@ -32,6 +40,8 @@ pub struct Survey {
     pub nodes_failure: Option<ApiError>,
     /// The certificate of this client's context.
     pub own_certificate: Option<Peer>,
+    /// Missing without a quorum, or without the permission `list keys`.
+    pub ca: Option<CaStatus>,
     /// The time on this machine.
     pub now: Timestamp,
 }
@@ -72,6 +82,10 @@ impl Survey {
         survey.now = System.now();
         if let Some(problem) = survey.refusal().filter(|_| survey.views.is_empty()) {
             return Err(problem);
+        }
+        if survey.has_quorum() {
+            let asked = tokio::time::timeout(CA_TIMEOUT, ca::status(client)).await;
+            survey.ca = asked.ok().and_then(Result::ok);
         }
         let Some(best) = survey.views.first_mut() else {
             return Ok(survey);

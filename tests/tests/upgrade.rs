@@ -193,6 +193,13 @@ fn upgrade(cluster: &Cluster, old: &Release, new: &Release) {
     }
     replace_agent(cluster, "h5", new);
     let _ = cluster.until_ready("hooked", 1);
+    for host in cluster.servers() {
+        until(&format!("the files of {host} are encrypted"), || {
+            let search = ["grep", "-rlasF", "PRIVATE KEY", "/var/lib/gantry/server/raft"];
+            let readable = cluster.lab.exec(&host, &search).out;
+            readable.is_empty().then_some(()).ok_or(readable)
+        });
+    }
 
     stop(cluster, "server", "h2");
     let downgraded = cluster.lab.exec("h2", &["timeout", "20", &old.binary, "server"]);

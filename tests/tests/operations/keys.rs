@@ -1,18 +1,18 @@
 //! Follows `encryption.md` and `ca-rotation.md`.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::thread::JoinHandle;
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, binary, until};
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, binary, until};
 
-fn start(agents: usize) -> Cluster {
-    Cluster::start(ClusterSpec {
+fn start(hosts: usize, agents: usize) -> Cluster {
+    let shape = ClusterSpec {
         servers: 3,
         agents,
         lease_s: 3,
-    })
+    };
+    Cluster::start_on(Lab::up(hosts), shape)
 }
 
 /// Runs a script on a host, in the cluster's directory and with its context.
@@ -49,18 +49,18 @@ fn readable_files(cluster: &Cluster, host: &str) -> String {
     shell(cluster, host, search).ok().trim().to_string()
 }
 
-fn until_all_current(cluster: &Cluster) {
+fn until_current(cluster: &Cluster, count: usize) {
     until("every server has finished the rotation", || {
         let status = cluster.json(&["cluster", "encryption", "status"])?;
         let servers = status["servers"].as_array().into_iter().flatten();
         let current = servers.filter(|server| server["status"] == "current").count();
-        (current == 3).then_some(()).ok_or_else(|| status.to_string())
+        (current == count).then_some(()).ok_or_else(|| status.to_string())
     });
 }
 
 #[test]
 fn secrets_stay_encrypted_through_rotations_crashes_and_a_server_that_is_down() {
-    let cluster = start(0);
+    let cluster = start(4, 0);
     let [rotate, set_key, remove_key, unlock] = blocks("encryption.md");
     let _ = shell(&cluster, "h1", "echo hunter2 | gantry secret create shop/hunter2 -").ok();
     let _ = shell(&cluster, "h1", &rotate).ok();
@@ -99,24 +99,29 @@ fn secrets_stay_encrypted_through_rotations_crashes_and_a_server_that_is_down() 
     let _server = cluster
         .lab
         .spawn("h3", "server.log", &[&binary, "server", "--unlock-key-file", &keys]);
-    until_all_current(&cluster);
+    until_current(&cluster, 3);
     let checks = "gantry secret inspect shop/hunter2
         test \"$(gantry cluster encryption unlock-key)\" = \"$(tail -n 1 unlock.key)\"
         tail -n 1 unlock.key | gantry cluster unlock --export-identity ./exported
         gantry --context ./exported --server 127.0.0.1:7600 cluster token create admin";
     let _ = shell(&cluster, "h3", checks).ok();
 
+    cluster.start_server("h4");
+    cluster.until_servers(4);
+    until_current(&cluster, 4);
+    assert_eq!(readable_files(&cluster, "h4"), "");
+
     let _ = shell(&cluster, "h1", &remove_key).ok();
-    cluster.process("server", "h2").kill();
-    cluster.start_server("h2");
-    until_all_current(&cluster);
+    cluster.process("server", "h4").kill();
+    cluster.start_server("h4");
+    until_current(&cluster, 4);
 }
 
-/// Repeats a command until `stop` is set, and returns its errors.
-fn repeat(mut command: std::process::Command, stop: Arc<AtomicBool>) -> JoinHandle<Vec<String>> {
+/// Repeats a command until the sender of `stop` is dropped, and returns its errors.
+fn repeat(mut command: std::process::Command, stop: Receiver<()>) -> JoinHandle<Vec<String>> {
     std::thread::spawn(move || {
         let mut errors = Vec::new();
-        while !stop.load(Ordering::Relaxed) {
+        while stop.try_recv() == Err(TryRecvError::Empty) {
             let Ok(output) = command.output() else { break };
             errors.extend((!output.status.success()).then(|| CommandOutput::of(&output).err));
         }
@@ -126,7 +131,7 @@ fn repeat(mut command: std::process::Command, stop: Arc<AtomicBool>) -> JoinHand
 
 #[test]
 fn the_ca_is_rotated_without_failed_requests_and_waits_for_who_is_missing() {
-    let cluster = start(2);
+    let cluster = start(5, 2);
     let [rotate, install, status] = blocks("ca-rotation.md");
     let prepare = "gantry registry token create ci
         gantry cluster token create admin | gantry --context ./laptop cluster join --name laptop --token-file - 10.77.0.1:7600
@@ -136,8 +141,8 @@ fn the_ca_is_rotated_without_failed_requests_and_waits_for_who_is_missing() {
     let down = if cluster.leader() == "h3" { "h2" } else { "h3" };
     cluster.process("server", down).kill();
     cluster.process("agent", "h5").kill();
-    let stop = Arc::new(AtomicBool::new(false));
-    let requests = repeat(cluster.command("h4", &["node", "ls"]), stop.clone());
+    let (running, stop) = mpsc::channel();
+    let requests = repeat(cluster.command("h4", &["node", "ls"]), stop);
 
     let pause = shell(&cluster, "h1", &rotate).fails_with(1);
     assert!(
@@ -154,13 +159,14 @@ fn the_ca_is_rotated_without_failed_requests_and_waits_for_who_is_missing() {
         assert!(missing.contains(name), "{missing}");
     }
     let _ = shell(&cluster, "h4", &probe("ca.pem")).ok();
+    until_succeeds(&cluster, "h1", "gantry doctor | grep 'rotation started'");
 
     // Both trust only the old root, and meet servers with certificates of the new one.
     cluster.start_server(down);
     cluster.start_agent("h5");
     let _ = shell(&cluster, "h4", "gantry --context ./laptop context renew").ok();
     let _ = shell(&cluster, "h1", &install).ok();
-    stop.store(true, Ordering::Relaxed);
+    drop(running);
     assert_eq!(requests.join().expect("the client does not panic"), [""; 0]);
 
     let _ = shell(
@@ -184,6 +190,6 @@ fn the_ca_is_rotated_without_failed_requests_and_waits_for_who_is_missing() {
     }
     cluster.start_server(down);
     cluster.start_agent("h5");
-    until_all_current(&cluster);
+    until_current(&cluster, 3);
     cluster.until_nodes_ready(2);
 }

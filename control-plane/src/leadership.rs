@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use gantry_model::DurationMs;
+use gantry_model::{DurationMs, NodeId};
 use gantry_raft::Leadership;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -92,9 +92,9 @@ fn remaining(since: DurationMs, now: DurationMs, grace: DurationMs) -> Option<Du
 
 /// Tracks leadership changes until `stop` is cancelled.
 pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
-    if stop.run_until_cancelled(recovery::hold(&context)).await.is_none() {
+    let Some(mut compared) = stop.run_until_cancelled(recovery::hold(&context)).await else {
         return;
-    }
+    };
     let mut leadership = context.raft.leadership();
     let mut leading: Option<LeaderTerm> = None;
     let mut standby: Option<Standby> = None;
@@ -106,7 +106,7 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
             stop_term(&context, leading.take()).await;
             let ready = standby.take().unwrap_or_else(|| Standby::start(context.clone()));
             if now.is_leader {
-                leading = Some(start_term(&context, now.term, ready));
+                leading = Some(start_term(&context, now.term, ready, std::mem::take(&mut compared)));
             } else {
                 standby = Some(ready);
             }
@@ -141,13 +141,22 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
     stop_term(&context, leading.take()).await;
 }
 
-fn start_term(context: &Arc<Context>, term: u64, standby: Standby) -> LeaderTerm {
+/// The controller waits for the sessions of `awaited`.
+fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: Vec<NodeId>) -> LeaderTerm {
     let (handle, reports) = TermHandle::new(term);
     let handle = Arc::new(handle);
     tokio::spawn(fan_out_changes(context.clone(), handle.clone()));
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
-    let controller = tokio::spawn(lead(context.clone(), handle.clone(), reports, standby));
+    let (own_context, own_handle) = (context.clone(), handle.clone());
+    let controller = tokio::spawn(async move {
+        if !awaited.is_empty() {
+            recovery::await_sessions(&own_handle, awaited).await;
+            // The earlier one may not have seen the last registration yet.
+            standby = Standby::start(own_context.clone());
+        }
+        lead(own_context, own_handle, reports, standby).await;
+    });
     tokio::spawn(pull_images(context.clone(), handle.clone()));
     tokio::spawn(renew_certificates(context.clone(), handle.clone()));
     tokio::spawn(collect_garbage(context.clone(), handle.clone()));

@@ -49,7 +49,7 @@ impl Fence {
         let reason = "was revoked by a restore or by --force-new-cluster on another server";
         ApiError::new(ErrorCode::Denied, format!("server {}", self.server), reason).hint(format!(
             "move its data directory away and join the recovered cluster with a new token; to use its state instead, stop the \
-             recovered cluster and delete {}",
+             recovered cluster, delete {}, start this server, and restore a backup of it",
             self.marker.display()
         ))
     }

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** while it lasts, no session opens, so no replica starts and no lease is renewed. It ends only when no node that
 //! responds runs a replica that the state lacks, and the leased replicas of all other nodes must have stopped.
-//! **Invariant:** such a replica is stopped only after an admin has agreed.
+//! **Invariant:** such a replica is stopped only after an admin has agreed. If services have local data, the same goes for skipping a node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,9 +18,16 @@ use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
 
 use super::announce;
 use crate::context::Context;
+use crate::term_state::TermHandle;
 
 /// Delay between two comparisons.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum time that scheduling waits for the sessions of the nodes that were compared.
+const SESSIONS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Delay between two checks of those sessions.
+const SESSIONS_POLL: Duration = Duration::from_millis(50);
 
 /// Maximum number of replicas or nodes that a message names.
 const NAMED_MAX: usize = 20;
@@ -31,20 +38,34 @@ const NAME_BYTES_MAX: usize = 200;
 /// Maximum number of operations in one write.
 const OPS_MAX: usize = 2_000;
 
-/// Completes when the cluster is not, or no longer, on hold. No server joins before that.
-pub(crate) async fn hold(context: &Context) {
+/// Completes when the cluster is not, or no longer, on hold. No server joins before that. Returns the nodes that were compared.
+pub(crate) async fn hold(context: &Context) -> Vec<NodeId> {
     let mut since = context.env.monotonic();
     while context.raft.state().recovery_hold().is_some() {
         let is_leader = context.raft.leadership().borrow().is_leader;
         if is_leader {
             match compare(context, &mut since).await {
-                Ok(true) => return,
-                Ok(false) => {}
+                Ok(Some(compared)) => return compared,
+                Ok(None) => {}
                 Err(problem) => tracing::warn!(%problem, "failed to compare the nodes with the recovered state"),
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    Vec::new()
+}
+
+/// Waits until the nodes have registered. Until then the state lacks their newer volumes, and a replica could start on an empty one
+/// elsewhere.
+pub(crate) async fn await_sessions(term: &TermHandle, mut nodes: Vec<NodeId>) {
+    let registered = async {
+        while !nodes.is_empty() {
+            tokio::time::sleep(SESSIONS_POLL).await;
+            nodes.retain(|node| !term.leases().last_renewal(*node).1);
+        }
+    };
+    let waiting = tokio::time::timeout(SESSIONS_TIMEOUT, registered);
+    term.ended.run_until_cancelled(waiting).await;
 }
 
 /// Records an admin's agreement to stop unknown replicas. Does nothing without a hold.
@@ -62,13 +83,13 @@ pub(crate) async fn confirm(context: &Context) -> Result<(), ApiError> {
     update(context, edit).await
 }
 
-/// Compares all nodes once, and returns whether the hold has ended. `since` is the last time that a former server may have renewed a
-/// lease.
-async fn compare(context: &Context, since: &mut DurationMs) -> Result<bool, ApiError> {
+/// Compares all nodes once, and returns those that responded if the hold has ended. `since` is the last time that a former server may
+/// have renewed a lease.
+async fn compare(context: &Context, since: &mut DurationMs) -> Result<Option<Vec<NodeId>>, ApiError> {
     let waited = context.env.monotonic().saturating_sub(*since);
     let state = context.raft.linearizable().await?;
     let Some(is_confirmed) = state.recovery_hold().map(|hold| hold.is_confirmed) else {
-        return Ok(true);
+        return Ok(Some(Vec::new()));
     };
     let nodes = state.nodes().map(|node| node.id).collect();
     let replies = announce::to_nodes(context, &state, nodes, is_confirmed).await;
@@ -87,13 +108,14 @@ async fn compare(context: &Context, since: &mut DurationMs) -> Result<bool, ApiE
             }),
             false => Some(hold.clone()),
         };
-        return update(context, edit).await.map(|()| false);
+        return update(context, edit).await.map(|()| None);
     }
     for ops in findings.corrections.chunks(OPS_MAX) {
         let transaction = Transaction::new(context.env.now(), ops.to_vec());
         context.raft.propose(transaction).await?;
     }
-    update(context, |_| None).await.map(|()| true)
+    update(context, |_| None).await?;
+    Ok(Some(replies.iter().map(|(node, _)| *node).collect()))
 }
 
 /// Replaces the hold, if there is one, and records the change as an event.
@@ -132,6 +154,8 @@ struct Findings {
     is_unknown_running: bool,
     /// Ready nodes that did not respond.
     silent: BTreeSet<String>,
+    /// Whether a service has local data, of which a silent node may hold a newer version.
+    has_data: bool,
     /// The writes that make the state agree with the nodes that responded.
     corrections: Vec<Op>,
 }
@@ -141,6 +165,7 @@ impl Findings {
         let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
         let mut findings = Self {
             silent: ready.map(|node| node.name.clone()).collect(),
+            has_data: state.revisions().any(|revision| revision.spec.is_pinned()),
             ..Self::default()
         };
         for (id, reply) in replies {
@@ -191,6 +216,13 @@ impl Findings {
                 "the recovered state lacks {}: {}; apply your current manifests, then run `gantry cluster resume` to replace them",
                 plural(self.unknown.len(), "replica"),
                 list(&self.unknown)
+            ));
+        }
+        if self.has_data && !self.silent.is_empty() && !is_confirmed {
+            return Some(format!(
+                "the nodes {} do not respond, and may hold newer replicas and data; start them, or make sure that they are off, apply \
+                 your current manifests and run `gantry cluster resume`",
+                list(&self.silent)
             ));
         }
         if self.is_unknown_running {
@@ -284,6 +316,17 @@ mod tests {
         let stopped = findings(8, false);
         assert_eq!(stopped.blocker(&state(), true, LONG), None);
         assert_eq!(stopped.corrections, [Op::Delete(Key::Replica(ReplicaId(7)))]);
+    }
+
+    #[test]
+    fn a_silent_node_needs_a_confirmation_if_services_have_data() {
+        let silent = Findings {
+            has_data: true,
+            ..Findings::of(&state(), &[])
+        };
+        let reason = silent.blocker(&state(), false, LONG).expect("on hold");
+        assert!(reason.contains("alpha") && reason.contains("resume"), "{reason}");
+        assert_eq!(silent.blocker(&state(), true, LONG), None);
     }
 
     #[test]

@@ -9,4 +9,4 @@ mod hold;
 
 pub(crate) use self::announce::{announce_to_absent, is_recent};
 pub(crate) use self::fence::Fence;
-pub(crate) use self::hold::{confirm, hold};
+pub(crate) use self::hold::{await_sessions, confirm, hold};

@@ -142,11 +142,11 @@ fn a_backup_is_restored_at_a_new_address_under_nodes_that_are_ahead() {
         before,
         "nothing changes before the confirmation"
     );
+    apply(&cluster, &[DATABASE, LATE]);
     shell(&cluster, "h4", &resume).expect("the cluster resumes");
     until_starts(&cluster, "db", 3);
-    assert_eq!(cluster.all_containers().len(), 3, "only web and one db run");
-    apply(&cluster, &[DATABASE, LATE]);
     until_starts(&cluster, "late", 2);
+    assert_eq!(cluster.all_containers().len(), 4, "no replica runs twice");
     assert_eq!(web_containers(&cluster), web);
 
     cluster.start_server("h1");
@@ -166,14 +166,13 @@ fn a_survivor_becomes_a_cluster_of_one_and_fences_a_returning_majority() {
     apply(&cluster, &[LEASED]);
     let _ = cluster.until_ready("leased", 1);
     let web = web_containers(&cluster);
-    // A linearizable read makes sure that h1 has every write.
+    // Without h3, no write commits without h1. A linearizable read makes sure that h1 has the earlier ones.
+    cluster.process("server", "h3").kill();
     let _ = cluster.gantry_via("h1", &["ps"]).ok();
     cluster.process("server", "h1").kill();
-    let refusal = shell(&cluster, "h1", "gantry server --force-new-cluster").expect_err("the others are running");
+    let refusal = shell(&cluster, "h1", "gantry server --force-new-cluster").expect_err("h2 is running");
     assert!(refusal.contains("still running"), "{refusal}");
-    for host in ["h2", "h3"] {
-        cluster.process("server", host).kill();
-    }
+    cluster.process("server", "h2").kill();
 
     let survivor = start_server(&cluster, "h1", &["--force-new-cluster"]);
     cluster.until_servers(1);

@@ -174,6 +174,9 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     if args.advertise.is_some() {
         AdvertisedFile::of(&args.data_dir).write(&advertise);
     }
+    if cluster.keys.unlock_key.is_some() {
+        output::note("the server needs the unlock key that the cluster had when the backup was taken");
+    }
     let context = Context {
         cluster: name.clone(),
         servers: vec![advertise.clone()],

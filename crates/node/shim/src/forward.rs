@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, SockaddrLike, SockaddrStorage, UnixAddr};
-use nix::sys::socket::{connect, send, socket};
+use nix::sys::socket::{connect, send, setsockopt, socket, sockopt};
 
 use crate::lease::since_boot_ms;
 use crate::plan::{ForwardAddress, ForwardFormat, ForwardPlan, SyslogTime};
@@ -18,6 +18,8 @@ use crate::plan::{ForwardAddress, ForwardFormat, ForwardPlan, SyslogTime};
 pub(crate) const RECONNECT_MS: u16 = 1000;
 /// How long the rest of the buffer may take after the container has exited.
 const DRAIN_MS: u64 = 5000;
+/// A TCP receiver that accepts nothing for this long is down. The kernel's default would block the container for 15 minutes.
+const TCP_TIMEOUT_MS: u32 = 30_000;
 /// The syslog severity of standard error, as in Docker.
 pub(crate) const SEVERITY_ERROR: u8 = 3;
 /// The syslog severity of standard output.
@@ -173,7 +175,11 @@ fn open(address: &ForwardAddress) -> nix::Result<OwnedFd> {
         true => AddressFamily::Inet,
         false => AddressFamily::Inet6,
     };
-    connected(family, kind, &SockaddrStorage::from(address))
+    let fd = connected(family, kind, &SockaddrStorage::from(address))?;
+    if kind == SockType::Stream {
+        setsockopt(&fd, sockopt::TcpUserTimeout, &TCP_TIMEOUT_MS)?;
+    }
+    Ok(fd)
 }
 
 fn connected(family: AddressFamily, kind: SockType, address: &impl SockaddrLike) -> nix::Result<OwnedFd> {

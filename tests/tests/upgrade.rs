@@ -28,7 +28,11 @@ services:
     ports: ["8080:80"]
     stop_grace_period: 0s
     deploy: { mode: global }
+    x-gantry: { ingress: { host: "*", port: 80 } }
 "#;
+
+/// The published port, and that of the ingress, whose process an upgrade replaces.
+const PORTS: [u16; 2] = [8080, 80];
 
 /// Every write creates one revision. The padding makes its log entry large enough to be compressed.
 const COUNTER: &str = r#"
@@ -260,7 +264,12 @@ fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
         .ok();
     let _ = cluster.until_ready("web", SHAPE.agents);
     for host in cluster.agents() {
-        until("the node routes to the service", || cluster.fetch(&host, 8080));
+        for port in PORTS {
+            until("the node routes to the service", || {
+                let page = cluster.fetch(&host, port)?;
+                if page == "served" { Ok(()) } else { Err(page) }
+            });
+        }
     }
     let containers = cluster.all_containers();
     assert_eq!(containers.len(), SHAPE.agents);
@@ -275,16 +284,19 @@ fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
         version: version + 1,
     };
 
-    let stream = |host: String| Stream {
-        target: format!("{}:8080", Lab::address(&host)),
-        name: host,
+    let stream = |host: &str, port: u16| Stream {
+        target: format!("{}:{port}", Lab::address(host)),
+        name: format!("{host}:{port}"),
         host: "h1",
         inside: None,
         path: "/",
         keep_alive: false,
         connections: 1,
     };
-    let streams: Vec<Stream<'_>> = cluster.agents().into_iter().map(stream).collect();
+    let mut streams = Vec::new();
+    for host in cluster.agents() {
+        streams.extend(PORTS.map(|port| stream(&host, port)));
+    }
     let (lab, context, counter) = (
         &cluster.lab,
         cluster.context(),

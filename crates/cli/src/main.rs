@@ -43,7 +43,7 @@ const EXIT_USAGE: u8 = 2;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
-    if let Some(outcome) = gantry_upgrade::run_step() {
+    if let Some(outcome) = gantry_upgrade::run_step(check_configuration) {
         exit_fast(outcome.map_or_else(|problem| Failure::from(problem).report(), |()| 0));
     }
     if let Some(code) = commands::oci::run_if_invoked(std::env::args_os()) {
@@ -92,6 +92,13 @@ fn main() -> ExitCode {
         return ExitCode::from(code);
     }
     exit_fast(code)
+}
+
+/// Checks the command line and the configuration file of a daemon, without starting it.
+fn check_configuration() -> Result<(), ApiError> {
+    let words = config_file::expand(std::env::args_os().collect())?;
+    let invalid = |error: clap::Error| ApiError::new(ErrorCode::Invalid, "options", error.to_string());
+    docker_aliases::parse(words).map(drop).map_err(invalid)
 }
 
 /// Prints help or a usage error, and returns the exit code. `run` propagates its container's exit code, so, as in

@@ -53,6 +53,10 @@ fn members_that_share_a_binary_are_rolled_back_and_upgraded_under_systemd() {
     fs::write(machine.srv("foreign"), foreign).expect("the file can be written");
     assert_fails(&machine, "foreign", "no file is for that architecture");
     compile(&machine, "exits", 1, "return 7");
+    machine.write("server.yaml", "option-of-the-next-release: true\n");
+    let _ = machine.sh("cp server.yaml /etc/gantry").ok();
+    assert_fails(&machine, "exits", "server.yaml:1: unknown key");
+    let _ = machine.sh(": >/etc/gantry/server.yaml").ok();
     assert_fails(
         &machine,
         "exits",

@@ -6,13 +6,13 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
-use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_parent_process_death_signal, waitpid};
 use serde::{Deserialize, Serialize};
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
@@ -47,6 +47,8 @@ pub struct Description {
 pub(crate) enum Step {
     /// Prints the [`Description`].
     Describe,
+    /// Fails if the daemon's arguments or its configuration file are invalid.
+    CheckConfiguration,
     /// Runs the guard.
     Guard(Plan),
     /// Executes this binary so that it dies with the guard. Otherwise it could keep the ports from a restarted daemon.
@@ -81,21 +83,35 @@ pub(crate) fn failure_file(data_dir: &Path) -> PathBuf {
 pub(crate) fn same_command(program: impl AsRef<Path>) -> Command {
     let (mut command, mut arguments) = (Command::new(program.as_ref()), std::env::args_os());
     command.arg0(arguments.next().unwrap_or_default());
-    command.args(arguments).env_remove(STEP_VARIABLE);
+    // With `--token-file -`, the daemon would wait for a terminal.
+    command.args(arguments).env_remove(STEP_VARIABLE).stdin(Stdio::null());
     command
 }
 
 /// Runs the step that the environment selects, or returns `None` if there is none. Must be called first in `main`.
 #[must_use]
-pub fn run_step() -> Option<Result<(), ApiError>> {
+pub fn run_step(check_configuration: fn() -> Result<(), ApiError>) -> Option<Result<(), ApiError>> {
     let step = std::env::var(STEP_VARIABLE).ok()?;
     let outcome = match serde_json::from_str(&step) {
         Ok(Step::Describe) => describe(),
+        Ok(Step::CheckConfiguration) => return Some(check_configuration()),
         Ok(Step::Guard(plan)) => guard(&plan),
         Ok(Step::Launch(program)) => launch(&program),
         Err(error) => Err(io::Error::from(error)),
     };
     Some(outcome.map_err(|error| ApiError::new(ErrorCode::Internal, "upgrade", error.to_string())))
+}
+
+/// Reaps the helper processes that a daemon started before its upgrade, once they exit. Must be called on the main thread, before it
+/// starts a process.
+pub fn reap_inherited_children() {
+    let children = fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
+    for child in children.split_whitespace() {
+        if let Some(pid) = child.parse().ok().and_then(Pid::from_raw) {
+            // A failure leaves only a zombie.
+            let _ = std::thread::Builder::new().spawn(move || waitpid(Some(pid), WaitOptions::empty()).is_ok());
+        }
+    }
 }
 
 fn describe() -> io::Result<()> {
@@ -117,9 +133,14 @@ fn guard(plan: &Plan) -> io::Result<()> {
     let stop = CancellationToken::new();
     let work = async {
         cancel_on_signal(stop.clone())?;
-        let (verdict, plan) = (trial(plan, &stop).await, plan.clone());
-        let concluding = tokio::task::spawn_blocking(move || conclude(&plan, verdict));
-        concluding.await.map_err(io::Error::other)
+        let (passed, plan) = (trial(plan, &stop).await, plan.clone());
+        let verdict = passed.as_ref().map(|_| ()).map_err(String::clone);
+        // The daemon keeps running meanwhile, because a slow disk could outlast a node's lease.
+        let program = tokio::task::spawn_blocking(move || conclude(&plan, verdict)).await;
+        if let Ok(mut child) = passed {
+            terminate(&mut child, STOP_TIMEOUT).await;
+        }
+        program.map_err(io::Error::other)
     };
     let program = runtime.block_on(gantry_rpc::systemd::supervised("upgrading", || async {}, work))?;
     if stop.is_cancelled() {
@@ -141,8 +162,8 @@ fn cancel_on_signal(stop: CancellationToken) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs the new binary until it is ready, and stops it. Returns the reason if it never was.
-async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<(), String> {
+/// Starts the new binary and returns it once it is ready. Otherwise stops it and returns the reason.
+async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<Child, String> {
     let ready_file = plan.data_dir.join("upgrade-ready");
     let _ = fs::remove_file(&ready_file);
     let mut command = same_command(RUNNING_BINARY);
@@ -164,8 +185,10 @@ async fn trial(plan: &Plan, stop: &CancellationToken) -> Result<(), String> {
         () = tokio::time::sleep(plan.timeout.to_std()) => Err(format!("the new binary was not ready within {}", plan.timeout)),
         () = stop.cancelled() => Err("it was stopped during the upgrade".to_string()),
     };
-    terminate(&mut child, if verdict.is_ok() { STOP_TIMEOUT } else { ABORT_TIMEOUT }).await;
-    verdict
+    if verdict.is_err() {
+        terminate(&mut child, ABORT_TIMEOUT).await;
+    }
+    verdict.map(|()| child)
 }
 
 async fn terminate(child: &mut Child, timeout: Duration) {

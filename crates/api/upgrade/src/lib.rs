@@ -16,5 +16,5 @@ mod guard;
 mod upgrader;
 
 pub use binary::{RUNNING_BINARY, architecture, digest};
-pub use guard::{Description, run_step};
+pub use guard::{Description, reap_inherited_children, run_step};
 pub use upgrader::{Staged, Upgrader, first_message, restart_if_upgrading};

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -198,7 +198,22 @@ impl Upgrader {
                 .invalid(reason)
                 .hint("upgrade by one cluster version at a time, and raise it in between"));
         }
+        self.check_configuration().await?;
         Ok((staged, description))
+    }
+
+    /// Checks that the running binary would start again, which a rollback depends on.
+    async fn check_configuration(&self) -> Result<(), ApiError> {
+        let reason = match run(same_command(RUNNING_BINARY), &Step::CheckConfiguration).await {
+            Ok(output) if output.status.success() => return Ok(()),
+            Ok(output) => first_error(&output),
+            Err(reason) => reason,
+        };
+        Err(self
+            .invalid(format!(
+                "could not be rolled back with its current configuration: {reason}"
+            ))
+            .hint("correct its configuration file, and add the options of the new release only after the upgrade"))
     }
 
     /// Runs the binary, which also shows whether the machine has the libraries that it needs.
@@ -209,23 +224,14 @@ impl Upgrader {
             Some(theirs) => return Err(self.invalid(format!("runs on {own}, but the new binary is for {theirs}"))),
             None => return Err(self.invalid("the new binary is not an ELF executable")),
         }
-        let mut command = Command::new(path);
-        Step::Describe.select(&mut command);
-        let mut command = tokio::process::Command::from(command);
-        let run = command.stdin(Stdio::null()).kill_on_drop(true).output();
-        let reason = match tokio::time::timeout(STEP_TIMEOUT, run).await {
-            Ok(Ok(output)) => match serde_json::from_slice::<Description>(&output.stdout) {
+        let reason = match run(Command::new(path), &Step::Describe).await {
+            Ok(output) => match serde_json::from_slice::<Description>(&output.stdout) {
                 Ok(description) => return Ok(description),
-                Err(_) => {
-                    let errors = String::from_utf8_lossy(&output.stderr);
-                    let first: String = errors.lines().next().unwrap_or_default().chars().take(300).collect();
-                    format!("{} {first}", output.status)
-                }
+                Err(_) => first_error(&output),
             },
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "timed out".to_string(),
+            Err(reason) => reason,
         };
-        let reason = format!("the new binary did not report its versions: {}", reason.trim_end());
+        let reason = format!("the new binary did not report its versions: {reason}");
         Err(self
             .invalid(reason)
             .hint("use a release of gantry that runs on this machine's distribution"))
@@ -253,6 +259,25 @@ impl Upgrader {
         let reason = format!("failed to {action} {}: {error}", path.display());
         ApiError::new(ErrorCode::Internal, self.object.as_str(), reason)
             .hint("the directory of the binary must be writable and have space for a second one")
+    }
+}
+
+/// Runs a step in a child process.
+async fn run(mut command: Command, step: &Step) -> Result<Output, String> {
+    step.select(&mut command);
+    let mut command = tokio::process::Command::from(command);
+    let running = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    match tokio::time::timeout(STEP_TIMEOUT, running).await {
+        Ok(output) => output.map_err(|error| error.to_string()),
+        Err(_) => Err("timed out".to_string()),
+    }
+}
+
+/// Returns the first line of standard error, or else the exit status.
+fn first_error(output: &Output) -> String {
+    match String::from_utf8_lossy(&output.stderr).lines().next() {
+        Some(line) => line.trim_start_matches("error: ").chars().take(300).collect(),
+        None => output.status.to_string(),
     }
 }
 

@@ -163,6 +163,7 @@ impl NodeArgs {
 
 /// Runs the agent until it receives a signal. Replicas keep running afterwards.
 pub async fn run(args: AgentArgs) -> Outcome {
+    gantry_upgrade::reap_inherited_children();
     let _traces = args.log.start("gantry-agent")?;
     let join = args.join.resolve(SERVER_PORT, &args.data_dir)?;
     let advertise = args

@@ -98,14 +98,15 @@ impl Member {
         Ok(())
     }
 
-    /// Starts the upgrade, and waits for a cluster that cannot spare the member yet.
+    /// Starts the upgrade, and waits for an election, or a cluster that cannot spare the member yet.
     async fn start(&self, binary: &Binary) -> Result<(), ApiError> {
         let deadline = System.monotonic().0 + self.timeout.0;
         let mut from_server = true;
         loop {
+            let may_pass = |problem: &ApiError| problem.code == ErrorCode::Conflict || is_transient(problem);
             match self.send(binary, from_server).await {
                 Err(problem) if problem.code == ErrorCode::NotFound && from_server => from_server = false,
-                Err(problem) if problem.code == ErrorCode::Conflict && System.monotonic().0 < deadline => {
+                Err(problem) if may_pass(&problem) && System.monotonic().0 < deadline => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 outcome => return outcome,

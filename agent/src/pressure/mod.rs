@@ -37,7 +37,7 @@ pub(crate) struct Monitor {
     data_dir: PathBuf,
     config: EvictionConfig,
     trackers: BTreeMap<Resource, Tracker>,
-    /// The last replica that pressure evicted, and when.
+    /// The replica that pressure is evicting, and since when.
     victim: Option<(ReplicaId, Timestamp)>,
 }
 
@@ -97,8 +97,14 @@ impl Monitor {
     /// Evicts at most one replica.
     async fn relieve(&mut self) {
         let now = self.shared.clock.now();
-        let is_stopping = |(id, at): (ReplicaId, Timestamp)| self.is_running(id) && now.since(at) < VICTIM_WAIT_MAX;
-        if !self.config.is_enabled || self.victim.is_some_and(is_stopping) {
+        if !self.config.is_enabled {
+            return;
+        }
+        if let Some((id, at)) = self.victim {
+            // The kernel frees memory and blocks asynchronously, so only the next measurement shows the effect of an eviction.
+            if !self.is_running(id) || now.since(at) >= VICTIM_WAIT_MAX {
+                self.victim = None;
+            }
             return;
         }
         for resource in Resource::ALL {

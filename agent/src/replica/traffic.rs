@@ -9,8 +9,8 @@ use gantry_model::spec::Protocol;
 use gantry_model::{DurationMs, ReplicaId, Timestamp, plural};
 
 use crate::limits::{
-    CONNECTIONS_POLL_INTERVAL, CONNECTIONS_QUIET_PERIOD, DRAIN_REPORT_DELAY, LINGER_MAX, LISTEN_POLL_INTERVAL,
-    LISTEN_POLL_INTERVAL_SLOW,
+    CONNECTIONS_POLL_INTERVAL, CONNECTIONS_QUIET_PERIOD, DRAIN_REPORT_DELAY, EVICTION_QUIET_PERIOD, LINGER_MAX,
+    LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW,
 };
 use crate::shared::Shared;
 
@@ -96,6 +96,11 @@ pub(super) async fn wait_drained(
     until: Timestamp,
 ) -> DrainStatus {
     let report_at = shared.clock.now().after(DRAIN_REPORT_DELAY);
+    let is_evicted = shared.evictions.borrow().contains_key(&id);
+    let quiet_period = match is_evicted {
+        true => EVICTION_QUIET_PERIOD,
+        false => CONNECTIONS_QUIET_PERIOD,
+    };
     let mut quiet_from = None;
     loop {
         let now = shared.clock.now();
@@ -111,7 +116,7 @@ pub(super) async fn wait_drained(
             }
             Ok(Some(_)) if now < until => {
                 let is_first_poll = quiet_from.is_none();
-                let settled = quiet_from.get_or_insert(now).after(CONNECTIONS_QUIET_PERIOD);
+                let settled = quiet_from.get_or_insert(now).after(quiet_period);
                 if now >= settled || (is_first_poll && !is_listening(shared, id).await) {
                     return DrainStatus::Drained;
                 }

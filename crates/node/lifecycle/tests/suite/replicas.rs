@@ -320,6 +320,21 @@ fn failed_post_start_hook_restarts_the_container_and_a_slow_pre_stop_hook_is_kil
 }
 
 #[test]
+fn an_evicted_replica_is_unready_while_it_drains_and_ends_as_stopped() {
+    let mut fixture = Fixture::new(Policy {
+        drain_timeout: DurationMs::secs(5),
+        ..replica(vec![policy_for(Role::Service)])
+    });
+    fixture.start(0);
+    assert_eq!(fixture.step(Event::Evicted("no memory".into())), "D");
+    assert_eq!(fixture.step(Event::Desired(Desired::Run)), "");
+    assert_eq!(fixture.status(), (false, "no memory"));
+    assert_eq!(fixture.step(Event::Drained), "G0");
+    assert_eq!(fixture.exit(0, 137), "L");
+    assert_eq!(fixture.outcome(), (Phase::Stopped, "no memory"));
+}
+
+#[test]
 fn stop_waits_for_connections_unless_the_lease_is_lost() {
     for end in [Event::Drained, Event::LeaseLost, Event::Unassigned] {
         let mut fixture = Fixture::new(Policy {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use gantry_tests::{Cluster, Lab, binary, until};
 
-use super::{SHAPE, processes};
+use super::workload::check_ready;
+use super::{BINARY, SHAPE, processes};
 
 /// What remains of a reboot once a host's processes are dead: only its disk survives.
 const REBOOT: &str = r#"
@@ -18,6 +19,8 @@ cat /proc/sys/kernel/random/uuid >/run/gantry/boot_id
 umount /proc/sys/kernel/random/boot_id 2>/dev/null || true
 mount --bind /run/gantry/boot_id /proc/sys/kernel/random/boot_id
 "#;
+/// Timeout for a command that goes through all members. An upgrade sends the unoptimized binary to each.
+const PROCEDURE_SECONDS_MAX: &str = "600";
 const FILLER: &str = "/var/lib/gantry/filler";
 const SERVER_DIR: &str = "/var/lib/gantry/server";
 
@@ -81,8 +84,9 @@ impl Fault {
         !matches!(self, Self::StopDaemon | Self::Partition | Self::Reboot | Self::FullDisk)
     }
 
-    /// Injects the fault, ends it, and returns its description. Nothing on the `spared` hosts is restarted.
-    pub fn inject(self, cluster: &Cluster, random: &mut Random, spared: &[&str]) -> String {
+    /// Injects the fault and ends it. Returns its description, and the error of a procedure that failed. Nothing on the `spared` hosts is
+    /// restarted.
+    pub fn inject(self, cluster: &Cluster, random: &mut Random, spared: &[&str]) -> (String, Option<String>) {
         let mut hosts = [cluster.servers(), cluster.agents()].concat();
         if matches!(self, Self::KillDaemon | Self::Reboot | Self::FullDisk) {
             hosts.retain(|host| !spared.contains(&host.as_str()));
@@ -110,6 +114,7 @@ impl Fault {
             _ => format!("{self:?} of {role} {host} for {length:?}"),
         };
         println!("injecting {description}");
+        let mut error = None;
         match self {
             Self::KillDaemon => {
                 daemon.kill();
@@ -140,20 +145,41 @@ impl Fault {
             }
             Self::FullDisk => {
                 let _ = lab.exec(&host, &["sh", "-c", "cat /dev/zero >$0", FILLER]);
+                // An idle server writes nothing. The command fails if its server exits.
+                let _ = cluster.gantry(&["cluster", "token", "create", "agent", "--ttl", "1m"]);
                 std::thread::sleep(length);
                 let _ = lab.exec(&host, &["rm", FILLER]).ok();
                 // A server exits if it cannot write its log, and its supervisor restarts it.
-                if role == "server" && !daemon.is_alive() {
-                    restart();
-                }
+                until(&format!("{host} is ready"), || {
+                    if role == "server" && !cluster.process(role, &host).is_alive() {
+                        restart();
+                    }
+                    check_ready(cluster, &host)
+                });
             }
-            Self::Upgrade => drop(cluster.gantry(&["cluster", "upgrade", &binary(), "--force"]).ok()),
+            Self::Upgrade => error = run_procedure(cluster, &["cluster", "upgrade", &binary(), "--force"]),
             // A restore replaces the context, and the rotation must not wait for the earlier one.
-            Self::CaRotation => drop(cluster.gantry(&["cluster", "ca", "rotate", "--force"]).ok()),
+            Self::CaRotation => error = run_procedure(cluster, &["cluster", "ca", "rotate", "--force"]),
             Self::BackupAndRestore => restore_all_servers(cluster),
         }
-        description
+        (description, error)
     }
+}
+
+/// Runs a long `gantry` command, and returns its output if it fails.
+fn run_procedure(cluster: &Cluster, arguments: &[&str]) -> Option<String> {
+    let context = format!("GANTRY_CONTEXT={}", cluster.context().display());
+    let prefix = [
+        "timeout",
+        PROCEDURE_SECONDS_MAX,
+        "env",
+        "-u",
+        "GANTRY_SERVER",
+        &context,
+        BINARY,
+    ];
+    let output = cluster.lab.exec("h1", &[prefix.as_slice(), arguments].concat());
+    (output.code != 0).then(|| format!("exit code {}: {}{}", output.code, output.out, output.err))
 }
 
 fn power_off(lab: &Lab, host: &str) {

@@ -63,6 +63,7 @@ fn random_faults_lose_no_row_duplicate_no_instance_and_leak_nothing() {
         duration.as_secs()
     );
     let cluster = start();
+    let _diagnosis = Diagnosis(&cluster);
     let mut soak = Soak {
         cluster: &cluster,
         instances: InstanceWatch::start(cluster.lab.name()),
@@ -111,26 +112,51 @@ fn start() -> Cluster {
     Cluster::launch(lab, SHAPE, &[], BINARY.to_string())
 }
 
+/// Prints the cluster's own view if the test fails, since a run is expensive to repeat.
+struct Diagnosis<'a>(&'a Cluster);
+
+impl Drop for Diagnosis<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for command in ["cluster status", "node ls", "ps -a", "events --since 5m"] {
+                let output = self.0.gantry(&command.split(' ').collect::<Vec<_>>());
+                eprintln!("--- gantry {command} ---\n{}{}", output.out, output.err);
+            }
+        }
+    }
+}
+
 impl Soak<'_> {
     /// Injects a fault under load, waits until everything has recovered, and checks the rows.
     fn inject(&mut self, fault: Fault, spared: &[&str]) {
         let loads = self.workload.load_web();
-        let description = fault.inject(self.cluster, &mut self.random, spared);
+        let whole = Stopwatch::start();
+        let (description, error) = fault.inject(self.cluster, &mut self.random, spared);
+        let mut violations = Vec::from_iter(error);
         let recovery = Stopwatch::start();
         self.workload.until_healthy();
         let impact = self.impacts.entry(fault).or_default();
         impact.count += 1;
         impact.recovery_ms_max = impact.recovery_ms_max.max(recovery.ms());
+        let mut failed = 0;
         for stats in loads.into_iter().map(Load::stop) {
             impact.requests += stats.requests;
-            impact.failed += stats.failed;
+            failed += stats.failed;
             if stats.failed > 0 && fault.drops_no_request() {
-                let (failed, failures) = (stats.failed, stats.failures);
-                self.violations
-                    .push(format!("{description}: {failed} requests failed: {failures:?}"));
+                violations.push(format!(
+                    "{} requests through {} failed: {:?}",
+                    stats.failed, stats.name, stats.failures
+                ));
             }
         }
-        let (_, lost) = self.workload.check_rows();
+        impact.failed += failed;
+        let (rows, lost) = self.workload.check_rows();
+        // Printed at once, because a later timeout ends the test without a report.
+        println!("  done after {} ms; {failed} requests failed; {rows} rows", whole.ms());
+        for violation in violations {
+            println!("  violation: {violation}");
+            self.violations.push(format!("{description}: {violation}"));
+        }
         assert!(lost.is_empty(), "{description}: acknowledged rows are lost: {lost:?}");
     }
 

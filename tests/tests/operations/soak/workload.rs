@@ -77,6 +77,15 @@ pub fn find_postgres() -> Option<PathBuf> {
         .find(|dir| dir.join("bin/postgres").exists())
 }
 
+/// Asks the server or agent on a host whether it is connected to a leader.
+pub fn check_ready(cluster: &Cluster, host: &str) -> Result<(), String> {
+    let is_server = cluster.servers().iter().any(|server| server == host);
+    let port = if is_server { 7600 } else { 7601 };
+    let url = format!("https://{}:{port}/readyz", Lab::address(host));
+    let output = cluster.lab.exec(CLIENT, &["curl", "-fsSk", "-m", "5", &url]);
+    if output.code == 0 { Ok(()) } else { Err(output.err) }
+}
+
 pub struct Workload<'a> {
     cluster: &'a Cluster,
     psql: String,
@@ -130,10 +139,9 @@ impl<'a> Workload<'a> {
     pub fn until_healthy(&self) {
         let cluster = self.cluster;
         cluster.until_servers(SHAPE.servers);
-        for host in cluster.servers() {
-            until(&format!("{host} has a leader"), || {
-                cluster.leader_via(&host)?.ok_or_else(String::new)
-            });
+        // A node without a session is listed as ready until its lease expires, which may be during the next fault.
+        for host in [cluster.servers(), cluster.agents()].concat() {
+            until(&format!("{host} is ready"), || check_ready(cluster, &host));
         }
         cluster.until_nodes_ready(SHAPE.agents);
         for (service, count) in [("db", 1), ("single", 1), ("web", WEB_REPLICAS)] {

@@ -7,9 +7,11 @@
 //! **Invariant:** the clock is monotonic and never runs faster than real time.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, PoisonError, RwLock};
 use std::time::Duration;
 
+use gantry_model::DurationMs;
 use gantry_model::object::{ClusterConfig, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN};
 use gantry_state::State;
 use openraft::OptionalSend;
@@ -23,6 +25,9 @@ const FSYNCS_PER_ELECTION_TIMEOUT: u32 = 6;
 const FAILED_ELECTIONS_MAX: u32 = 3;
 
 static CLOCK: LazyLock<RwLock<Clock>> = LazyLock::new(|| RwLock::new(Clock::new(real_now())));
+
+/// The duration of the last fsync of the log.
+static LAST_FSYNC_MS: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, Clone, Copy)]
 struct Clock {
@@ -60,6 +65,11 @@ impl Clock {
     fn change(&mut self, real: std::time::Instant, edit: impl FnOnce(&mut Self)) {
         self.origin = self.at(real);
         edit(self);
+    }
+
+    fn relax(&mut self, fsync: Duration) {
+        let disk = fsync * FSYNCS_PER_ELECTION_TIMEOUT;
+        self.needed = disk.clamp(self.needed * 9 / 10, self.needed);
     }
 }
 
@@ -125,12 +135,15 @@ pub fn record_vote(fsync: Duration, elections: u32) {
     }
 }
 
-/// Shortens the timeouts again, by a quarter at most, if the disk allows it.
-pub fn record_fsync(fsync: Duration) {
-    let (before, needed) = (read(|clock| clock.needed), fsync * FSYNCS_PER_ELECTION_TIMEOUT);
-    if before > needed.max(ELECTION_TIMEOUT_MIN.to_std()) {
-        change(|clock| clock.needed = needed.max(before * 3 / 4));
-    }
+/// Records the duration of an fsync of the log.
+pub fn record_fsync(fsync: DurationMs) {
+    LAST_FSYNC_MS.store(fsync.0, Ordering::Relaxed);
+}
+
+/// Shortens the timeouts again, by a tenth at most, if the last fsync allows it. Called once per heartbeat while there is a leader,
+/// so that one stall does not delay the next failover of an idle cluster.
+pub fn relax() {
+    change(|clock| clock.relax(Duration::from_millis(LAST_FSYNC_MS.load(Ordering::Relaxed))));
 }
 
 /// A time on Raft's clock.
@@ -268,5 +281,16 @@ mod tests {
         assert_eq!(clock.at(after(18)).slowed, after(12));
         clock.change(after(18), |clock| clock.configured = Duration::ZERO);
         assert_eq!(clock.at(after(19)).slowed, after(13), "never faster than real time");
+    }
+
+    #[test]
+    fn timeouts_return_to_what_the_disk_needs() {
+        let mut clock = Clock::new(real_now());
+        clock.needed = ELECTION_TIMEOUT_MAX.to_std();
+        let mut settled = |fsync_ms| {
+            (0..25).for_each(|_| clock.relax(Duration::from_millis(fsync_ms)));
+            clock.election_timeout().as_millis()
+        };
+        assert_eq!([settled(500), settled(900), settled(5)], [3_000, 3_000, 750]);
     }
 }

@@ -74,12 +74,19 @@ pub async fn follow(
     }
 }
 
-/// Sends heartbeats at the usual rate while Raft's clock is slowed, since the clocks of the followers may not be.
+/// Sends heartbeats at the usual rate while Raft's clock is slowed, since the clocks of the followers may not be. Also lets
+/// the clock return to its speed after an election.
 pub async fn keep_heartbeat_rate(raft: Raft<TypeConfig, StateMachine>, heartbeat_ms: u64) {
     loop {
         tokio::time::sleep(Duration::from_millis(heartbeat_ms)).await;
+        if !clock::is_slowed() {
+            continue;
+        }
+        if raft.metrics().borrow_watched().current_leader.is_some() {
+            clock::relax();
+        }
         // Only a leader acts on the trigger.
-        if clock::is_slowed() && raft.trigger().heartbeat().await.is_err() {
+        if raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }

@@ -505,7 +505,7 @@ fn flush_until_closed(database: &Database, counters: &Counters, waiting: &mpsc::
         covered.extend(waiting.try_iter());
         let started = System.monotonic();
         let failure = database.flush().err().map(|error| error.to_string());
-        clock::record_fsync((System.monotonic() - started).to_std());
+        clock::record_fsync(System.monotonic() - started);
         counters.fsyncs.fetch_add(1, Ordering::Relaxed);
         for done in covered {
             done.io_completed(failure.clone().map_or(Ok(()), |failure| Err(io::Error::other(failure))));

@@ -75,6 +75,9 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
     Ok(())
 }
 
+/// A lease that was granted cannot be taken back, so a mistyped one would delay every failover for its whole length.
+const LEASE_MAX: DurationMs = DurationMs::secs(3600);
+
 fn edit_timing(config: &mut ClusterConfig, state: &State, request: &UpdateClusterRequest) -> Result<(), ApiError> {
     let before = (config.heartbeat, config.lease, config.election_timeout());
     let (heartbeat, lease, election_timeout) = (
@@ -90,6 +93,9 @@ fn edit_timing(config: &mut ClusterConfig, state: &State, request: &UpdateCluste
         let (feature, since) = (Feature::Timing, Feature::Timing.since());
         let hint = format!("upgrade all servers, then run `gantry cluster update --cluster-version {since}`");
         return Err(invalid(format!("{feature} requires cluster version {since}")).hint(hint));
+    }
+    if lease > LEASE_MAX.max(before.1) {
+        return Err(invalid(format!("the lease must be at most {LEASE_MAX}")));
     }
     config.heartbeat = heartbeat;
     config.set_timing(lease, election_timeout);

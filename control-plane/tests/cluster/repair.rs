@@ -89,6 +89,7 @@ async fn set_lease(cluster: &Cluster, lease_ms: u64) -> Result<ClusterConfig, ga
 async fn longer_lease_is_kept_on_record_until_it_has_expired() {
     let cluster = Cluster::start(1).await;
     set_lease(&cluster, 150).await.expect_err("less than two heartbeats");
+    set_lease(&cluster, 3_600_001).await.expect_err("more than an hour");
     let previous = || async { set_lease(&cluster, 1_000).await.expect("updated").previous_lease_ms };
     assert_eq!(previous().await, Some(2_000));
     let expired = async {

@@ -425,6 +425,13 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         })
         .await?;
     let config = ClusterConfig::from_proto(reply).map_err(ApiError::from)?;
+    let is_timing_set = args.lease.or(args.election_timeout).is_some();
+    let safe_lease = DurationMs(config.election_timeout().0 * 3);
+    if is_timing_set && config.lease < safe_lease {
+        output::note(&format!(
+            "warning: exclusive replicas may stop whenever the leader fails; raise --lease to at least {safe_lease}"
+        ));
+    }
     let lines = config.changeable().map(|(name, value)| format!("{name:<17}{value}\n"));
     output::object(global.output, "cluster", &json!(config), || lines.concat())?;
     Ok(())

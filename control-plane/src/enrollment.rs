@@ -7,7 +7,7 @@ use gantry_leader::admission::resources::require_user;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_leader::is_valid_name;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_pki::{CaDigest, CertificateAuthority, Peer, Subject, Token, Validity};
 use gantry_proto::Convert;
 use gantry_proto::api::enrollment_server::Enrollment;
@@ -39,6 +39,16 @@ impl EnrollmentService {
         let record = self.verify(&state, &token)?;
         if !request.previous_certificate_pem.is_empty() {
             let subject = returning_agent(cluster, record, request)?;
+            // The revocation of a removed node expires with its certificate.
+            if subject
+                .id
+                .parse::<NodeId>()
+                .ok()
+                .and_then(|id| state.node(id))
+                .is_none()
+            {
+                return Err(revoked(subject.role, &subject.id));
+            }
             let reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
             self.record(&subject, None, &reply).await?;
             tracing::info!(id = subject.id, token = %token.id, "replaced an agent's invalid certificate");

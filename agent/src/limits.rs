@@ -55,7 +55,7 @@ pub const CONNECTIONS_POLL_INTERVAL: DurationMs = DurationMs(50);
 /// before acknowledging the endpoint's removal may still be queued in a busy kernel; 10 ms was observed on two busy
 /// cores. If a packet was lost, its client may retransmit until the node drops the conntrack entry, which takes 50 ms.
 pub const CONNECTIONS_QUIET_PERIOD: DurationMs = DurationMs(100);
-/// The same for an evicted replica. It is still an endpoint when its drain begins, until the leader tells the nodes that it is unready.
+/// The same for an evicted replica. It is still an endpoint when its drain begins, until the nodes learn that it is unready.
 pub const EVICTION_QUIET_PERIOD: DurationMs = DurationMs(1_000);
 /// Drains shorter than this produce no status message.
 pub const DRAIN_REPORT_DELAY: DurationMs = DurationMs(1_000);

@@ -12,6 +12,7 @@ use gantry_proto::internal::recovery_client::RecoveryClient;
 use gantry_proto::internal::{AnnounceRecoveryReply, AnnounceRecoveryRequest};
 use gantry_rpc::Remote;
 use gantry_state::State;
+use tonic::transport::Channel;
 
 use crate::context::Context;
 use crate::term_state::TermHandle;
@@ -56,7 +57,8 @@ pub(super) async fn to_former_servers(context: &Context, state: &State) {
     let Some(recovery) = state.recovery() else { return };
     let mut calls = Vec::new();
     for (id, address) in &recovery.former_servers {
-        calls.push(call(context, address, Remote::Server(*id), request(context)));
+        let channel = context.channels.to_revoked(address, *id);
+        calls.push(call(channel, address, request(context)));
     }
     join_all(calls).await;
 }
@@ -74,7 +76,9 @@ pub(super) async fn to_nodes(
             request.stop_unknown = true;
             request.known = state.replicas_on(id).map(|replica| replica.id.0).collect();
         }
-        let reply = call(context, &state.node(id)?.address, Remote::Agent(id), request).await?;
+        let address = &state.node(id)?.address;
+        let channel = context.channels.uncached(address, Remote::Agent(id));
+        let reply = call(channel, address, request).await?;
         Some((id, reply))
     };
     let replies = futures::stream::iter(nodes)
@@ -94,13 +98,8 @@ fn request(context: &Context) -> AnnounceRecoveryRequest {
     }
 }
 
-async fn call(
-    context: &Context,
-    address: &str,
-    remote: Remote,
-    request: AnnounceRecoveryRequest,
-) -> Option<AnnounceRecoveryReply> {
-    let mut client = RecoveryClient::new(context.channels.uncached(address, remote));
+async fn call(channel: Channel, address: &str, request: AnnounceRecoveryRequest) -> Option<AnnounceRecoveryReply> {
+    let mut client = RecoveryClient::new(channel);
     let response = tokio::time::timeout(TIMEOUT, client.announce(request)).await.ok()?;
     let reply = response.inspect_err(|status| tracing::debug!(%status, address, "failed to announce the recovery"));
     reply.ok().map(tonic::Response::into_inner)

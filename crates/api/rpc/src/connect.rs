@@ -222,6 +222,13 @@ impl Channels {
         )
     }
 
+    /// Like [`Channels::uncached`], but accepts a revoked server, in order to tell it so. Its replies must not be trusted.
+    #[must_use]
+    pub fn to_revoked(&self, address: &str, server: ServerId) -> Channel {
+        let (config, name) = (self.config.clone(), Remote::Server(server).certificate_name());
+        lazy(endpoint(), address, &name, Revocations::default(), move || config())
+    }
+
     /// Returns a new channel for relayed agent sessions. It has its own connection, which the peer serves like that of an agent, so
     /// that Raft never queues behind it.
     #[must_use]

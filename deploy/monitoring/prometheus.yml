@@ -11,6 +11,8 @@ scrape_configs:
   - job_name: gantry-servers
     scheme: https
     authorization: &token
+      # Prometheus 2.42 applies this default to scrapes, but not to service discovery.
+      type: Bearer
       credentials_file: gantry.token
     tls_config: &server
       ca_file: gantry-ca.pem

@@ -221,15 +221,14 @@ fn upgrade_with_command(cluster: &Cluster) {
     let mut content = fs::read(binary()).expect("the binary is readable");
     content.extend(b"next");
     fs::write(&next, &content).expect("the binary can be written");
-    let command = [
-        "cluster",
-        "upgrade",
-        next.to_str().expect("a UTF-8 path"),
-        "--parallelism",
-        "2",
-    ];
+    // Five copies of an unoptimized binary can take longer on a busy machine than `Cluster::gantry` allows.
+    let script = format!(
+        "GANTRY_CONTEXT='{}' timeout 400 env -u GANTRY_SERVER {INSTALLED} cluster upgrade '{}' --parallelism 2",
+        cluster.context().display(),
+        next.display()
+    );
     let leader = format!("server {}:7600: upgrading", Lab::address(&cluster.leader()));
-    let output = cluster.gantry(&command);
+    let output = cluster.lab.exec("h1", &["sh", "-c", &script]);
     assert_eq!(output.code, 0, "{output:?}");
     let order: Vec<&str> = output
         .err

@@ -313,6 +313,7 @@ mod tests {
     use super::*;
     use crate::Peer;
     use gantry_env::System;
+    use x509_parser::extensions::GeneralName;
 
     fn subject(role: Role) -> Subject {
         Subject {
@@ -404,6 +405,7 @@ mod tests {
         assert_eq!(Peer::from_der(&der).expect("a member").role, Role::Agent);
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).expect("a certificate");
         let names = parsed.subject_alternative_name().expect("well-formed").expect("names");
-        assert_eq!(names.value.general_names.len(), 1);
+        let expected = ["0123456789abc.agent.gantry", AGENT_NAME].map(GeneralName::DNSName);
+        assert_eq!(names.value.general_names, expected);
     }
 }

@@ -55,8 +55,12 @@ pub(crate) async fn announce_to_absent(context: Arc<Context>, term: Arc<TermHand
 
 pub(super) async fn to_former_servers(context: &Context, state: &State) {
     let Some(recovery) = state.recovery() else { return };
-    let mut calls = Vec::new();
+    let (members, mut calls) = (context.raft.members(), Vec::new());
     for (id, address) in &recovery.former_servers {
+        // A member that has taken the address would log a failed handshake every time.
+        if members.servers.iter().any(|member| member.address == *address) {
+            continue;
+        }
         let channel = context.channels.to_revoked(address, *id);
         calls.push(call(channel, address, request(context)));
     }

@@ -117,7 +117,7 @@ async fn add(
         member.id = Some(machine.ensure_ready(client, member.role, member.id.take()).await?);
         // A running agent would report the server only after some later restart, and replicas would move then.
         if member.role == Role::Server && new_roles.contains(&Role::Server) && machine.facts.has("agent.active") {
-            machine.ssh.call("restart the agent", &["restart_agent"]).await?;
+            machine.restart_agent().await?;
         }
     }
     Ok(members)

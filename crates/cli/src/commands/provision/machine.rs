@@ -191,11 +191,23 @@ impl<'a> Machine<'a> {
         self.ssh.call(&action, &["start", role.as_str()]).await.map(drop)
     }
 
+    /// Restarts the agent if it runs.
+    pub async fn restart_agent(&self) -> Result<(), ApiError> {
+        self.ssh.call("restart the agent", &["restart_agent"]).await.map(drop)
+    }
+
     /// Starts the existing member, or joins a new one. Returns its ID once the cluster reports it as ready.
     pub async fn ensure_ready(&self, client: &Client, role: Role, member: Option<String>) -> Result<String, ApiError> {
         let is_new = member.is_none();
         let id = match member {
-            Some(id) => self.start(role).await.map(|()| id)?,
+            Some(id) => {
+                // The operator may have corrected its host name or configuration after an earlier attempt.
+                if role == Role::Agent && self.readiness(client, role, &id, is_new).await.is_err() {
+                    self.restart_agent().await?;
+                }
+                self.start(role).await?;
+                id
+            }
             None => self.join(client, role).await?,
         };
         let mut last = "no response from the cluster".to_string();

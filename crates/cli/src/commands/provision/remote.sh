@@ -122,8 +122,8 @@ install_binary() {
     systemctl daemon-reload
 }
 
-# Prints the end of a unit's log.
-log() { journalctl --quiet --no-pager --output cat --lines 8 "_SYSTEMD_UNIT=gantry-$1.service" </dev/null; }
+# Prints the end of a unit's log, without lines that repeat apart from their time.
+log() { journalctl --quiet --no-pager --output cat --lines 8 "_SYSTEMD_UNIT=gantry-$1.service" </dev/null | uniq -f 1; }
 
 start() {
     systemctl enable --quiet "gantry-$1"

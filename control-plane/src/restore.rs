@@ -42,6 +42,7 @@ pub async fn restore(
     backup: Backup,
     data_dir: &Path,
     advertise: &str,
+    removes_unlock_key: bool,
     versions: VersionRange,
     env: &dyn Env,
 ) -> Result<Identity, ApiError> {
@@ -64,13 +65,17 @@ pub async fn restore(
     let admin = issue(Role::Admin, env.node_id().to_string(), &[], ADMIN_LIFETIME)?;
     check_stopped(&Channels::new(Credentials::new(server.clone())?), &backup.servers).await?;
 
-    let message = format!(
+    let mut message = format!(
         "restored from a backup of revision {}, taken at {}; later changes are lost",
         backup.state.revision(),
         time(backup.taken_at)
     );
     let mut cluster = cluster.clone();
     cluster.last_backup_at = Some(backup.taken_at);
+    if removes_unlock_key && cluster.keys.unlock_key.take().is_some() {
+        cluster.keys.data_key_generation += 1;
+        message.push_str("; removed the unlock key");
+    }
     let mut transaction = takeover(&backup.state, cluster, id, backup.servers, now);
     transaction.ops.push(warning(message));
     for (identity, name) in [(&server, advertise), (&admin, "restored-admin")] {

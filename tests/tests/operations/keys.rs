@@ -96,7 +96,7 @@ fn secrets_stay_encrypted_through_rotations_crashes_and_a_server_that_is_down() 
     });
     cluster.process("server", "h3").kill();
     let (binary, keys) = (binary(), cluster.dir().join("unlock.key").display().to_string());
-    let _server = cluster
+    let h3 = cluster
         .lab
         .spawn("h3", "server.log", &[&binary, "server", "--unlock-key-file", &keys]);
     until_current(&cluster, 3);
@@ -111,10 +111,23 @@ fn secrets_stay_encrypted_through_rotations_crashes_and_a_server_that_is_down() 
     until_current(&cluster, 4);
     assert_eq!(readable_files(&cluster, "h4"), "");
 
+    let backup = "echo phrase >phrase; gantry cluster backup locked.backup --passphrase-file phrase";
+    let _ = shell(&cluster, "h1", backup).ok();
     let _ = shell(&cluster, "h1", &remove_key).ok();
     cluster.process("server", "h4").kill();
     cluster.start_server("h4");
     until_current(&cluster, 4);
+
+    // All servers are lost, and the unlock key with them.
+    for host in ["h1", "h2", "h4"] {
+        cluster.process("server", host).kill();
+    }
+    h3.kill();
+    let restore = "rm -r /var/lib/gantry/server
+        gantry cluster restore locked.backup --key-file phrase --advertise 10.77.0.1:7600 --remove-unlock-key";
+    let _ = shell(&cluster, "h1", restore).ok();
+    cluster.start_server("h1");
+    until_succeeds(&cluster, "h1", "gantry secret inspect shop/hunter2");
 }
 
 /// Repeats a command until the sender of `stop` is dropped, and returns its errors.

@@ -53,6 +53,9 @@ pub struct RestoreArgs {
     /// File with the backup's passphrase, age identity or unlock key, or - for stdin
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
+    /// Let the server start without the unlock key that the cluster had, for example because it is lost
+    #[arg(long)]
+    remove_unlock_key: bool,
     /// Only verify the backup and describe it
     #[arg(long)]
     dry_run: bool,
@@ -170,12 +173,23 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     };
     // The snapshot holds the CA key and every secret.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let admin = gantry_control_plane::restore(backup, &args.data_dir, &advertise, versions, &System).await?;
+    let admin = gantry_control_plane::restore(
+        backup,
+        &args.data_dir,
+        &advertise,
+        args.remove_unlock_key,
+        versions,
+        &System,
+    )
+    .await?;
     if args.advertise.is_some() {
         AdvertisedFile::of(&args.data_dir).write(&advertise);
     }
-    if cluster.keys.unlock_key.is_some() {
-        output::note("the server needs the unlock key that the cluster had when the backup was taken");
+    if cluster.keys.unlock_key.is_some() && !args.remove_unlock_key {
+        output::note(
+            "the server needs the unlock key that the cluster had when the backup was taken; if that is lost, empty the data \
+             directory and restore again with --remove-unlock-key",
+        );
     }
     let context = Context {
         cluster: name.clone(),

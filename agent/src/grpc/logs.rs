@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_rpc::status::from_error;
 use gantry_runtime::logs::{Range, Reader, Record, Stream};
@@ -41,7 +41,8 @@ pub(super) async fn open(service: &NodeService, request: LogsRequest) -> Result<
 /// Sends the logs of the removed replicas that the request names, one replica after another.
 async fn send_retained(service: NodeService, request: LogsRequest, sender: mpsc::Sender<Result<LogRecord, Status>>) {
     let (logs, wanted) = (service.shared.disk.retained_logs(), request.clone());
-    for (name, path) in blocking(move || find_retained(&logs, &wanted)).await {
+    let (id, node) = (service.diagnostics.node, service.node.clone());
+    for (name, path) in blocking(move || find_retained(&logs, &wanted, id, &node)).await {
         match open_reader(path, &request).await {
             Ok(reader) => {
                 Follower::new(&service, &request, name, sender.clone())
@@ -55,9 +56,13 @@ async fn send_retained(service: NodeService, request: LogsRequest, sender: mpsc:
 }
 
 /// Returns the name and the log of each match. The server has authorized the request for its namespace, or for all if that is empty.
-fn find_retained(logs: &RetainedLogs, request: &LogsRequest) -> Vec<(String, PathBuf)> {
+fn find_retained(logs: &RetainedLogs, request: &LogsRequest, node: NodeId, node_name: &str) -> Vec<(String, PathBuf)> {
     let mut found = Vec::new();
-    for replica in logs.list() {
+    for mut replica in logs.list() {
+        // Users know a global replica by the name of its node.
+        if replica.name == format!("{}.{node}", replica.service) {
+            replica.name = format!("{}.{node_name}", replica.service);
+        }
         let is_named = [&replica.service, &replica.name, &replica.id.to_string()].contains(&&request.replica);
         if !is_named || !(request.namespace.is_empty() || request.namespace == replica.namespace) {
             continue;

@@ -68,13 +68,22 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
     }
     let replicas = match service {
         Ok(service) => log_sources(&state, service.id),
-        Err(_) => find::replicas(&state, &request.namespace, &request.replica)?,
+        Err(_) => find::replicas(&state, &request.namespace, &request.replica).map_err(suggest_removed)?,
     };
     let mut opening = Vec::new();
     for replica in replicas.into_iter().filter(|replica| replica.node.is_some()) {
         opening.push(open(context, &state, replica, &request).boxed());
     }
     merge(open_all(opening).await)
+}
+
+fn suggest_removed(mut problem: ApiError) -> ApiError {
+    if problem.code == ErrorCode::NotFound {
+        problem
+            .hint
+            .push_str("; `gantry logs --removed` reads the logs of removed replicas");
+    }
+    problem
 }
 
 /// Merges the logs that all nodes retain of the removed replicas with the requested name.

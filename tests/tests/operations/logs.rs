@@ -80,5 +80,6 @@ fn logs_name_unreachable_nodes_and_outlive_their_service() {
     until_logs(&["web"], 1, warning);
     let _ = cluster.gantry(&["delete", "-f", &manifest]).ok();
     until_logs(&["--removed", "shop/web"], 1, warning);
+    until_logs(&["--removed", "shop/web.h2"], 1, warning);
     until_logs(&["--removed", "other/web"], 0, warning);
 }

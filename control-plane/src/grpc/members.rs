@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use gantry_model::object::{NodeStatus, Role};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ErrorCode, ServerId};
@@ -61,7 +62,7 @@ async fn describe(context: &Context, health: Health) -> ClusterStatusReply {
     let leader = health.leader;
     let is_leader = leader == Some(context.server);
     let lagging = match is_leader {
-        true => context.raft.lagging(LAG_TIMEOUT).await,
+        true => lagging_followers(context).await,
         false => Vec::new(),
     };
     let (state, members) = (context.raft.state(), context.raft.members());
@@ -112,6 +113,26 @@ async fn describe(context: &Context, health: Health) -> ClusterStatusReply {
         replicas_unknown: count(unknown),
         replicas_desired: count(counts.replicas_desired()),
     }
+}
+
+/// Returns the followers that run but do not keep up. One whose disk stalls acknowledges no heartbeat, yet accepts connections.
+async fn lagging_followers(context: &Context) -> Vec<ServerId> {
+    let mut probes = Vec::new();
+    for member in context.raft.members().servers {
+        if member.reachable == Some(false) {
+            probes.push(if_connectable(context, member));
+        }
+    }
+    let (mut lagging, stalled) = tokio::join!(context.raft.lagging(LAG_TIMEOUT), join_all(probes));
+    lagging.extend(stalled.into_iter().flatten());
+    lagging
+}
+
+async fn if_connectable(context: &Context, member: Member) -> Option<ServerId> {
+    let address = context.peer_addresses.resolve(member.id, &member.address);
+    let probe = context.channels.probe(&address, Remote::Server(member.id));
+    let result = tokio::time::timeout(LAG_TIMEOUT, probe).await;
+    matches!(result, Ok(Ok(()))).then_some(member.id)
 }
 
 /// Counts the replicas on nodes that are down: those that had not terminated, and those that were ready.

@@ -150,7 +150,7 @@ fn an_agent_follows_a_changed_lease() {
 }
 
 /// Delays every `fdatasync` of a process until it is dropped.
-struct SlowDisk(Child);
+pub(crate) struct SlowDisk(Child);
 
 impl Drop for SlowDisk {
     fn drop(&mut self) {
@@ -160,7 +160,7 @@ impl Drop for SlowDisk {
 }
 
 impl SlowDisk {
-    fn of(cluster: &Cluster, host: &str) -> Self {
+    pub(crate) fn of(cluster: &Cluster, host: &str, delay_ms: u64) -> Self {
         let pid = cluster.process("server", host).0.to_string();
         let mut strace = Command::new("strace");
         strace.args([
@@ -168,7 +168,7 @@ impl SlowDisk {
             "-e",
             "trace=fdatasync",
             "-e",
-            "inject=fdatasync:delay_exit=700000",
+            &format!("inject=fdatasync:delay_exit={delay_ms}000"),
             "-p",
             &pid,
         ]);
@@ -186,7 +186,7 @@ fn a_leader_is_elected_when_an_fsync_takes_longer_than_the_election_timeout() {
     let cluster = start(3, 0);
     let leader = cluster.leader();
     let followers = cluster.servers().into_iter().filter(|host| *host != leader);
-    let _disks: Vec<SlowDisk> = followers.map(|host| SlowDisk::of(&cluster, &host)).collect();
+    let _disks: Vec<SlowDisk> = followers.map(|host| SlowDisk::of(&cluster, &host, 700)).collect();
     cluster.process("server", &leader).kill();
     until("the timeout is raised", || {
         cluster.json(&["cluster", "update", "--election-timeout", "5s"])

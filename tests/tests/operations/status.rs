@@ -6,6 +6,8 @@ use std::process::{Command, Stdio};
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, binary, until};
 use serde_json::Value;
 
+use crate::repair::SlowDisk;
+
 /// Part of every planted secret.
 const MARKER: &str = "hunter2";
 
@@ -203,6 +205,34 @@ fn every_command_and_path_reports_a_lost_quorum() {
 }
 
 #[test]
+fn a_follower_with_a_stalled_disk_is_lagging_and_a_dead_one_unreachable() {
+    let cluster = Cluster::start(ClusterSpec {
+        servers: 3,
+        agents: 0,
+        lease_s: 10,
+    });
+    let leader = cluster.leader();
+    let slow = if leader == "h3" { "h2" } else { "h3" };
+    let address = format!("{}:7600", Lab::address(slow));
+    let until_shown = |expected: &str| {
+        until(&format!("the follower is {expected}"), || {
+            cluster.json_via(&leader, &["cluster", "token", "create", "agent"])?;
+            let status = cluster.json_via(&leader, &["cluster", "status"])?;
+            let mut servers = status["servers"].as_array().into_iter().flatten();
+            let is_shown = servers.any(|server| {
+                server["address"] == address && server["status"] == expected && server["reachable"] == false
+            });
+            is_shown.then_some(()).ok_or_else(|| status.to_string())
+        });
+    };
+    let disk = SlowDisk::of(&cluster, slow, 3000);
+    until_shown("lagging");
+    drop(disk);
+    cluster.process("server", slow).kill();
+    until_shown("unreachable");
+}
+
+#[test]
 fn doctor_finds_network_faults_and_its_bundle_has_no_secrets() {
     let cluster = Cluster::start(ClusterSpec {
         servers: 1,
@@ -267,13 +297,16 @@ fn doctor_finds_network_faults_and_its_bundle_has_no_secrets() {
         until_doctor_finds(&cluster, &[("nodes", "went down"), ("ports", r#""status":"ok""#)]),
         1
     );
-    let replicas = cluster.json(&["ps", "-a", "web"]).expect("replicas are listed");
+    let replicas = cluster.json(&["ps", "-a"]).expect("replicas are listed");
+    let states: Vec<_> = replicas
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|one| one["service_name"] == "web")
+        .map(|one| one["state"].as_str())
+        .collect();
     assert!(
-        replicas
-            .as_array()
-            .expect("a list")
-            .iter()
-            .all(|one| one["state"] != "running"),
+        states.contains(&Some("unknown")) && !states.contains(&Some("running")),
         "{replicas}"
     );
     assert_eq!(

@@ -475,8 +475,8 @@ pub(super) fn status_json(reply: &ClusterStatusReply) -> serde_json::Value {
 const fn server_state(server: &ServerStatus) -> &'static str {
     match (server.unknown, server.reachable, server.lagging) {
         (true, _, _) => "unknown",
-        (false, false, _) => "unreachable",
-        (false, true, true) => "lagging",
+        (false, _, true) => "lagging",
+        (false, false, false) => "unreachable",
         (false, true, false) => "reachable",
     }
 }

@@ -94,7 +94,7 @@ pub fn servers(survey: &Survey) -> Check {
                 false => START_SERVER.to_string(),
             };
             check.add(Status::Error, &name, reason, remedy);
-        } else if survey.has_quorum() && (is_cut_off || !(server.reachable || server.unknown)) {
+        } else if survey.has_quorum() && (is_cut_off || !(server.reachable || server.unknown || server.lagging)) {
             check.add(Status::Error, &name, "runs, but does not follow the leader", SERVER_LOG);
         } else if server.lagging {
             let remedy = "wait if it has just started; otherwise check its disk, its CPU load and its network";

@@ -222,7 +222,7 @@ impl Channels {
         )
     }
 
-    /// Like [`Channels::uncached`], but accepts a revoked server, in order to tell it so. Its replies must not be trusted.
+    /// Like [`Channels::uncached`], but accepts a revoked server, in order to report the revocation to it. Its replies must not be trusted.
     #[must_use]
     pub fn to_revoked(&self, address: &str, server: ServerId) -> Channel {
         let (config, name) = (self.config.clone(), Remote::Server(server).certificate_name());

@@ -7,11 +7,13 @@
 #   /explicit: Bearer secret
 #   /metrics: Bearer secret
 #
-# Needs Debian 12's prometheus and python3.
+# Needs Debian 12's package index and python3.
 set -euo pipefail
 work=$(mktemp -d)
 trap 'kill "${server:-}" "${prometheus:-}" 2>/dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
+apt-get download -qq prometheus=2.42.0+ds-5+deb12u1 2>/dev/null
+dpkg-deb --extract prometheus_*.deb package
 
 cat >server.py <<'PY'
 import http.server, sys
@@ -43,7 +45,7 @@ scrape_configs:
       - { url: "http://127.0.0.1:$port/default", authorization: { credentials: secret } }
       - { url: "http://127.0.0.1:$port/explicit", authorization: { type: Bearer, credentials: secret } }
 YAML
-prometheus --config.file prometheus.yml --storage.tsdb.path data --web.listen-address 127.0.0.1:0 2>log &
+package/usr/bin/prometheus --config.file prometheus.yml --storage.tsdb.path data --web.listen-address 127.0.0.1:0 2>log &
 prometheus=$!
 for _ in $(seq 60); do grep -q ^/metrics requests && break; sleep 0.5; done
 

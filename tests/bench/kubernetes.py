@@ -115,6 +115,9 @@ class Kubernetes:
 
     def start_node(self):
         files = self.directory
+        # Lab hosts share these directories with the machine, which may have a containerd or a kubelet of its own.
+        for shared in ("/run", "/var/lib"):
+            self.lab.run("h1", ["mount", "--no-mtab", "-t", "tmpfs", "tmpfs", shared])
         (files / "cni").mkdir()
         bridge = {"type": "bridge", "bridge": "pods0", "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}
         (files / "cni/pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}))

@@ -70,8 +70,8 @@ fn members_that_share_a_binary_are_rolled_back_and_upgraded_under_systemd() {
         1,
         "for (fclose(fopen(\"/srv/on-trial\", \"w\"));;) pause()",
     );
-    let interrupt =
-        "gantry cluster upgrade --timeout 5s hangs & until [ -e on-trial ]; do sleep 0.05; done; kill -9 $!";
+    let interrupt = "gantry cluster upgrade --timeout 5s hangs & \
+                     timeout 100 sh -c 'until [ -e on-trial ]; do sleep 0.05; done' && kill -9 $!";
     let _ = machine.sh(interrupt).ok();
     machine.until_output("gantry cluster status", "reachable");
     machine.until_output("journalctl -u gantry-server", "was not ready within 5s");

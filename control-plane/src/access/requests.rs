@@ -133,6 +133,12 @@ fn application(application: &api::Application, prune: bool) -> Derived {
             requirement.add(DELETE, resource, scope.clone());
         }
     }
+    // A service can mount whatever the application declares, including objects that already exist.
+    for (resource, declared) in [(CONFIGS, &application.configs), (SECRETS, &application.secrets)] {
+        if !declared.is_empty() && !application.services.is_empty() {
+            requirement.add(GET, resource, scope.clone());
+        }
+    }
     let mut rules = Vec::new();
     for rule in application.services.values().flat_map(|spec| &spec.ingress) {
         rules.push(IngressRule::from_proto(rule.clone()).map_err(|error| error.within("ingress"))?);
@@ -562,6 +568,22 @@ mod tests {
         for tag in ["gantry.local/b/db", "nginx"] {
             assert!(needs_with(tag, false).ends_with("update images cluster-wide"), "{tag}");
         }
+    }
+
+    #[test]
+    fn an_application_needs_to_read_the_secrets_that_it_can_mount() {
+        let application = api::Application {
+            namespace: "a".to_string(),
+            services: [("web".to_string(), api::ServiceSpec::default())].into(),
+            secrets: [("password".to_string(), api::DataSpec::default())].into(),
+            ..api::Application::default()
+        };
+        let request = api::ApplyRequest {
+            application: Some(application),
+            ..api::ApplyRequest::default()
+        };
+        let needed = needs(apply, &request).expect("valid");
+        assert!(needed.ends_with("get secrets in namespace a"), "{needed}");
     }
 
     #[test]

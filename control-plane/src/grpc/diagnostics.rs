@@ -35,6 +35,9 @@ const NODES_TIME_MAX: Duration = Duration::from_secs(60);
 /// Concurrent probes of nodes; each costs a TLS handshake.
 const PROBES_MAX: usize = 128;
 
+/// Maximum size of an agent's report, which is usually a few KiB. The reply holds those of all nodes.
+const REPORT_BYTES_MAX: usize = 256 << 10;
+
 /// Maximum number of services, and of replicas, in a reply.
 const WORKLOADS_MAX: usize = 1000;
 
@@ -149,7 +152,10 @@ async fn probe(context: Arc<Context>, (remote, mut member): MemberTarget) -> Mem
 async fn fetch(context: &Context, remote: Remote, address: &str) -> Result<MemberReport, Status> {
     let channel = context.channels.uncached(address, remote);
     match remote {
-        Remote::Agent(_) => Ok(NodeAgentClient::new(channel).diagnose(Empty {}).await?.into_inner()),
+        Remote::Agent(_) => {
+            let mut client = NodeAgentClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
+            Ok(client.diagnose(Empty {}).await?.into_inner())
+        }
         Remote::AnyServer | Remote::Server(_) => {
             let reply = DiagnosticsClient::new(channel)
                 .diagnose(DiagnoseRequest::default())

@@ -73,7 +73,7 @@ fn host_pids() -> Option<Headroom> {
 
 /// Returns how much of the resource stopping the container would free; 0 if it has exited.
 pub(super) fn usage(containers: &Containers, id: ReplicaId, resource: Resource) -> u64 {
-    let stats = || containers.handle(id).ok()?.stats().ok();
+    let stats = || containers.supervised(id)?.stats().ok();
     match resource {
         Resource::Memory => stats().map_or(0, |stats| stats.memory.working_set.0),
         Resource::Pids => stats().map_or(0, |stats| stats.pids.current),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use regex_lite::Regex;
+use regex_lite::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 
 use crate::ByteSize;
@@ -96,6 +96,9 @@ pub struct KeySelection {
     names: Vec<String>,
     pattern: Option<Regex>,
 }
+
+/// Maximum size of a compiled pattern. The leader compiles every pattern of an application, and repetitions multiply the size.
+const PATTERN_BYTES_MAX: usize = 32 << 10;
 
 /// The address of a syslog server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -213,7 +216,10 @@ impl LogDriverSettings {
         }
         let is_syslog = kind == LogDriverKind::Syslog;
         let names = || value.split(',').map(str::to_string).collect::<Vec<_>>();
-        let pattern = || Regex::new(value).map_err(|error| format!("invalid regular expression: {error}"));
+        let pattern = || {
+            let compiled = RegexBuilder::new(value).size_limit(PATTERN_BYTES_MAX).build();
+            compiled.map_err(|error| format!("invalid regular expression: {error}"))
+        };
         match (key, value) {
             // As in Docker, an empty value selects the default.
             ("tag" | "mode" | "labels-regex" | "env-regex", "") => {}
@@ -346,6 +352,19 @@ mod tests {
         ] {
             assert!(settings(driver, key, value).is_err(), "{key}={value}");
         }
+    }
+
+    #[test]
+    fn compiled_patterns_are_limited_in_size() {
+        assert!(
+            settings(
+                "journald",
+                "labels-regex",
+                r"^com\.example\.(team|tier)\.[a-z0-9-]{1,63}$"
+            )
+            .is_ok()
+        );
+        assert!(settings("journald", "labels-regex", "a{5000}").is_err());
     }
 
     #[test]

@@ -163,6 +163,8 @@ pub enum Command {
     Plan(commands::plan::PlanArgs),
     /// Delete the resources of a manifest
     Delete(commands::apply::DeleteArgs),
+    /// Define and run multi-container applications with Compose files
+    Compose(Box<commands::compose::ComposeArgs>),
     /// Manage frontends, which select replicas by label
     #[command(subcommand)]
     Frontend(commands::frontend::Command),
@@ -249,6 +251,7 @@ impl Command {
             | Self::Apply(_)
             | Self::Plan(_)
             | Self::Delete(_)
+            | Self::Compose(_)
             | Self::Namespace(_)
             | Self::User(commands::user::Command::Add(_))
             | Self::Role(_)

@@ -30,6 +30,20 @@ const VALUE_OPTIONS: [&str; 8] = [
     "--format",
 ];
 
+/// Options of `compose` itself that take the next argument as their value.
+const COMPOSE_VALUE_OPTIONS: [&str; 10] = [
+    "-f",
+    "--file",
+    "-p",
+    "--project-name",
+    "--project-directory",
+    "--env-file",
+    "--profile",
+    "--ansi",
+    "--parallel",
+    "--progress",
+];
+
 /// Parses a command line.
 ///
 /// # Errors
@@ -137,6 +151,10 @@ fn translate(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
             }
             words
         }
+        ("compose", _) => {
+            let at = compose_command_at(&words, at);
+            translate_compose(words, at)
+        }
         ("top", _) => with_ps_options(words, at + 1),
         ("container", "top") => with_ps_options(words, at + 2),
         ("logs", _) => rewrite_option(&words, "-n", "", |lines| format!("--tail={lines}")),
@@ -144,6 +162,31 @@ fn translate(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
         ("volume", "create") => rewrite_option(&words, "-o", "", |option| format!("--opt={option}")),
         _ => words,
     }
+}
+
+/// Returns the index of the subcommand of the `compose` at `at`, which may follow the project's options.
+fn compose_command_at(words: &[OsString], mut at: usize) -> usize {
+    loop {
+        at += 1;
+        match text(words.get(at)) {
+            word if VALUE_OPTIONS.contains(&word) || COMPOSE_VALUE_OPTIONS.contains(&word) => at += 1,
+            word if word.starts_with('-') => {}
+            _ => return at,
+        }
+    }
+}
+
+/// Translates the options of the `compose` subcommand at `at`.
+fn translate_compose(mut words: Vec<OsString>, at: usize) -> Vec<OsString> {
+    let own = words.split_off(at.min(words.len()));
+    words.extend(match text(own.first()) {
+        "version" => {
+            let format = |word: &OsString| text(Some(word)).replace("pretty", "table").into();
+            own.iter().map(format).collect()
+        }
+        _ => own,
+    });
+    words
 }
 
 /// Inserts `--` before the options meant for `ps`, whose `-o` has a different meaning.

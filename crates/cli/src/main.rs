@@ -163,6 +163,7 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Apply(args) => commands::apply::apply(global, &args).await,
         Command::Plan(args) => commands::plan::run(global, &args).await,
         Command::Delete(args) => commands::apply::delete(global, &args).await,
+        Command::Compose(args) => commands::compose::run(global, *args).await,
         Command::Ingress(command) => commands::ingress::run(global, command).await,
         Command::Namespace(command) => commands::namespace::run(global, command).await,
         Command::Service(command) => commands::service::run(global, command).await,

@@ -60,6 +60,11 @@ impl ManifestArgs {
     pub const fn has_files(&self) -> bool {
         !self.files.is_empty()
     }
+
+    /// Returns the project name given with `--project-name` or `COMPOSE_PROJECT_NAME`.
+    pub fn project_name(&self) -> Option<&str> {
+        self.project_name.as_deref()
+    }
 }
 
 struct DiskFiles;

@@ -9,6 +9,7 @@ pub mod build;
 mod ca;
 pub mod check;
 pub mod cluster;
+pub mod compose;
 pub mod container;
 pub mod context;
 pub mod cron;

@@ -1,0 +1,41 @@
+//! The project that a `gantry compose` command acts on.
+
+use crate::args::Global;
+use crate::commands::manifest::{self, Manifest, ManifestArgs};
+use crate::failure::Failure;
+
+/// A project: a namespace, and its manifest unless the project was selected by name.
+#[derive(Debug)]
+pub struct Project {
+    /// The project name.
+    pub namespace: String,
+    /// The global options, with the project as the namespace.
+    pub global: Global,
+    /// The manifest, if it was read.
+    pub manifest: Option<Manifest>,
+}
+
+impl Project {
+    /// Selects the project. As in Compose, the manifest is not read if there is a project name and no `--file`.
+    ///
+    /// # Errors
+    /// Fails if the manifest is needed, and is missing or invalid.
+    pub fn select(global: &Global, files: &ManifestArgs) -> Result<Self, Failure> {
+        let (namespace, manifest) = match files.project_name().or(global.namespace.as_deref()) {
+            Some(name) if !name.is_empty() && !files.has_files() => (name.to_string(), None),
+            Some(_) | None => {
+                let manifest = manifest::read(global, files)?;
+                (manifest.application.namespace.to_string(), Some(manifest))
+            }
+        };
+        let global = Global {
+            namespace: Some(namespace.clone()),
+            ..global.clone()
+        };
+        Ok(Self {
+            namespace,
+            global,
+            manifest,
+        })
+    }
+}

@@ -5,7 +5,10 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use gantry_compose::{Diagnostic, Files, ImageSource, Options, Severity, Source, env_file, load, render};
+use gantry_compose::limits::DOCUMENT_BYTES_MAX;
+use gantry_compose::{
+    Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, STDIN, Severity, Source, load, render,
+};
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode, Name, plural};
 use serde_json::json;
@@ -14,25 +17,6 @@ use super::apply::binds::Project;
 use crate::args::Global;
 use crate::failure::{Failure, file_error};
 use crate::output::{self, Format, style};
-
-/// Default file names in search order, as in Compose.
-const DEFAULT_FILES: [&str; 4] = [
-    "compose.yaml",
-    "compose.yml",
-    "docker-compose.yaml",
-    "docker-compose.yml",
-];
-
-/// Override files merged over the default file, as in Compose.
-const OVERRIDE_FILES: [&str; 4] = [
-    "compose.override.yaml",
-    "compose.override.yml",
-    "docker-compose.override.yaml",
-    "docker-compose.override.yml",
-];
-
-/// Maximum manifest size. Guards against reading a device or the wrong file; real manifests are smaller.
-const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 
 // Manifest selection options.
 #[derive(Debug, Clone, Default, Args)]
@@ -53,6 +37,9 @@ pub struct ManifestArgs {
     /// Specify a profile to enable (`*` for all)
     #[arg(long, value_name = "NAME", env = "COMPOSE_PROFILES", value_delimiter = ',')]
     profile: Vec<String>,
+    /// The services named by the command, whose profiles become active.
+    #[arg(skip)]
+    pub services: Vec<String>,
 }
 
 impl ManifestArgs {
@@ -67,11 +54,24 @@ impl ManifestArgs {
     }
 }
 
-struct DiskFiles;
+/// The files of this machine, and standard input.
+pub struct DiskFiles;
 
 impl Files for DiskFiles {
     fn read(&self, path: &Path) -> Result<Vec<u8>, io::Error> {
-        std::fs::read(path)
+        let file: Box<dyn io::Read> = if path.as_os_str() == STDIN {
+            Box::new(io::stdin())
+        } else {
+            Box::new(std::fs::File::open(path)?)
+        };
+        // The limit guards against reading a device or the wrong file.
+        let mut bytes = Vec::new();
+        file.take(DOCUMENT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        path.metadata().is_ok_and(|metadata| !metadata.is_dir())
     }
 }
 
@@ -91,18 +91,12 @@ pub struct Manifest {
 /// # Errors
 /// Fails if a file cannot be read or the manifest is invalid. All diagnostics have already been printed.
 pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
-    let base_dir = args.base()?;
-    let environment = environment(args, &base_dir)?;
-    let paths = match environment.get("COMPOSE_FILE").filter(|named| !named.is_empty()) {
-        _ if !args.files.is_empty() => args.files.clone(),
-        Some(named) => {
-            let separator = environment.get("COMPOSE_PATH_SEPARATOR").map_or(":", String::as_str);
-            named.split(separator).map(|path| base_dir.join(path)).collect()
-        }
-        None => default_files(&base_dir)?,
-    };
-    let sources = paths.iter().map(|path| source(path)).collect::<Result<Vec<_>, _>>()?;
-    let options = options(global, args, base_dir, environment);
+    let Discovered {
+        sources,
+        options,
+        warnings,
+    } = discover(global, args)?;
+    eprint!("{}", render(&warnings, &[], style::on_stderr()));
     let loaded = load(&sources, &options, &DiskFiles);
     eprint!("{}", render(&loaded.diagnostics, &loaded.sources, style::on_stderr()));
     if let Some(application) = loaded.application {
@@ -149,167 +143,40 @@ fn names(sources: &[Source]) -> String {
     names.join(", ")
 }
 
-impl ManifestArgs {
-    fn base(&self) -> Result<PathBuf, ApiError> {
-        let working = std::env::current_dir().map_err(|error| file_error("be used", Path::new("."), &error))?;
-        let named = self.project_directory.as_deref();
-        let first = self.files.first().filter(|path| path.as_os_str() != "-");
-        let dir = named.or_else(|| first.and_then(|path| path.parent()));
-        // Normalize lexically, so that a project in a symlinked directory is named after the link that the user sees.
-        Ok(dir.map_or_else(|| working.clone(), |dir| normalize(&working.join(dir))))
-    }
-}
-
-pub(super) fn normalize(path: &Path) -> PathBuf {
-    use std::path::Component;
-    let mut plain = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::CurDir => {}
-            Component::ParentDir => {
-                plain.pop();
-            }
-            Component::Prefix(_) | Component::RootDir | Component::Normal(_) => plain.push(component),
-        }
-    }
-    plain
-}
-
-fn default_files(dir: &Path) -> Result<Vec<PathBuf>, ApiError> {
-    let first = |names: [&str; 4]| names.iter().map(|name| dir.join(name)).find(|path| path.exists());
-    let Some(main) = first(DEFAULT_FILES) else {
-        let object = dir.display().to_string();
-        return Err(ApiError::new(ErrorCode::NotFound, object, "no compose.yaml found")
-            .hint("specify the manifest with -f FILE, or change to its directory"));
+/// Selects and reads the project's files and variables.
+///
+/// # Errors
+/// Fails with [`ErrorCode::NotFound`] if there is no manifest, and if a file cannot be read.
+pub fn discover(global: &Global, args: &ManifestArgs) -> Result<Discovered, ApiError> {
+    let variables = std::env::vars_os();
+    let variables = variables.filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
+    let project_name = args.project_name.clone().filter(|name| !name.is_empty());
+    let profiles = args.profile.iter().map(|profile| profile.trim().to_string());
+    let invocation = Invocation {
+        working_dir: std::env::current_dir().map_err(|error| file_error("be used", Path::new("."), &error))?,
+        environment: variables.collect(),
+        files: args.files.clone(),
+        project_name: project_name.or_else(|| global.namespace.clone()),
+        project_directory: args.project_directory.clone(),
+        env_files: args.env_file.clone(),
+        profiles: profiles.collect(),
+        services: args.services.clone(),
     };
-    Ok(std::iter::once(main).chain(first(OVERRIDE_FILES)).collect())
-}
-
-fn source(path: &Path) -> Result<Source, ApiError> {
-    let (name, bytes) = if path.as_os_str() == "-" {
-        ("standard input".to_string(), read_limited(io::stdin().lock()))
-    } else {
-        (
-            path.display().to_string(),
-            std::fs::File::open(path).and_then(read_limited),
-        )
-    };
-    let bytes = bytes.map_err(|error| file_error("be read", path, &error))?;
-    if bytes.len() as u64 > MANIFEST_BYTES_MAX {
-        let reason = format!("exceeds the maximum manifest size of {} MiB", MANIFEST_BYTES_MAX >> 20);
-        return Err(ApiError::new(ErrorCode::Invalid, name, reason));
-    }
-    let text = String::from_utf8(bytes).map_err(|error| {
-        let reason = format!("invalid UTF-8 at byte {}", error.utf8_error().valid_up_to());
-        ApiError::new(ErrorCode::Invalid, name.as_str(), reason)
-    })?;
-    Ok(Source { name, text })
-}
-
-fn read_limited(file: impl io::Read) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    file.take(MANIFEST_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-/// Returns the project's variables, overridden by the process environment.
-fn environment(args: &ManifestArgs, base_dir: &Path) -> Result<BTreeMap<String, String>, ApiError> {
-    let process: BTreeMap<String, String> = std::env::vars_os()
-        .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
-    let mut environment = BTreeMap::new();
-    let default_file = base_dir.join(".env");
-    let files = match args.env_file.as_slice() {
-        [] if default_file.is_file() => vec![default_file],
-        named => named.to_vec(),
-    };
-    for path in files {
-        let text = std::fs::read_to_string(&path).map_err(|error| file_error("be read", &path, &error))?;
-        let variables = env_file(&text, &process)
-            .map_err(|error| ApiError::new(ErrorCode::Invalid, path.display().to_string(), error.to_string()))?;
-        environment.extend(variables.into_iter().filter_map(|(key, value)| Some((key, value?))));
-    }
-    environment.extend(process);
-    Ok(environment)
-}
-
-/// As in Compose, options not given on the command line may be set in the project's variables.
-fn options(global: &Global, args: &ManifestArgs, base_dir: PathBuf, environment: BTreeMap<String, String>) -> Options {
-    let named = || environment.get("COMPOSE_PROJECT_NAME").filter(|name| !name.is_empty());
-    let project_name = args.project_name.clone().or_else(|| global.namespace.clone());
-    let profiles = match args.profile.as_slice() {
-        [] => {
-            let listed = environment.get("COMPOSE_PROFILES").into_iter();
-            let listed = listed.flat_map(|profiles| profiles.split(','));
-            listed.filter(|item| !item.is_empty()).map(str::to_string).collect()
+    gantry_compose::discover(&invocation, &DiskFiles).map_err(|error| match error {
+        DiscoverError::NotFound { directory } => {
+            let object = directory.display().to_string();
+            ApiError::new(
+                ErrorCode::NotFound,
+                object,
+                "no compose.yaml found here or in a parent directory",
+            )
+            .hint("specify the manifest with -f FILE, or change to its directory")
         }
-        given => given.to_vec(),
-    };
-    Options {
-        project_name: project_name.or_else(|| named().cloned()),
-        base_dir,
-        profiles,
-        environment,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn env_file_sets_project_name_and_profiles() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        let text = "COMPOSE_PROJECT_NAME=shop\nCOMPOSE_PROFILES=debug,extra\nCOMPOSE_FILE=one.yaml:two.yaml\n";
-        std::fs::write(dir.path().join(".env"), text).expect("written");
-        let services = ["  web: { image: a }", "  tool: { image: a, profiles: [debug] }"];
-        for (name, service) in ["one.yaml", "two.yaml"].into_iter().zip(services) {
-            std::fs::write(dir.path().join(name), format!("services:\n{service}\n")).expect("written");
+        DiscoverError::Read { path, source } => {
+            let shown = path.strip_prefix(&invocation.working_dir).ok();
+            let shown = shown.filter(|relative| !relative.as_os_str().is_empty());
+            file_error("be read", shown.unwrap_or(&path), &source)
         }
-        let args = |profile: &[&str]| ManifestArgs {
-            project_directory: Some(dir.path().to_path_buf()),
-            profile: profile.iter().map(ToString::to_string).collect(),
-            ..ManifestArgs::default()
-        };
-        let read = |args: &ManifestArgs| read(&Global::default(), args).expect("valid").application;
-        let application = read(&args(&[]));
-        assert_eq!(
-            (application.namespace.as_str(), application.services.len()),
-            ("shop", 2)
-        );
-        assert_eq!(
-            read(&args(&["none"])).services.len(),
-            1,
-            "the command line takes precedence"
-        );
-    }
-
-    #[test]
-    fn default_file_is_found_with_its_override() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        assert!(
-            default_files(dir.path())
-                .expect_err("no manifest exists")
-                .hint
-                .contains("-f FILE")
-        );
-        for name in ["docker-compose.yml", "compose.override.yml"] {
-            std::fs::write(dir.path().join(name), "").expect("written");
-        }
-        let names = |paths: Vec<PathBuf>| -> Vec<String> {
-            let name = |path: PathBuf| path.file_name().map(|name| name.to_string_lossy().into_owned());
-            paths.into_iter().filter_map(name).collect()
-        };
-        let found = default_files(dir.path()).expect("found");
-        assert_eq!(names(found), ["docker-compose.yml", "compose.override.yml"]);
-        std::fs::write(dir.path().join("compose.yaml"), "").expect("written");
-        let found = default_files(dir.path()).expect("found");
-        assert_eq!(names(found), ["compose.yaml", "compose.override.yml"]);
-    }
-
-    #[test]
-    fn paths_are_normalized_without_following_links() {
-        assert_eq!(normalize(Path::new("/a/./b/../c")), Path::new("/a/c"));
-        assert_eq!(normalize(Path::new("/../a")), Path::new("/a"));
-    }
+        DiscoverError::Invalid { object, reason } => ApiError::new(ErrorCode::Invalid, object, reason),
+    })
 }

@@ -14,7 +14,9 @@
 
 mod compose;
 mod diagnostic;
+mod discover;
 mod env_file;
+mod files;
 pub mod limits;
 mod load;
 mod suggest;
@@ -23,6 +25,8 @@ mod yaml;
 
 pub use compose::ImageSource;
 pub use diagnostic::Location;
+pub use discover::{DiscoverError, Discovered, Invocation, discover};
 pub use env_file::{EnvFileError, env_file};
+pub use files::{Files, MemoryFiles, STDIN, resolve};
 pub use gantry_diagnostics::{Diagnostic, Severity, Source, Span, render};
-pub use load::{Files, LoadResult, MemoryFiles, Options, load};
+pub use load::{LoadResult, Options, load};

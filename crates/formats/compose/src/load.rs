@@ -2,8 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use gantry_diagnostics::{Diagnostic, Severity, Source};
 use gantry_model::Name;
@@ -11,6 +10,7 @@ use gantry_model::spec::Application;
 
 use crate::compose::{self, Context, ImageSource, Sources};
 use crate::diagnostic::{Location, Sink, Site};
+use crate::files::Files;
 use crate::yaml::cursor::Cursor;
 use crate::yaml::interpolate::interpolate;
 use crate::yaml::merge::{drop_resets, merge};
@@ -18,26 +18,7 @@ use crate::yaml::parse::parse;
 use crate::yaml::tree::{Budget, Node};
 
 /// The variable that holds the project name in a manifest, as in Compose.
-const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
-
-/// Reads the files that a manifest refers to: env files, and the content of configs and secrets.
-pub trait Files {
-    /// Returns the content of a file. The path is absolute unless [`Options::base_dir`] is relative.
-    ///
-    /// # Errors
-    /// Returns the I/O error. A missing file must be [`io::ErrorKind::NotFound`], because env files may be optional.
-    fn read(&self, path: &Path) -> Result<Vec<u8>, io::Error>;
-}
-
-/// An in-memory file system.
-#[derive(Debug, Clone, Default)]
-pub struct MemoryFiles(pub BTreeMap<PathBuf, Vec<u8>>);
-
-impl Files for MemoryFiles {
-    fn read(&self, path: &Path) -> Result<Vec<u8>, io::Error> {
-        self.0.get(path).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())
-    }
-}
+pub(crate) const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// The inputs of an application other than its files.
 #[derive(Debug, Clone, Default)]
@@ -51,6 +32,8 @@ pub struct Options {
     pub environment: BTreeMap<String, String>,
     /// The active profiles. `*` activates all.
     pub profiles: Vec<String>,
+    /// The services named by the command, whose profiles are active too.
+    pub services: Vec<String>,
 }
 
 /// The result of [`load`].

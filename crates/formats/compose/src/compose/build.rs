@@ -5,9 +5,9 @@ use std::path::Path;
 
 use gantry_model::spec::{BuildCache, BuildSecret, BuildSpec, ImageLayout};
 
-use super::environment::resolve;
 use super::scalar::{boolean, labels, name, non_empty_text, pairs, parsed, scalar, text, texts};
 use super::{Context, container, keys, resolver};
+use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
 
 /// The supported build entitlements.

@@ -156,7 +156,7 @@ fn security_option(at: &Cursor<'_>, container: &mut ContainerSpec, context: &Con
 
 /// Inlines the profile's content, because nodes do not have the file.
 fn seccomp(at: &Cursor<'_>, file: &str, context: &Context<'_>) -> Option<String> {
-    let path = environment::resolve(file, &context.options.base_dir);
+    let path = crate::files::resolve(file, &context.options.base_dir);
     let bytes = match context.files.read(&path) {
         Ok(bytes) => bytes,
         Err(error) => {

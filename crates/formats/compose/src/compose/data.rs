@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::spec::{DataItems, DataKind, DataMount, DataSpec};
 use gantry_model::{Bytes64, Name};
 
-use super::environment::resolve;
 use super::network::shared;
 use super::scalar::{boolean, file_mode, integer, key_name, labels, name, non_empty_text, text};
 use super::{Context, keys};
+use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
 
 /// The default file mode, as in Swarm.

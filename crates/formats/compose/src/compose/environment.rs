@@ -1,11 +1,11 @@
 //! `environment`, `env_file`, `label_file`: variables from the manifest and from files.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use super::scalar::{boolean, choice, non_empty_text, pairs};
 use super::{Context, keys};
 use crate::env_file::{env_file, raw_env_file};
+use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
 
 type Variables = BTreeMap<String, Option<String>>;
@@ -93,20 +93,4 @@ fn read_env(at: &Cursor<'_>, path: &str, format: Format, required: bool, context
         at.error(format!("'{}', {error}", path.display()));
         Variables::new()
     })
-}
-
-/// Resolves a path against the project directory and removes `.` and `..`.
-pub(crate) fn resolve(path: &str, base: &Path) -> PathBuf {
-    use std::path::Component;
-    let mut resolved = PathBuf::new();
-    for component in base.join(path).components() {
-        match component {
-            Component::CurDir => {}
-            Component::ParentDir => {
-                resolved.pop();
-            }
-            Component::Prefix(_) | Component::RootDir | Component::Normal(_) => resolved.push(component),
-        }
-    }
-    resolved
 }

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use super::build::is_remote;
-use super::environment::resolve;
 use super::rebase::rebase;
 use super::scalar::{non_empty_text, texts};
 use super::sources::{Environment, Sources};
 use super::{keys, resolve_extends};
 use crate::env_file::env_file;
+use crate::files::resolve;
 use crate::limits::INCLUDE_DEPTH_MAX;
 use crate::yaml::cursor::Cursor;
 use crate::yaml::merge::{drop_resets, merge};

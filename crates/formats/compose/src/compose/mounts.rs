@@ -6,9 +6,9 @@ use gantry_model::Name;
 use gantry_model::spec::{Mount, MountKind, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice, VolumeSpec};
 use gantry_model::validate::{MountTargets, volume_subpath};
 
-use super::environment::resolve;
 use super::scalar::{boolean, choice, file_mode, key_name, labels, non_empty_text, parsed};
 use super::{Context, bind_source, keys, network};
+use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
 
 const PROPAGATIONS: &[(&str, Propagation)] = &[

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::Name;
 
-use super::environment::resolve;
 use super::keys;
 use super::rebase::rebase_service;
 use super::scalar::non_empty_text;
 use super::sources::{Environment, Sources};
 use crate::Options;
 use crate::diagnostic::{Sink, Site};
+use crate::files::resolve;
 use crate::limits::{EXTENDS_DEPTH_MAX, SERVICES_MAX};
 use crate::yaml::cursor::Cursor;
 use crate::yaml::interpolate::expand_at;

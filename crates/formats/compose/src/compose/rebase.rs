@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::bind_source::rebased;
 use super::build::is_remote;
-use super::environment::resolve;
+use crate::files::resolve;
 use crate::yaml::tree::{Node, Value};
 
 /// Makes the paths of a whole manifest absolute.

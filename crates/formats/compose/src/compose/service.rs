@@ -37,11 +37,21 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
         );
         return (active, inactive);
     }
+    let mut profiles = context.options.profiles.clone();
+    for named in &context.options.services {
+        let own = services
+            .get(named)
+            .filter(|service| !is_active(service, &context.options.profiles));
+        profiles.extend(
+            own.and_then(|service| service.read("profiles", texts))
+                .unwrap_or_default(),
+        );
+    }
     for entry in services.all_entries() {
         let Some(name) = key_name(&entry) else { continue };
         if !entry.is_map() {
             entry.error_key(format!("expected a mapping, found {}", entry.node.kind()), None);
-        } else if is_active(&entry, context) {
+        } else if is_active(&entry, &profiles) {
             let parsed_service = service(&entry, name, context);
             ports += parsed_service.ports.len();
             if ports > PORTS_MAX {
@@ -64,9 +74,8 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
 }
 
 /// A service without profiles is always active. `*` activates all profiles.
-fn is_active(service: &Cursor<'_>, context: &Context<'_>) -> bool {
+fn is_active(service: &Cursor<'_>, requested: &[String]) -> bool {
     let profiles = service.read("profiles", texts).unwrap_or_default();
-    let requested = &context.options.profiles;
     profiles.is_empty()
         || requested
             .iter()

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use crate::Files;
 use crate::Source;
 use crate::diagnostic::Sink;
-use crate::limits::{DOCUMENT_BYTES_MAX, FILES_MAX};
+use crate::files::manifest_text;
+use crate::limits::FILES_MAX;
 use crate::yaml::cursor::Cursor;
 use crate::yaml::interpolate::interpolate;
 use crate::yaml::parse::parse;
@@ -78,17 +79,7 @@ impl<'s> Sources<'s> {
                 return None;
             }
         };
-        if bytes.len() > DOCUMENT_BYTES_MAX {
-            at.error(format!(
-                "'{}' exceeds the limit of {DOCUMENT_BYTES_MAX} bytes",
-                path.display()
-            ));
-            return None;
-        }
-        let text = String::from_utf8(bytes).ok();
-        if text.is_none() {
-            at.error(format!("'{}' is not valid UTF-8", path.display()));
-        }
-        text
+        let report = |error| at.error(format!("'{}': {error}", path.display()));
+        manifest_text(bytes).map_err(report).ok()
     }
 }

@@ -18,6 +18,7 @@ pub fn options() -> Options {
     ];
     Options {
         project_name: None,
+        services: Vec::new(),
         base_dir: PathBuf::from(BASE_DIR),
         environment: environment
             .map(|(key, value)| (key.to_string(), value.to_string()))

@@ -3,6 +3,7 @@
 mod auxiliary;
 mod cases;
 mod common;
+mod discovery;
 mod errors;
 mod files;
 mod ingress;

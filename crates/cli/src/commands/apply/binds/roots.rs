@@ -13,8 +13,6 @@ use gantry_model::spec::{Delivery, ProjectMount};
 use gantry_model::{Digest, Name, NodeId};
 use sha2::{Digest as _, Sha256};
 
-use crate::commands::manifest::normalize;
-
 /// Maximum number of path characters in a volume name, so that the name stays within the length limit with its prefix
 /// and hash.
 const SLUG_LENGTH_MAX: usize = 32;
@@ -83,7 +81,7 @@ pub fn assign(
 ) -> BTreeMap<PathBuf, Storage> {
     let mut roots = BTreeMap::new();
     for mount in &deployed.mounts {
-        let root = normalize(&project.join(&mount.source));
+        let root = gantry_compose::resolve(&mount.source, project);
         let storage = match &mount.delivery {
             Delivery::Copy { .. } => continue,
             Delivery::Seed { image, volume } => Storage::Volume(volume.clone(), Some(image.clone())),

@@ -188,6 +188,11 @@ pub fn delete(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement.targeting(&request.services.join(",")))
 }
 
+pub fn suspend_services(message: Bytes, _: &Identity) -> Derived {
+    let request: api::ServicesRequest = decode(message)?;
+    Ok(Requirement::new(UPDATE, SERVICES, Scope::of(&request.namespace)).targeting(&request.services.join(",")))
+}
+
 macro_rules! service_updates {
     ($($function:ident: $request:ident, $resource:ident;)*) => {$(
         pub fn $function(message: Bytes, _: &Identity) -> Derived {

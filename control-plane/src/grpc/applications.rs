@@ -45,9 +45,14 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
         let mut missing_volume = None;
         let decide = |state: &State| {
             admission::require_project_files(state, &application)?;
-            admit(context, state, &application, request.prune).inspect_err(|problem| {
+            let mut decision = admit(context, state, &application, request.prune).inspect_err(|problem| {
                 missing_volume = admission::lacks_volume(state, &application, problem).then(|| problem.clone());
-            })
+            })?;
+            match request.no_start {
+                true => admission::suspend::stop_created(state, &mut decision),
+                false => admission::suspend::start_applied(state, &application, &mut decision),
+            }
+            Ok::<Decision, ApiError>(decision)
         };
         let outcome = context.commit_at_cost(cost, request.dry_run, decide).await;
         match outcome {

@@ -28,6 +28,7 @@ mod selection;
 mod service;
 mod service_writes;
 mod settings;
+mod suspension;
 mod tags;
 mod tokens;
 mod upgrade;

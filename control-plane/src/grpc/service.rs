@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::proxy::ResponseStream;
 use super::{
     actions, applications, deletion, events, explain, lists, logs, members, nodes, plan, proxy, removal, settings,
-    tags, tokens, wire,
+    suspension, tags, tokens, wire,
 };
 use crate::call::Call;
 use crate::context::{Context, Cost};
@@ -57,6 +57,7 @@ impl ClusterService {
         if request.application.is_some() {
             let application = applications::decode(&self.context, request.application)?;
             let mut decision = applications::admit(&self.context, state, &application, request.prune)?;
+            admission::suspend::start_applied(state, &application, &mut decision);
             let may_move_tags = || Call::current().is_some_and(|call| call.may_move_tags(state));
             admission::pulls::keep_tags(state, &mut decision, may_move_tags);
             let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
@@ -234,6 +235,14 @@ impl Cluster for ClusterService {
 
     async fn delete(&self, request: Request<DeleteServicesRequest>) -> RpcResult<api::DeleteServicesReply> {
         wire::respond(deletion::delete(&self.context, request.into_inner()).await)
+    }
+
+    async fn stop_services(&self, request: Request<api::ServicesRequest>) -> RpcResult<ApplyReply> {
+        wire::respond(suspension::change(&self.context, request.into_inner(), admission::suspend::stop).await)
+    }
+
+    async fn start_services(&self, request: Request<api::ServicesRequest>) -> RpcResult<ApplyReply> {
+        wire::respond(suspension::change(&self.context, request.into_inner(), admission::suspend::start).await)
     }
 
     async fn scale_service(&self, request: Request<ScaleServiceRequest>) -> RpcResult<ServiceReply> {

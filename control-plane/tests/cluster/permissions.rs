@@ -316,6 +316,14 @@ fn workloads(table: &mut Table) {
             volumes: true
         }),
     );
+    table.add(
+        "StopServices StartServices",
+        EDITORS,
+        message!(api::ServicesRequest {
+            namespace: SHOP,
+            services: strings(&[MISSING])
+        }),
+    );
     table.add("Plan", EDITORS, plan);
     table.add("Plan", CLUSTER_EDITORS, without_nodes);
     table.add(

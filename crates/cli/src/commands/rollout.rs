@@ -2,7 +2,7 @@
 
 use clap::Args;
 use gantry_client::Client;
-use gantry_model::object::{JobOutcome, Rollout, RolloutKind, RolloutState, Service};
+use gantry_model::object::{JobOutcome, Rollout, RolloutKind, RolloutState, Service, Suspension};
 use gantry_proto::api::ControlRolloutRequest;
 use gantry_proto::api::control_rollout_request::Action;
 use gantry_rpc::Idempotency;
@@ -90,6 +90,11 @@ fn awaits_promotion(service: &Service, rollout: &Rollout) -> bool {
 pub fn format_state(service: &Service) -> String {
     if service.deleting {
         return "deleting".to_string();
+    }
+    match service.suspension {
+        Some(Suspension::Stopped) => return "stopped".to_string(),
+        Some(Suspension::Starting) => return "starting".to_string(),
+        None => {}
     }
     if let Some(pull) = service.describe_pull() {
         return pull;

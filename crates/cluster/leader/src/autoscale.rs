@@ -136,7 +136,10 @@ impl Autoscaler {
 }
 
 fn is_autoscaled(service: &Service) -> bool {
-    service.spec.autoscale.is_some() && !service.deleting && service.quarantine.is_empty()
+    service.spec.autoscale.is_some()
+        && !service.deleting
+        && service.suspension.is_none()
+        && service.quarantine.is_empty()
 }
 
 /// Scales out by at most `available` replicas, and deducts them. Records a warning if none is available.

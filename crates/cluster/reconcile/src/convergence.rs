@@ -12,7 +12,7 @@ use crate::names::{not_serving_reason, replica_name, warning};
 use crate::retry::job_failure;
 use crate::strategy;
 use crate::tally::Tally;
-use crate::verdict::{Verdict, verdict};
+use crate::verdict::{Verdict, suspended, verdict};
 
 /// The progress of a service, without the deadlines and monitor periods of its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,14 +65,17 @@ fn progress_of(state: &State, service: &Service) -> ServiceProgress {
     let (wanted, ready, updated) = (tally.counts.desired, tally.filled, tally.filled_current);
     let verdict = verdict(state, service, &tally);
     let replicas: Vec<&Replica> = state.replicas_of(service.id).collect();
-    let pull = service.describe_pull();
+    let obstacle = match suspended(state, service) {
+        Some(Verdict::Converged(_, why) | Verdict::Progressing(_, why) | Verdict::Failed(_, why)) => Some(why),
+        None => service.describe_pull(),
+    };
     ServiceProgress {
         wanted,
         ready,
         updated,
         done: matches!(verdict, Verdict::Converged(..)),
         failed: matches!(verdict, Verdict::Failed(..)) || rolled_back(service.rollout.as_deref()),
-        message: pull.unwrap_or_else(|| message(state, service, &replicas, wanted, ready, updated)),
+        message: obstacle.unwrap_or_else(|| message(state, service, &replicas, wanted, ready, updated)),
     }
 }
 

@@ -164,6 +164,7 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
         deleting: false,
         owner: Some(service.id),
         job: Default::default(),
+        suspension: None,
         certificates: Default::default(),
         pull: Default::default(),
         quarantine: Default::default(),

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use gantry_model::explain::{Explanation, NodeRejection};
-use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
-use gantry_model::phase::{Health, Phase};
+use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot, Suspension};
+use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{Dependency, DependencyCondition, Mode, RestartCondition};
 use gantry_model::{Name, ServiceId};
 use gantry_state::State;
@@ -26,6 +26,8 @@ pub fn dependants(state: &State, service: ServiceId) -> Vec<ServiceId> {
         return Vec::new();
     };
     let waiting = state.dependents_of(&service.namespace, &service.name);
+    let stop_later = is_stopped(service).then(|| dependencies(state, service));
+    let waiting = waiting.chain(stop_later.into_iter().flatten());
     waiting.map(|other| other.id).chain(owner(state, service)).collect()
 }
 
@@ -50,8 +52,25 @@ pub fn dependencies<'a>(state: &'a State, service: &'a Service) -> impl Iterator
 
 /// A service that is being deleted and must be gone before `service` stops. Members of a dependency cycle do not wait for each other.
 pub(crate) fn deleted_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
+    goes_first(state, service, |one| one.deleting)
+}
+
+/// A stopped service whose replicas must have exited before `service` stops.
+pub(crate) fn stopped_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
+    let runs = |one: &Replica| one.holds_resources() && one.node.is_some_and(|node| state.is_ready(node));
+    goes_first(state, service, |one| {
+        is_stopped(one) && state.replicas_of(one.id).any(runs)
+    })
+}
+
+fn is_stopped(service: &Service) -> bool {
+    service.suspension == Some(Suspension::Stopped)
+}
+
+/// A dependant that is ending, and that `service` does not itself depend on.
+fn goes_first<'a>(state: &'a State, service: &'a Service, is_ending: impl Fn(&Service) -> bool) -> Option<&'a Service> {
     let dependants = state.dependents_of(&service.namespace, &service.name);
-    let mut dependants = dependants.filter(|one| one.deleting).peekable();
+    let mut dependants = dependants.filter(|one| is_ending(one)).peekable();
     dependants.peek()?;
     let (mut needed, mut queue) = (BTreeSet::from([service.id]), vec![service]);
     while let Some(next) = queue.pop() {
@@ -93,8 +112,24 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
         state,
         service,
         is_update,
+        is_resumed: false,
     };
-    let dependencies = service.spec.depends_on.iter();
+    explain_unmet(&check)
+}
+
+/// Returns what keeps a service that was stopped from starting again, if anything.
+pub(crate) fn start_gate(state: &State, service: &Service) -> Option<Explanation> {
+    let check = Check {
+        state,
+        service,
+        is_update: true,
+        is_resumed: true,
+    };
+    gate(state, service).or_else(|| explain_unmet(&check))
+}
+
+fn explain_unmet(check: &Check<'_>) -> Option<Explanation> {
+    let dependencies = check.service.spec.depends_on.iter();
     let unmet: Vec<Unmet> = dependencies.filter_map(|(name, on)| check.unmet(name, on)).collect();
     let worst = unmet.iter().min_by_key(|one| std::cmp::Reverse(one.blocker))?;
     let reasons: Vec<&str> = unmet.iter().map(|one| one.reason.as_str()).collect();
@@ -169,6 +204,8 @@ struct Check<'a> {
     service: &'a Service,
     /// An earlier revision of the service has run.
     is_update: bool,
+    /// The service starts again after a stop.
+    is_resumed: bool,
 }
 
 impl Check<'_> {
@@ -177,6 +214,18 @@ impl Check<'_> {
         let Some(other) = other.filter(|other| !other.deleting) else {
             return self.missing(name).filter(|_| dependency.required);
         };
+        match other.suspension {
+            // Like one that is scaled to zero.
+            Some(Suspension::Stopped) => return None,
+            Some(Suspension::Starting) => {
+                return Some(Unmet {
+                    blocker: Blocker::Pending,
+                    reason: format!("{name} to start"),
+                    hint: format!("see 'gantry explain {name}'"),
+                });
+            }
+            None => {}
+        }
         let replicas: Vec<&Replica> = self.state.replicas_of(other.id).collect();
         let condition = dependency.condition;
         let rollout_failure = self.rollout_failure(other, condition);
@@ -232,9 +281,9 @@ impl Check<'_> {
         })
     }
 
-    /// Runs of a cron job are not part of a deployment: any revision of a dependency satisfies them.
+    /// Runs of a cron job and starts after a stop are not part of a deployment: any revision of a dependency satisfies them.
     const fn accepts_any_revision(&self) -> bool {
-        self.service.owner.is_some()
+        self.is_resumed || self.service.owner.is_some()
     }
 
     /// Why the dependency did not reach the revision that the service was applied with.
@@ -262,7 +311,9 @@ impl Check<'_> {
         let meets = |one: &&&Replica| {
             let is_current = one.revision == other.revision || self.accepts_any_revision();
             let runs = one.is_active() && one.observed.phase == Phase::Running && !one.held;
-            let has_exited = one.observed.phase == Phase::Completed && (self.is_update || !needs_health);
+            // A replica that exited before the start is about to be replaced.
+            let is_final = !self.is_resumed || one.desired == Desired::Run;
+            let has_exited = one.observed.phase == Phase::Completed && is_final && (self.is_update || !needs_health);
             is_current && (has_exited || if needs_health { is_healthy(one) } else { runs })
         };
         let met: BTreeSet<Slot> = replicas.iter().filter(meets).map(|one| one.slot).collect();

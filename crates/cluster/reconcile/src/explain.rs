@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use gantry_model::explain::NodeRejection;
-use gantry_model::object::{Availability, ConditionKind, NodeStatus, Replica, Rollout, RolloutState, Service};
+use gantry_model::object::{
+    Availability, ConditionKind, NodeStatus, Replica, Rollout, RolloutState, Service, Suspension,
+};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
@@ -62,6 +64,11 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         let reason = "no replica is created, replaced or removed while it is quarantined";
         diagnosis.reasons.push(reason.to_string());
         diagnosis.hint = "apply a corrected manifest, or delete the service".to_string();
+        return diagnosis;
+    }
+    if service.suspension == Some(Suspension::Stopped) && !service.deleting {
+        let (namespace, name) = (&service.namespace, &service.name);
+        diagnosis.hint = format!("start it with 'gantry compose -p {namespace} start {name}'");
         return diagnosis;
     }
     let failure = stored_failure(state, service).filter(|message| !diagnosis.summary.contains(*message));

@@ -9,7 +9,7 @@
 //! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `depends`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
-//!    `stage`, `slot`. For a service: `failures`, `rollout`, `job`, `cron`, `reap`, `drain`, `replicated`, `delete`.
+//!    `stage`, `slot`. For a service: `failures`, `rollout`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
 //! 5. `service`, where [`reconcile`] runs the policies in order.
 //!
 //! `status` (from `tally`, `verdict` and `deadlines`), `convergence`, `explain` and `invariant` report on the result.
@@ -64,6 +64,7 @@ mod stateful;
 mod status;
 mod strategy;
 mod surplus;
+mod suspend;
 mod tally;
 mod verdict;
 mod volumes;

@@ -10,7 +10,7 @@ use crate::builder::PlanBuilder;
 use crate::by_slot::ReplicasBySlot;
 use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
-use crate::{cron, delete, drain, fence, job, placement_status, reap, replicated, stage};
+use crate::{cron, delete, drain, fence, job, placement_status, reap, replicated, stage, suspend};
 
 /// Plans the next steps of a service. `ids` generates new IDs. A nonexistent service has an empty plan.
 ///
@@ -32,6 +32,12 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         return builder.finish_plan();
     }
     let wanted = wanted(view.state, service);
+    if let Some(suspension) = service.suspension {
+        suspend::advance(&mut builder, suspension);
+        drain::finish_drained(&mut builder, &wanted);
+        reap::reap(&mut builder, &wanted);
+        return builder.finish_plan();
+    }
     match service.spec.mode {
         Mode::Replicated { .. } | Mode::Global => replicated::reconcile_slots(&mut builder, &wanted),
         Mode::ReplicatedJob { .. } | Mode::GlobalJob if let Some(cron) = &service.spec.cron => {

@@ -1,6 +1,6 @@
 //! Decides whether a service has converged, is progressing or has failed, as far as that does not depend on the time.
 
-use gantry_model::object::{ConditionReason, Replica, Rollout, RolloutState, Service};
+use gantry_model::object::{ConditionReason, Replica, Rollout, RolloutState, Service, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::plural;
 use gantry_state::State;
@@ -32,6 +32,9 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
     // A job that is deleted after its TTL keeps its outcome.
     if service.deleting && (service.spec.job.ttl.is_none() || service.job.ended.is_none()) {
         return Verdict::Progressing(ConditionReason::Deleting, "is being deleted".to_string());
+    }
+    if let Some(suspended) = suspended(state, service) {
+        return suspended;
     }
     if let Some(message) = service.describe_pull() {
         return match service.pull.failed {
@@ -71,6 +74,27 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
         Some(message) => Verdict::Failed(ConditionReason::ReplicaFailed, message),
         None => Verdict::Progressing(ConditionReason::ReplicasPending, pending_reason(state, service, tally)),
     }
+}
+
+/// Returns the verdict of a service that is stopped or waits to start again.
+pub(crate) fn suspended(state: &State, service: &Service) -> Option<Verdict> {
+    if service.suspension? == Suspension::Starting {
+        let gate = depends::start_gate(state, service).unwrap_or_default();
+        return Some(match Blocker::of(&gate) {
+            Some(Blocker::Failed) => Verdict::Failed(ConditionReason::DependencyFailed, gate.summary),
+            Some(Blocker::Promotion) => Verdict::Converged(ConditionReason::AwaitingPromotion, gate.summary),
+            Some(Blocker::Pending) | None => Verdict::Progressing(ConditionReason::WaitingForDependency, gate.summary),
+        });
+    }
+    let runs = |one: &Replica| !one.observed.phase.is_terminal() && one.node.is_none_or(|node| state.is_ready(node));
+    if !state.replicas_of(service.id).any(runs) {
+        return Some(Verdict::Converged(ConditionReason::Stopped, "stopped".to_string()));
+    }
+    let message = match depends::stopped_first(state, service) {
+        Some(first) => format!("waiting for its dependant {} to stop", first.name),
+        None => "being stopped".to_string(),
+    };
+    Some(Verdict::Progressing(ConditionReason::Stopped, message))
 }
 
 /// Returns why a rollout was paused or rolled back.

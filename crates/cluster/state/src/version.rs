@@ -168,7 +168,10 @@ impl Object {
     /// Returns the features that the object uses.
     fn features(&self) -> Vec<Feature> {
         match self {
-            Self::Service(service) => service.spec.features().collect(),
+            Self::Service(service) => {
+                let stopped = service.suspension.map(|_| Feature::StoppedServices);
+                service.spec.features().chain(stopped).collect()
+            }
             Self::Node(node) => node.facts.conditions.iter().filter_map(|one| one.feature()).collect(),
             Self::Revision(revision) => revision.spec.features().collect(),
             Self::Resource(resource) => resource.kind().feature().into_iter().collect(),

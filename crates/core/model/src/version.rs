@@ -63,6 +63,8 @@ pub enum Feature {
     CaRotation,
     /// Changes of the heartbeat interval, the lease and the election timeout.
     Timing,
+    /// Services that are stopped without being deleted.
+    StoppedServices,
     /// Startup, readiness and liveness probes.
     Probes,
     /// Post-start and pre-stop hooks, including the user and the privileges that they run with.
@@ -95,6 +97,7 @@ impl Feature {
             Self::EncryptionAtRest => (2, "encryption at rest"),
             Self::CaRotation => (2, "a CA rotation"),
             Self::Timing => (2, "a change of timing"),
+            Self::StoppedServices => (2, "a stopped service"),
             Self::Probes => (2, "a probe"),
             Self::Hooks => (2, "a lifecycle hook"),
             Self::SharedVolumes => (2, "a shared volume"),

@@ -49,7 +49,7 @@ impl Client {
         let request = api::ApplyRequest {
             application: Some(application.to_proto()),
             prune,
-            dry_run: false,
+            ..api::ApplyRequest::default()
         };
         let reply = self.query(
             &request,

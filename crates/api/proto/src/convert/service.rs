@@ -7,8 +7,10 @@ use crate::api;
 
 message! { object::Service => api::Service {
     id, namespace, name, spec, revision, networks, ports, rollout, deleting, owner, job, certificates, pull, quarantine,
-    created_at as created_at_ms, updated_at as updated_at_ms, metadata as generation,
+    created_at as created_at_ms, updated_at as updated_at_ms, metadata as generation, suspension,
 } }
+
+enumeration! { object::Suspension => api::Suspension { Stopped, Starting } }
 
 message! { object::ServiceNetwork => api::ServiceNetwork { vip, vip_ipv6, names, internal, ipv6, attachable, policy } }
 

@@ -20,7 +20,7 @@ enumeration! { ConditionKind => api::ConditionKind { Available, Converged, Faile
 enumeration! { ConditionReason => api::ConditionReason {
     ReplicasReady, ReplicasPending, PullingImage, WaitingForDependency, RollingOut, Monitoring, AwaitingPromotion,
     Deleting, Quarantined, ImagePullFailed, DependencyFailed, RolloutPaused, JobFailed, ReplicaFailed, CrashLoop,
-    ProgressDeadlineExceeded, UpdateFailed, RollbackRequested,
+    ProgressDeadlineExceeded, UpdateFailed, RollbackRequested, Stopped,
 } }
 
 message! { ImagePullSpec => api::ImagePullSpec { images, secrets, pending } }

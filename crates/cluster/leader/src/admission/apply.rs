@@ -317,6 +317,7 @@ fn create_service(
         deleting: false,
         owner: None,
         job: Default::default(),
+        suspension: None,
         certificates: Default::default(),
         pull: pull.into(),
         quarantine: Default::default(),
@@ -338,8 +339,10 @@ pub(super) fn update_service(
     cause: UpdateCause,
 ) -> Result<(), ApiError> {
     if cause == UpdateCause::Apply {
-        // A manifest does not carry the restart generation.
-        spec.restart_generation = existing.spec.restart_generation.min(u32::MAX.into());
+        // A manifest does not carry the restart generation. A client requests new replicas by naming the next one.
+        let stored = existing.spec.restart_generation;
+        let is_next = spec.restart_generation.checked_sub(1) == Some(stored);
+        spec.restart_generation = (stored + u64::from(is_next)).min(u32::MAX.into());
         keep_scaled(existing, &mut spec);
     }
     let pulls = resolve_images(builder, existing, &mut spec, cause)?;

@@ -19,6 +19,7 @@ pub mod pulls;
 pub mod resources;
 mod rollout;
 mod single;
+pub mod suspend;
 mod update_cause;
 mod validate;
 pub mod volume_deletion;

@@ -14,7 +14,7 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let budget = spec
         .placement
         .max_unavailable
-        .filter(|_| !spec.mode.is_job() && !step.service.deleting)?;
+        .filter(|_| !spec.mode.is_job() && !step.service.deleting && step.service.suspension.is_none())?;
     let slots = wanted(step.after, step.service).slots;
     let [before, after] = [step.before, step.after].map(|state| slots.difference(&step.serving(state)).count());
     // An exclusive replica cannot overlap its successor, so one may always be unavailable.

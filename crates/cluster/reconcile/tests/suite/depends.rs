@@ -9,7 +9,7 @@ use gantry_reconcile::{Retry, converged, dependants, retry};
 use crate::world::World;
 use crate::world::users::{plain, replicated};
 
-fn after(name: &str, condition: DependencyCondition, required: bool) -> ServiceSpec {
+pub fn after(name: &str, condition: DependencyCondition, required: bool) -> ServiceSpec {
     let mut spec = replicated(1);
     let dependency = Dependency {
         condition,

@@ -20,4 +20,5 @@ mod simulation;
 mod stages;
 mod stateful;
 mod status;
+mod suspend;
 mod world;

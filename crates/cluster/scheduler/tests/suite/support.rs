@@ -148,6 +148,7 @@ pub fn service(id: u64, title: &str, spec: &ServiceSpec) -> Object {
         deleting: false,
         owner: None,
         job: Default::default(),
+        suspension: None,
         certificates: Default::default(),
         pull: Default::default(),
         quarantine: Default::default(),

@@ -395,6 +395,7 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
             deleting: false,
             owner: None,
             job: Default::default(),
+            suspension: None,
             certificates: Default::default(),
             pull: Default::default(),
             quarantine: Default::default(),

@@ -36,7 +36,7 @@ pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, Repository
 pub use replica::{Relocation, Replica, Slot};
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};
 pub use service::{
-    CertificateStatus, HISTORY_REVISIONS, JobOutcome, JobStatus, RevisionRecord, Service, ServiceNetwork,
+    CertificateStatus, HISTORY_REVISIONS, JobOutcome, JobStatus, RevisionRecord, Service, ServiceNetwork, Suspension,
 };
 pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};

@@ -40,6 +40,9 @@ pub struct Service {
     /// Being deleted: replicas are removed, then the record.
     #[serde(default)]
     pub deleting: bool,
+    /// Set while the service is stopped, or waits to start again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspension: Option<Suspension>,
     /// The owning cron job, if this service is one of its runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<ServiceId>,
@@ -76,6 +79,16 @@ impl Service {
     pub fn retained(&self) -> &[Exposure] {
         self.rollout.as_deref().map_or(&[], |rollout| &rollout.retained)
     }
+}
+
+/// Why the slots of a service are not filled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Suspension {
+    /// A user has stopped the service.
+    Stopped,
+    /// A user has started it again, and it waits for the conditions of `depends_on`.
+    Starting,
 }
 
 /// The status of a service's automatic (ACME) certificates.

@@ -118,6 +118,8 @@ pub enum ConditionReason {
     UpdateFailed,
     /// A user requested the rollback.
     RollbackRequested,
+    /// A user has stopped the service.
+    Stopped,
 }
 
 impl ServiceStatus {

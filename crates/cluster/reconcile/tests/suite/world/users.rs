@@ -173,6 +173,7 @@ impl World {
             deleting: false,
             owner: None,
             job: Default::default(),
+            suspension: None,
             certificates: Default::default(),
             pull: Default::default(),
             quarantine: Default::default(),

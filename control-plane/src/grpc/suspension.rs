@@ -1,0 +1,27 @@
+//! `Cluster.StopServices` and `Cluster.StartServices`.
+
+use gantry_env::Env;
+use gantry_leader::admission::Decision;
+use gantry_model::{ApiError, Name};
+use gantry_proto::api::{ApplyReply, ServicesRequest};
+use gantry_state::State;
+
+use super::wire;
+use crate::context::Context;
+use crate::find;
+
+/// The admission of a stop or a start.
+type Admit = fn(&State, &dyn Env, &Name, &[Name]) -> Result<Decision, ApiError>;
+
+/// Stops or starts the services of the request.
+pub async fn change(context: &Context, request: ServicesRequest, admit: Admit) -> Result<ApplyReply, ApiError> {
+    let namespace = find::name(&request.namespace, "namespace")?;
+    let names = request.services.iter().map(|name| find::name(name, "service"));
+    let names = names.collect::<Result<Vec<Name>, ApiError>>()?;
+    let decide = |state: &State| admit(state, context.env.as_ref(), &namespace, &names);
+    let committed = context.commit(decide).await?;
+    Ok(ApplyReply {
+        changes: wire::changes(&committed.decision.changes),
+        revision: committed.revision,
+    })
+}

@@ -1,0 +1,181 @@
+//! Stops and starts services. Their specs, replica counts, addresses and volumes stay as they are.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_env::Env;
+use gantry_model::object::{Replica, Service, Slot, Suspension};
+use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::Application;
+use gantry_model::{ApiError, ErrorCode, Name, ServiceId, Timestamp};
+use gantry_reconcile::is_migration;
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
+
+use super::{Action, Change, Decision, service_positions, unchanged};
+
+/// Admits the stop of services, and of the unfinished runs of those that are cron jobs.
+///
+/// # Errors
+/// Fails if a service does not exist or is being deleted.
+pub fn stop(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> Result<Decision, ApiError> {
+    let mut services = named(state, namespace, names)?;
+    services.retain(|service| service.suspension != Some(Suspension::Stopped));
+    let mut decision = empty(env);
+    write(state, &mut decision, services, "stopped", |service, _| {
+        service.suspension = Some(Suspension::Stopped);
+    });
+    Ok(decision)
+}
+
+/// Admits the start of services that are stopped or whose replicas have exited. Jobs and migrations that have completed do not run again.
+///
+/// # Errors
+/// Fails if a service does not exist or is being deleted.
+pub fn start(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> Result<Decision, ApiError> {
+    let mut services = named(state, namespace, names)?;
+    let mut decision = empty(env);
+    services.retain(|service| {
+        let exited = exited(state, service);
+        let restart = |replica: &&Replica| Op::SetDesiredState {
+            replica: replica.id,
+            desired: Desired::Stop,
+            reason: "exited, and started again".into(),
+        };
+        decision.transaction.ops.extend(exited.iter().map(restart));
+        is_stopped(service) || !exited.is_empty()
+    });
+    write(state, &mut decision, services, "started", resume);
+    Ok(decision)
+}
+
+/// Makes the apply of `application` start those of its services that are stopped.
+pub fn start_applied(state: &State, application: &Application, decision: &mut Decision) {
+    let names = application.services.keys();
+    let stored = names.filter_map(|name| state.service_named(&application.namespace, name));
+    let stopped = with_runs(state, stored.filter(|service| is_stopped(service)).collect());
+    write(state, decision, stopped, "started", resume);
+}
+
+/// Makes an apply create its new services as stopped.
+pub fn stop_created(state: &State, decision: &mut Decision) {
+    for service in written(&mut decision.transaction).filter(|one| state.service(one.id).is_none()) {
+        service.suspension = Some(Suspension::Stopped);
+    }
+}
+
+fn is_stopped(service: &Service) -> bool {
+    service.suspension == Some(Suspension::Stopped)
+}
+
+/// Deadlines and the schedule of a cron job count from `now`.
+fn resume(service: &mut Service, now: Timestamp) {
+    if is_stopped(service) {
+        service.suspension = (!service.spec.depends_on.is_empty()).then_some(Suspension::Starting);
+    }
+    service.updated_at = now;
+    if let Some(rollout) = service.rollout.as_deref_mut().filter(|one| one.is_running()) {
+        rollout.resumed_at = Some(now);
+    }
+}
+
+fn empty(env: &dyn Env) -> Decision {
+    Decision {
+        transaction: Transaction::new(env.now(), Vec::new()),
+        changes: Vec::new(),
+    }
+}
+
+fn named<'a>(state: &'a State, namespace: &Name, names: &[Name]) -> Result<Vec<&'a Service>, ApiError> {
+    let find = |name: &Name| {
+        let object = format!("service {namespace}/{name}");
+        match state.service_named(namespace, name) {
+            Some(service) if service.deleting => Err(ApiError::new(ErrorCode::Conflict, object, "is being deleted")),
+            Some(service) => Ok(service),
+            None => Err(ApiError::new(ErrorCode::NotFound, object, "does not exist")),
+        }
+    };
+    let distinct: BTreeSet<&Name> = names.iter().collect();
+    let services = distinct.into_iter().map(find).collect::<Result<_, _>>()?;
+    Ok(with_runs(state, services))
+}
+
+/// Adds the unfinished runs of the cron jobs among `services`, which are in one namespace.
+fn with_runs<'a>(state: &'a State, mut services: Vec<&'a Service>) -> Vec<&'a Service> {
+    let Some(cron_job) = services.iter().copied().find(|one| one.spec.cron.is_some()) else {
+        return services;
+    };
+    let ids: BTreeSet<ServiceId> = services.iter().map(|one| one.id).collect();
+    let runs = state
+        .services_in(&cron_job.namespace)
+        .filter(|one| one.owner.is_some_and(|owner| ids.contains(&owner)) && !ids.contains(&one.id));
+    services.extend(runs.filter(|run| !run.deleting && run.job.ended.is_none()));
+    services
+}
+
+/// Returns the replicas that have exited and keep their slots from being filled again.
+fn exited<'a>(state: &'a State, service: &'a Service) -> Vec<&'a Replica> {
+    if service.spec.mode.is_job() {
+        return Vec::new();
+    }
+    let mut replicas: Vec<&Replica> = state.replicas_of(service.id).collect();
+    replicas.sort_by_key(|one| (one.created_at, one.id));
+    let latest: BTreeMap<Slot, &Replica> = replicas.into_iter().map(|one| (one.slot, one)).collect();
+    let repeats = !is_migration(state, service);
+    let has_exited = |one: &&Replica| {
+        let phase = one.observed.phase;
+        one.desired == Desired::Run && (phase == Phase::Failed || (phase == Phase::Completed && repeats))
+    };
+    latest.into_values().filter(has_exited).collect()
+}
+
+fn written(transaction: &mut Transaction) -> impl Iterator<Item = &mut Service> {
+    transaction.ops.iter_mut().filter_map(|op| {
+        let Op::Put(object) = op else { return None };
+        let Object::Service(service) = object.as_mut() else {
+            return None;
+        };
+        Some(service)
+    })
+}
+
+/// Edits stored services as part of a decision, which may already write them.
+fn write(
+    state: &State,
+    decision: &mut Decision,
+    services: Vec<&Service>,
+    event: &str,
+    edit: impl Fn(&mut Service, Timestamp),
+) {
+    if services.is_empty() {
+        return;
+    }
+    let Decision { transaction, changes } = decision;
+    let already: BTreeSet<ServiceId> = written(transaction).map(|one| one.id).collect();
+    let positions = service_positions(changes);
+    for &stored in &services {
+        if !already.contains(&stored.id) {
+            let mut service = stored.clone();
+            service.set_spec(stored.spec.clone());
+            transaction.require.push(unchanged(state, Key::Service(stored.id)));
+            transaction.ops.push(Op::put(service));
+        }
+        let record = NewEvent::new(stored.object(), event, "");
+        transaction.ops.push(Op::Record(record));
+        match positions.get(stored.name.as_str()) {
+            Some(&position) => {
+                changes[position].action = Action::Update;
+                changes[position].details.push(event.to_string());
+            }
+            None => changes.push(Change {
+                action: Action::Update,
+                kind: "service",
+                name: stored.name.to_string(),
+                details: vec![event.to_string()],
+                rollout: false,
+            }),
+        }
+    }
+    let (ids, now): (BTreeSet<ServiceId>, _) = (services.iter().map(|one| one.id).collect(), transaction.at);
+    for service in written(transaction).filter(|one| ids.contains(&one.id)) {
+        edit(service, now);
+    }
+}

@@ -1,0 +1,35 @@
+//! Stops a service without deleting it, and starts it again, in the order of `depends_on`.
+//!
+//! **Invariant:** a suspended service keeps its slots, so the records, logs and volumes of its replicas remain.
+//! **Invariant:** no replica of a suspended service is created or placed, and its rollout does not advance.
+
+use gantry_model::DurationMs;
+use gantry_model::object::Suspension;
+
+use crate::builder::{Disposition, PlanBuilder};
+use crate::depends;
+
+/// Interval between checks of a dependant that must stop first, in case it is started again or its node goes down.
+const DEPENDANT_POLL: DurationMs = DurationMs::secs(1);
+
+/// Takes the next step of a suspended service.
+pub(crate) fn advance(builder: &mut PlanBuilder<'_>, suspension: Suspension) {
+    let (state, service, now) = (builder.view.state, builder.service, builder.view.now);
+    match suspension {
+        Suspension::Stopped => {
+            let mut active = builder.replicas().filter(|one| one.is_active()).peekable();
+            if active.peek().is_some() && depends::stopped_first(state, service).is_some() {
+                builder.requeue_at(now.after(DEPENDANT_POLL));
+                return;
+            }
+            for replica in active {
+                builder.retire(replica, "service stopped", Disposition::Stop);
+            }
+        }
+        Suspension::Starting if depends::start_gate(state, service).is_none() => {
+            builder.edit_service().suspension = None;
+            builder.requeue_at(now);
+        }
+        Suspension::Starting => {}
+    }
+}

@@ -32,6 +32,7 @@ mod lease;
 mod limits;
 mod membership;
 mod metrics;
+mod one_off;
 mod outbox;
 mod pressure;
 mod probe;
@@ -206,6 +207,7 @@ impl Agent {
             lease: Lease::open(&config.run_dir),
             firewall: Notify::new(),
             evictions: Default::default(),
+            one_offs: Default::default(),
             has_session: Default::default(),
             versions: config.versions,
             dynamic_info: watch::Sender::new(NodeDynamicInfo {
@@ -409,6 +411,7 @@ impl Agent {
             images: self.images,
             registries: self.registries,
             readers: grpc::TransferLimiter::default(),
+            forwarded: Default::default(),
             builder: self.builder,
             diagnostics: grpc::Diagnostics {
                 node: self.id,

@@ -20,6 +20,7 @@ use crate::drivers::Drivers;
 use crate::dynamic_info::NodeDynamicInfo;
 use crate::ingress::NodeIngress;
 use crate::lease::Lease;
+use crate::one_off::OneOffs;
 use crate::outbox::StatusOutbox;
 use gantry_lifecycle::AssignmentSet;
 
@@ -43,6 +44,8 @@ pub struct Shared {
     pub dynamic_info: watch::Sender<NodeDynamicInfo>,
     /// The replicas that the node evicts, each with its status message.
     pub evictions: watch::Sender<BTreeMap<ReplicaId, String>>,
+    /// The one-off commands that start with a client attached.
+    pub one_offs: OneOffs,
     /// Notified when the host firewall changes, since it may now drop inbound traffic.
     pub firewall: Notify,
     /// Whether a session with the leader is open.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_model::audit::AuditRecord;
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_state::{Op, State, Transaction};
 
 tokio::task_local! {
@@ -29,6 +29,8 @@ pub struct Call {
     pub audit: Option<AuditRecord>,
     /// The namespace in the call's audit record; `None` if the call is only audited when it is denied.
     pub audited_namespace: Option<String>,
+    /// The replica to which a call of `Engine` is confined, with the namespace in which it was authorized.
+    pub replica: Option<(Name, ReplicaId)>,
     /// Whether the audit record has been committed.
     pub is_recorded: AtomicBool,
 }

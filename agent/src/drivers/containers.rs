@@ -133,6 +133,22 @@ impl Containers {
         self.inner.bundle(replica).join("upper")
     }
 
+    /// Calls `create` in the network namespace of a running container.
+    pub(crate) async fn socket_in(
+        &self,
+        replica: ReplicaId,
+        create: fn() -> io::Result<TcpSocket>,
+    ) -> Result<TcpSocket, ApiError> {
+        let inner = Arc::clone(&self.inner);
+        let created = blocking(move || {
+            exec::socket(&*inner.handle(replica)?, create).map_err(|error| {
+                let reason = format!("failed to enter the network namespace: {error}");
+                ApiError::new(ErrorCode::Internal, object(replica), reason)
+            })
+        });
+        created.await
+    }
+
     /// Returns the path of the container's log file.
     pub(crate) fn log(&self, replica: ReplicaId) -> PathBuf {
         self.inner.log(replica)
@@ -655,14 +671,7 @@ impl Runtime for Containers {
     }
 
     fn socket(&self, replica: ReplicaId) -> BoxFuture<'_, Result<TcpSocket, ApiError>> {
-        let inner = Arc::clone(&self.inner);
-        blocking(move || {
-            exec::socket(&*inner.handle(replica)?).map_err(|error| {
-                let reason = format!("failed to enter the network namespace: {error}");
-                ApiError::new(ErrorCode::Internal, object(replica), reason)
-            })
-        })
-        .boxed()
+        self.socket_in(replica, TcpSocket::new_v4).boxed()
     }
 
     fn release(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {

@@ -18,7 +18,7 @@ use super::containers::problem;
 use crate::limits::{EXEC_OUTPUT_WAIT, PROBE_OUTPUT_MAX};
 
 /// Creates a socket in the container's network namespace. Blocks.
-pub(super) fn socket(handle: &Handle) -> io::Result<TcpSocket> {
+pub(super) fn socket(handle: &Handle, create: fn() -> io::Result<TcpSocket>) -> io::Result<TcpSocket> {
     let running_pid = || match handle.state().map_err(|error| io::Error::other(error.to_string()))? {
         State::Running { pid, .. } => Ok(pid),
         State::Created { .. } | State::Exited(_) => Err(io::Error::other("the container is not running")),
@@ -34,7 +34,7 @@ pub(super) fn socket(handle: &Handle) -> io::Result<TcpSocket> {
         .name("netns".to_string())
         .spawn(move || -> io::Result<TcpSocket> {
             setns(&namespace, CloneFlags::CLONE_NEWNET)?;
-            TcpSocket::new_v4()
+            create()
         })?;
     thread.join().map_err(|_| io::Error::other("the thread panicked"))?
 }

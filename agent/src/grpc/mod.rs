@@ -13,6 +13,7 @@ mod images;
 pub(crate) mod local;
 mod logs;
 pub(crate) mod names;
+mod port_forward;
 pub(crate) mod registry;
 mod streams;
 pub(crate) mod upgrade;
@@ -24,7 +25,7 @@ use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ErrorCode, ReplicaId, Timestamp};
 use gantry_proto::api::{
     Chunk, Empty, ExecInput, ExecOutput, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageReply, LogRecord,
-    LogsRequest, MemberReport, RemoveImageReply, RemoveImageRequest,
+    LogsRequest, MemberReport, PortForwardInput, PortForwardOutput, RemoveImageReply, RemoveImageRequest,
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
@@ -68,6 +69,8 @@ pub(crate) struct NodeService {
     pub(crate) registries: Registries,
     /// Limits concurrent blob transfers.
     pub(crate) readers: TransferLimiter,
+    /// Limits the forwarded connections.
+    pub(crate) forwarded: port_forward::Connections,
     /// The image builder.
     pub(crate) builder: Arc<gantry_build::Builder>,
     pub(crate) diagnostics: Diagnostics,
@@ -92,7 +95,7 @@ pub(crate) struct Target {
 }
 
 impl NodeService {
-    /// Resolves a standalone container by name, ID or ID prefix, or a local replica by ID or name.
+    /// Resolves a standalone container by name, ID or ID prefix, or a local replica by ID, `NAMESPACE/ID` or name.
     pub(crate) async fn target(&self, text: &str) -> Result<Target, ApiError> {
         match self.engine.try_find(text)? {
             Some((id, entry)) => Ok(self.standalone(id, entry)),
@@ -143,8 +146,11 @@ impl NodeService {
     async fn record(&self, text: &str) -> Result<Record, ApiError> {
         let (shared, wanted) = (Arc::clone(&self.shared), text.to_string());
         let record = blocking(move || -> Result<Option<Record>, ApiError> {
-            match wanted.parse() {
-                Ok(id) => shared.disk.record(id),
+            let (namespace, id) = wanted.split_once('/').unwrap_or(("", wanted.as_str()));
+            // Servers authorize a call for the namespace that it names.
+            let is_within = |record: &Record| namespace.is_empty() || record.item.namespace.as_str() == namespace;
+            match id.parse() {
+                Ok(id) => Ok(shared.disk.record(id)?.filter(is_within)),
                 Err(_) => Ok(shared
                     .disk
                     .records()?
@@ -233,6 +239,7 @@ fn respond<T>(outcome: Result<T, ApiError>) -> Result<Response<T>, Status> {
 impl NodeAgent for NodeService {
     type LogsStream = ResponseStream<LogRecord>;
     type ExecStream = ResponseStream<ExecOutput>;
+    type PortForwardStream = ResponseStream<PortForwardOutput>;
     type GetBlobStream = ResponseStream<Chunk>;
     type ExportImageStream = ResponseStream<Chunk>;
 
@@ -246,6 +253,14 @@ impl NodeAgent for NodeService {
         authorize(&request, &[Role::Server])?;
         let stream = exec::open(self, request.into_inner()).await;
         stream.map(Response::new).map_err(|problem| from_error(&problem))
+    }
+
+    async fn port_forward(
+        &self,
+        request: Request<Streaming<PortForwardInput>>,
+    ) -> Result<Response<Self::PortForwardStream>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(port_forward::open(self, request.into_inner()).await)
     }
 
     async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<Self::GetBlobStream>, Status> {

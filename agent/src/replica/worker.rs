@@ -29,6 +29,7 @@ use super::traffic::{self, DrainStatus};
 use crate::disk::{ImageMetadata, Record};
 use crate::drivers::{LaunchSpec, blocking};
 use crate::limits::{SHUTDOWN_GRACE, WORKER_RECOVERY_WAIT};
+use crate::one_off::Handover;
 use crate::probe;
 use crate::process::{self, Process};
 use crate::shared::Shared;
@@ -77,6 +78,8 @@ pub(crate) struct Worker {
     listen_task: Option<AbortHandle>,
     /// The leader no longer tracks the replica, so its removal need not be reported.
     unassigned: bool,
+    /// Set for a one-off command that starts with a client attached.
+    handover: Option<Arc<Handover>>,
 }
 
 /// The result of a background task.
@@ -121,7 +124,10 @@ impl Worker {
         inbox: watch::Receiver<Option<Command>>,
         shutdown: CancellationToken,
     ) -> Self {
+        let one_off = record.item.spec.job.one_off.as_ref();
+        let has_client = one_off.is_some_and(|one_off| one_off.attached);
         Self {
+            handover: has_client.then(|| shared.one_offs.register(record.item.id)),
             evictions: shared.evictions.subscribe(),
             shared,
             record,
@@ -150,6 +156,10 @@ impl Worker {
         if let Some(observed) = worker.record.machine.resume(worker.shared.clock.now()) {
             worker.shared.outbox.report(worker.id(), observed);
         }
+        // The connection of the client ended with the previous agent.
+        if let Some(handover) = &worker.handover {
+            handover.abandoned.cancel();
+        }
         worker.find_containers(false);
         worker
     }
@@ -158,6 +168,7 @@ impl Worker {
     pub(crate) async fn run(mut self) -> WorkerExit {
         // A recovered container may have exited already, and the shim that would report it may be blocked on disk I/O.
         (0..self.record.machine.containers().len()).for_each(|index| self.watch_process(index));
+        self.watch_client();
         self.run_queued();
         loop {
             let wake = self.select().await;
@@ -270,6 +281,24 @@ impl Worker {
         self.record.machine.policy().members[index].policy.role == Role::Init
     }
 
+    /// Returns the handover if a client attaches to this container, which is the first.
+    fn handover_of(&self, index: usize) -> Option<Arc<Handover>> {
+        self.handover
+            .clone()
+            .filter(|_| self.record.container(index).1 == self.id())
+    }
+
+    /// Stops a one-off command that is to be deleted when its client disconnects.
+    fn watch_client(&mut self) {
+        let is_temporary = self.record.item.spec.job.ttl.is_some();
+        if let Some(handover) = self.handover.clone().filter(|_| is_temporary) {
+            self.spawn(async move {
+                handover.abandoned.cancelled().await;
+                Some(Event::Evicted("stopped because its client disconnected".to_string()))
+            });
+        }
+    }
+
     fn is_idle(&self) -> bool {
         self.current.is_none() && self.queue.is_empty()
     }
@@ -295,7 +324,12 @@ impl Worker {
             Action::Release => self.release(),
             Action::Remove => self.remove(),
             Action::Forget => self.forget(),
-            Action::Report(observed) => self.shared.outbox.report(self.id(), observed),
+            Action::Report(observed) => {
+                if let Some(handover) = &self.handover {
+                    handover.observe(&observed);
+                }
+                self.shared.outbox.report(self.id(), observed);
+            }
         }
     }
 
@@ -316,8 +350,9 @@ impl Worker {
         self.cancel_hooks(index);
         let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
         let (container, lock) = (self.record.container(index).0.clone(), Arc::clone(&self.prepare_lock));
+        let handover = self.handover_of(index);
         self.tasks.spawn(async move {
-            let _guard = lock.lock().await;
+            let guard = lock.lock().await;
             let span = tracing::debug_span!(
                 target: SPAN_TARGET,
                 "prepare container",
@@ -326,6 +361,11 @@ impl Worker {
                 gantry.container = %container.name,
             );
             let launch = prepare_container(&shared, &item, &container).instrument(span).await;
+            drop(guard);
+            let launch = match (launch, handover) {
+                (Ok(launch), Some(handover)) => handover.wait_for_client().await.map(|()| launch),
+                (launch, _) => launch,
+            };
             Outcome::Prepared(index, launch.map(Arc::new))
         });
     }
@@ -342,6 +382,7 @@ impl Worker {
             ));
         };
         let (shared, is_init) = (Arc::clone(&self.shared), self.is_init(index));
+        let handover = self.handover_of(index);
         self.starts.spawn(async move {
             if is_init {
                 let (shared, id) = (Arc::clone(&shared), launch.id);
@@ -349,7 +390,12 @@ impl Worker {
                     tracing::warn!(%problem, container = %id, "failed to save the boot ID");
                 }
             }
-            let event = match shared.drivers.runtime.launch(launch, attempt).await {
+            let runtime = shared.drivers.runtime.as_ref();
+            let launched = match handover {
+                Some(handover) => handover.launch(runtime, &launch, attempt).await,
+                None => runtime.launch(launch, attempt).await,
+            };
+            let event = match launched {
                 Ok(running) => ContainerEvent::Started {
                     attempt,
                     pid: running.pid,

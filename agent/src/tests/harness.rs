@@ -73,6 +73,7 @@ impl Fixture {
             dynamic_info: Default::default(),
             firewall: Default::default(),
             evictions: Default::default(),
+            one_offs: Default::default(),
             has_session: Default::default(),
             versions: Default::default(),
         })

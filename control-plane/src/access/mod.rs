@@ -7,6 +7,7 @@ mod body;
 mod grant;
 mod identity;
 mod registry;
+mod replicas;
 mod requests;
 mod scrape;
 mod table;
@@ -20,6 +21,7 @@ use axum::extract::{Request, State as LayerState};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use futures::FutureExt;
+use gantry_auth::resource::{REPLICAS_EXEC, REPLICAS_PORT_FORWARD};
 use gantry_auth::{GROUP_MASTERS, Principal};
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::object::Role;
@@ -205,7 +207,7 @@ impl Layer {
         };
         if let Ok(service) = find::service(&state, &record.namespace, &record.name) {
             (record.namespace, record.name) = (service.namespace.to_string(), service.name.to_string());
-        } else if record.resource == gantry_auth::resource::REPLICAS_EXEC
+        } else if [REPLICAS_EXEC, REPLICAS_PORT_FORWARD].contains(&record.resource.as_str())
             && let Ok(replicas) = find::replicas(&state, &record.namespace, &record.name)
             && let Some(replica) = find::current(&replicas)
         {
@@ -239,6 +241,7 @@ impl Layer {
             is_shared_only: grant.is_shared_only,
             audit: (auditor.audit == Audit::Write).then(|| auditor.record.clone().bounded()),
             audited_namespace: (auditor.audit != Audit::Read).then(|| auditor.record.namespace.clone()),
+            replica: admitted.requirement.replica.clone(),
             is_recorded: AtomicBool::new(false),
         });
         auditor.call = Some(call.clone());

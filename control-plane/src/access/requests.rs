@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use gantry_auth::resource::{
     AUDIT, BINARIES, BUILDS, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NODES, NODES_PROXY, REPLICAS, REPLICAS_EXEC,
-    REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
+    REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Scope};
@@ -17,7 +17,7 @@ use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
 use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, RouteSpec, image_namespace};
 use gantry_model::spec::{IngressRule, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, ImageReference, ServiceId};
+use gantry_model::{ApiError, ErrorCode, ImageReference, Name, ReplicaId, ServiceId};
 use gantry_proto::Convert;
 use gantry_proto::api;
 use prost::Message;
@@ -38,9 +38,11 @@ pub struct Requirement {
     pub is_dry_run: bool,
     /// Whether the caller needs none of the permissions, because the call concerns only the caller.
     pub is_self_service: bool,
+    /// The replica to which a call of `Engine` is confined.
+    pub replica: Option<(Name, ReplicaId)>,
 }
 
-type Derived = Result<Requirement, ApiError>;
+pub type Derived = Result<Requirement, ApiError>;
 
 impl Requirement {
     pub fn of(permission: Attributes) -> Self {
@@ -73,7 +75,7 @@ impl Requirement {
     }
 }
 
-fn decode<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {
+pub fn decode<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {
     T::decode(message).map_err(|error| ApiError::new(ErrorCode::Invalid, "request", error.to_string()))
 }
 
@@ -242,6 +244,16 @@ pub fn exec(message: Bytes, _: &Identity) -> Derived {
     };
     let (namespace, name) = qualify(&start.namespace, &start.replica);
     Ok(Requirement::new(CREATE, REPLICAS_EXEC, Scope::of(namespace))
+        .targeting(name)
+        .by_reference())
+}
+
+pub fn port_forward(message: Bytes, _: &Identity) -> Derived {
+    let Some(api::port_forward_input::Input::Start(start)) = decode::<api::PortForwardInput>(message)?.input else {
+        return Err(missing_start("port forward"));
+    };
+    let (namespace, name) = qualify(&start.namespace, &start.replica);
+    Ok(Requirement::new(CREATE, REPLICAS_PORT_FORWARD, Scope::of(namespace))
         .targeting(name)
         .by_reference())
 }
@@ -506,9 +518,9 @@ pub fn delete_resource(message: Bytes, _: &Identity) -> Derived {
 #[cfg(test)]
 mod tests {
     use gantry_auth::Principal;
+    use gantry_model::Timestamp;
     use gantry_model::resource::RouteRule;
     use gantry_model::spec::{Acme, HostPattern, IngressTls, PathPattern, SecretRef};
-    use gantry_model::{Name, Timestamp};
 
     use super::*;
 

@@ -14,6 +14,7 @@ use gantry_model::object::Role;
 use gantry_proto::METHOD_PATHS;
 
 use super::identity::Identity;
+use super::replicas;
 use super::requests::{self, Requirement};
 
 /// Derives the requirement of a call from its first message.
@@ -146,6 +147,7 @@ fn cluster(name: &str) -> Option<Method> {
         "RevokeRegistryToken" => cluster_write(DELETE, REGISTRY_TOKENS),
         "Logs" => stream(Rule::ByRequest(requests::logs), Audit::Read),
         "Exec" => stream(Rule::ByRequest(requests::exec), Audit::Before),
+        "PortForward" => stream(Rule::ByRequest(requests::port_forward), Audit::Before),
         "ImportImage" => stream(Rule::ByRequest(requests::import_image), Audit::Write),
         "ExportImage" => stream(Rule::Fixed(GET, IMAGES_CONTENT, Scope::Cluster), Audit::Read),
         "RemoveImage" => cluster_write(DELETE, IMAGES),
@@ -172,9 +174,14 @@ fn relayed(name: &str) -> Method {
     match name {
         "PullImage" => stream(Rule::ByRequest(requests::pull_image), Audit::Before),
         "Build" => stream(Rule::ByRequest(requests::build), Audit::Before),
+        "Attach" => stream(Rule::ByRequest(replicas::attach), Audit::Before),
+        "CopyFrom" => stream(Rule::ByRequest(replicas::copy_from), Audit::Before),
+        "CopyTo" => stream(Rule::ByRequest(replicas::copy_to), Audit::Before),
+        "TopContainer" => stream(Rule::ByRequest(replicas::top), Audit::Read),
+        "StatsContainers" => stream(Rule::ByRequest(replicas::stats), Audit::Read),
         "WaitContainer" | "ListContainers" | "InspectContainer" | "WatchEvents" | "ListVolumes" | "InspectVolume"
-        | "TopContainer" | "StatsContainers" | "DiffContainer" | "CopyFrom" | "ExportContainer" | "ListImages"
-        | "InspectImage" | "ImageHistory" | "DiskUsage" | "IngressReport" | "Logs" => stream(proxy, Audit::Read),
+        | "DiffContainer" | "ExportContainer" | "ListImages" | "InspectImage" | "ImageHistory" | "DiskUsage"
+        | "IngressReport" | "Logs" => stream(proxy, Audit::Read),
         _ => stream(proxy, Audit::Before),
     }
 }

@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{self, Peekable, SelectAll, StreamExt};
 use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::phase::Phase;
-use gantry_model::{ApiError, ErrorCode, ReplicaId, ServiceId};
+use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, ServiceId};
 use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_raft::{ChangeFeed, FeedError, Update};
 use gantry_rpc::status::{from_error, to_error};
@@ -35,7 +35,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 const ALL: i64 = -1;
 
 /// Streams the logs of one replica, or the merged logs of all replicas of a service. Following a service includes
-/// replicas created later, until the service is deleted or, for a job, finishes.
+/// replicas created later, until the service is deleted or, for a job, finishes. Without a name, streams the logs of a
+/// namespace, and following it never ends.
 ///
 /// # Errors
 /// Fails if no object matches the name, or none of its nodes is reachable.
@@ -44,15 +45,21 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
     if request.removed {
         return removed(context, &state, &request).await;
     }
-    let service = find::service(&state, &request.namespace, &request.replica);
+    let selection = match request.replica.as_str() {
+        "" => Some(Selection::Namespace(find::name(&request.namespace, "namespace")?)),
+        name => {
+            let service = find::service(&state, &request.namespace, name).ok();
+            service.map(|service| Selection::Service(service.id))
+        }
+    };
     if request.follow
-        && let Ok(service) = service
+        && let Some(selection) = selection
     {
         let (records, receiver) = mpsc::channel(RECORDS_MAX);
         let mut follower = LogFollower {
             context: Arc::clone(context),
             request,
-            service: service.id,
+            selection,
             opened: BTreeSet::new(),
             reported: BTreeSet::new(),
             streams: SelectAll::new(),
@@ -60,21 +67,61 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
         let (state, feed) = context.raft.watch_from();
         if let Some(problem) = follower.open_new_streams(&state).await
             && follower.opened.is_empty()
+            && matches!(follower.selection, Selection::Service(_))
         {
             return Err(problem);
         }
         tokio::spawn(follower.run((state, feed), records));
         return Ok(Box::pin(ReceiverStream::new(receiver)));
     }
-    let replicas = match service {
-        Ok(service) => log_sources(&state, service.id),
-        Err(_) => find::replicas(&state, &request.namespace, &request.replica).map_err(suggest_removed)?,
+    let sources = match &selection {
+        Some(selection) => selection.sources(&state, &request),
+        None => {
+            let replicas = find::replicas(&state, &request.namespace, &request.replica).map_err(suggest_removed)?;
+            let container = request.container.as_str();
+            replicas.into_iter().map(|replica| (replica, container)).collect()
+        }
     };
     let mut opening = Vec::new();
-    for replica in replicas.into_iter().filter(|replica| replica.node.is_some()) {
-        opening.push(open(context, &state, replica, &request).boxed());
+    for source in sources.into_iter().filter(|(replica, _)| replica.node.is_some()) {
+        opening.push(open(context, &state, source, &request).boxed());
     }
     merge(open_all(opening).await)
+}
+
+/// A replica and the name of one of its containers, which is empty for the first.
+type Source<'a> = (&'a Replica, &'a str);
+
+/// A set of replicas that changes.
+enum Selection {
+    Service(ServiceId),
+    /// The services that the request names.
+    Namespace(Name),
+}
+
+impl Selection {
+    fn sources<'a>(&'a self, state: &'a State, request: &'a LogsRequest) -> Vec<Source<'a>> {
+        let namespace = match self {
+            Self::Service(id) => {
+                let replicas = log_sources(state, *id).into_iter();
+                return replicas.map(|replica| (replica, request.container.as_str())).collect();
+            }
+            Self::Namespace(namespace) => namespace,
+        };
+        let wanted: BTreeSet<&str> = request.services.iter().map(String::as_str).collect();
+        let mut sources = Vec::new();
+        for service in state.services_in(namespace) {
+            let owner = service.owner.and_then(|id| state.service(id)).unwrap_or(service);
+            let further = service.spec.template.containers.iter().skip(1);
+            let further = further.map(|one| (one.name.as_str(), one.name.as_str()));
+            for (name, container) in std::iter::once((owner.name.as_str(), "")).chain(further) {
+                if wanted.contains(name) || (wanted.is_empty() && !service.spec.is_one_off()) {
+                    sources.extend(state.replicas_of(service.id).map(|replica| (replica, container)));
+                }
+            }
+        }
+        sources
+    }
 }
 
 fn suggest_removed(mut problem: ApiError) -> ApiError {
@@ -245,9 +292,11 @@ impl Merge {
     }
 }
 
-async fn open(context: &Context, state: &State, replica: &Replica, request: &LogsRequest) -> Opened {
+async fn open(context: &Context, state: &State, (replica, container): Source<'_>, request: &LogsRequest) -> Opened {
     let agent_request = LogsRequest {
         replica: replica.id.to_string(),
+        container: container.to_string(),
+        services: Vec::new(),
         ..request.clone()
     };
     let node = node_of(state, replica).map_err(|problem| {
@@ -300,9 +349,9 @@ async fn open_on(context: &Context, node: &Node, request: LogsRequest) -> Opened
 struct LogFollower {
     context: Arc<Context>,
     request: LogsRequest,
-    service: ServiceId,
-    /// Replicas whose log streams have been opened.
-    opened: BTreeSet<ReplicaId>,
+    selection: Selection,
+    /// The containers whose log streams have been opened.
+    opened: BTreeSet<(ReplicaId, String)>,
     /// Nodes that have been reported as unreachable.
     reported: BTreeSet<String>,
     streams: SelectAll<ResponseStream<LogRecord>>,
@@ -362,11 +411,12 @@ impl LogFollower {
     /// next change.
     async fn open_new_streams(&mut self, state: &State) -> Option<ApiError> {
         let (mut ids, mut opening) = (Vec::new(), Vec::new());
-        for replica in log_sources(state, self.service) {
+        for (replica, container) in self.selection.sources(state, &self.request) {
+            let id = (replica.id, container.to_string());
             let has_started = replica.node.is_some() && replica.observed.phase >= Phase::Running;
-            if has_started && !self.opened.contains(&replica.id) {
-                ids.push(replica.id);
-                opening.push(open(&self.context, state, replica, &self.request).boxed());
+            if has_started && !self.opened.contains(&id) {
+                ids.push(id);
+                opening.push(open(&self.context, state, (replica, container), &self.request).boxed());
             }
         }
         let opened = open_all(opening).await;
@@ -391,10 +441,11 @@ impl LogFollower {
     }
 
     fn is_finished(&self, state: &State) -> bool {
-        let is_done = state.service(self.service).is_none_or(|service| {
-            let is_idle = state
-                .replicas_of(self.service)
-                .all(|one| one.observed.phase.is_terminal());
+        let Selection::Service(id) = self.selection else {
+            return false;
+        };
+        let is_done = state.service(id).is_none_or(|service| {
+            let is_idle = state.replicas_of(id).all(|one| one.observed.phase.is_terminal());
             service.spec.mode.is_job() && service.job.ended.is_some() && is_idle
         });
         is_done && self.streams.is_empty()

@@ -1,4 +1,4 @@
-//! Exec and image calls that a server proxies to an agent.
+//! Exec, port forwarding and image calls that a server proxies to an agent.
 //!
 //! Payloads are forwarded unparsed, and backpressure propagates from the client's terminal to the agent.
 
@@ -12,8 +12,8 @@ use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
 use gantry_proto::api::import_image_start::Format;
 use gantry_proto::api::{
-    Chunk, ExecInput, ExecOutput, ExecStart, ExportImageRequest, ImportImageChunk, ImportImageReply, SetTagsRequest,
-    exec_input, import_image_chunk,
+    Chunk, ExecInput, ExecOutput, ExecStart, ExportImageRequest, ImportImageChunk, ImportImageReply, PortForwardInput,
+    PortForwardOutput, SetTagsRequest, exec_input, import_image_chunk, port_forward_input,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::status::to_error;
@@ -72,16 +72,11 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
         ));
     };
     let state = context.raft.linearizable().await?;
-    let replicas = find::replicas(&state, &start.namespace, &start.replica)?;
-    let replica = find::current(&replicas)
-        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("replica {}", start.replica), "not found"))?;
     let options = ExecOptions {
         privileged: start.privileged,
         sets_user: !start.user.is_empty(),
     };
-    let call = wire::caller()?;
-    call.check_audited(&replica.namespace, replica.object())?;
-    check_exec(&state, replica, options, call.has_host_access)?;
+    let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
     let mut client = agent(context, node_of(&state, replica)?);
     let start = ExecStart {
         replica: replica.id.to_string(),
@@ -99,6 +94,53 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
         .await
         .map_err(|status| agent_error(&status))?;
     Ok(Box::pin(output.into_inner()))
+}
+
+/// Returns the replica that a name denotes, if Pod Security lets the caller enter it.
+fn entered_replica<'a>(
+    state: &'a State,
+    namespace: &str,
+    name: &str,
+    options: ExecOptions,
+) -> Result<&'a Replica, ApiError> {
+    let replicas = find::replicas(state, namespace, name)?;
+    let replica = find::current(&replicas)
+        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("replica {name}"), "not found"))?;
+    let call = wire::caller()?;
+    call.check_audited(&replica.namespace, replica.object())?;
+    check_exec(state, replica, options, call.has_host_access)?;
+    Ok(replica)
+}
+
+/// Connects to a port of a replica and proxies the connection.
+///
+/// # Errors
+/// As [`exec`], and if nothing listens on the port.
+pub async fn port_forward(
+    context: &Context,
+    mut input: Streaming<PortForwardInput>,
+) -> Result<ResponseStream<PortForwardOutput>, ApiError> {
+    let first = input.next().await.transpose().map_err(|status| agent_error(&status))?;
+    let Some(port_forward_input::Input::Start(mut start)) = first.and_then(|message| message.input) else {
+        let reason = "the first message must be a start message";
+        return Err(ApiError::new(ErrorCode::Invalid, "port forward", reason));
+    };
+    let state = context.raft.linearizable().await?;
+    let options = ExecOptions {
+        privileged: false,
+        sets_user: false,
+    };
+    let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
+    let node = node_of(&state, replica)?;
+    start.replica = replica.id.to_string();
+    // A few stalled streams would exhaust the flow control window of the shared connection.
+    let channel = context.channels.uncached(&node.address, Remote::Agent(node.id));
+    let mut client = NodeAgentClient::new(channel).with_limits();
+    let first = stream::iter([PortForwardInput {
+        input: Some(port_forward_input::Input::Start(start)),
+    }]);
+    let output = client.port_forward(first.chain(messages(input))).await;
+    Ok(Box::pin(output.map_err(|status| agent_error(&status))?.into_inner()))
 }
 
 /// Imports an image into a node's store. For a root filesystem import, also sets the cluster tag.

@@ -9,8 +9,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
+use gantry_leader::admission::policy::{ExecOptions, check_exec};
 use gantry_model::object::{Node, NodeStatus};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_rpc::Remote;
 use gantry_rpc::status::from_error;
 use gantry_state::State;
@@ -20,7 +21,7 @@ use tonic::codegen::http;
 use tonic::server::NamedService;
 use tower::ServiceExt;
 
-use super::proxy;
+use super::{proxy, wire};
 use crate::context::Context;
 use crate::find;
 
@@ -59,7 +60,12 @@ impl EngineRelay {
             .linearizable()
             .await
             .map_err(|error| from_error(&error.into()))?;
-        let node = select_node(&state, &requested, &method).map_err(|problem| from_error(&problem))?;
+        let call = wire::caller().map_err(|problem| from_error(&problem))?;
+        let node = match &call.replica {
+            Some(replica) => node_of_replica(&state, replica, &method, call.has_host_access),
+            None => select_node(&state, &requested, &method),
+        };
+        let node = node.map_err(|problem| from_error(&problem))?;
         let channel = self.context.channels.channel(&node.address, Remote::Agent(node.id));
         let name = node.name.clone();
         drop(state);
@@ -68,6 +74,27 @@ impl EngineRelay {
             from_error(&ApiError::new(ErrorCode::Unavailable, format!("node {name}"), reason))
         })
     }
+}
+
+/// Returns the node of the replica to which a call is confined, if Pod Security allows the call.
+fn node_of_replica<'a>(
+    state: &'a State,
+    (namespace, id): &(Name, ReplicaId),
+    method: &str,
+    has_host_access: bool,
+) -> Result<&'a Node, ApiError> {
+    let replica = state.replica(*id).filter(|replica| replica.namespace == *namespace);
+    let missing = || ApiError::new(ErrorCode::NotFound, format!("replica {namespace}/{id}"), "not found");
+    let replica = replica.ok_or_else(missing)?;
+    if method != "StatsContainers" {
+        let options = ExecOptions {
+            privileged: false,
+            // Files are read and written as the container's root user.
+            sets_user: matches!(method, "CopyFrom" | "CopyTo"),
+        };
+        check_exec(state, replica, options, has_host_access)?;
+    }
+    proxy::node_of(state, replica)
 }
 
 fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'a Node, ApiError> {

@@ -162,6 +162,7 @@ impl Cluster for ClusterService {
     type WatchEventsStream = ResponseStream<api::EventBatch>;
     type LogsStream = ResponseStream<LogRecord>;
     type ExecStream = ResponseStream<ExecOutput>;
+    type PortForwardStream = ResponseStream<api::PortForwardOutput>;
     type ExportImageStream = ResponseStream<Chunk>;
 
     async fn list_namespaces(
@@ -421,6 +422,14 @@ impl Cluster for ClusterService {
             .await
             .map(Response::new)
             .map_err(to_status)
+    }
+
+    async fn port_forward(
+        &self,
+        request: Request<Streaming<api::PortForwardInput>>,
+    ) -> RpcResult<Self::PortForwardStream> {
+        let output = proxy::port_forward(&self.context, request.into_inner()).await;
+        output.map(Response::new).map_err(to_status)
     }
 
     async fn import_image(&self, request: Request<Streaming<ImportImageChunk>>) -> RpcResult<ImportImageReply> {

@@ -371,6 +371,12 @@ fn workloads(table: &mut Table) {
                 replica: name
             }),
         );
+        let start = message!(api::PortForwardStart {
+            namespace: namespace,
+            replica: name
+        });
+        let input = api::port_forward_input::Input::Start(start);
+        table.add("PortForward", editors, message!(api::PortForwardInput { input: input }));
         let start = message!(api::ExecStart {
             namespace: namespace,
             replica: name
@@ -466,14 +472,51 @@ fn nodes(table: &mut Table) {
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
         InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec";
     table.add_empty(methods, CLUSTER_ADMINS);
+    replica_access(table);
     table.service = "gantry.api.v1.Upgrade";
     table.add_empty("GetUpgradeStatus StartUpgrade", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Diagnostics";
     table.add_empty("Diagnose", CLUSTER_ADMINS);
     table.service = "gantry.internal.v1.NodeAgent";
-    let methods = "Logs Exec GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
+    let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose";
     table.add_empty(methods, NONE);
+}
+
+/// The calls of `Engine` that can be confined to a replica.
+fn replica_access(table: &mut Table) {
+    let id = gantry_model::ReplicaId(7);
+    let qualified = format!("{SHOP}/{id}");
+    for (container, viewers, editors) in [
+        (qualified.clone(), VIEWERS, EDITORS),
+        // These may also denote a standalone container.
+        (id.to_string(), CLUSTER_ADMINS, CLUSTER_ADMINS),
+        (format!("/{id}"), CLUSTER_ADMINS, CLUSTER_ADMINS),
+    ] {
+        let container = container.as_str();
+        let request = message!(api::ContainerRequest { container: container });
+        table.add("TopContainer CopyFrom", editors, request.clone());
+        table.add("StatsContainers", viewers, request.clone());
+        table.add("ExportContainer CommitContainer", CLUSTER_ADMINS, request);
+        let input = api::copy_to_input::Input::Start(message!(api::CopyToStart { container: container }));
+        table.add("CopyTo", editors, message!(api::CopyToInput { input: input }));
+        for (run, admitted) in [(None, editors), (Some(api::RunSpec::default()), CLUSTER_ADMINS)] {
+            let start = api::AttachStart {
+                run,
+                ..message!(api::AttachStart { container: container })
+            };
+            let input = api::attach_input::Input::Start(start);
+            table.add("Attach", admitted, message!(api::AttachInput { input: input }));
+        }
+    }
+    let top = api::TopContainerRequest {
+        container: qualified.clone(),
+        options: strings(&["-e"]),
+    };
+    table.add("TopContainer", CLUSTER_ADMINS, top);
+    let containers = vec![qualified, MISSING.to_string()];
+    let stats = message!(api::StatsContainersRequest { containers: containers });
+    table.add("StatsContainers", CLUSTER_ADMINS, stats);
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! Attaches a client to a container's streams. The same call can also create and start the container.
 //!
 //! The streams are attached before the program runs, so the client receives all output. Disconnecting or detaching
-//! leaves the container running.
+//! leaves the container running, unless it is a one-off command that ends with its client.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gantry_model::phase::Phase;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::{AttachInput, AttachOutput, AttachStart, attach_input, attach_output};
@@ -22,6 +23,7 @@ use crate::drivers::{AttachedOutput, AttachedStreams, Runtime};
 use crate::engine::launch::AttachRequest;
 use crate::engine::record::Record;
 use crate::engine::{ContainerHandle, ContainerView};
+use crate::one_off::{Client, EXIT_NOT_RUN, Handover};
 
 /// Exit statuses for a program that is not executable or not found.
 const CANNOT_RUN: [i32; 2] = [126, 127];
@@ -60,6 +62,8 @@ struct AttachTarget {
     view: Option<(watch::Receiver<ContainerView>, u64)>,
     /// Whether this client started the container and owns its stdin, which then closes when the client disconnects.
     owns_stdin: bool,
+    /// Set if this client started a one-off command.
+    handover: Option<Arc<Handover>>,
 }
 
 async fn serve(
@@ -68,6 +72,9 @@ async fn serve(
     input: Streaming<AttachInput>,
     sender: &Sender,
 ) -> Result<(), ApiError> {
+    if start.run.is_none() && start.start_existing && service.engine.try_find(&start.container)?.is_none() {
+        return serve_one_off(service, &start, input, sender).await;
+    }
     let (session, attached) = match (&start.run, start.start_existing) {
         (Some(_), _) => run(service, &start, sender).await?,
         (None, should_start) => existing(service, &start, should_start, sender).await?,
@@ -75,13 +82,60 @@ async fn serve(
     let Some(attached) = attached else {
         return send_start_failure(&session, sender).await;
     };
-    let streams = Streams::open(attached, &start).map_err(|error| {
-        ApiError::new(
-            ErrorCode::Internal,
-            "attach",
-            format!("failed to open the container's streams: {error}"),
-        )
-    })?;
+    let streams = Streams::open(attached, &start).map_err(unusable_streams)?;
+    forward_streams(service, session, streams, input, sender).await
+}
+
+fn unusable_streams(error: std::io::Error) -> ApiError {
+    let reason = format!("failed to open the container's streams: {error}");
+    ApiError::new(ErrorCode::Internal, "attach", reason)
+}
+
+/// Starts a one-off command that waits for its client. The container is reported when its program runs, or has failed to.
+async fn serve_one_off(
+    service: &NodeService,
+    start: &AttachStart,
+    input: Streaming<AttachInput>,
+    sender: &Sender,
+) -> Result<(), ApiError> {
+    let target = service.target(&start.container).await?;
+    let container = service.engine.inspect(&target.id.to_string())?.to_proto();
+    let refused = |reason: &str| ApiError::new(ErrorCode::Conflict, format!("replica {}", target.name), reason);
+    let (started, starting) = oneshot::channel();
+    let client = Client {
+        stdin: start.stdin,
+        size: start.size.map(dimensions),
+        started,
+    };
+    let handover = service.shared.one_offs.get(target.id);
+    let handover = handover.filter(|handover| handover.offer(client));
+    let handover = handover.ok_or_else(|| refused("is not a one-off command that waits for a client"))?;
+    let _abandon = handover.abandoned.clone().drop_guard();
+    let attached = tokio::select! {
+        biased;
+        Ok(started) = starting => started.map_err(|failure| (failure.exit_code, failure.reason)),
+        end = handover.ended() => Err((EXIT_NOT_RUN, end.message.to_string())),
+        () = sender.closed() => return Ok(()),
+        () = service.shutdown.cancelled() => return Err(refused("was not started: its agent is shutting down")),
+    };
+    let send = |message| sender.send(Ok(output(message)));
+    drop(send(attach_output::Output::Container(container)).await);
+    let streams = match attached {
+        Ok(attached) => Streams::open(attached, start).map_err(unusable_streams)?,
+        Err((code, reason)) => {
+            let text = format!("error: replica {}: {reason}\n", target.name);
+            drop(send(attach_output::Output::Stderr(text.into())).await);
+            drop(send(attach_output::Output::ExitCode(code)).await);
+            return Ok(());
+        }
+    };
+    let session = AttachTarget {
+        id: target.id,
+        runtime: Arc::new(service.containers.clone()),
+        view: None,
+        owns_stdin: start.stdin,
+        handover: Some(handover),
+    };
     forward_streams(service, session, streams, input, sender).await
 }
 
@@ -121,6 +175,7 @@ async fn existing(
             runtime: Arc::new(service.standalone.clone()),
             view: Some((entry.view.clone(), lifecycle.exits)),
             owns_stdin: false,
+            handover: None,
         };
         let record = Arc::clone(&entry.view.borrow().record);
         let container = &record.spec.container;
@@ -134,6 +189,7 @@ async fn existing(
         runtime: Arc::new(target.containers),
         view: None,
         owns_stdin: false,
+        handover: None,
     };
     let attached = session.runtime.attach(target.id, start.stdin).await?;
     Ok((session, Some(attached)))
@@ -171,6 +227,7 @@ async fn start_attached(
         runtime: Arc::new(service.standalone.clone()),
         view: Some((entry.view.clone(), exits)),
         owns_stdin: start.stdin,
+        handover: None,
     };
     let (engine, started) = (service.engine.clone(), entry.clone());
     let starting = tokio::spawn(async move { engine.start(id, &started, Some(request)).await });
@@ -281,13 +338,19 @@ async fn forward_streams(
             }
             () = sender.closed() => return Ok(()),
             () = service.shutdown.cancelled() => {
-                let reason = "the agent is shutting down; the container keeps running";
+                let reason = match session.handover {
+                    Some(_) => "the agent is shutting down",
+                    None => "the agent is shutting down; the container keeps running",
+                };
                 return Err(ApiError::new(ErrorCode::Unavailable, "attach", reason));
             }
         }
     };
-    if !output_done {
-        drain(pumping, sender).await;
+    match (output_done, &session.handover) {
+        (true, _) => {}
+        // The container has been released, so only its shim still writes.
+        (false, Some(_)) => drop(pumping.await),
+        (false, None) => drain(pumping, sender).await,
     }
     if let Some((view, _)) = &session.view {
         crate::engine::wait_for_auto_removal(view.clone()).await;
@@ -301,6 +364,16 @@ async fn forward_streams(
 
 /// Waits for the attached run to exit. Returns its exit status and, if the program failed to start, the reason.
 async fn end(session: &AttachTarget) -> Result<(i32, Option<String>), ApiError> {
+    if let Some(handover) = &session.handover {
+        let end = handover.ended().await;
+        let code = end.last_exit.map_or(EXIT_NOT_RUN, |exit| exit.code);
+        if end.phase == Phase::Completed || (end.phase == Phase::Failed && code != 0) {
+            return Ok((code, None));
+        }
+        // A command that was stopped has not finished its work, even if it exited with 0.
+        let reason = format!("error: the command did not finish: {}\n", end.message);
+        return Ok((if code == 0 { EXIT_NOT_RUN } else { code }, Some(reason)));
+    }
     let Some((view, before)) = &session.view else {
         let exit = session.runtime.wait(session.id, Default::default()).await?;
         return Ok((exit.code, None));

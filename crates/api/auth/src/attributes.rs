@@ -39,8 +39,10 @@ pub mod resource {
     pub const REPLICAS: &str = "replicas";
     /// The logs of replicas.
     pub const REPLICAS_LOG: &str = "replicas/log";
-    /// Commands in replicas.
+    /// Commands in replicas, and their files, processes and standard streams.
     pub const REPLICAS_EXEC: &str = "replicas/exec";
+    /// Connections to the ports of replicas, which no network policy restricts.
+    pub const REPLICAS_PORT_FORWARD: &str = "replicas/portforward";
     /// Configs.
     pub const CONFIGS: &str = "configs";
     /// Secrets.
@@ -93,6 +95,7 @@ pub mod resource {
         REPLICAS,
         REPLICAS_LOG,
         REPLICAS_EXEC,
+        REPLICAS_PORT_FORWARD,
         CONFIGS,
         SECRETS,
         EVENTS,

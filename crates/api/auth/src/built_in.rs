@@ -6,7 +6,7 @@ use gantry_model::resource::{Kind, RoleSpec, Rule, WILDCARD};
 
 use crate::resource::{
     BUILDS, CLUSTER, CONFIGS, EVENTS, IMAGES, IMAGES_CONTENT, METRICS, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC,
-    REPLICAS_LOG, SECRETS, SERVICES, SERVICES_SCALE,
+    REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE,
 };
 use crate::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 
@@ -41,7 +41,7 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
         Rule::new(&[GET, LIST, WATCH], &[SECRETS]),
         Rule::new(&[GET], &[IMAGES_CONTENT]),
         Rule::new(&[UPDATE], &[SERVICES_SCALE]),
-        Rule::new(&[CREATE], &[REPLICAS_EXEC, BUILDS]),
+        Rule::new(&[CREATE], &[REPLICAS_EXEC, REPLICAS_PORT_FORWARD, BUILDS]),
     ]);
     RoleSpec { rules }
 });

@@ -84,6 +84,7 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         until_ms: args.until.unwrap_or_default().0,
         container: args.container.clone(),
         removed: args.removed,
+        services: Vec::new(),
     };
     let standalone = match args.removed {
         true => None,

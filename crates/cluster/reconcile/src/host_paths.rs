@@ -65,7 +65,8 @@ fn host_paths<'a>(state: &State, service: &'a Service) -> Vec<HostPath<'a>> {
     let spec = &*service.spec;
     let is_global = matches!(spec.mode, Mode::Global | Mode::GlobalJob);
     // A cron job represents its runs.
-    if service.deleting || service.owner.is_some() || is_global || spec.placement.volumes == VolumeRule::Ignore {
+    let is_run = service.owner.is_some() || spec.is_one_off();
+    if service.deleting || is_run || is_global || spec.placement.volumes == VolumeRule::Ignore {
         return Vec::new();
     }
     let data = spec.local_data(&service.namespace);

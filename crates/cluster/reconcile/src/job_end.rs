@@ -18,6 +18,9 @@ use crate::slot::Verdict;
 /// Interval between checks of whether a job past its TTL is still needed.
 const RETENTION_POLL: DurationMs = DurationMs::secs(60);
 
+/// How long a one-off command may wait for a node. Its client may be gone, and only an agent can notice that.
+const ATTACHED_PENDING_MAX: DurationMs = DurationMs::secs(1_800);
+
 /// Updates the job's status. Returns whether the job is still running.
 pub(crate) fn update_status(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) -> bool {
     let mut status = current_status(builder);
@@ -101,6 +104,14 @@ fn failure(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, status: &JobSta
         }
         builder.requeue_at(due);
     }
+    let has_client = limits.one_off.as_ref().is_some_and(|one_off| one_off.attached);
+    if has_client && builder.replicas().all(|one| one.node.is_none()) {
+        let due = builder.service.created_at.after(ATTACHED_PENDING_MAX);
+        if due <= builder.view.now {
+            return Some(format!("it was not placed within {ATTACHED_PENDING_MAX}"));
+        }
+        builder.requeue_at(due);
+    }
     if let Some(limit) = limits.backoff_limit {
         let failures = failures(builder);
         if failures > limit {
@@ -156,6 +167,10 @@ fn permanent_failure(builder: &PlanBuilder<'_>, wanted: &DesiredSlots) -> Option
         dead = dead.or(replicas.last().copied());
     }
     let one: &Replica = dead?;
+    if builder.service.spec.is_one_off() && !one.desired_reason.is_empty() {
+        let name = replica_name(builder.view.state, one);
+        return Some(format!("{name} was stopped: {}", one.desired_reason));
+    }
     Some(
         format!(
             "{} failed: {}",

@@ -18,6 +18,10 @@ pub(crate) fn occupies(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
 
 /// With a backoff limit, a failed slot is retried after a delay. The limit applies to the job as a whole.
 pub(crate) fn job_verdict(builder: &PlanBuilder<'_>, replicas: &[&Replica], goal: Goal) -> Verdict {
+    // A replica that was stopped or lost may have done part of the work.
+    if builder.service.spec.is_one_off() && !replicas.is_empty() {
+        return Verdict::Finished;
+    }
     let now = builder.view.now;
     let verdict = verdict(replicas, goal, now);
     let limited = builder.service.spec.job.backoff_limit.is_some();

@@ -39,8 +39,9 @@ impl<'a> Group<'a> {
                 continue;
             }
             for other in state.volume_users(&volume) {
-                // A cron job represents its runs.
-                if other.owner.is_some() || !shares(&other.spec) || !seen.insert(other.id) {
+                // A cron job represents its runs, and a service its one-off commands.
+                let is_run = other.owner.is_some() || other.spec.is_one_off();
+                if is_run || !shares(&other.spec) || !seen.insert(other.id) {
                     continue;
                 }
                 if is_global(&other.spec) {

@@ -169,12 +169,13 @@ impl State {
         Some(innermost.clone())
     }
 
-    /// Returns the service recorded as the data's user. The runs of a cron job use the cron job's data.
+    /// Returns the service recorded as the data's user. The runs of a cron job use the cron job's data, and a one-off command its
+    /// service's.
     fn data_user(&self, service: &Service) -> QualifiedName {
         let owner = service.owner.and_then(|id| self.service(id)).unwrap_or(service);
         QualifiedName {
             namespace: owner.namespace.clone(),
-            name: owner.name.clone(),
+            name: owner.spec.one_off_of().unwrap_or(&owner.name).clone(),
         }
     }
 

@@ -79,6 +79,8 @@ pub enum Feature {
     GenericResources,
     /// Stored frontends and routes, and services without a frontend.
     Frontends,
+    /// One-off commands.
+    OneOffs,
     /// The log drivers `journald` and `syslog`.
     LogDrivers,
     /// The time of the last backup, and the record of a recovery.
@@ -104,6 +106,7 @@ impl Feature {
             Self::NodePressure => (2, "memory or PID pressure"),
             Self::WritableLayerLimit => (2, "a writable layer limit"),
             Self::GenericResources => (2, "a generic resource"),
+            Self::OneOffs => (2, "a one-off command"),
             Self::LogDrivers => (2, "a log driver"),
             Self::Frontends => (2, "a separate frontend or route"),
             Self::Backups => (2, "a record of a backup or recovery"),

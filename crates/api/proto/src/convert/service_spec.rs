@@ -48,7 +48,9 @@ message! { spec::PolicyRule => api::PolicyRule { from, ports } }
 
 message! { spec::Dependency => api::Dependency { condition, restart, required = true } }
 
-message! { spec::JobSpec => api::JobSpec { backoff_limit, deadline as deadline_ms, ttl as ttl_ms } }
+message! { spec::JobSpec => api::JobSpec { backoff_limit, deadline as deadline_ms, ttl as ttl_ms, one_off } }
+
+message! { spec::OneOff => api::OneOff { service, attached } }
 
 message! { spec::CronSpec => api::CronSpec {
     schedule,

@@ -76,7 +76,9 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     // Runs of a cron job are managed by the cron job.
     let is_unlisted = |service: &&Service| {
         let named = application.services.contains_key(&service.name);
-        !named && !service.deleting && service.owner.is_none()
+        // A one-off command is never in a manifest. It is pruned once it has finished.
+        let is_kept = service.spec.is_one_off() && !(prune && service.job.ended.is_some());
+        !named && !service.deleting && service.owner.is_none() && !is_kept
     };
     for service in state.services_in(&application.namespace).filter(is_unlisted) {
         if prune {
@@ -108,6 +110,14 @@ pub enum DeleteScope {
 }
 
 impl DeleteScope {
+    /// Returns the name by which a service is selected: a manifest's services include their one-off commands.
+    pub(super) fn name_of<'a>(&self, service: &'a Service) -> &'a Name {
+        match self {
+            Self::OfManifest(_) => service.spec.one_off_of().unwrap_or(&service.name),
+            Self::All | Self::Named(_) => &service.name,
+        }
+    }
+
     /// Returns the selected names; `None` selects all.
     fn names(&self) -> Option<BTreeSet<&Name>> {
         match self {
@@ -169,7 +179,11 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
         ));
     }
     let names = scope.names();
-    let is_selected = |service: &Service| names.as_ref().is_none_or(|names| names.contains(&service.name));
+    let is_selected = |service: &Service| {
+        names
+            .as_ref()
+            .is_none_or(|names| names.contains(scope.name_of(service)))
+    };
     // Runs are deleted with their cron job.
     let is_emptied = services
         .iter()
@@ -338,6 +352,12 @@ pub(super) fn update_service(
     mut spec: ServiceSpec,
     cause: UpdateCause,
 ) -> Result<(), ApiError> {
+    if existing.spec.is_one_off() || spec.is_one_off() {
+        let reason = "already exists, and a one-off command can neither be changed nor replace a service";
+        return Err(
+            ApiError::new(ErrorCode::Conflict, existing.object(), reason).hint("delete it, or use another name")
+        );
+    }
     if cause == UpdateCause::Apply {
         // A manifest does not carry the restart generation. A client requests new replicas by naming the next one.
         let stored = existing.spec.restart_generation;

@@ -61,7 +61,7 @@ impl Selection {
     ) -> Self {
         let is_named = |service: &Service| match scope {
             DeleteScope::All => true,
-            DeleteScope::Named(names) | DeleteScope::OfManifest(names) => names.contains(&service.name),
+            DeleteScope::Named(names) | DeleteScope::OfManifest(names) => names.contains(scope.name_of(service)),
         };
         let is_selected = |service: &&Service| {
             is_named(service) || service.owner.and_then(|id| state.service(id)).is_some_and(is_named)

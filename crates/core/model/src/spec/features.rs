@@ -14,6 +14,7 @@ impl ServiceSpec {
                 Feature::LogDrivers,
                 template.all().any(|one| one.spec.log.driver.is_some()),
             ),
+            (Feature::OneOffs, self.is_one_off()),
             (Feature::SharedVolumes, !template.volumes.is_empty()),
             (
                 Feature::WritableLayerLimit,

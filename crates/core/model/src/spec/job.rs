@@ -3,11 +3,11 @@
 //! **Guarantee:** while its node is reachable, a job's slot never has two replicas that may run concurrently. If the
 //! node is unreachable, the work is started elsewhere and may run twice, because a partitioned agent keeps running it.
 //! A slot whose completion was not reported before its node was lost runs again. A job that cannot tolerate this must
-//! be idempotent or `exclusive`.
+//! be idempotent or `exclusive`. A [`OneOff`] never runs twice: it fails instead.
 
 use serde::{Deserialize, Serialize};
 
-use crate::DurationMs;
+use crate::{DurationMs, Name};
 
 /// Limits of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,4 +22,32 @@ pub struct JobSpec {
     /// The job is deleted this long after it finishes. `None` keeps it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<DurationMs>,
+    /// Set if the job is a one-off command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub one_off: Option<OneOff>,
+}
+
+/// A command that runs with the settings of a service. Its job has a single replica, which is never replaced, and cannot be changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OneOff {
+    /// The service whose node-local data it uses. It need not exist.
+    pub service: Name,
+    /// Whether the command starts only when a client has attached. If the job has a `ttl`, it is stopped when that client disconnects.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub attached: bool,
+}
+
+impl super::ServiceSpec {
+    /// Returns whether the service is a one-off command.
+    #[must_use]
+    pub fn is_one_off(&self) -> bool {
+        self.job.one_off.is_some()
+    }
+
+    /// Returns the service of which this is a one-off command.
+    #[must_use]
+    pub fn one_off_of(&self) -> Option<&Name> {
+        self.job.one_off.as_ref().map(|one_off| &one_off.service)
+    }
 }

@@ -42,7 +42,7 @@ pub use ingress::{
     ACME_DIRECTORY, Acme, HOST_LENGTH_MAX, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT,
     IngressRedirect, IngressRule, IngressTls, PathPattern, PatternError, SecretRef, UpstreamProtocol,
 };
-pub use job::JobSpec;
+pub use job::{JobSpec, OneOff};
 pub use local_data::{LocalKind, anonymous_prefix, anonymous_service_prefix, anonymous_volume, is_anonymous_volume};
 pub use log::{
     KeySelection, LogDriver, LogDriverKind, LogDriverSettings, LogLimits, SyslogAddress, SyslogFormat, expand_log_tag,

@@ -12,8 +12,8 @@ use crate::limits::{
 };
 use crate::spec::{
     Amount, Autoscale, EndpointMode, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, Mode, NetworkAttachment,
-    PREFERENCES_MAX, PRIORITY_MAX, Placement, PortSpec, RolloutStrategy, ScaleTarget, ServiceAffinityRule, ServiceSpec,
-    UpdateConfig, WEIGHT_MAX,
+    PREFERENCES_MAX, PRIORITY_MAX, Placement, PortSpec, RestartCondition, RolloutStrategy, ScaleTarget,
+    ServiceAffinityRule, ServiceSpec, UpdateConfig, WEIGHT_MAX,
 };
 use crate::{ByteSize, MilliCpu, Name, system_ports};
 
@@ -218,6 +218,9 @@ fn is_token(text: &str) -> bool {
 fn job(at: Field<'_>, spec: &ServiceSpec) {
     at.key("job").key("deadline").duration(spec.job.deadline);
     at.key("job").key("ttl").duration(spec.job.ttl);
+    if spec.is_one_off() {
+        one_off(at.key("job").key("one_off"), spec);
+    }
     let Some(cron) = &spec.cron else { return };
     let at = at.key("cron");
     if !spec.mode.is_job() {
@@ -231,6 +234,16 @@ fn job(at: Field<'_>, spec: &ServiceSpec) {
     at.key("history_succeeded")
         .at_most(cron.history_succeeded, CRON_HISTORY_MAX);
     at.key("history_failed").at_most(cron.history_failed, CRON_HISTORY_MAX);
+}
+
+fn one_off(at: Field<'_>, spec: &ServiceSpec) {
+    if !matches!(spec.mode, Mode::ReplicatedJob { completions: 1, .. }) || spec.cron.is_some() {
+        at.reject("a one-off command must be a job with one completion and no schedule");
+    }
+    let follows_dependency = spec.depends_on.values().any(|one| one.restart);
+    if spec.restart.condition != RestartCondition::None || spec.job.backoff_limit.is_some() || follows_dependency {
+        at.reject("a one-off command cannot be restarted or retried");
+    }
 }
 
 fn autoscale(at: Field<'_>, autoscale: &Autoscale, mode: Mode) {

@@ -142,6 +142,7 @@ fn job(at: &Cursor<'_>, spec: &mut ServiceSpec) {
         backoff_limit: at.read("backoff_limit", count),
         deadline: at.read("deadline", parsed),
         ttl: at.read("ttl", parsed),
+        one_off: None,
     }
     .into();
 }

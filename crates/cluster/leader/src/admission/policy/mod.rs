@@ -128,7 +128,7 @@ pub fn check_exec(
         return Err(denied(replica.object(), level, &["exec --privileged".to_string()]));
     }
     if sets_user && level == PodSecurityLevel::Restricted {
-        return Err(denied(replica.object(), level, &["exec --user".to_string()]));
+        return Err(denied(replica.object(), level, &["exec --user or cp".to_string()]));
     }
     if has_host_access {
         return Ok(());

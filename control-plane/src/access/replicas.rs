@@ -1,0 +1,64 @@
+//! The calls of `Engine` that need only a permission in a namespace if they name a replica as `NAMESPACE/ID`.
+//!
+//! **Invariant:** an agent resolves that form to nothing but that replica, and any other request needs `nodes/proxy`.
+
+use bytes::Bytes;
+use gantry_auth::resource::{NODES_PROXY, REPLICAS, REPLICAS_EXEC};
+use gantry_auth::verb::{CREATE, GET};
+use gantry_auth::{Attributes, Scope};
+use gantry_model::{Name, ReplicaId};
+use gantry_proto::api;
+
+use super::identity::Identity;
+use super::requests::{Derived, Requirement, decode};
+
+fn on_container(verb: &str, resource: &str, container: Option<&str>) -> Derived {
+    let parse = |text: &str| -> Option<(Name, ReplicaId)> {
+        let (namespace, id) = text.split_once('/')?;
+        Some((namespace.parse().ok()?, id.parse().ok()?))
+    };
+    let Some((namespace, id)) = container.and_then(parse) else {
+        return Ok(Requirement::of(Attributes::new(CREATE, NODES_PROXY, Scope::Cluster)));
+    };
+    let permission = Attributes::new(verb, resource, Scope::of(namespace.as_str()));
+    Ok(Requirement {
+        target: id.to_string(),
+        is_reference: true,
+        replica: Some((namespace, id)),
+        ..Requirement::of(permission)
+    })
+}
+
+pub fn attach(message: Bytes, _: &Identity) -> Derived {
+    let container = match decode::<api::AttachInput>(message)?.input {
+        Some(api::attach_input::Input::Start(start)) if start.run.is_none() => Some(start.container),
+        Some(_) | None => None,
+    };
+    on_container(CREATE, REPLICAS_EXEC, container.as_deref())
+}
+
+pub fn copy_from(message: Bytes, _: &Identity) -> Derived {
+    let request: api::CopyFromRequest = decode(message)?;
+    on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
+}
+
+pub fn copy_to(message: Bytes, _: &Identity) -> Derived {
+    let container = match decode::<api::CopyToInput>(message)?.input {
+        Some(api::copy_to_input::Input::Start(start)) => Some(start.container),
+        Some(_) | None => None,
+    };
+    on_container(CREATE, REPLICAS_EXEC, container.as_deref())
+}
+
+/// Command lines may hold secrets. Options are passed to the node's `ps`.
+pub fn top(message: Bytes, _: &Identity) -> Derived {
+    let request: api::TopContainerRequest = decode(message)?;
+    let container = request.options.is_empty().then_some(request.container.as_str());
+    on_container(CREATE, REPLICAS_EXEC, container)
+}
+
+pub fn stats(message: Bytes, _: &Identity) -> Derived {
+    let request: api::StatsContainersRequest = decode(message)?;
+    let only = request.containers.first().filter(|_| request.containers.len() == 1);
+    on_container(GET, REPLICAS, only.map(String::as_str))
+}

@@ -9,12 +9,13 @@ use gantry_client::Client;
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::change::Action;
-use gantry_proto::api::{Change, DeleteServicesRequest};
+use gantry_proto::api::{Change, DeleteServicesReply, DeleteServicesRequest};
 use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use self::binds::Binds;
 use self::ensure_images::{ImageArgs, Step};
+use super::build::Mode;
 use super::follow::{self, WaitArgs};
 use super::manifest::{self, Manifest, ManifestArgs};
 use super::volume;
@@ -64,19 +65,16 @@ pub(super) struct Prepared {
     pub logins: Vec<String>,
 }
 
-/// Reads a manifest and plans the work needed for its images and bind mounts.
-pub(super) async fn prepare(global: &Global, files: &ManifestArgs, image_args: ImageArgs) -> Result<Prepared, Failure> {
+/// Plans the work needed for the images and bind mounts of a manifest.
+pub(super) async fn prepare(global: &Global, manifest: Manifest, image_args: ImageArgs) -> Result<Prepared, Failure> {
     let Manifest {
         mut application,
         mut images,
         project,
-    } = manifest::read(global, files)?;
+        ..
+    } = manifest;
     let client = Client::open(global).await?;
-    ensure_images::localize_references(&client, &mut application).await?;
-    let known = ensure_images::cluster_images(&client).await?;
-    if !client.is_allowed(verb::UPDATE, resource::IMAGES).await? {
-        ensure_images::confine_to_namespace(&mut application, &mut images, &known, image_args);
-    }
+    let known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
     let steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
     let logins = ensure_images::add_credentials(&client, &mut application, &known, image_args).await?;
     let binds = binds::resolve(global, &client, &mut application, &project).await?;
@@ -89,20 +87,22 @@ pub(super) async fn prepare(global: &Global, files: &ManifestArgs, image_args: I
     })
 }
 
+impl Prepared {
+    /// Builds the images and uploads the project's files. The application can then be applied.
+    pub async fn upload(self, global: &Global, progress: Mode) -> Result<(Client, Application), Failure> {
+        ensure_images::run(global, &self.client, self.steps, progress).await?;
+        self.binds.upload(&self.client, &self.application.namespace).await?;
+        for login in &self.logins {
+            output::note(login);
+        }
+        Ok((self.client, self.application))
+    }
+}
+
 /// Applies the manifest.
 pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
-    let Prepared {
-        client,
-        application,
-        steps,
-        binds,
-        logins,
-    } = prepare(global, &args.manifest, args.images).await?;
-    ensure_images::run(global, &client, steps).await?;
-    binds.upload(&client, &application.namespace).await?;
-    for login in &logins {
-        output::note(login);
-    }
+    let prepared = prepare(global, manifest::read(global, &args.manifest)?, args.images).await?;
+    let (client, application) = prepared.upload(global, Mode::Auto).await?;
     let reply = client.apply(&application, args.prune).await?;
     let namespace = application.namespace.to_string();
     let json = json!({ "namespace": namespace, "revision": reply.revision, "changes": changes_json(&reply.changes) });
@@ -126,17 +126,6 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
     };
     let (namespace, services) = delete_targets(global, args, loaded.as_ref().map(|loaded| &loaded.application))?;
     let client = Client::open(global).await?;
-    // Checked first, so that the services are not deleted without their volumes.
-    if args.volumes && !client.is_allowed(verb::CREATE, resource::NODES_PROXY).await? {
-        let error = ApiError::new(
-            ErrorCode::Denied,
-            "--volumes",
-            "requires access to nodes (create nodes/proxy)",
-        );
-        return Err(error
-            .hint("delete without --volumes, and ask an admin to remove the volumes")
-            .into());
-    }
     let mut request = DeleteServicesRequest {
         namespace: namespace.clone(),
         services: services.clone(),
@@ -156,12 +145,7 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
         request.manifest_volumes = own.chain(project.seeded_volumes(application)).collect();
         request.external_volumes = application.external_volumes().map(str::to_string).collect();
     }
-    let reply = client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.delete(request).await }
-        })
-        .await?;
+    let reply = request_deletion(&client, &request).await?;
     let json = json!({ "namespace": namespace, "revision": reply.revision, "changes": changes_json(&reply.changes) });
     output::object(global.output, &namespace, &json, || {
         changes_text(&namespace, &reply.changes, "nothing to delete\n")
@@ -185,6 +169,27 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
         ));
     }
     follow::wait_for_deletion(&client, &args.wait, &namespace, &services).await
+}
+
+/// Starts the deletion of services.
+pub(super) async fn request_deletion(
+    client: &Client,
+    request: &DeleteServicesRequest,
+) -> Result<DeleteServicesReply, ApiError> {
+    // Checked first, so that the services are not deleted without their volumes.
+    if request.volumes && !client.is_allowed(verb::CREATE, resource::NODES_PROXY).await? {
+        let error = ApiError::new(
+            ErrorCode::Denied,
+            "--volumes",
+            "requires access to nodes (create nodes/proxy)",
+        );
+        return Err(error.hint("delete without --volumes, and ask an admin to remove the volumes"));
+    }
+    let reply = client.call(Idempotency::NonIdempotent, |mut cluster| {
+        let request = request.clone();
+        async move { cluster.delete(request).await }
+    });
+    reply.await
 }
 
 fn delete_targets(

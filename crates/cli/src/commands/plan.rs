@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::apply::binds::Binds;
 use super::apply::ensure_images::{ImageArgs, Step};
 use super::apply::{Prepared, changes_json, changes_text, prepare};
-use super::manifest::ManifestArgs;
+use super::manifest::{self, ManifestArgs};
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
@@ -40,22 +40,30 @@ pub struct PlanArgs {
 pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     if !args.without.is_empty() && !args.manifest.has_files() && !args.what_if {
         let client = Client::open(global).await?;
-        let reply = request_plan(&client, request(args, None)).await?;
+        let reply = request_plan(&client, request(args)).await?;
         let json = json!({ "node_removal": impacts_json(&reply.removal_impacts) });
         output::object(global.output, "plan", &json, || impacts_text(&reply.removal_impacts))?;
         return Ok(());
     }
+    let prepared = prepare(global, manifest::read(global, &args.manifest)?, args.images).await?;
+    preview(global, prepared, request(args)).await
+}
+
+/// Prints the plan of an application, with the options of `request`.
+pub(super) async fn preview(global: &Global, prepared: Prepared, mut request: PlanRequest) -> Outcome {
     let Prepared {
         client,
         application,
         steps,
         binds,
         ..
-    } = prepare(global, &args.manifest, args.images).await?;
+    } = prepared;
     if steps.iter().any(Step::adds_new_image) {
         return print_steps_only(global, &application.namespace, &steps, &binds);
     }
-    let reply = request_plan(&client, request(args, Some(application.to_proto()))).await?;
+    request.application = Some(application.to_proto());
+    let removes_nodes = !request.without_nodes.is_empty();
+    let reply = request_plan(&client, request).await?;
     let namespace = application.namespace.to_string();
     let placements: Vec<Value> = reply.placements.iter().map(placement_json).collect();
     let json = json!({
@@ -66,7 +74,7 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     output::object(global.output, &namespace, &json, || {
         let mut text = steps_text(&steps, &binds) + &plan_text(&namespace, &reply);
         text.push_str(&headroom_text(&reply.headroom));
-        if !args.without.is_empty() {
+        if removes_nodes {
             text.push('\n');
             text.push_str(&impacts_text(&reply.removal_impacts));
         }
@@ -75,9 +83,9 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     Ok(())
 }
 
-fn request(args: &PlanArgs, application: Option<gantry_proto::api::Application>) -> PlanRequest {
+fn request(args: &PlanArgs) -> PlanRequest {
     PlanRequest {
-        application,
+        application: None,
         prune: args.prune,
         headroom: args.what_if,
         without_nodes: args.without.clone(),

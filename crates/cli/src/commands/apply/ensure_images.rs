@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
+use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_compose::ImageSource;
 use gantry_model::container::PullPolicy;
@@ -57,7 +58,8 @@ pub struct ClusterImages {
 }
 
 impl ClusterImages {
-    fn has(&self, image: &str) -> bool {
+    /// Returns whether a node has the image.
+    pub fn has(&self, image: &str) -> bool {
         image.parse::<ImageReference>().is_ok_and(|image| match image.digest() {
             Some(digest) => self.digests.contains(&digest.to_string()),
             None => self.references.contains(&image.to_string()),
@@ -196,8 +198,40 @@ fn secret_name(registry: &str) -> Option<Name> {
     name.chars().take(NAME_LENGTH_MAX).collect::<String>().parse().ok()
 }
 
+/// Gives the images of an application the names that they have in this cluster, and returns the cluster's images.
+///
+/// # Errors
+/// Fails if no server responds.
+pub async fn localize(
+    client: &Client,
+    application: &mut Application,
+    sources: &mut BTreeMap<Name, ImageSource>,
+    args: ImageArgs,
+) -> Result<ClusterImages, ApiError> {
+    localize_references(client, application).await?;
+    let known = cluster_images(client).await?;
+    if !client.is_allowed(verb::UPDATE, resource::IMAGES).await? {
+        confine_to_namespace(application, sources, &known, args);
+    }
+    Ok(known)
+}
+
+/// Drops the builds that `application` does not need, after services were removed from it.
+pub fn retain_needed(steps: &mut Vec<Step>, application: &Application) {
+    let containers = application.services.values().flat_map(ServiceSpec::containers);
+    let mut needed: BTreeSet<String> = containers.map(|one| one.image.clone()).collect();
+    for step in steps.iter().rev() {
+        if needed.contains(&step.image) {
+            let contexts = step.spec.additional_contexts.values();
+            let bases = contexts.filter_map(|context| context.strip_prefix("docker-image://"));
+            needed.extend(bases.map(str::to_string));
+        }
+    }
+    steps.retain(|step| needed.contains(&step.image));
+}
+
 /// Adapts an application to a user who cannot move shared tags: built images get names in its namespace.
-pub fn confine_to_namespace(
+fn confine_to_namespace(
     application: &mut Application,
     sources: &mut BTreeMap<Name, ImageSource>,
     cluster_images: &ClusterImages,
@@ -243,7 +277,7 @@ fn in_namespace(image: &str, namespace: &Name) -> String {
 /// Returns the images of a manifest service with their sources: its main image, and the images of its auxiliary
 /// containers, which are never built. A service that shares another service's network is a co-located container of that
 /// service.
-fn images<'a>(application: &'a Application, name: &Name, source: &ImageSource) -> Vec<(&'a str, ImageSource)> {
+pub fn images<'a>(application: &'a Application, name: &Name, source: &ImageSource) -> Vec<(&'a str, ImageSource)> {
     let Some(service) = application.services.get(name) else {
         let mut colocated = application
             .services
@@ -352,7 +386,7 @@ fn with_images(mut spec: BuildSpec, application: &Application) -> BuildSpec {
 ///
 /// # Errors
 /// Fails if no server responds.
-pub async fn localize_references(client: &Client, application: &mut Application) -> Result<(), ApiError> {
+async fn localize_references(client: &Client, application: &mut Application) -> Result<(), ApiError> {
     let has_port = |image: &str| image.split('/').next().is_some_and(|registry| registry.contains(':'));
     let has_registry_port = {
         let mut containers = application.services.values().flat_map(ServiceSpec::containers);
@@ -385,20 +419,14 @@ pub async fn localize_references(client: &Client, application: &mut Application)
 /// # Errors
 /// Fails if no server responds.
 pub async fn cluster_images(client: &Client) -> Result<ClusterImages, ApiError> {
-    let digests = available(client).await?;
-    let tags = tags(client).await?.into_iter();
-    let present = tags.filter(|(_, tag)| digests.contains(&tag.digest));
+    let (images, tags) = client.images().await?;
+    let stored = images.into_iter().filter(|image| !image.nodes.is_empty());
+    let digests: BTreeSet<String> = stored.map(|image| image.digest).collect();
+    let present = tags.into_iter().filter(|tag| digests.contains(&tag.digest));
     Ok(ClusterImages {
-        references: present.map(|(reference, _)| reference).collect(),
+        references: present.map(|tag| tag.reference).collect(),
         digests,
     })
-}
-
-/// Returns the digests of the images stored on at least one node.
-async fn available(client: &Client) -> Result<BTreeSet<String>, ApiError> {
-    let images = client.images().await?.0.into_iter();
-    let present = images.filter(|image| !image.nodes.is_empty());
-    Ok(present.map(|image| image.digest).collect())
 }
 
 /// Returns the tag records by reference.
@@ -411,20 +439,22 @@ async fn tags(client: &Client) -> Result<BTreeMap<String, TagRecord>, ApiError> 
 ///
 /// # Errors
 /// Stops at the first build that fails.
-pub async fn run(global: &Global, client: &Client, steps: Vec<Step>) -> Outcome {
+pub async fn run(global: &Global, client: &Client, steps: Vec<Step>, progress: Mode) -> Outcome {
     for step in steps {
         let reference: ImageReference = step.image.parse().map_err(|error: gantry_model::ImageRefError| {
             ApiError::new(ErrorCode::Invalid, &step.image, error.to_string())
         })?;
-        output::note(&step.line(true));
-        let digests = build_one(global, step.image, step.spec).await?;
+        if !matches!(progress, Mode::Quiet | Mode::Rawjson) {
+            output::note(&step.line(true));
+        }
+        let digests = build_one(global, step.image, step.spec, progress).await?;
         wait_until_reported(client, &reference, &digests).await?;
     }
     Ok(())
 }
 
 /// Builds one image and returns its digests, one per platform.
-async fn build_one(global: &Global, image: String, spec: BuildSpec) -> Result<Vec<String>, Failure> {
+async fn build_one(global: &Global, image: String, spec: BuildSpec, progress: Mode) -> Result<Vec<String>, Failure> {
     let mut tags = vec![image];
     tags.extend(spec.tags.iter().cloned());
     let job = BuildJob {
@@ -433,7 +463,7 @@ async fn build_one(global: &Global, image: String, spec: BuildSpec) -> Result<Ve
         annotations: BTreeMap::new(),
         push: false,
         node: None,
-        progress: Mode::Auto,
+        progress,
         target: Target::Image,
     };
     let result = build::build(global, job).await?;

@@ -17,6 +17,7 @@ use gantry_lifecycle::{
 };
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
+use gantry_model::spec::RestartCondition;
 use gantry_model::{ApiError, ReplicaId, Timestamp};
 use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::{Mutex, watch};
@@ -277,8 +278,12 @@ impl Worker {
         self.queue.extend(actions);
     }
 
-    fn is_init(&self, index: usize) -> bool {
-        self.record.machine.policy().members[index].policy.role == Role::Init
+    /// Whether a successful exit that the agent did not witness is disregarded after a reboot: what an init container has set up may
+    /// be gone, and a server may have exited with 0 because the host was shutting down.
+    fn reruns_after_reboot(&self, index: usize) -> bool {
+        let policy = &self.record.machine.policy().members[index].policy;
+        policy.role == Role::Init
+            || (policy.role == Role::Service && policy.restart.condition == RestartCondition::OnFailure)
     }
 
     /// Returns the handover if a client attaches to this container, which is the first.
@@ -381,10 +386,10 @@ impl Worker {
                 ContainerEvent::StartFailed { attempt, failure },
             ));
         };
-        let (shared, is_init) = (Arc::clone(&self.shared), self.is_init(index));
+        let (shared, reruns) = (Arc::clone(&self.shared), self.reruns_after_reboot(index));
         let handover = self.handover_of(index);
         self.starts.spawn(async move {
-            if is_init {
+            if reruns {
                 let (shared, id) = (Arc::clone(&shared), launch.id);
                 if let Err(problem) = blocking(move || shared.disk.save_boot(id)).await {
                     tracing::warn!(%problem, container = %id, "failed to save the boot ID");
@@ -533,20 +538,25 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let containers = self.record.machine.containers().iter().enumerate();
         let wanted: Vec<(ReplicaId, Attempt, bool)> = containers
-            .map(|(index, one)| (self.record.container(index).1, one.attempt(), self.is_init(index)))
+            .map(|(index, one)| {
+                (
+                    self.record.container(index).1,
+                    one.attempt(),
+                    self.reruns_after_reboot(index),
+                )
+            })
             .collect();
         self.current = Some(Box::pin(async move {
             if delay {
                 tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
             }
             let mut found = Vec::new();
-            for (id, attempt, is_init) in wanted {
+            for (id, attempt, reruns) in wanted {
                 let one = process::find(shared.drivers.runtime.as_ref(), id, attempt).await;
-                // An exit status survives a reboot, but what an init container has set up may not.
                 let has_succeeded = matches!(one, RecoveredContainer::Exited(exit) if exit.code == 0);
                 let shared = Arc::clone(&shared);
                 let is_stale =
-                    is_init && has_succeeded && blocking(move || shared.disk.has_rebooted_since_start(id)).await;
+                    reruns && has_succeeded && blocking(move || shared.disk.has_rebooted_since_start(id)).await;
                 found.push(if is_stale { RecoveredContainer::Missing } else { one });
             }
             Some(Event::Recovered(found))

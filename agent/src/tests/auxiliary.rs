@@ -270,6 +270,32 @@ fn change_boot(fixture: &Fixture, container: u64) {
 }
 
 #[tokio::test]
+async fn server_that_exits_successfully_during_a_shutdown_runs_again() {
+    for is_reboot in [false, true] {
+        let fixture = Fixture::new();
+        let mut item = crate::testing::replica(1);
+        std::sync::Arc::make_mut(&mut item.spec).restart.condition = gantry_model::spec::RestartCondition::OnFailure;
+        let mut agent = fixture.start();
+        agent.begin_session().await;
+        agent.send_full(vec![Assignment::Replica(item)]).await;
+        agent.until_phase(1, Phase::Running).await;
+        agent.stop().await;
+        fixture.machine.exit(1, 0);
+        if is_reboot {
+            change_boot(&fixture, 1);
+        }
+        let mut agent = fixture.start();
+        if is_reboot {
+            until("the server runs again", || fixture.machine.state().launches == 2).await;
+        } else {
+            agent.begin_session().await;
+            agent.until_phase(1, Phase::Completed).await;
+        }
+        agent.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn init_container_runs_again_after_a_reboot_but_not_after_an_agent_restart() {
     for is_reboot in [false, true] {
         let fixture = Fixture::new();

@@ -88,7 +88,7 @@ pub use host_paths::host_path_warnings;
 pub use invariant::{InvariantViolation, check_invariants};
 pub use names::replica_name;
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View};
-pub use retry::{Retry, retry};
+pub use retry::{Retry, completed, retry};
 pub use rollback::{rollback_to, rollback_warning};
 pub use service::{reconcile, request_for};
 pub use status::{Assessment, assess};

@@ -1,10 +1,11 @@
-//! Services that have failed permanently: nothing restarts them until they are applied again.
+//! Services that have failed permanently or completed: nothing restarts them until they are applied again.
 
 use std::collections::BTreeMap;
 
 use gantry_model::ReplicaId;
 use gantry_model::object::{Replica, RolloutState, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::RestartCondition;
 use gantry_state::State;
 
 use crate::blocker::{Blocker, blocked};
@@ -34,6 +35,17 @@ pub fn retry(state: &State, service: &Service) -> Option<Retry> {
         .map(|one| one.id)
         .collect();
     (!failed.is_empty()).then_some(Retry::Replicas(failed))
+}
+
+/// Returns the replicas that have completed and that an apply runs again, as `docker compose up` does. A job runs once per revision.
+#[must_use]
+pub fn completed(state: &State, service: &Service) -> Vec<ReplicaId> {
+    if service.spec.mode.is_job() || service.spec.restart.condition == RestartCondition::Any {
+        return Vec::new();
+    }
+    let is_completed = |one: &&Replica| one.desired == Desired::Run && one.observed.phase == Phase::Completed;
+    let latest = latest(state, service).into_values();
+    latest.filter(is_completed).map(|one| one.id).collect()
 }
 
 /// Why the current revision of the service as a whole has failed, if it has.

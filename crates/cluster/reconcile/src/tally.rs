@@ -117,9 +117,11 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// After a rollback, a slot has also kept the earlier run of its revision, which counts only for a job.
+    /// After a rollback, a slot has also kept the earlier run of its revision, which counts only for a job. Nor does a run
+    /// count that an apply is about to repeat.
     fn has_completed(&self, service: &Service, replica: &Replica) -> bool {
-        replica.observed.phase == Phase::Completed && (service.spec.mode.is_job() || self.is_latest(replica))
+        let is_final = || replica.desired == Desired::Run && self.is_latest(replica);
+        replica.observed.phase == Phase::Completed && (service.spec.mode.is_job() || is_final())
     }
 
     fn is_latest(&self, replica: &Replica) -> bool {

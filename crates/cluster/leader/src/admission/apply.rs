@@ -13,7 +13,7 @@ use gantry_model::phase::Desired;
 use gantry_model::resource::Kind;
 use gantry_model::spec::{Application, Mode, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name, QualifiedName, plural};
-use gantry_reconcile::{Retry, deletion_blocker, retain_exposure, retry};
+use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, retain_exposure, retry};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
@@ -374,6 +374,9 @@ pub(super) fn update_service(
     // A revision that has never started needs nothing but its images.
     if cause == UpdateCause::Apply && !rollout && !existing.pull.failed && !spec.image_pull.pending {
         rollout = restart_failed(builder, existing, &mut details);
+        if !rollout {
+            restart_completed(builder, existing, &mut details);
+        }
     }
     let is_unchanged = details.is_empty();
     details.extend(pulls.iter().flatten().map(images::describe));
@@ -513,6 +516,21 @@ fn restart_failed(builder: &mut TransactionBuilder<'_>, existing: &Service, deta
         }
         None => false,
     }
+}
+
+/// Runs completed replicas again and adds that to `details`. A migration runs only once per revision.
+fn restart_completed(builder: &mut TransactionBuilder<'_>, existing: &Service, details: &mut Vec<String>) {
+    let replicas = completed(builder.state, existing);
+    if replicas.is_empty() || is_migration(builder.state, existing) {
+        return;
+    }
+    details.push(format!("restarting {}", plural(replicas.len(), "completed replica")));
+    let stop = |replica| Op::SetDesiredState {
+        replica,
+        desired: Desired::Stop,
+        reason: "completed, and restarted by apply".into(),
+    };
+    builder.ops.extend(replicas.into_iter().map(stop));
 }
 
 /// Preserves the autoscaled replica count, which a manifest does not carry.

@@ -1,7 +1,7 @@
 //! `restart` and `deploy.restart_policy`.
 
 use gantry_model::DurationMs;
-use gantry_model::spec::{Mode, RestartCondition, RestartPolicy};
+use gantry_model::spec::{Mode, RestartCondition, RestartPolicy, ServiceSpec};
 
 use super::keys;
 use super::scalar::{choice, count, parsed, scalar};
@@ -40,6 +40,14 @@ pub(crate) fn restart(service: &Cursor<'_>, mode: Mode) -> Option<RestartPolicy>
         condition: RestartCondition::OnFailure,
         ..RestartPolicy::default()
     }))
+}
+
+/// Lets a service complete if nothing says that it is meant to run for ever. Unlike in Compose, a failure is still restarted.
+pub(crate) fn allow_completion(service: &Cursor<'_>, spec: &mut ServiceSpec) {
+    let is_configured = service.get("restart").is_some() || service.get("deploy").is_some();
+    if !is_configured && spec.stateful.is_none() && spec.autoscale.is_none() {
+        spec.restart.condition = RestartCondition::OnFailure;
+    }
 }
 
 /// Reads `no`, `always`, `unless-stopped` or `on-failure[:N]`, with Docker Engine's backoff.

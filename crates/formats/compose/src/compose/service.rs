@@ -114,6 +114,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
         ..ServiceSpec::default()
     };
     extension::extend(at, &name, &mut spec, context);
+    restart::allow_completion(at, &mut spec);
     ingress::extend(at, &name, &mut spec, context);
     autoscale::check_requests(at, &spec);
     check_order(at, &spec);

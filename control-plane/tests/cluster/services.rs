@@ -39,6 +39,7 @@ pub fn application(replicas: u32, image: &str) -> Application {
         volumes: Default::default(),
         configs: Default::default(),
         secrets: Default::default(),
+        keep_replicas: Default::default(),
     }
 }
 

@@ -316,6 +316,7 @@ fn apply(view: &State, env: &Seeded, name: &str, spec: ServiceSpec) -> Result<Tr
         volumes: Default::default(),
         configs: Default::default(),
         secrets: Default::default(),
+        keep_replicas: Default::default(),
     };
     admission::apply(view, env, &application, false).map(|decision| decision.transaction)
 }

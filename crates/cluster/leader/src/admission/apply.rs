@@ -21,6 +21,9 @@ use super::{
     Action, Change, Decision, TransactionBuilder, data, diff, external, images, resources, unchanged, validate, volumes,
 };
 
+/// The annotation of a service whose replica count was set by scaling, not by its manifest.
+const ANNOTATION_SCALED: &str = "gantry.scaled";
+
 /// Admits `application`. Other services of its namespace are retained, or deleted with `prune`.
 ///
 /// # Errors
@@ -68,6 +71,13 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         external_volumes.fill_in(&mut spec);
         for (key, attachment) in spec.networks.iter_mut() {
             attachment.network = attachment.name_in(namespace, key);
+        }
+        if application.keep_replicas.contains(name)
+            && matches!(spec.mode, Mode::Replicated { .. })
+            && let Some(existing) = state.service_named(namespace, name)
+            && existing.metadata.annotations.contains_key(ANNOTATION_SCALED)
+        {
+            spec.mode = existing.spec.mode;
         }
         put_service(&mut builder, &application.namespace, name, spec)?;
     }
@@ -411,6 +421,9 @@ pub(super) fn update_service(
         .network
         .attach(&existing.object(), &existing.name, &spec, Some(existing))?;
     builder.ingress.claim(&existing.object(), existing.id, &spec.ingress)?;
+    if spec.mode != existing.spec.mode {
+        mark_scaled(&mut service, cause);
+    }
     service.set_spec(Arc::new(spec));
     service.quarantine = Default::default();
     service.updated_at = builder.env.now();
@@ -531,6 +544,16 @@ fn restart_completed(builder: &mut TransactionBuilder<'_>, existing: &Service, d
         reason: "completed, and restarted by apply".into(),
     };
     builder.ops.extend(replicas.into_iter().map(stop));
+}
+
+/// Records whether a changed replica count was set by scaling.
+fn mark_scaled(service: &mut Service, cause: UpdateCause) {
+    let annotations = &mut service.metadata.annotations;
+    if cause == UpdateCause::Scale {
+        annotations.insert(ANNOTATION_SCALED.to_string(), "true".to_string());
+    } else {
+        annotations.remove(ANNOTATION_SCALED);
+    }
 }
 
 /// Preserves the autoscaled replica count, which a manifest does not carry.

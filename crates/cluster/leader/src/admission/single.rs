@@ -55,5 +55,6 @@ pub fn application_of(state: &State, namespace: &Name, name: &Name, spec: &Servi
         volumes: volumes.map(external_volume).collect(),
         configs: declared(DataKind::Config),
         secrets: declared(DataKind::Secret),
+        keep_replicas: Default::default(),
     }
 }

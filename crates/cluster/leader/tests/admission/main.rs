@@ -144,6 +144,7 @@ fn application(services: &[(&str, ServiceSpec)]) -> Application {
         volumes: BTreeMap::new(),
         configs: BTreeMap::new(),
         secrets: BTreeMap::new(),
+        keep_replicas: Default::default(),
     }
 }
 

@@ -389,3 +389,21 @@ fn an_unchanged_service_does_not_inherit_a_missed_deadline() {
     assert!(after.observed_generation > before.observed_generation);
     assert_eq!(after.failure(1), None);
 }
+
+#[test]
+fn apply_without_a_count_keeps_only_a_scaled_one() {
+    let mut cluster = Cluster::new();
+    let counted = |replicas| {
+        let mode = Mode::Replicated { replicas };
+        application(&[("web", ServiceSpec { mode, ..spec() })])
+    };
+    let mut uncounted = counted(1);
+    uncounted.keep_replicas.insert("web".parse().expect("a name"));
+    cluster.apply(&uncounted);
+    let scaled = admission::scale(&cluster.state, &cluster.env, &cluster.service("web"), 3);
+    cluster.commit(&scaled.expect("it is replicated").transaction);
+    for (application, expected) in [(&uncounted, 3), (&uncounted, 3), (&counted(2), 2), (&uncounted, 1)] {
+        cluster.apply(application);
+        assert_eq!(cluster.service("web").spec.mode.slots(), Some(expected));
+    }
+}

@@ -1,6 +1,6 @@
 //! The complete content of a namespace, as declared by one manifest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,9 @@ pub struct Application {
     /// Secrets with their content; never printed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<Name, DataSpec>,
+    /// The services for which the manifest names no replica count. They keep a count that was set by scaling.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub keep_replicas: BTreeSet<Name>,
 }
 
 impl Application {

@@ -82,6 +82,14 @@ pub(crate) fn mode(service: &Cursor<'_>) -> Mode {
     }
 }
 
+/// Returns whether the number of replicas is given, or follows from the mode.
+pub(crate) fn has_count(service: &Cursor<'_>, mode: Mode) -> bool {
+    let has_replicas = service
+        .get("deploy")
+        .is_some_and(|deploy| deploy.get("replicas").is_some());
+    has_replicas || service.get("scale").is_some() || !matches!(mode, Mode::Replicated { .. })
+}
+
 /// `deploy.endpoint_mode`.
 pub(crate) fn endpoint_mode(deploy: &Cursor<'_>) -> EndpointMode {
     deploy

@@ -127,6 +127,8 @@ pub(crate) struct ParsedService {
     pub shares_network_of: Option<(Name, Site)>,
     /// Whether `restart` or `deploy.restart_policy` is given.
     pub has_restart: bool,
+    /// Whether the manifest determines the number of replicas.
+    pub has_count: bool,
 }
 
 /// An application and the image source of each service.
@@ -155,6 +157,8 @@ pub(crate) fn application(
     checks::across_services(&mut parsed, &inactive, sink);
     let configs = data::contents(root, data::Kind::Config, &context);
     let secrets = data::contents(root, data::Kind::Secret, &context);
+    let uncounted = parsed.iter().filter(|service| !service.has_count);
+    let keep_replicas = uncounted.map(|service| service.name.clone()).collect();
     let sites = validation::Sites::take(&mut parsed);
     let services: BTreeMap<_, _> = parsed
         .into_iter()
@@ -174,6 +178,7 @@ pub(crate) fn application(
         volumes: context.volumes,
         configs,
         secrets,
+        keep_replicas,
     };
     // After an error, the application contains defaults in place of the invalid values.
     if !sink.has_errors() {

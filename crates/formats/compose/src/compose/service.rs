@@ -127,6 +127,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
         depends_on: dependency_sites,
         shares_network_of: at.read("network_mode", network::shared_network_host),
         has_restart,
+        has_count: deploy::has_count(at, mode),
     }
 }
 

@@ -1,15 +1,7 @@
-//! Expands placeholders such as `{{.Task.Slot}}` in the environment, hostname and mounts. This module is pure.
-//!
-//! Supports Swarm's placeholders: `.Service.ID`, `.Service.Name`, `.Service.Labels.KEY`, `.Node.ID`, `.Node.Hostname`,
-//! `.Node.Platform.OS`, `.Node.Platform.Architecture`, `.Task.ID`, `.Task.Name`, `.Task.Slot`, and
-//! `index .Service.Labels "KEY"` for keys with dots. Adds `.Task.Index`, the zero-based slot.
-//!
-//! Any other text in braces is left unchanged, because many programs use templates in their own settings.
-
-use std::collections::BTreeMap;
+//! Expands the [placeholders](gantry_model::placeholder) in the environment, hostname and mounts. This module is pure.
 
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
-use gantry_model::limits::EXPANSION_BYTES_MAX;
+use gantry_model::placeholder::{Placeholders, TemplateError};
 use gantry_model::spec::{ContainerSpec, Delivery, MountKind};
 
 /// The values of the placeholders.
@@ -21,17 +13,6 @@ pub struct TemplateContext<'a> {
     pub node: &'a NodeAssignment,
     /// The node's CPU architecture, as named in image platforms.
     pub architecture: &'a str,
-}
-
-/// A template expansion error.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TemplateError {
-    /// The placeholder has a reserved prefix but an unknown field.
-    #[error("unknown template '{{{{{0}}}}}' in {1}: expected a field of .Service, .Task or .Node")]
-    Unknown(String, String),
-    /// The values of a container's placeholders are too large together.
-    #[error("templates expand to more than {max} bytes in {0}", max = EXPANSION_BYTES_MAX)]
-    TooLarge(String),
 }
 
 impl TemplateContext<'_> {
@@ -71,84 +52,27 @@ impl TemplateContext<'_> {
         Ok(expanded)
     }
 
-    /// Replaces the placeholders in `text`, and adds the length of their values to `inserted`. `location` identifies the text in errors.
     fn expand(&self, text: &str, location: &str, inserted: &mut usize) -> Result<String, TemplateError> {
-        let mut out = String::with_capacity(text.len());
-        let mut rest = text;
-        while let Some((before, inner, after)) = next_braces(rest) {
-            out.push_str(before);
-            match self.value(inner) {
-                Some(value) => {
-                    *inserted += value.len();
-                    if *inserted > EXPANSION_BYTES_MAX {
-                        return Err(TemplateError::TooLarge(location.to_string()));
-                    }
-                    out.push_str(&value);
-                }
-                None if is_reserved(inner) => {
-                    return Err(TemplateError::Unknown(inner.to_string(), location.to_string()));
-                }
-                None => out.push_str(&rest[before.len()..rest.len() - after.len()]),
-            }
-            rest = after;
-        }
-        out.push_str(rest);
-        Ok(out)
+        let values = Placeholders {
+            service: self.item.service,
+            service_name: &self.item.service_name,
+            service_labels: &self.item.spec.labels,
+            replica: self.item.id,
+            slot: self.item.slot,
+            node: self.node.id,
+            node_name: &self.node.name,
+            node_labels: &self.node.labels,
+            architecture: self.architecture,
+        };
+        values.expand(text, location, inserted)
     }
-
-    fn value(&self, inner: &str) -> Option<String> {
-        let inner = inner.trim();
-        if let Some(arguments) = inner.strip_prefix("index ") {
-            let (map, key) = arguments.trim().split_once(' ')?;
-            let key = key.trim().strip_prefix('"')?.strip_suffix('"')?;
-            return Some(self.labels(map.trim())?.get(key).cloned().unwrap_or_default());
-        }
-        if let Some((map, key)) = inner.split_once(".Labels.") {
-            let labels = self.labels(&format!("{map}.Labels"))?;
-            return Some(labels.get(key).cloned().unwrap_or_default());
-        }
-        Some(match inner {
-            ".Service.ID" => self.item.service.to_string(),
-            ".Service.Name" => self.item.service_name.to_string(),
-            ".Task.ID" => self.item.id.to_string(),
-            ".Task.Name" => self.item.name(),
-            ".Task.Slot" => self.item.slot.to_string(),
-            ".Task.Index" => self.item.slot.index()?.to_string(),
-            ".Node.ID" => self.node.id.to_string(),
-            ".Node.Hostname" => self.node.name.clone(),
-            ".Node.Platform.OS" => "linux".to_string(),
-            ".Node.Platform.Architecture" => self.architecture.to_string(),
-            _ => return None,
-        })
-    }
-
-    fn labels(&self, map: &str) -> Option<&BTreeMap<String, String>> {
-        match map {
-            ".Service.Labels" => Some(&self.item.spec.labels),
-            ".Node.Labels" => Some(&self.node.labels),
-            _ => None,
-        }
-    }
-}
-
-fn is_reserved(inner: &str) -> bool {
-    let name = inner.trim().trim_start_matches("index ").trim_start();
-    [".Service.", ".Task.", ".Node."]
-        .iter()
-        .any(|prefix| name.starts_with(prefix))
-}
-
-/// Splits `text` into the parts before, inside and after the next pair of braces.
-fn next_braces(text: &str) -> Option<(&str, &str, &str)> {
-    let (before, rest) = text.split_once("{{")?;
-    let (inner, after) = rest.split_once("}}")?;
-    Some((before, inner, after))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing;
+    use gantry_model::limits::EXPANSION_BYTES_MAX;
 
     fn expand(text: &str) -> Result<String, TemplateError> {
         let mut item = testing::replica(3);

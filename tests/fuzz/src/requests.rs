@@ -38,6 +38,7 @@ static ZONE: LazyLock<Zone> = LazyLock::new(|| {
     let client = Client {
         namespace: "shop".parse().expect("a valid name"),
         networks: ["shop_default".to_string()].into(),
+        links: Default::default(),
         confined: false,
     };
     let mut zone = Zone {

@@ -162,6 +162,9 @@ pub struct FrontendAssignment {
     /// change, its replicas are on different networks.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<String, Vec<Ipv4Addr>>,
+    /// The replicas whose DNS names do not follow from `endpoints`: those that are not ready or have a hostname. Sorted by id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<ReplicaHost>,
     /// The peers that may connect to the service. If absent, any peer on a shared network may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<Vec<PolicyRule>>,
@@ -190,6 +193,9 @@ pub struct FrontendDelta {
     /// Changes to the members, by network.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<String, ListDelta<Ipv4Addr>>,
+    /// Changes to the hosts.
+    #[serde(default, skip_serializing_if = "ListDelta::is_empty")]
+    pub hosts: ListDelta<ReplicaHost>,
 }
 
 /// A delta between two sorted lists without duplicates.
@@ -268,7 +274,13 @@ impl FrontendAssignment {
             }
         }
         let id = self.id;
-        Some(FrontendDelta { id, endpoints, members })
+        let hosts = ListDelta::between(&self.hosts, &after.hosts)?;
+        Some(FrontendDelta {
+            id,
+            endpoints,
+            members,
+            hosts,
+        })
     }
 
     fn eq_ignoring_replicas(&self, other: &Self) -> bool {
@@ -282,6 +294,7 @@ impl FrontendAssignment {
             ports,
             endpoints: _,
             members: _,
+            hosts: _,
             policy,
             ingress,
             vip_ports,
@@ -296,11 +309,27 @@ impl FrontendAssignment {
     /// Applies a delta.
     pub fn apply_delta(&mut self, change: &FrontendDelta) {
         change.endpoints.apply(&mut self.endpoints);
+        change.hosts.apply(&mut self.hosts);
         for (network, difference) in &change.members {
             difference.apply(self.members.entry(network.clone()).or_default());
         }
         self.members.retain(|_, addresses| !addresses.is_empty());
     }
+}
+
+/// A replica as DNS knows it, ready or not.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicaHost {
+    /// Replica id, which is also the default hostname.
+    pub replica: ReplicaId,
+    /// The replica's IP address.
+    pub address: Ipv4Addr,
+    /// The replica's slot.
+    pub slot: Slot,
+    /// The hostname of its spec, with placeholders expanded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
 }
 
 /// A replica that may receive traffic.

@@ -27,6 +27,7 @@ pub mod net;
 pub mod object;
 pub mod panic;
 pub mod phase;
+pub mod placeholder;
 mod plural;
 pub mod resource;
 pub mod signal;

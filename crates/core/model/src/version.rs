@@ -85,6 +85,10 @@ pub enum Feature {
     LogDrivers,
     /// The time of the last backup, and the record of a recovery.
     Backups,
+    /// DNS names of replicas that are not ready, and their hostnames.
+    ReplicaNames,
+    /// Aliases that only one service resolves.
+    LinkAliases,
 }
 
 impl Feature {
@@ -109,6 +113,8 @@ impl Feature {
             Self::OneOffs => (2, "a one-off command"),
             Self::LogDrivers => (2, "a log driver"),
             Self::Frontends => (2, "a separate frontend or route"),
+            Self::ReplicaNames => (2, "the DNS name of a replica"),
+            Self::LinkAliases => (2, "a link alias"),
             Self::Backups => (2, "a record of a backup or recovery"),
         }
     }

@@ -212,6 +212,7 @@ fn updated_services<'a>(
         let expected = FrontendAssignment {
             endpoints: new.endpoints.clone(),
             members: new.members.clone(),
+            hosts: new.hosts.clone(),
             ..FrontendAssignment::clone(old)
         };
         // A host-mode port belongs to whichever service has a local replica.
@@ -341,6 +342,17 @@ fn apply_zone_diff(whole: &mut Zone, old: &Zone, new: &Zone) -> Option<()> {
             }
         }
     }
+    // A key belongs to one service, so no other part has it.
+    for item in old.hostnames.diff(&new.hostnames) {
+        match item {
+            DiffItem::Add(key, entry) | DiffItem::Update { new: (key, entry), .. } => {
+                whole.hostnames.insert(key.clone(), entry.clone());
+            }
+            DiffItem::Remove(key, _) => {
+                whole.hostnames.remove(key);
+            }
+        }
+    }
     let addresses: BTreeSet<Ipv4Addr> = old.owners.addresses().chain(new.owners.addresses()).collect();
     for address in addresses {
         let (before, after) = (old.owners.get(address), new.owners.get(address));
@@ -395,6 +407,7 @@ mod tests {
             ingress: None,
             vip_ports: Vec::new(),
             has_selector: false,
+            hosts: Vec::new(),
         }
     }
 
@@ -464,7 +477,16 @@ mod tests {
         let plan = before.plan();
         let mut closed = service(2, &[4]);
         closed.policy = Some(Vec::new());
+        let mut starting = service(2, &[4, 5]);
+        let unready = starting.endpoints.remove(1);
+        starting.hosts.push(gantry_model::assignment::ReplicaHost {
+            replica: unready.replica,
+            address: unready.address,
+            slot: unready.slot,
+            hostname: Some("five".to_string()),
+        });
         for (case, services, is_incremental) in [
+            ("host added", vec![service(1, &[2, 3]), starting], true),
             ("no change", vec![service(1, &[2, 3]), service(2, &[4])], true),
             ("endpoint added", vec![service(1, &[2, 3, 5]), service(2, &[4])], true),
             (
@@ -503,6 +525,7 @@ mod tests {
     #[test]
     fn replica_changes_are_incremental_without_a_network_policy() {
         let replica = |host: u8| LocalReplica {
+            links: Default::default(),
             address: Ipv4Addr::new(10, 128, 1, host),
             namespace: "shop".parse().expect("a name"),
             networks: ["shop_default".to_string()].into(),

@@ -43,4 +43,6 @@ pub use ruleset::{Chain, Command, Key, Rule, Ruleset, Set, SetKind};
 pub use stale::StaleFlows;
 pub use transport::{PeerPath, PeerTransport};
 pub use tunnel::{TunnelEnd, TunnelLinks, VXLAN_PORT, VXLAN_VNI, render_tunnels, render_tunnels_ipv6};
-pub use zone::{AddressOwner, AddressOwners, Client, NameTable, SrvTarget, Zone, ZoneEntry, ZoneService};
+pub use zone::{
+    AddressOwner, AddressOwners, Client, HostEntry, NameTable, SrvTarget, Zone, ZoneEntry, ZoneReplica, ZoneService,
+};

@@ -91,6 +91,8 @@ pub struct LocalReplica {
     pub namespace: Name,
     /// Networks whose names it may resolve.
     pub networks: BTreeSet<String>,
+    /// Its link aliases, each with the name that it stands for.
+    pub links: BTreeMap<Name, Name>,
     /// Whether one of its networks, and thus the replica, has IPv6.
     pub ipv6: bool,
 }
@@ -144,6 +146,7 @@ impl NodeNetwork {
             address: attached.address,
             namespace: namespace.clone(),
             networks: BTreeSet::new(),
+            links: BTreeMap::new(),
             ipv6: false,
         };
         // A container may be attached to several networks with the same address.
@@ -197,6 +200,12 @@ impl From<&ReplicaAssignment> for LocalReplica {
             address: replica.address,
             namespace: replica.namespace.clone(),
             networks: names.collect(),
+            links: replica
+                .spec
+                .networks
+                .values()
+                .flat_map(|one| one.links.clone())
+                .collect(),
             ipv6: replica.spec.networks.values().any(|attachment| attachment.ipv6),
         }
     }

@@ -1,10 +1,11 @@
 //! The DNS zone of a node: service names per network.
 //!
-//! On each of its networks, a service resolves by its name, its aliases and `<service>.<namespace>`. `tasks.<service>`
-//! resolves to all its ready replicas there, and `<service>.<slot>` to one of them. `_<port>._tcp.<service>` is the SRV
-//! name of a published port, by port name or number. Service and replica addresses have reverse records. A client sees
-//! the names on its own service's networks; clients that are not local replicas see none. An attached standalone
-//! container resolves by its name.
+//! On each of its networks, a service resolves by its name, its aliases and `<service>.<namespace>`. `tasks.<service>` resolves to its
+//! ready replicas there, and `all.tasks.<service>` also to the others. A replica resolves by `<service>.<slot>`,
+//! `<namespace>-<service>-<slot>`, its id and its hostname as soon as it is placed; of several with one name, the ready ones are
+//! preferred. `_<port>._tcp.<service>` is the SRV name of a published port, by port name or number. Service and replica addresses have
+//! reverse records. A client sees the names on its own service's networks; clients that are not local replicas see none. An attached
+//! standalone container resolves by its name.
 //!
 //! **Invariant:** names are stored in lower case and without a trailing dot.
 
@@ -13,12 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use gantry_model::Name;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
 use gantry_model::spec::{EndpointMode, PortMode, PortSpec, Protocol};
+use gantry_model::{Name, ReplicaId, ServiceId};
 use imbl::OrdMap;
 
 use crate::{NodeNetwork, isolation, mapped_ipv6};
@@ -30,6 +31,8 @@ pub struct Zone {
     pub clients: BTreeMap<Ipv4Addr, Client>,
     /// Names by network.
     pub networks: OrdMap<String, Arc<NameTable>>,
+    /// The hostnames of replicas, by name, network and service.
+    pub hostnames: OrdMap<(String, String, ServiceId), HostEntry>,
     /// The owners of cluster addresses, for reverse lookups.
     pub owners: AddressOwners,
     /// The cluster's pools. Reverse lookups inside them are never forwarded.
@@ -53,6 +56,8 @@ pub struct Client {
     pub namespace: Name,
     /// The networks whose names it can resolve.
     pub networks: BTreeSet<String>,
+    /// Its link aliases, each with the name that it stands for.
+    pub links: BTreeMap<Name, Name>,
     /// Whether all its networks are internal, in which case it cannot resolve external names.
     pub confined: bool,
 }
@@ -66,6 +71,26 @@ pub struct ZoneEntry {
     pub addresses: Arc<[Ipv4Addr]>,
 }
 
+/// The replicas of one service that have a hostname.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostEntry {
+    /// The service's namespace.
+    pub namespace: Name,
+    /// The addresses of the ready replicas, or of the others if none is ready.
+    pub addresses: Vec<Ipv4Addr>,
+}
+
+/// A replica on a network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ZoneReplica {
+    /// Its address.
+    pub address: Ipv4Addr,
+    /// Its slot.
+    pub slot: Slot,
+    /// Its id.
+    pub id: ReplicaId,
+}
+
 /// A service on one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ZoneService {
@@ -75,8 +100,12 @@ pub struct ZoneService {
     pub name: Name,
     /// The network.
     pub network: String,
+    /// Whether it stands for a standalone container, whose namespace is only that of its network.
+    pub is_standalone: bool,
+    /// Its replicas on that network that are not ready.
+    pub unready: Vec<ZoneReplica>,
     /// Its ready replicas on that network.
-    pub replicas: Vec<(Ipv4Addr, Slot)>,
+    pub replicas: Vec<ZoneReplica>,
     /// Its published ports, and those of its virtual IP.
     pub ports: Vec<PortSpec>,
     /// Whether it has IPv6 on that network.
@@ -106,9 +135,41 @@ pub struct SrvTarget {
 }
 
 impl ZoneService {
+    fn all_replicas(&self) -> impl Iterator<Item = &ZoneReplica> {
+        self.replicas.iter().chain(&self.unready)
+    }
+
+    /// Returns the addresses of the ready replicas in a slot, or of the others if none is ready.
+    fn in_slot(&self, slot: Slot) -> Vec<Ipv4Addr> {
+        let addresses = |replicas: &[ZoneReplica]| -> Vec<Ipv4Addr> {
+            let matching = replicas.iter().filter(|one| one.slot == slot);
+            matching.map(|one| one.address).collect()
+        };
+        let ready = addresses(&self.replicas);
+        if ready.is_empty() {
+            addresses(&self.unready)
+        } else {
+            ready
+        }
+    }
+
     /// Returns a name such as `web.3.shop`.
     fn replica_name(&self, slot: Slot) -> String {
         lowercase(format!("{}.{slot}.{}", self.name, self.namespace))
+    }
+}
+
+impl Client {
+    /// Returns a queried name in its stored form, or the target if it is a link alias.
+    fn target_of(&self, name: &str) -> String {
+        let name = name.trim_end_matches('.');
+        let mut links = self.links.iter();
+        let link = links.find(|(alias, _)| alias.as_str().eq_ignore_ascii_case(name));
+        link.map_or(name, |(_, target)| target.as_str()).to_ascii_lowercase()
+    }
+
+    fn owns(&self, entry: &ZoneEntry) -> bool {
+        entry.service.namespace == self.namespace && !entry.service.is_standalone
     }
 }
 
@@ -166,6 +227,7 @@ impl Zone {
             let client = Client {
                 namespace: replica.namespace.clone(),
                 networks: replica.networks.clone(),
+                links: replica.links.clone(),
                 confined,
             };
             zone.clients.insert(replica.address, client);
@@ -197,6 +259,8 @@ impl Zone {
             namespace: namespace.clone(),
             name: attached.name.clone(),
             network: attached.network.clone(),
+            is_standalone: true,
+            unready: Vec::new(),
             replicas: Vec::new(),
             ports: Vec::new(),
             ipv6,
@@ -217,9 +281,8 @@ impl Zone {
 
     fn add_service(&mut self, network: &str, service: &FrontendAssignment, attached: &ServiceNetwork) {
         let members: BTreeSet<Ipv4Addr> = isolation::members(service, network).collect();
-        let ready = service.endpoints.iter().filter(|one| members.contains(&one.address));
-        let replicas: BTreeMap<Ipv4Addr, Slot> = ready.map(|one| (one.address, one.slot)).collect();
-        let endpoints: Arc<[Ipv4Addr]> = replicas.keys().copied().collect();
+        let (replicas, unready) = replicas_among(service, &members);
+        let endpoints: Arc<[Ipv4Addr]> = replicas.iter().map(|one| one.address).collect();
         let resolved = match (service.endpoint_mode, attached.vip) {
             (EndpointMode::Vip, Some(vip)) => Arc::from([vip]),
             // As for virtual IPs: a rollout is adding the network, and the client may share another one.
@@ -243,20 +306,23 @@ impl Zone {
             namespace: service.namespace.clone(),
             name: service.name.clone(),
             network: network.to_string(),
-            replicas: replicas.into_iter().collect(),
+            is_standalone: false,
+            unready,
+            replicas,
             ports: service.ports.iter().cloned().chain(mapped).collect(),
             ipv6: attached.ipv6,
             vip_ipv6: attached.vip_ipv6,
         });
         self.add_owner(&named, attached.vip, None);
         if !service.has_selector {
-            for (address, slot) in &named.replicas {
-                self.add_owner(&named, Some(*address), Some(*slot));
+            for replica in named.all_replicas() {
+                self.add_owner(&named, Some(replica.address), Some(replica.slot));
             }
         }
         if service.endpoint_mode == EndpointMode::None {
             return;
         }
+        self.add_hostnames(service, &named);
         // A rollout has removed the last replica from this network and withdrawn the names.
         if attached.names.is_empty() && members.is_empty() && !service.members.is_empty() {
             return;
@@ -274,6 +340,28 @@ impl Zone {
         }
     }
 
+    fn add_hostnames(&mut self, service: &FrontendAssignment, named: &ZoneService) {
+        let mut by_name: BTreeMap<String, (Vec<Ipv4Addr>, Vec<Ipv4Addr>)> = BTreeMap::new();
+        for host in &service.hosts {
+            let Some(hostname) = &host.hostname else { continue };
+            let has_it = |all: &[ZoneReplica]| all.binary_search_by_key(&host.address, |one| one.address).is_ok();
+            let is_ready = has_it(&named.replicas);
+            if is_ready || has_it(&named.unready) {
+                let name = lowercase(hostname.trim_end_matches('.').to_string());
+                let (ready, unready) = by_name.entry(name).or_default();
+                let addresses = if is_ready { ready } else { unready };
+                addresses.push(host.address);
+            }
+        }
+        for (name, (ready, unready)) in by_name {
+            let entry = HostEntry {
+                namespace: named.namespace.clone(),
+                addresses: if ready.is_empty() { unready } else { ready },
+            };
+            self.hostnames.insert((name, named.network.clone(), service.id), entry);
+        }
+    }
+
     fn add_owner(&mut self, named: &Arc<ZoneService>, address: Option<Ipv4Addr>, slot: Option<Slot>) {
         let Some(address) = address else { return };
         let services = Vec::new();
@@ -283,20 +371,29 @@ impl Zone {
 
     /// Resolves a name for the client at `source`. Returns `None` if the name is not visible to the client.
     ///
-    /// The first of the client's networks that has the name is used. A service in the client's namespace takes
-    /// precedence; otherwise the addresses of all services with that name are merged.
+    /// A link alias stands for its target. A name in the client's namespace takes precedence on any network, and then the name of a
+    /// service over that of a replica. The first network that has the name is used, and the addresses of its owners there are merged.
     #[must_use]
     pub fn lookup(&self, source: Ipv4Addr, name: &str) -> Option<Vec<Ipv4Addr>> {
         let client = self.clients.get(&source)?;
-        let name = lowercase(name.trim_end_matches('.').to_string());
-        let addresses: BTreeSet<Ipv4Addr> = match self.zone_entries(client, &name) {
+        let name = client.target_of(name);
+        let entries = self.zone_entries(client, &name);
+        let is_own = entries.iter().flatten().any(|entry| client.owns(entry));
+        let own_host = (!is_own).then(|| self.hostname(client, &name, Some(&client.namespace)));
+        let addresses: BTreeSet<Ipv4Addr> = match (own_host.flatten(), entries) {
+            (Some(addresses), _) => addresses,
             // Fast path: a single entry is already sorted.
-            Some(zone_entries) if zone_entries.len() == 1 => return Some(zone_entries[0].addresses.to_vec()),
-            Some(zone_entries) => zone_entries
+            (None, Some(entries)) if entries.len() == 1 => return Some(entries[0].addresses.to_vec()),
+            (None, Some(entries)) => entries
                 .iter()
-                .flat_map(|zone_entry| zone_entry.addresses.iter().copied())
+                .flat_map(|entry| entry.addresses.iter().copied())
                 .collect(),
-            None => self.slot(client, &name)?,
+            (None, None) => self
+                .slot(client, &name)
+                .or_else(|| self.all_tasks(client, &name))
+                .or_else(|| self.compose_name(client, &name))
+                .or_else(|| self.replica_id(client, &name))
+                .or_else(|| self.hostname(client, &name, None))?,
         };
         Some(addresses.into_iter().collect())
     }
@@ -317,34 +414,80 @@ impl Zone {
         addresses.iter().filter_map(of_ipv6).collect()
     }
 
+    /// Returns the entries of the client's own namespace on the first network that has any, or else all on the first that has the name.
     fn zone_entries(&self, client: &Client, name: &str) -> Option<Vec<&ZoneEntry>> {
-        let mut tables = client.networks.iter().filter_map(|network| self.networks.get(network));
-        let zone_entries = tables.find_map(|table| table.get(name))?;
-        let is_own = |zone_entry: &&ZoneEntry| zone_entry.service.namespace == client.namespace;
-        let own: Vec<&ZoneEntry> = zone_entries.iter().filter(is_own).collect();
-        Some(if own.is_empty() {
-            zone_entries.iter().collect()
-        } else {
-            own
+        let tables = client.networks.iter().filter_map(|network| self.networks.get(network));
+        let mut first = None;
+        for entries in tables.filter_map(|table| table.get(name)) {
+            let own: Vec<&ZoneEntry> = entries.iter().filter(|entry| client.owns(entry)).collect();
+            if !own.is_empty() {
+                return Some(own);
+            }
+            first = first.or(Some(entries));
+        }
+        first.map(|entries| entries.iter().collect())
+    }
+
+    /// Resolves a hostname, optionally only within a namespace.
+    fn hostname(&self, client: &Client, name: &str, namespace: Option<&Name>) -> Option<BTreeSet<Ipv4Addr>> {
+        client.networks.iter().find_map(|network| {
+            let key = |id| (name.to_string(), network.clone(), ServiceId(id));
+            let entries = self.hostnames.range(key(0)..=key(u64::MAX)).map(|(_, entry)| entry);
+            let matching = entries.filter(|entry| namespace.is_none_or(|namespace| *namespace == entry.namespace));
+            let addresses: BTreeSet<Ipv4Addr> = matching.flat_map(|entry| entry.addresses.iter().copied()).collect();
+            (!addresses.is_empty()).then_some(addresses)
         })
     }
 
-    /// Resolves `web.3` or `web.3.shop`. Returns `None` if there is no such service, and an empty set if the slot is
-    /// not ready.
+    /// Resolves `web.3` or `web.3.shop`. Returns `None` if there is no such service, and an empty set if the slot is empty.
     fn slot(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
         let (rest, last) = name.rsplit_once('.')?;
-        let short = (rest.to_string(), last);
-        let long = rest
-            .rsplit_once('.')
-            .map(|(service, slot)| (format!("{service}.{last}"), slot));
-        let known = [Some(short), long].into_iter().flatten();
-        // A name such as `www.example.org` is external, even if a service is called `www.org`.
-        let mut known = known.filter(|(_, slot)| is_slot(slot));
-        let (zone_entries, slot) =
-            known.find_map(|(service, slot)| Some((self.zone_entries(client, &service)?, slot)))?;
-        let replicas = zone_entries.iter().flat_map(|zone_entry| &zone_entry.service.replicas);
-        let matching = replicas.filter(|(_, one)| lowercase(one.to_string()) == slot);
-        Some(matching.map(|(address, _)| *address).collect())
+        self.in_slot(client, rest, last).or_else(|| {
+            let (service, slot) = rest.rsplit_once('.')?;
+            self.in_slot(client, &format!("{service}.{last}"), slot)
+        })
+    }
+
+    fn in_slot(&self, client: &Client, service: &str, slot: &str) -> Option<BTreeSet<Ipv4Addr>> {
+        // A name such as `www.example.org` is external, even if a service is called `www.example`.
+        let slot = parse_slot(slot)?;
+        let entries = self.zone_entries(client, service)?;
+        Some(entries.iter().flat_map(|entry| entry.service.in_slot(slot)).collect())
+    }
+
+    /// Resolves `all.tasks.web`.
+    fn all_tasks(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
+        let tasks = name.strip_prefix("all.").filter(|rest| rest.starts_with("tasks."))?;
+        let entries = self.zone_entries(client, tasks)?;
+        let replicas = entries.iter().flat_map(|entry| entry.service.all_replicas());
+        Some(replicas.map(|one| one.address).collect())
+    }
+
+    /// Resolves `shop-web-3`, which is what Compose calls a container. Both names may contain hyphens.
+    fn compose_name(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
+        let (rest, slot) = name.rsplit_once('-').filter(|(_, slot)| parse_slot(slot).is_some())?;
+        let mut splits: Vec<(&str, &str)> = rest
+            .match_indices('-')
+            .map(|(at, _)| (&rest[..at], &rest[at + 1..]))
+            .collect();
+        splits.sort_by_key(|(namespace, _)| *namespace != client.namespace.as_str());
+        splits
+            .into_iter()
+            .find_map(|(namespace, service)| self.in_slot(client, &format!("{service}.{namespace}"), slot))
+    }
+
+    /// Resolves the id of a replica. Ids are rarely queried and change often, so they are searched for instead of indexed.
+    fn replica_id(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
+        let id: ReplicaId = name.parse().ok()?;
+        let tables = client.networks.iter().filter_map(|network| self.networks.get(network));
+        let names = tables.flat_map(|table| table.iter());
+        let entries = names
+            .filter(|(name, _)| name.starts_with("tasks."))
+            .flat_map(|(_, entries)| entries);
+        let mut replicas = entries.flat_map(|entry| entry.service.all_replicas());
+        replicas
+            .find(|one| one.id == id)
+            .map(|one| BTreeSet::from([one.address]))
     }
 
     /// Resolves an SRV name such as `_http._tcp.web` or `_80._tcp.web`. Returns `None` if the service is not visible to
@@ -371,9 +514,9 @@ impl Zone {
             let pairs = targets
                 .iter()
                 .flat_map(|port| service.replicas.iter().map(move |replica| (*port, replica)));
-            srv_targets.extend(pairs.map(|(port, (address, slot))| SrvTarget {
-                name: service.replica_name(*slot),
-                address: *address,
+            srv_targets.extend(pairs.map(|(port, replica)| SrvTarget {
+                name: service.replica_name(replica.slot),
+                address: replica.address,
                 port,
             }));
         }
@@ -410,6 +553,25 @@ fn lowercase(mut name: String) -> String {
 }
 
 /// A slot is a number or a node ID.
-fn is_slot(label: &str) -> bool {
-    label.parse::<u32>().is_ok() || label.parse::<gantry_model::NodeId>().is_ok()
+fn parse_slot(label: &str) -> Option<Slot> {
+    let index = label.parse().ok().map(Slot::Index);
+    label.parse().ok().map(Slot::Node).or(index)
+}
+
+/// Returns the ready and the other replicas that have one of these addresses, sorted by address.
+fn replicas_among(service: &FrontendAssignment, members: &BTreeSet<Ipv4Addr>) -> (Vec<ZoneReplica>, Vec<ZoneReplica>) {
+    let member = |address, slot, id| members.contains(&address).then_some(ZoneReplica { address, slot, id });
+    let endpoints = service.endpoints.iter();
+    let mut ready: Vec<ZoneReplica> = endpoints
+        .filter_map(|one| member(one.address, one.slot, one.replica))
+        .collect();
+    ready.sort_unstable();
+    ready.dedup_by_key(|one| one.address);
+    let hosts = service.hosts.iter();
+    let mut unready: Vec<ZoneReplica> = hosts
+        .filter_map(|one| member(one.address, one.slot, one.replica))
+        .collect();
+    unready.retain(|one| ready.binary_search(one).is_err());
+    unready.sort_unstable();
+    (ready, unready)
 }

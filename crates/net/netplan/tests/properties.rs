@@ -120,6 +120,7 @@ prop_compose! {
             ingress: None,
 vip_ports: Vec::new(),
 has_selector: false,
+hosts: Vec::new(),
         }
     }
 }
@@ -168,6 +169,7 @@ fn with_replicas(items: &[Assignment], replicas: &Replicas) -> NodeNetwork {
     }
     for (index, networks) in replicas {
         let replica = LocalReplica {
+            links: Default::default(),
             ipv6: false,
             address: Ipv4Addr::new(10, 128, 1, index + 1),
             namespace: Name::new("ns0").expect("a name"),

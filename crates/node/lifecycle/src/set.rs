@@ -338,6 +338,7 @@ mod tests {
             id: ServiceId(1),
             endpoints: Default::default(),
             members: BTreeMap::new(),
+            hosts: Default::default(),
         };
         let update = Update {
             applies_to: 5,

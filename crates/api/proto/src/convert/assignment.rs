@@ -29,8 +29,10 @@ oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(inde
 
 message! { assignment::FrontendAssignment => internal::FrontendAssignment {
     id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, policy, ingress, vip_ports,
-    has_selector,
+    has_selector, hosts,
 } }
+
+message! { assignment::ReplicaHost => internal::ReplicaHost { replica, address, slot, hostname } }
 
 message! { assignment::Endpoint => internal::Endpoint { replica, node, address, slot, earlier_ports } }
 
@@ -40,7 +42,9 @@ message! { assignment::FrontendIngress => internal::FrontendIngress { rules, spl
 
 message! { assignment::TrafficSplit => internal::TrafficSplit { percent, replicas } }
 
-message! { assignment::FrontendDelta => internal::FrontendDelta { id, endpoints, members } }
+message! { assignment::FrontendDelta => internal::FrontendDelta { id, endpoints, members, hosts } }
+
+message! { assignment::ListDelta<assignment::ReplicaHost> => internal::ReplicaHostDelta { removed, added } }
 
 message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelta { removed, added } }
 

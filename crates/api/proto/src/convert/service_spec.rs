@@ -41,7 +41,7 @@ enumeration! { spec::EndpointMode => api::EndpointMode { Vip, Dnsrr, None } defa
 message! { spec::Balance => api::Balance { sticky, near, near_zone } }
 
 message! { spec::NetworkAttachment => api::NetworkAttachment {
-    aliases, network, internal, ipv6, attachable, ipv4_address, subnet, ipv6_address, policy,
+    aliases, links, network, internal, ipv6, attachable, ipv4_address, subnet, ipv6_address, policy,
 } }
 
 message! { spec::PolicyRule => api::PolicyRule { from, ports } }

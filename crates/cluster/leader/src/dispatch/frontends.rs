@@ -6,10 +6,12 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use gantry_model::assignment::{Endpoint, FrontendAssignment};
-use gantry_model::object::{Replica, Rollout, Service};
-use gantry_model::spec::{PortMode, PortSpec};
-use gantry_model::{Name, ServiceId};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost};
+use gantry_model::object::{Node, Replica, Rollout, Service};
+use gantry_model::placeholder::Placeholders;
+use gantry_model::spec::{PortMode, PortSpec, ServiceSpec};
+use gantry_model::version::Feature;
+use gantry_model::{LONG_NAME_LENGTH_MAX, Name, ServiceId};
 use gantry_state::{Backend, Frontend, State};
 
 use super::ingress;
@@ -54,6 +56,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
         ports: frontend.published.to_vec(),
         endpoints,
         members,
+        hosts: owner.map_or_else(Vec::new, |service| hosts(state, service, &replicas)),
         policy: owner.and_then(|service| service.spec.policy.clone()),
         ingress: ingress::of(state, frontend),
         vip_ports: frontend.vip_ports.to_vec(),
@@ -102,6 +105,53 @@ fn members(state: &State, namespace: &Name, replicas: &[&Replica]) -> BTreeMap<S
         addresses.shrink_to_fit();
     }
     members
+}
+
+/// Returns the placed replicas that are not endpoints or have a hostname.
+fn hosts(state: &State, service: &Service, replicas: &[&Replica]) -> Vec<ReplicaHost> {
+    if !state.supports(Feature::ReplicaNames) {
+        return Vec::new();
+    }
+    let with_hostname = |spec: &&ServiceSpec| spec.template.first().spec.hostname.is_some();
+    let revisions = state.revisions_of(service.id);
+    let named: BTreeMap<u32, &ServiceSpec> = revisions
+        .filter_map(|one| Some((one.number, Some(&*one.spec).filter(with_hostname)?)))
+        .collect();
+    let host = |replica: &&Replica| {
+        let spec = named.get(&replica.revision);
+        if !replica.is_active() || (spec.is_none() && replica.is_endpoint()) {
+            return None;
+        }
+        let node = state.node(replica.node.filter(|node| state.is_ready(*node))?)?;
+        Some(ReplicaHost {
+            replica: replica.id,
+            address: replica.address?,
+            slot: replica.slot,
+            hostname: spec.and_then(|spec| hostname(spec, replica, node)),
+        })
+    };
+    let mut hosts: Vec<ReplicaHost> = replicas.iter().filter_map(host).collect();
+    hosts.sort_unstable();
+    hosts.shrink_to_fit();
+    hosts
+}
+
+/// Returns the hostname that the replica's agent derives from the spec, if it can be a DNS name.
+fn hostname(spec: &ServiceSpec, replica: &Replica, node: &Node) -> Option<String> {
+    let values = Placeholders {
+        service: replica.service,
+        service_name: &replica.service_name,
+        service_labels: &spec.labels,
+        replica: replica.id,
+        slot: replica.slot,
+        node: node.id,
+        node_name: &node.name,
+        node_labels: &node.labels,
+        architecture: &node.facts.arch,
+    };
+    let template = spec.template.first().spec.hostname.as_deref()?;
+    let expanded = values.expand(template, "the hostname", &mut 0).ok();
+    expanded.filter(|name| name.len() <= LONG_NAME_LENGTH_MAX)
 }
 
 /// Whether every node needs the frontend's assignment: because it can receive traffic for it, or because it must apply the policy of

@@ -73,12 +73,13 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         ports,
         endpoints,
         members,
+        hosts,
         policy,
         ingress,
         vip_ports,
         has_selector,
     } = service;
-    (id, namespace, name, members).hash(hasher);
+    (id, namespace, name, members, hosts).hash(hasher);
     // Cluster-assigned IDs need no collision-resistant hash.
     let mut all = 0;
     for Endpoint {

@@ -275,6 +275,12 @@ impl Subscriptions {
                 }
             }
             (Some(Object::Cluster(before)), Some(Object::Cluster(after)))
+                if before.config.version != after.config.version =>
+            {
+                fanout.all_nodes.insert(AssignmentKey::Node);
+                fanout.services.extend(state.services().map(|service| service.id));
+            }
+            (Some(Object::Cluster(before)), Some(Object::Cluster(after)))
                 if before.config == after.config && before.tunnels.epoch == after.tunnels.epoch => {}
             (Some(Object::Cluster(_)), _) | (_, Some(Object::Cluster(_))) => {
                 fanout.all_nodes.insert(AssignmentKey::Node);

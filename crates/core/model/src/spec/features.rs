@@ -20,6 +20,10 @@ impl ServiceSpec {
                 Feature::WritableLayerLimit,
                 self.containers().any(|one| one.writable_layer_limit.is_some()),
             ),
+            (
+                Feature::LinkAliases,
+                self.networks.values().any(|one| !one.links.is_empty()),
+            ),
             (Feature::Frontends, self.endpoint_mode == EndpointMode::None),
         ];
         uses.into_iter()

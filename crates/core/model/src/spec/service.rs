@@ -156,10 +156,10 @@ impl ServiceSpec {
                 .cloned()
                 .collect()
         };
-        let attached = |spec: &Self| -> Vec<(String, bool)> {
+        let attached = |spec: &Self| -> Vec<(String, bool, BTreeMap<Name, Name>)> {
             spec.networks
                 .values()
-                .map(|attachment| (attachment.network.clone(), attachment.ipv6))
+                .map(|attachment| (attachment.network.clone(), attachment.ipv6, attachment.links.clone()))
                 .collect()
         };
         self.template != other.template
@@ -403,6 +403,9 @@ pub struct NetworkAttachment {
     /// Aliases of the service on the network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
+    /// Names that only this service resolves, each with the name on the network that it stands for.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<Name, Name>,
     /// The network's name in the cluster, filled in when the application is resolved: `namespace_key`, or its shared name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub network: String,

@@ -203,6 +203,7 @@ pub(super) fn attachment(at: Field<'_>, attachment: &NetworkAttachment) {
             "invalid network name '{name}': expected a-z, A-Z, 0-9, '_', '.', '-'"
         ));
     }
+    at.key("links").count(attachment.links.len(), ITEMS_MAX);
     at.key("aliases").list(&attachment.aliases, ITEMS_MAX, |at, alias| {
         if let Err(error) = Name::new(alias) {
             at.reject(error);

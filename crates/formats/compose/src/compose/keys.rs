@@ -50,7 +50,7 @@ pub(crate) const SERVICE: &[Key] = &[
     ("init", Supported),
     ("hostname", Supported),
     ("domainname", Supported),
-    ("container_name", Ignored("replicas are named after their service")),
+    ("container_name", Supported),
     ("attach", Silent),
     // Environment and metadata
     ("environment", Supported),

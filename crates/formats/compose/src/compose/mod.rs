@@ -22,6 +22,7 @@ mod ipam;
 pub(crate) mod keys;
 mod logging;
 mod mounts;
+mod names;
 mod namespaces;
 mod network;
 mod policy;

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::Name;
 use gantry_model::spec::{Dependency, DependencyCondition, PortMode, ServiceSpec, UpdateOrder};
 
-use super::scalar::{boolean, choice, key_name, labels, name, non_empty_text, texts};
+use super::scalar::{boolean, choice, key_name, labels, name, texts};
 use super::{
-    Context, ParsedService, autoscale, deploy, extension, image, ingress, keys, network, ports, restart, template,
+    Context, ParsedService, autoscale, deploy, extension, image, ingress, keys, names, network, ports, restart,
+    template,
 };
 use crate::diagnostic::Site;
 use crate::limits::{PORTS_MAX, SERVICES_MAX};
@@ -114,6 +115,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
         ..ServiceSpec::default()
     };
     extension::extend(at, &name, &mut spec, context);
+    names::extend(at, &name, &mut spec);
     restart::allow_completion(at, &mut spec);
     ingress::extend(at, &name, &mut spec, context);
     autoscale::check_requests(at, &spec);
@@ -176,7 +178,7 @@ fn dependencies(service: &Cursor<'_>) -> (BTreeMap<Name, Dependency>, BTreeMap<N
     }
     if let Some(links) = service.get("links") {
         for link in links.items() {
-            if let Some(name) = link_target(&link) {
+            if let Some(name) = names::link_target(&link) {
                 add(name, started(), link.site());
             }
         }
@@ -216,24 +218,4 @@ fn dependency_restart(at: &Cursor<'_>) -> Option<bool> {
         at.warn("has no effect yet: updating the dependency does not restart this service");
     }
     Some(requested)
-}
-
-/// Reads `SERVICE[:ALIAS]`. Services on a network already resolve each other by name, so a link only sets the start
-/// order.
-fn link_target(at: &Cursor<'_>) -> Option<Name> {
-    let text = non_empty_text(at)?;
-    let (target, alias) = text.split_once(':').unwrap_or((&text, &text));
-    if target != alias {
-        at.warn_with(
-            format!("alias '{alias}' has no effect: a link only makes '{target}' start first"),
-            format!("add the alias '{alias}' to the 'networks' of '{target}'"),
-        );
-    }
-    match Name::new(target) {
-        Ok(name) => Some(name),
-        Err(error) => {
-            at.error(error.to_string());
-            None
-        }
-    }
 }

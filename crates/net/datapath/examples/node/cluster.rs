@@ -72,6 +72,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        hosts: Vec::new(),
     }
 }
 
@@ -110,6 +111,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
 /// Builds a replica in the subnet `own` that belongs to the first service of a namespace.
 pub fn replica(own: Ipv4Net, index: u32) -> (ReplicaId, LocalReplica) {
     let replica = LocalReplica {
+        links: Default::default(),
         address: own.address(u64::from(index) + 2).expect("the subnet is large enough"),
         namespace: name(format!("n{index}")),
         networks: [network_of(index * SERVICES_PER_NAMESPACE)].into(),

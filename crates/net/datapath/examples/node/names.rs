@@ -91,6 +91,7 @@ fn zone(size: (u32, u32)) -> Zone {
     let client = Client {
         namespace: gantry_model::Name::new("n0").expect("valid name"),
         networks: zone.networks.keys().take(1).cloned().collect(),
+        links: Default::default(),
         confined: false,
     };
     zone.clients.insert(Ipv4Addr::LOCALHOST, client);

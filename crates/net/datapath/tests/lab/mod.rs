@@ -436,6 +436,7 @@ impl Node {
     /// Adds the replica to the plan and applies it.
     pub fn plan_replica(&mut self, id: ReplicaId, namespace: &str, networks: &[&str], address: Ipv4Addr) {
         let local = LocalReplica {
+            links: Default::default(),
             ipv6: self.ipv6,
             address,
             namespace: Name::new(namespace).expect("valid name"),
@@ -706,6 +707,7 @@ pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> FrontendAssignmen
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        hosts: Vec::new(),
     }
 }
 

@@ -140,3 +140,63 @@ fn own_namespace_wins_on_a_shared_network() {
         assert_eq!(network.plan().zone.lookup(client, "web"), Some(expected), "{namespace}");
     }
 }
+
+#[test]
+fn own_namespace_wins_on_any_network() {
+    let (mut network, client) = with_client(network(), "shop", &["a_shared", "shop_default"]);
+    network.add_service(service(7, "shop", "web", &["shop_default"]));
+    network.add_service(service(8, "bank", "web", &["a_shared"]));
+    let zone = network.plan().zone;
+    assert_eq!(zone.lookup(client, "web"), Some(vec![Ipv4Addr::new(10, 192, 0, 7)]));
+    assert_eq!(
+        zone.lookup(client, "web.bank"),
+        Some(vec![Ipv4Addr::new(10, 192, 0, 8)])
+    );
+}
+
+#[test]
+fn replicas_resolve_before_they_are_ready() {
+    let (mut network, client) = with_client(network(), "my-shop", &["front"]);
+    let host = |last: u8, slot, hostname: &str| gantry_model::assignment::ReplicaHost {
+        replica: ReplicaId(last.into()),
+        address: Ipv4Addr::new(10, 128, 2, last),
+        slot: Slot::Index(slot),
+        hostname: Some(hostname.to_string()),
+    };
+    let mut ring = service(7, "my-shop", "a-ring", &["front"]);
+    ring.endpoints = vec![endpoint(REMOTE, 3)];
+    // The second one is about to replace the first.
+    ring.hosts = vec![host(3, 3, "Three"), host(4, 3, "Three"), host(5, 5, "five")];
+    ring.members = BTreeMap::from([("front".to_string(), ring.hosts.iter().map(|one| one.address).collect())]);
+    network.add_service(ring);
+    let zone = network.plan().zone;
+    let cases: [(&str, Option<&[u8]>); 10] = [
+        ("a-ring.3", Some(&[3])),
+        ("a-ring.5", Some(&[5])),
+        ("three", Some(&[3])),
+        ("five.", Some(&[5])),
+        ("my-shop-a-ring-5", Some(&[5])),
+        ("0000000000003", Some(&[3])),
+        ("0000000000004", Some(&[4])),
+        ("tasks.a-ring", Some(&[3])),
+        ("all.tasks.a-ring", Some(&[3, 4, 5])),
+        ("other-a-ring-5", None),
+    ];
+    for (name, expected) in cases {
+        let found = zone.lookup(client, name);
+        let found: Option<Vec<u8>> = found.map(|all| all.iter().map(|one| one.octets()[3]).collect());
+        assert_eq!(found.as_deref(), expected, "{name}");
+    }
+}
+
+#[test]
+fn link_alias_resolves_only_for_its_client() {
+    let (mut network, client) = with_client(network(), "shop", &["front"]);
+    network.add_service(service(7, "shop", "db", &["front"]));
+    assert_eq!(network.plan().zone.lookup(client, "database"), None);
+    for replica in network.replicas.values_mut() {
+        replica.links.insert(name("Database"), name("db"));
+    }
+    let found = network.plan().zone.lookup(client, "database");
+    assert_eq!(found, Some(vec![Ipv4Addr::new(10, 192, 0, 7)]));
+}

@@ -77,6 +77,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        hosts: Vec::new(),
     }
 }
 
@@ -342,6 +343,7 @@ fn duplicate_subnets_get_one_route() {
 fn with_client(mut network: NodeNetwork, namespace: &str, networks: &[&str]) -> (NodeNetwork, Ipv4Addr) {
     let address = Ipv4Addr::new(10, 128, 1, 50);
     let client = LocalReplica {
+        links: Default::default(),
         ipv6: false,
         address,
         namespace: name(namespace),
@@ -373,6 +375,7 @@ fn scales_to_ten_thousand_services_of_ten_replicas() {
     let mut network = network();
     let client = Ipv4Addr::new(10, 128, 1, 2);
     let client_replica = LocalReplica {
+        links: Default::default(),
         ipv6: false,
         address: client,
         namespace: name("shop"),

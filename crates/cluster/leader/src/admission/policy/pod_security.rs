@@ -311,6 +311,7 @@ impl<'a> Checker<'a> {
             network: _,
             // These affect only the members of the network.
             aliases: _,
+            links: _,
             internal: _,
             ipv6: _,
             attachable: _,

@@ -1,0 +1,52 @@
+//! `container_name` and `links`: further DNS names of services.
+
+use gantry_model::spec::{EndpointMode, ServiceSpec};
+use gantry_model::{Name, NameError};
+
+use super::scalar::non_empty_text;
+use crate::yaml::cursor::Cursor;
+use crate::yaml::tree::Value;
+
+/// Adds the container name as an alias on the service's networks, and the aliases of its links.
+pub(crate) fn extend(service: &Cursor<'_>, own: &Name, spec: &mut ServiceSpec) {
+    let has_names = spec.endpoint_mode != EndpointMode::None;
+    let alias = service.read("container_name", |at| container_name(at, has_names));
+    let mut links = Vec::new();
+    if let Some(list) = service.get("links") {
+        links.extend(list.items().iter().filter_map(link_alias));
+    }
+    for (_, attachment) in spec.networks.iter_mut() {
+        let is_new = |alias: &String| alias != own.as_str() && !attachment.aliases.contains(alias);
+        let added = alias.clone().filter(is_new);
+        attachment.aliases.extend(added);
+        attachment.links.extend(links.iter().cloned());
+    }
+}
+
+fn container_name(at: &Cursor<'_>, has_names: bool) -> Option<String> {
+    let text = non_empty_text(at)?;
+    let problem = match Name::new(&text) {
+        Ok(_) if has_names => return Some(text),
+        Ok(_) => "the service has 'endpoint_mode: none'".to_string(),
+        Err(error) => error.to_string(),
+    };
+    at.warn(format!("'{text}' will not resolve: {problem}"));
+    None
+}
+
+/// Returns the service of `SERVICE[:ALIAS]`.
+pub(crate) fn link_target(at: &Cursor<'_>) -> Option<Name> {
+    let text = non_empty_text(at)?;
+    let target = text.split_once(':').map_or(text.as_str(), |(target, _)| target);
+    Name::new(target).inspect_err(|error| at.error(error.to_string())).ok()
+}
+
+/// Returns the alias and the service of `SERVICE:ALIAS`. [`link_target`] reports the other errors.
+fn link_alias(at: &Cursor<'_>) -> Option<(Name, Name)> {
+    let Value::Scalar(scalar) = &at.node.value else {
+        return None;
+    };
+    let (target, alias) = scalar.text.split_once(':').filter(|(target, alias)| target != alias)?;
+    let report = |error: &NameError| at.warn(format!("'{alias}' will not resolve: {error}"));
+    Some((Name::new(alias).inspect_err(report).ok()?, Name::new(target).ok()?))
+}

@@ -270,6 +270,9 @@ impl<'a> PreparedMounts<'a> {
         else {
             return Ok(());
         };
+        // The owner and mode are set only when the directory is created, so other values need another one, as in BuildKit.
+        let mode = mode.unwrap_or(CACHE_MODE);
+        let id = format!("{uid}:{gid}:{mode:o}:{id}");
         let id = work
             .namespace()
             .map_or_else(|| id.clone(), |namespace| format!("{namespace}\0{id}"));
@@ -279,7 +282,7 @@ impl<'a> PreparedMounts<'a> {
             if let Some(from) = from {
                 work.copy_tree(from, source, &View::dir(&fresh)?, workspace)?;
             }
-            fs::set_permissions(&fresh, Permissions::from_mode(mode.unwrap_or(CACHE_MODE)))
+            fs::set_permissions(&fresh, Permissions::from_mode(mode))
                 .and_then(|()| chown(&fresh, Some(*uid), Some(*gid)))
                 .map_err(BuildError::io("set owner of", &fresh))?;
             match fs::rename(&fresh, &held.path) {

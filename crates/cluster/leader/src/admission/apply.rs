@@ -74,6 +74,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         }
         if application.keep_replicas.contains(name)
             && matches!(spec.mode, Mode::Replicated { .. })
+            && spec.autoscale.is_none()
             && let Some(existing) = state.service_named(namespace, name)
             && existing.metadata.annotations.contains_key(ANNOTATION_SCALED)
         {

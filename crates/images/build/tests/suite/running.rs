@@ -95,6 +95,10 @@ fn cache_mounts_persist_between_builds() {
     assert_eq!(lab.build(dockerfile).read("seen"), "x\n700 1000\n");
     assert_eq!(lab.build(dockerfile).read("seen"), "x\nx\n700 1000\n");
     assert_eq!(lab.builder.usage().expect("usage").cache_mounts, 4);
+    for (from, to, expected) in [("uid=1000", "uid=7", "x\n700 7\n"), ("0700", "0750", "x\n750 1000\n")] {
+        let built = lab.build(&dockerfile.replace(from, to));
+        assert_eq!(built.read("seen"), expected, "{to} is another cache");
+    }
 }
 
 #[test]

@@ -20,6 +20,11 @@ pub(crate) async fn begin<B: Backend>(
     (request, body): (RequestContext, Body),
     repository: &Repository,
 ) -> Result<Response, RegistryError> {
+    // Fail before the client sends the blob.
+    if let Some(algorithm) = request.parameter("digest-algorithm").filter(|one| *one != "sha256") {
+        let message = format!("unsupported digest algorithm '{algorithm}': use sha256");
+        return Err(RegistryError::new(Code::DigestInvalid, message));
+    }
     if let Some(blob_digest) = request.parameter("mount") {
         let blob_digest = digest(blob_digest)?;
         // Without a readable source repository, fall back to an ordinary upload.

@@ -259,6 +259,8 @@ async fn uploads_are_rejected_on_digest_mismatch_and_can_be_cancelled() {
     for path in [
         format!("/v2/a/blobs/uploads/?digest={digest}"),
         "/v2/a/blobs/uploads/?digest=md5:1".to_string(),
+        format!("/v2/a/blobs/uploads/?digest=sha512:{}", "0".repeat(128)),
+        "/v2/a/blobs/uploads/?digest-algorithm=sha512".to_string(),
     ] {
         let rejected = registry.request("POST", &path, &[], "wrong").await;
         assert_eq!(rejected.error(), (400, "DIGEST_INVALID".to_string()));

@@ -112,7 +112,8 @@ fn hosts(state: &State, service: &Service, replicas: &[&Replica]) -> Vec<Replica
     if !state.supports(Feature::ReplicaNames) {
         return Vec::new();
     }
-    let with_hostname = |spec: &&ServiceSpec| spec.template.first().spec.hostname.is_some();
+    // A one-off command has the hostname of its service, but must not receive that service's connections.
+    let with_hostname = |spec: &&ServiceSpec| spec.template.first().spec.hostname.is_some() && !spec.is_one_off();
     let revisions = state.revisions_of(service.id);
     let named: BTreeMap<u32, &ServiceSpec> = revisions
         .filter_map(|one| Some((one.number, Some(&*one.spec).filter(with_hostname)?)))

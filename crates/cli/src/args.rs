@@ -165,6 +165,9 @@ pub enum Command {
     Delete(commands::apply::DeleteArgs),
     /// Define and run multi-container applications with Compose files
     Compose(Box<commands::compose::ComposeArgs>),
+    /// Manage stacks, as in Docker Swarm
+    #[command(subcommand)]
+    Stack(commands::stack::Command),
     /// Manage frontends, which select replicas by label
     #[command(subcommand)]
     Frontend(commands::frontend::Command),
@@ -255,8 +258,6 @@ impl Command {
             | Self::Namespace(_)
             | Self::User(commands::user::Command::Add(_))
             | Self::Role(_)
-            | Self::Config(_)
-            | Self::Secret(_)
             | Self::Auth(commands::auth::Command::CanI(_)) => true,
             Self::Container(commands::container::Command::Verb(verb)) | Self::ContainerVerb(verb) => {
                 verb.accepts_replicas()
@@ -273,6 +274,9 @@ impl Command {
                 | Self::Frontend(_)
                 | Self::Route(_)
                 | Self::Namespace(commands::namespace::Command::Ls)
+                | Self::Stack(commands::stack::Command::Ls)
+                | Self::Config(_)
+                | Self::Secret(_)
                 | Self::Service(_)
                 | Self::Cron(_)
                 | Self::Ps(_)

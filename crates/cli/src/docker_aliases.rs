@@ -10,9 +10,10 @@ use std::ffi::OsString;
 
 use clap::ValueEnum;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Args, CommandFactory, Error, FromArgMatches, Parser};
+use clap::{Args, CommandFactory, Error, FromArgMatches};
 
 use crate::args::{Cli, Global};
+use crate::help;
 use crate::output::Format;
 
 /// Top-level Docker commands that are subcommands of `image` here.
@@ -54,7 +55,8 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, Error
         return Ok(cli);
     }
     loop {
-        match Cli::try_parse_from(&words) {
+        let matches = help::command().try_get_matches_from(&words);
+        match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
             Err(error) => match normalize_bool_flag(&words, &error) {
                 Some(rewritten) => words = rewritten,
                 None => return Err(error),
@@ -266,6 +268,8 @@ fn rewrite_option(words: &[OsString], short: &str, long: &str, other: impl Fn(&s
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
 
     #[test]

@@ -15,6 +15,7 @@ mod config_file;
 mod docker_aliases;
 mod extract;
 mod failure;
+mod help;
 mod input;
 mod manual;
 mod output;
@@ -164,6 +165,7 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Plan(args) => commands::plan::run(global, &args).await,
         Command::Delete(args) => commands::apply::delete(global, &args).await,
         Command::Compose(args) => commands::compose::run(global, *args).await,
+        Command::Stack(command) => commands::stack::run(global, &command).await,
         Command::Ingress(command) => commands::ingress::run(global, command).await,
         Command::Namespace(command) => commands::namespace::run(global, command).await,
         Command::Service(command) => commands::service::run(global, command).await,

@@ -2,6 +2,7 @@
 
 pub(super) mod binds;
 pub(super) mod ensure_images;
+pub(super) mod shared_data;
 
 use clap::Args;
 use gantry_auth::{resource, verb};
@@ -18,7 +19,7 @@ use self::ensure_images::{ImageArgs, Step};
 use super::build::Mode;
 use super::follow::{self, WaitArgs};
 use super::manifest::{self, Manifest, ManifestArgs};
-use super::volume;
+use super::{names, volume};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::output;
@@ -61,7 +62,7 @@ pub(super) struct Prepared {
     pub application: Application,
     pub steps: Vec<Step>,
     pub binds: Binds,
-    /// A note for each registry login that the application has as a secret.
+    /// A note for each registry login, shared secret and shared config that was added to the application.
     pub logins: Vec<String>,
 }
 
@@ -76,7 +77,8 @@ pub(super) async fn prepare(global: &Global, manifest: Manifest, image_args: Ima
     let client = Client::open(global).await?;
     let known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
     let steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
-    let logins = ensure_images::add_credentials(&client, &mut application, &known, image_args).await?;
+    let mut logins = ensure_images::add_credentials(&client, &mut application, &known, image_args).await?;
+    logins.extend(shared_data::copy(&client, &mut application).await?);
     let binds = binds::resolve(global, &client, &mut application, &project).await?;
     Ok(Prepared {
         client,
@@ -124,8 +126,16 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
     } else {
         None
     };
-    let (namespace, services) = delete_targets(global, args, loaded.as_ref().map(|loaded| &loaded.application))?;
     let client = Client::open(global).await?;
+    let mut named = args.services.clone();
+    // With these options, the working directory's project is not the one that is meant.
+    if !args.manifest.has_files() && args.manifest.project_name().is_none() {
+        for text in &mut named {
+            let (namespace, name) = names::service(global, &client, text).await?;
+            *text = format!("{namespace}/{name}");
+        }
+    }
+    let (namespace, services) = delete_targets(global, &named, loaded.as_ref().map(|loaded| &loaded.application))?;
     let mut request = DeleteServicesRequest {
         namespace: namespace.clone(),
         services: services.clone(),
@@ -194,7 +204,7 @@ pub(super) async fn request_deletion(
 
 fn delete_targets(
     global: &Global,
-    args: &DeleteArgs,
+    named: &[String],
     application: Option<&Application>,
 ) -> Result<(String, Vec<String>), Failure> {
     if let Some(application) = application {
@@ -203,7 +213,7 @@ fn delete_targets(
     }
     let mut namespace = global.namespace();
     let mut services = Vec::new();
-    for text in &args.services {
+    for text in named {
         let (own, name) = global.qualified(text);
         if !namespace.is_empty() && namespace != own {
             let reason = "all services must be in the same namespace";
@@ -213,7 +223,7 @@ fn delete_targets(
         services.push(name);
     }
     if namespace.is_empty() {
-        let problem = ApiError::new(ErrorCode::Invalid, args.services.join(", "), "no namespace specified");
+        let problem = ApiError::new(ErrorCode::Invalid, services.join(", "), "no namespace specified");
         return Err(problem.hint("use -n NAMESPACE or NAMESPACE/SERVICE").into());
     }
     Ok((namespace, services))
@@ -297,7 +307,7 @@ fn orphans_text(namespace: &str, kept: &[&Change]) -> String {
     format!("orphaned services in {namespace} (not in the manifest): {named}{more} (use --prune to delete them)\n")
 }
 
-fn kind_name(change: &Change) -> String {
+pub(super) fn kind_name(change: &Change) -> String {
     change.kind().as_str_name().trim_start_matches("KIND_").to_lowercase()
 }
 
@@ -324,14 +334,7 @@ mod tests {
 
     #[test]
     fn deleted_services_must_share_a_namespace() {
-        let wait = WaitArgs::for_test();
-        let args = |services: &[&str]| DeleteArgs {
-            manifest: ManifestArgs::default(),
-            services: services.iter().map(ToString::to_string).collect(),
-            all: false,
-            volumes: false,
-            wait: wait.clone(),
-        };
+        let args = |services: &[&str]| -> Vec<String> { services.iter().map(ToString::to_string).collect() };
         let global = Global::default();
         let (namespace, names) =
             delete_targets(&global, &args(&["shop/web", "shop/redis"]), None).expect("one namespace");

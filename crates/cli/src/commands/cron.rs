@@ -10,6 +10,7 @@ use gantry_proto::api::control_cron_job_request::Action;
 use gantry_reconcile::{local_time, next_run};
 use gantry_rpc::Idempotency;
 
+use super::names;
 use super::rollout;
 use super::service::{self, ServiceArg};
 use crate::args::Global;
@@ -88,7 +89,7 @@ fn next(cron: &CronSpec, now: Timestamp) -> String {
 }
 
 async fn runs(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {
-    let (namespace, name) = global.qualified(&args.service);
+    let (namespace, name) = names::service_of(global, client, &args.service).await?;
     let cron = client.service(&namespace, &name).await?;
     let mut runs = client.services(&namespace).await?;
     runs.retain(|run| run.owner == Some(cron.id));
@@ -108,7 +109,7 @@ async fn runs(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {
 }
 
 async fn send_action(global: &Global, client: &Client, args: &ServiceArg, action: Action, done: &str) -> Outcome {
-    let (namespace, service) = global.qualified(&args.service);
+    let (namespace, service) = names::service(global, client, &args.service).await?;
     let request = ControlCronJobRequest {
         namespace,
         service,

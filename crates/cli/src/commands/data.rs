@@ -12,11 +12,15 @@ use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, Bytes64, ErrorCode, Name};
 use serde_json::{Value, json};
 
+use super::apply::shared_data::ANNOTATION_SHARED;
 use super::container::{inspect_each, labels};
+use super::filter::Filters;
+use super::names;
 use super::role::{namespace_of, parse_name};
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
-use crate::output::{self, Column, InspectedObject, Table, age};
+use crate::output::{self, Column, Format, InspectedObject, Table, age};
+use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 
 /// `gantry config …` and `gantry secret …`.
 #[derive(Debug, Subcommand)]
@@ -27,10 +31,12 @@ pub enum Command {
     /// Change keys or labels, and roll out the services that mount the content
     Update(UpdateArgs),
     /// List them
+    #[command(alias = "list")]
     Ls(ListArgs),
     /// Display detailed information; the values of a secret are never shown
     Inspect(InspectArgs),
     /// Remove those that no service uses
+    #[command(alias = "remove")]
     Rm(NamesArgs),
 }
 
@@ -46,11 +52,32 @@ pub struct CreateArgs {
     /// Set the format of a secret, such as kubernetes.io/tls
     #[arg(long = "type", value_name = "TYPE")]
     data_type: Option<String>,
-    /// Name, or NAMESPACE/NAME
+    #[command(flatten)]
+    unsupported: UnsupportedFlags<Unsupported>,
+    /// Name, or NAMESPACE/NAME; without a namespace, any project can use it as `external`
     name: String,
     /// File with the content, or - for standard input
     #[arg(required_unless_present = "from_file", conflicts_with = "from_file")]
     file: Option<String>,
+}
+
+#[derive(Debug)]
+struct Unsupported;
+
+impl UnsupportedSet for Unsupported {
+    const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[
+        (
+            "driver",
+            "secrets are stored by the cluster",
+            "pass the content as a file or on standard input",
+        ),
+        (
+            "template-driver",
+            "templates are not expanded",
+            "expand the template before you pass the content",
+        ),
+    ];
+    const FLAGS: &'static [&'static str] = &[];
 }
 
 // Arguments of `update`.
@@ -78,6 +105,9 @@ pub struct UpdateArgs {
 // Arguments of `ls`.
 #[derive(Debug, Args)]
 pub struct ListArgs {
+    /// Filter output: id=PREFIX, name=PREFIX, label=KEY[=VALUE]
+    #[arg(short, long, value_name = "FILTER")]
+    filter: Vec<String>,
     /// Only display names, as NAMESPACE/NAME
     #[arg(short, long)]
     quiet: bool,
@@ -90,6 +120,9 @@ pub struct InspectArgs {
     named: NamesArgs,
     #[command(flatten)]
     format: ShortFormat,
+    /// Print the information as YAML
+    #[arg(long, conflicts_with_all = ["template", "format", "output"])]
+    pretty: bool,
 }
 
 // Configs or secrets by name.
@@ -117,7 +150,12 @@ pub async fn run(global: &Global, kind: DataKind, command: &Command) -> Outcome 
         Command::Ls(args) => list(global, &client, kind.into(), args).await,
         Command::Inspect(args) => {
             let lookup = async |name: &String| details(global, &client, kind.into(), name).await;
-            inspect_each(&args.named.names, args.format.or(global), lookup).await
+            let format = if args.pretty {
+                Format::Yaml
+            } else {
+                args.format.or(global)
+            };
+            inspect_each(&args.named.names, format, lookup).await
         }
         Command::Rm(args) => {
             for text in &args.names {
@@ -134,15 +172,13 @@ pub async fn run(global: &Global, kind: DataKind, command: &Command) -> Outcome 
 
 fn qualified(global: &Global, kind: Kind, text: &str) -> Result<(Name, Name), ApiError> {
     let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, format!("{kind} {text}"), reason);
-    let (namespace, name) = global.qualified(text);
-    if namespace.is_empty() {
-        return Err(invalid("no namespace specified".to_string()).hint("use -n NAMESPACE or NAMESPACE/NAME"));
-    }
+    let (namespace, name) = names::or_default_namespace(global, text);
     let name = Name::long(name).map_err(|error| invalid(error.to_string()))?;
     Ok((parse_name("namespace", &namespace)?, name))
 }
 
 fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resource, ApiError> {
+    args.unsupported.check()?;
     let (namespace, name) = qualified(global, kind.into(), &args.name)?;
     if kind == DataKind::Config && args.data_type.is_some() {
         return Err(ApiError::new(ErrorCode::Invalid, "--type", "only a secret has a type"));
@@ -158,6 +194,10 @@ fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resou
     };
     let mut resource = Resource::new(Some(namespace), name, Spec::of_data(kind, object));
     resource.metadata.labels = labels(&args.label)?;
+    if global.qualified(&args.name).0.is_empty() {
+        let annotations = &mut resource.metadata.annotations;
+        annotations.insert(ANNOTATION_SHARED.to_string(), "true".to_string());
+    }
     Ok(resource)
 }
 
@@ -218,10 +258,17 @@ fn read(path: &str, kind: DataKind) -> Result<Bytes64, ApiError> {
 }
 
 async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> Outcome {
+    let filters = Filters::parse(&args.filter, &["id", "name", "label"])?;
     let mut table = Table::new(["NAME", "NAMESPACE", "KEYS", "CREATED"].map(Column::new).into());
     let (now, mut names) = (System.now(), String::new());
     for resource in client.list_resources(kind, &global.namespace()).await? {
         let (name, namespace) = (resource.metadata.name.as_str(), namespace_of(&resource));
+        let is_selected = filters.allows("id", |id| resource.metadata.uid.to_string().starts_with(id))
+            && filters.allows("name", |prefix| name.starts_with(prefix))
+            && filters.allows_labels(&resource.metadata.labels);
+        if !is_selected {
+            continue;
+        }
         let (keys, created) = (keys(&resource).join(","), age::ago(now, resource.metadata.created_at));
         names.push_str(&format!("{namespace}/{name}\n"));
         table.push(
@@ -284,6 +331,7 @@ fn docker(resource: &Resource) -> Value {
     });
     if let Some((DataKind::Config, config)) = resource.data() {
         json["Data"] = json!(*config.data);
+        json["Spec"]["Data"] = json!(config.data.get(DEFAULT_DATA_KEY));
     }
     json
 }

@@ -6,13 +6,14 @@ use clap::Args;
 use gantry_client::{Client, Engine, EventWatch, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::explain::Event;
-use gantry_model::{ApiError, EngineEvent, Subject, Timestamp};
+use gantry_model::{ApiError, EngineEvent, ErrorCode, Subject, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{EngineEvents, WatchEventsRequest};
 use serde_json::{Value, json};
 use tonic::Streaming;
 
 use super::container::NodeArgs;
+use super::{names, ps};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Format, age};
@@ -31,7 +32,7 @@ pub struct EventsArgs {
     /// Show events until this time (with --follow, exit at that time)
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     until: Option<Timestamp>,
-    /// Filter output: type=container, event=die, container=NAME, image=NAME, volume=NAME, label=KEY[=VALUE]
+    /// Filter output: type=container, event=die, container=NAME, service=NAME, image=NAME, volume=NAME, label=KEY[=VALUE]
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
 }
@@ -60,8 +61,9 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
         }
         cluster => cluster?,
     };
-    let (past, mut cluster) = cluster.unzip();
-    let mut past = format_cluster_events(past.unwrap_or_default(), args);
+    let (subjects, cluster) = cluster.unzip();
+    let (subjects, (past, mut cluster)) = (subjects.unwrap_or_default(), cluster.unzip());
+    let mut past = format_cluster_events(past.unwrap_or_default(), args, &subjects);
     if let Some(stream) = &mut node {
         past.extend(node_events(receive(stream).await?.unwrap_or_default())?);
     }
@@ -83,7 +85,7 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
     while cluster.is_some() || node.is_some() {
         let events = tokio::select! {
             () = &mut deadline => return Ok(()),
-            events = next_of_cluster(&mut cluster) => format_cluster_events(events?, args),
+            events = next_of_cluster(&mut cluster) => format_cluster_events(events?, args, &subjects),
             batch = next(&mut node) => batch?.map(node_events).transpose()?.unwrap_or_default(),
         };
         for formatted in events {
@@ -109,10 +111,11 @@ async fn next<T>(stream: &mut Option<Streaming<T>>) -> Result<Option<T>, ApiErro
     Ok(message)
 }
 
-/// Opens the event stream of the selected node, or of the local agent if there is one and no namespace was given.
+/// Opens the event stream of the selected node, or of the local agent if there is one and no namespace or service was given.
 async fn watch_node(global: &Global, args: &EventsArgs) -> Result<Option<Streaming<EngineEvents>>, ApiError> {
     let named = args.node.name();
-    if named.is_none() && !global.namespace().is_empty() {
+    let is_of_service = args.filter.iter().any(|filter| filter.starts_with("service="));
+    if named.is_none() && (is_of_service || !global.namespace().is_empty()) {
         return Ok(None);
     }
     let engine = match named {
@@ -130,11 +133,42 @@ async fn watch_node(global: &Global, args: &EventsArgs) -> Result<Option<Streami
         .map_err(|status| stream_problem(&status))
 }
 
-async fn cluster_events(global: &Global, args: &EventsArgs) -> Result<Option<(Vec<Event>, EventWatch)>, ApiError> {
+/// The past events of the cluster, and a watch of the later ones.
+type ClusterEvents = (Vec<Event>, EventWatch);
+
+/// Returns the [`subjects`] of the filters, and the events.
+async fn cluster_events(global: &Global, args: &EventsArgs) -> Result<Option<(Vec<String>, ClusterEvents)>, ApiError> {
     if args.node.name().is_some() {
         return Ok(None);
     }
-    Client::open(global).await?.events(&global.namespace()).await.map(Some)
+    let client = Client::open(global).await?;
+    let subjects = subjects(global, &client, &args.filter).await?;
+    Ok(Some((subjects, client.events(&global.namespace()).await?)))
+}
+
+/// Returns the services and slots, as `shop/web` and `shop/web.2`, that the `service` and `container` filters name.
+async fn subjects(global: &Global, client: &Client, filters: &[String]) -> Result<Vec<String>, ApiError> {
+    let mut subjects = Vec::new();
+    for filter in filters {
+        let Some(("service" | "container", text)) = filter.split_once('=') else {
+            continue;
+        };
+        let (namespace, name) = names::resolve(global, client, text).await?;
+        match client.service(&namespace, &name).await {
+            Ok(service) => subjects.push(format!("{}/{}", service.namespace, service.name)),
+            Err(problem) if problem.code != ErrorCode::NotFound => return Err(problem),
+            Err(_) => match client.replicas(&namespace, &name).await.map(|mut found| found.pop()) {
+                Ok(Some(replica)) => {
+                    let slots = [replica.name(), ps::short_name(&replica, &client.node_names().await?)];
+                    subjects.extend(slots.map(|slot| format!("{}/{slot}", replica.namespace)));
+                }
+                Err(problem) if problem.code != ErrorCode::NotFound => return Err(problem),
+                // Events outlive their objects.
+                Ok(None) | Err(_) => subjects.push(format!("{namespace}/{name}")),
+            },
+        }
+    }
+    Ok(subjects)
 }
 
 /// Returns the next events. Never resolves without a watch.
@@ -165,8 +199,10 @@ fn print(format: Format, args: &EventsArgs, formatted: &FormattedEvent) -> Outco
     Ok(())
 }
 
-fn format_cluster_events(events: Vec<Event>, args: &EventsArgs) -> Vec<FormattedEvent> {
-    let selected = events.into_iter().filter(|event| matches_filters(event, &args.filter));
+fn format_cluster_events(events: Vec<Event>, args: &EventsArgs, subjects: &[String]) -> Vec<FormattedEvent> {
+    let selected = events
+        .into_iter()
+        .filter(|event| matches_filters(event, &args.filter, subjects));
     let formatted = selected.map(|event| FormattedEvent {
         at: event.at,
         line: line(event.at, &event.object, &event.kind, &message_with_actor(&event)),
@@ -185,16 +221,24 @@ fn message_with_actor(event: &Event) -> String {
     format!("{}{separator}(by {})", event.message, event.actor)
 }
 
-/// Filters with the same key are alternatives. Container, image and volume filters exclude all cluster events.
-fn matches_filters(event: &Event, filters: &[String]) -> bool {
-    let kind = event.object.split(' ').next().unwrap_or_default();
+/// Filters with the same key are alternatives. Image and volume filters exclude all cluster events. A subject
+/// without a namespace matches in all of them.
+fn matches_filters(event: &Event, filters: &[String], subjects: &[String]) -> bool {
+    let (kind, name) = event.object.split_once(' ').unwrap_or((event.object.as_str(), ""));
+    let unqualified = name.find('/').map_or("", |at| &name[at..]);
+    let is_subject = matches!(kind, "service" | "replica")
+        && subjects
+            .iter()
+            .any(|one| names::belongs_to(name, one) || names::belongs_to(unqualified, one));
     let pairs = filters.iter().filter_map(|filter| filter.split_once('='));
     let matches_key = |key: &str, found: &str| {
         let mut requested = pairs.clone().filter(|(of, _)| *of == key).peekable();
         requested.peek().is_none() || requested.any(|(_, value)| value == found)
     };
     let mut keys = pairs.clone().map(|(key, _)| key);
-    keys.all(|key| matches!(key, "type" | "event")) && matches_key("type", kind) && matches_key("event", &event.kind)
+    keys.all(|key| matches!(key, "type" | "event") || is_subject && matches!(key, "service" | "container"))
+        && matches_key("type", kind)
+        && matches_key("event", &event.kind)
 }
 
 fn node_events(batch: EngineEvents) -> Result<Vec<FormattedEvent>, ApiError> {
@@ -352,7 +396,16 @@ mod tests {
             (vec!["container=web"], false),
         ] {
             let filters: Vec<String> = filters.into_iter().map(str::to_string).collect();
-            assert_eq!(matches_filters(&failed, &filters), expected, "{filters:?}");
+            assert_eq!(matches_filters(&failed, &filters, &[]), expected, "{filters:?}");
+        }
+        for (subject, expected) in [
+            ("shop/web", true),
+            ("/web.2", true),
+            ("shop/web.20", false),
+            ("blog/web", false),
+        ] {
+            let found = matches_filters(&failed, &["service=x".to_string()], &[subject.to_string()]);
+            assert_eq!(found, expected, "{subject}");
         }
     }
 }

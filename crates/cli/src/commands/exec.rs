@@ -17,6 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::container::{NodeArgs, variables};
+use super::names;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::{Failure, Outcome};
@@ -81,21 +82,20 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
     let standalone = Engine::for_standalone(global, args.node.name(), &args.replica).await?;
     let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
     let (tty, interactive) = (args.tty && !args.detach, args.interactive && !args.detach);
-    send(&inputs, Input::Start(start(global, args, environment))).await;
     let response = match standalone {
         Some(engine) => {
+            let target = global.qualified(&args.replica);
+            send(&inputs, Input::Start(start(target, args, environment))).await;
             engine
                 .client()
                 .exec(engine.request(ReceiverStream::new(receiver)))
                 .await
         }
         None => {
-            Client::open(global)
-                .await?
-                .connect()
-                .await?
-                .exec(ReceiverStream::new(receiver))
-                .await
+            let client = Client::open(global).await?;
+            let target = names::resolve(global, &client, &args.replica).await?;
+            send(&inputs, Input::Start(start(target, args, environment))).await;
+            client.connect().await?.exec(ReceiverStream::new(receiver)).await
         }
     };
     let outputs = response.map_err(|status| stream_problem(&status))?.into_inner();
@@ -119,8 +119,11 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
     }
 }
 
-fn start(global: &Global, args: ExecArgs, environment: BTreeMap<String, Option<String>>) -> ExecStart {
-    let (namespace, replica) = global.qualified(&args.replica);
+fn start(
+    (namespace, replica): (String, String),
+    args: ExecArgs,
+    environment: BTreeMap<String, Option<String>>,
+) -> ExecStart {
     ExecStart {
         replica,
         namespace,

@@ -13,6 +13,7 @@ use gantry_rpc::Idempotency;
 use serde_json::json;
 
 use super::frontend::problems;
+use super::names;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
@@ -32,7 +33,7 @@ pub struct ExplainArgs {
 /// Prints the explanation.
 pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
     let client = Client::open(global).await?;
-    let (namespace, object) = global.qualified(&args.object);
+    let (namespace, object) = names::resolve(global, &client, &args.object).await?;
     let request = ExplainRequest {
         namespace,
         object,

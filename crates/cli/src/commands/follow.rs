@@ -29,9 +29,26 @@ pub struct WaitArgs {
     /// Maximum time to wait
     #[arg(long, value_name = "DURATION", default_value = "10m", requires = "wait")]
     pub(super) timeout: DurationMs,
+    /// Whether to hide the progress.
+    #[arg(skip)]
+    quiet: bool,
 }
 
 impl WaitArgs {
+    /// Returns the arguments for Docker's `--detach`.
+    pub const fn unless_detached(detach: bool) -> Self {
+        Self {
+            wait: !detach,
+            timeout: DurationMs::secs(600),
+            quiet: false,
+        }
+    }
+
+    /// Sets whether to hide the progress. Failures are still printed.
+    pub const fn quiet(self, quiet: bool) -> Self {
+        Self { quiet, ..self }
+    }
+
     /// Returns a copy with `wait` set.
     pub fn forced(&self) -> Self {
         Self {
@@ -86,6 +103,7 @@ async fn follow(client: &Client, args: &WaitArgs, mut follower: Follower) -> Out
     if !args.wait {
         return Ok(());
     }
+    follower.progress.is_quiet = args.quiet;
     match tokio::time::timeout(args.timeout.to_std(), follower.run(client)).await {
         Ok(outcome) => outcome,
         Err(_) => follower.report_timeout(client, args.timeout).await,
@@ -353,6 +371,7 @@ fn failure(service: &Service, reason: &str) -> ApiError {
 struct Progress {
     screen: Option<Screen>,
     shown: Vec<String>,
+    is_quiet: bool,
 }
 
 impl Progress {
@@ -360,11 +379,12 @@ impl Progress {
         Self {
             screen: terminal::stderr_is_tty().then(Screen::default),
             shown: Vec::new(),
+            is_quiet: false,
         }
     }
 
     fn show(&mut self, lines: &[String]) {
-        if lines == self.shown {
+        if self.is_quiet || lines == self.shown {
             return;
         }
         if let Some(screen) = &mut self.screen {
@@ -375,16 +395,6 @@ impl Progress {
             }
         }
         self.shown = lines.to_vec();
-    }
-}
-
-#[cfg(test)]
-impl WaitArgs {
-    pub const fn for_test() -> Self {
-        Self {
-            wait: false,
-            timeout: DurationMs::ZERO,
-        }
     }
 }
 

@@ -13,6 +13,7 @@ use serde_json::json;
 use tonic::{Response, Streaming};
 
 use super::container::NodeArgs;
+use super::names;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
@@ -74,7 +75,14 @@ fn tail(text: &str) -> Result<i64, String> {
 
 /// Prints the logs.
 pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
-    let (namespace, replica) = global.qualified(&args.object);
+    let standalone = match args.removed {
+        true => None,
+        false => Engine::for_standalone(global, args.node.name(), &args.object).await?,
+    };
+    let (namespace, replica) = match standalone {
+        Some(_) => global.qualified(&args.object),
+        None => names::resolve(global, &Client::open(global).await?, &args.object).await?,
+    };
     let request = LogsRequest {
         replica: replica.clone(),
         follow: args.follow,
@@ -85,10 +93,6 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         container: args.container.clone(),
         removed: args.removed,
         services: Vec::new(),
-    };
-    let standalone = match args.removed {
-        true => None,
-        false => Engine::for_standalone(global, args.node.name(), &args.object).await?,
     };
     let is_single = standalone.is_some() || is_single_replica(&replica);
     let mut stream = open(global, standalone, request).await?;

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use gantry_compose::limits::DOCUMENT_BYTES_MAX;
 use gantry_compose::{
-    Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, STDIN, Severity, Source, load, render,
+    Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, Options, STDIN, Severity, Source, load,
+    render,
 };
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode, Name, plural};
@@ -43,6 +44,15 @@ pub struct ManifestArgs {
 }
 
 impl ManifestArgs {
+    /// Selects these files, or else the default ones, under a project name.
+    pub fn of_project(name: &str, files: Vec<PathBuf>) -> Self {
+        Self {
+            files,
+            project_name: Some(name.to_string()),
+            ..Self::default()
+        }
+    }
+
     /// Returns whether any file was given with `--file`.
     pub const fn has_files(&self) -> bool {
         !self.files.is_empty()
@@ -97,7 +107,15 @@ pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
         warnings,
     } = discover(global, args)?;
     eprint!("{}", render(&warnings, &[], style::on_stderr()));
-    let loaded = load(&sources, &options, &DiskFiles);
+    load_sources(global, &sources, options)
+}
+
+/// Like [`read`], for documents that are already in memory.
+///
+/// # Errors
+/// See [`read`].
+pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Result<Manifest, Failure> {
+    let loaded = load(sources, &options, &DiskFiles);
     eprint!("{}", render(&loaded.diagnostics, &loaded.sources, style::on_stderr()));
     if let Some(application) = loaded.application {
         let versions = gantry_rpc::supported_versions()?;
@@ -124,7 +142,7 @@ pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
         .iter()
         .filter(|found| found.severity == Severity::Error)
         .count();
-    output::note(&format!("\n{} in {}", plural(errors, "error"), names(&sources)));
+    output::note(&format!("\n{} in {}", plural(errors, "error"), names(sources)));
     Err(Failure::REPORTED)
 }
 

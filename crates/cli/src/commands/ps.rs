@@ -11,6 +11,7 @@ use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp};
 
 use super::container::{self, ListOptions};
+use super::names;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
@@ -131,7 +132,7 @@ async fn replicas(global: &Global, client: &Client, args: &ReplicaArgs) -> Resul
         replicas = client.replicas(&global.namespace(), "").await?;
     }
     for text in &args.services {
-        let (namespace, name) = global.qualified(text);
+        let (namespace, name) = names::resolve(global, client, text).await?;
         replicas.extend(client.replicas(&namespace, &name).await?);
     }
     replicas.sort_by_cached_key(order);
@@ -159,7 +160,7 @@ const fn is_shown(replica: &Replica, is_newest: bool) -> bool {
 }
 
 /// Returns the sort key: service, then slot, then newest first.
-fn order(
+pub(super) fn order(
     replica: &Replica,
 ) -> (
     String,
@@ -313,7 +314,7 @@ fn exit_suffix(exit: &gantry_model::phase::Exit) -> String {
 
 /// Returns the agent's message, or else the reason why the replica is pending, or else the reason for its desired
 /// state.
-fn message(replica: &Replica) -> String {
+pub(super) fn message(replica: &Replica) -> String {
     let pending = replica
         .explanation
         .as_ref()

@@ -8,6 +8,7 @@ use gantry_proto::api::control_rollout_request::Action;
 use gantry_rpc::Idempotency;
 
 use super::follow::WaitArgs;
+use super::names;
 use super::service::{self, ServiceArg};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
@@ -63,7 +64,7 @@ async fn send_action(
     action: Action,
     done: &str,
 ) -> Result<Service, Failure> {
-    let (namespace, service) = global.qualified(text);
+    let (namespace, service) = names::service(global, client, text).await?;
     let request = ControlRolloutRequest {
         namespace,
         service,

@@ -1,5 +1,10 @@
 //! `gantry service`: manages services.
 
+mod create;
+mod options;
+
+use std::collections::BTreeMap;
+
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, Query};
@@ -10,12 +15,16 @@ use gantry_model::object::{ReplicaCounts, Service, ServiceStatus};
 use gantry_model::spec::Mode;
 use gantry_proto::Convert;
 use gantry_proto::api::{
-    RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest, UpdateServiceRequest,
+    DeleteServicesRequest, RollbackServiceRequest, ScaleServiceRequest, ServiceReply, ServiceRequest,
+    UpdateServiceRequest,
 };
 use gantry_rpc::Idempotency;
 
+use super::apply;
+use super::filter::Filters;
 use super::follow::{self, WaitArgs};
 use super::logs::{self, LogsArgs};
+use super::names;
 use super::ps::{self, ServicePsArgs};
 use super::rollout::{self, PromoteArgs, RolloutArgs};
 use crate::args::Global;
@@ -26,8 +35,14 @@ use crate::output::{self, Column, InspectedObject, Table, age, style};
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Command {
+    /// Create a new service
+    Create(Box<create::CreateArgs>),
+    /// Remove one or more services, keeping their volumes
+    #[command(alias = "remove")]
+    Rm(RemoveArgs),
     /// List services
-    Ls,
+    #[command(alias = "list")]
+    Ls(ListArgs),
     /// Display detailed information on one or more services
     Inspect(ServicesArg),
     /// Scale one or more services
@@ -52,6 +67,24 @@ pub enum Command {
     Promote(PromoteArgs),
     /// Abort a rollout and roll back to the previous revision
     Abort(RolloutArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Filter output: id=PREFIX, name=PREFIX, mode=MODE, label=KEY[=VALUE]
+    #[arg(short, long, value_name = "FILTER")]
+    filter: Vec<String>,
+    /// Only display IDs
+    #[arg(short, long)]
+    pub quiet: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    services: ServicesArg,
+    #[command(flatten)]
+    wait: WaitArgs,
 }
 
 #[derive(Debug, Args)]
@@ -142,7 +175,9 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     match command {
         Command::Ps(args) => ps::run_service(global, &args).await,
         Command::Logs(args) => logs::run(global, &args).await,
-        Command::Ls => list(global, &client().await?).await,
+        Command::Create(args) => create::run(global, &client().await?, &args).await,
+        Command::Rm(args) => remove(global, &client().await?, &args).await,
+        Command::Ls(args) => list(global, &client().await?, &args).await,
         Command::Inspect(args) => inspect(global, &client().await?, &args).await,
         Command::Scale(args) => scale_all(global, &client().await?, &args).await,
         Command::Update(args) => update(global, &client().await?, args).await,
@@ -156,10 +191,48 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     }
 }
 
-async fn list(global: &Global, client: &Client) -> Outcome {
-    let mut services: Vec<(Service, Option<ServiceStatus>)> =
-        client.list(&Query::namespace(&global.namespace())).await?;
+/// Returns the services of a namespace, or of all if it is empty, that match the filters.
+pub(super) async fn select(
+    client: &Client,
+    namespace: &str,
+    args: &ListArgs,
+) -> Result<Vec<(Service, Option<ServiceStatus>)>, ApiError> {
+    let filters = Filters::parse(&args.filter, &["id", "name", "mode", "label"])?;
+    let mut services: Vec<(Service, Option<ServiceStatus>)> = client.list(&Query::namespace(namespace)).await?;
+    services.retain(|(service, _)| {
+        let (namespace, name) = (&service.namespace, &service.name);
+        let has_name = |prefix: &str| {
+            let spellings = [
+                name.to_string(),
+                format!("{namespace}/{name}"),
+                format!("{namespace}_{name}"),
+            ];
+            spellings.iter().any(|name| name.starts_with(prefix))
+        };
+        let docker_mode = match service.spec.mode {
+            Mode::Replicated { .. } => "replicated",
+            Mode::Global => "global",
+            Mode::ReplicatedJob { .. } => "replicated-job",
+            Mode::GlobalJob => "global-job",
+        };
+        filters.allows("id", |id| service.id.to_string().starts_with(id))
+            && filters.allows("name", has_name)
+            && filters.allows("mode", |wanted| wanted == docker_mode || wanted == mode(service))
+            && filters.allows_labels(&service.spec.labels)
+    });
     services.sort_by(|(left, _), (right, _)| (&left.namespace, &left.name).cmp(&(&right.namespace, &right.name)));
+    Ok(services)
+}
+
+async fn list(global: &Global, client: &Client, args: &ListArgs) -> Outcome {
+    let services = select(client, &global.namespace(), args).await?;
+    if args.quiet {
+        let ids: String = services
+            .iter()
+            .map(|(service, _)| format!("{}\n", service.id))
+            .collect();
+        return Ok(output::emit(&ids)?);
+    }
     let table = table(services, System.now());
     output::list(
         global.output,
@@ -211,7 +284,7 @@ fn table(services: Vec<(Service, Option<ServiceStatus>)>, now: Timestamp) -> Tab
     table
 }
 
-fn mode(service: &Service) -> &'static str {
+pub(super) fn mode(service: &Service) -> &'static str {
     match service.spec.mode {
         Mode::ReplicatedJob { .. } | Mode::GlobalJob if service.spec.cron.is_some() => "cron",
         Mode::Replicated { .. } if service.spec.stateful.is_some() => "stateful",
@@ -223,7 +296,7 @@ fn mode(service: &Service) -> &'static str {
 }
 
 /// Formats ready or completed replicas out of the desired count, such as `2/3`.
-fn replica_counts(service: &Service, counts: ReplicaCounts) -> String {
+pub(super) fn replica_counts(service: &Service, counts: ReplicaCounts) -> String {
     let (ready, active, completed) = (counts.ready, counts.active, counts.completed);
     if let Some(cron) = &service.spec.cron {
         return cron.schedule.to_string();
@@ -240,7 +313,7 @@ fn replica_counts(service: &Service, counts: ReplicaCounts) -> String {
     }
 }
 
-fn with_status(service: &Service, status: Option<&ServiceStatus>) -> serde_json::Value {
+pub(super) fn with_status(service: &Service, status: Option<&ServiceStatus>) -> serde_json::Value {
     let mut json = serde_json::json!(service);
     json["status"] = serde_json::json!(status);
     json
@@ -249,7 +322,7 @@ fn with_status(service: &Service, status: Option<&ServiceStatus>) -> serde_json:
 async fn inspect(global: &Global, client: &Client, args: &ServicesArg) -> Outcome {
     let mut found = Vec::new();
     for text in &args.services {
-        let (namespace, name) = global.qualified(text);
+        let (namespace, name) = names::service_of(global, client, text).await?;
         let (service, status): (Service, Option<ServiceStatus>) = client.get(&namespace, &name).await?;
         found.push(InspectedObject {
             name: format!("{}/{}", service.namespace, service.name),
@@ -261,10 +334,34 @@ async fn inspect(global: &Global, client: &Client, args: &ServicesArg) -> Outcom
     Ok(())
 }
 
+/// Removes nothing unless all names are valid.
+async fn remove(global: &Global, client: &Client, args: &RemoveArgs) -> Outcome {
+    let mut by_namespace: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for text in &args.services.services {
+        let (namespace, name) = names::service(global, client, text).await?;
+        let service = client.service(&namespace, &name).await?;
+        let services = by_namespace.entry(service.namespace.to_string()).or_default();
+        services.push(service.name.to_string());
+    }
+    for (namespace, services) in &by_namespace {
+        let request = DeleteServicesRequest {
+            namespace: namespace.clone(),
+            services: services.clone(),
+            ..DeleteServicesRequest::default()
+        };
+        apply::request_deletion(client, &request).await?;
+    }
+    output::emit(&(args.services.services.join("\n") + "\n"))?;
+    for (namespace, services) in &by_namespace {
+        follow::wait_for_deletion(client, &args.wait, namespace, services).await?;
+    }
+    Ok(())
+}
+
 async fn scale_all(global: &Global, client: &Client, args: &ScaleArgs) -> Outcome {
     let mut changed = Vec::new();
     for (text, replicas) in &args.scales {
-        let (namespace, service) = global.qualified(text);
+        let (namespace, service) = names::service(global, client, text).await?;
         let request = ScaleServiceRequest {
             namespace,
             service,
@@ -282,7 +379,7 @@ async fn scale_all(global: &Global, client: &Client, args: &ScaleArgs) -> Outcom
 }
 
 async fn update(global: &Global, client: &Client, args: UpdateArgs) -> Outcome {
-    let (namespace, service) = global.qualified(&args.service.service);
+    let (namespace, service) = names::service(global, client, &args.service.service).await?;
     let request = UpdateServiceRequest {
         namespace,
         service,
@@ -303,7 +400,7 @@ async fn update(global: &Global, client: &Client, args: UpdateArgs) -> Outcome {
 }
 
 async fn rollback(global: &Global, client: &Client, args: &RollbackArgs) -> Outcome {
-    let (namespace, service) = global.qualified(&args.service.service);
+    let (namespace, service) = names::service(global, client, &args.service.service).await?;
     let request = RollbackServiceRequest {
         namespace,
         service,
@@ -322,7 +419,7 @@ async fn rollback(global: &Global, client: &Client, args: &RollbackArgs) -> Outc
 async fn restart(global: &Global, client: &Client, args: &RestartArgs) -> Outcome {
     let mut changed = Vec::new();
     for text in &args.services.services {
-        let (namespace, service) = global.qualified(text);
+        let (namespace, service) = names::service(global, client, text).await?;
         let request = ServiceRequest { namespace, service };
         let reply = client
             .call(Idempotency::NonIdempotent, |mut cluster| {
@@ -354,7 +451,7 @@ pub async fn wait_for(client: &Client, args: &WaitArgs, services: &[Service]) ->
 }
 
 async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {
-    let (namespace, name) = global.qualified(&args.service);
+    let (namespace, name) = names::service_of(global, client, &args.service).await?;
     let service = client.service(&namespace, &name).await?;
     let revisions = client.revisions(&service).await?;
     let now = System.now();

@@ -4,6 +4,7 @@ use gantry_client::{Client, Engine};
 use gantry_model::{ApiError, ErrorCode};
 
 use crate::args::Global;
+use crate::commands::names;
 
 /// Returns the engine that runs a container, and the container's name on that engine. Tries the named node, then
 /// the local agent, then the node of a matching replica.
@@ -23,7 +24,7 @@ pub async fn locate(global: &Global, node: Option<&str>, container: &str) -> Res
     Ok((Engine::open(global, node).await?, container.to_string()))
 }
 
-/// Returns the node and id of the replica that a name refers to: the newest running one, or else the newest.
+/// Returns the node and id of the replica that a name refers to.
 ///
 /// # Errors
 /// Fails only if the name is ambiguous, because standalone containers must not depend on the servers.
@@ -31,17 +32,12 @@ async fn find_replica(global: &Global, name: &str) -> Result<Option<(String, Str
     let Ok(client) = Client::open(global).await else {
         return Ok(None);
     };
-    let (namespace, name) = global.qualified(name);
-    let replicas = match client.replicas(&namespace, &name).await {
-        Ok(replicas) => replicas,
+    let replica = match names::replica(global, &client, name).await {
+        Ok(replica) => replica,
         Err(ambiguous) if ambiguous.code == ErrorCode::Invalid => return Err(ambiguous),
         Err(_) => return Ok(None),
     };
-    let placed = replicas.into_iter().filter(|replica| replica.node.is_some());
-    let Some(replica) = placed.max_by_key(|one| (one.is_endpoint(), one.is_active(), one.created_at, one.id)) else {
-        return Ok(None);
-    };
-    let mut names = client.node_names().await.unwrap_or_default();
-    let node = replica.node.and_then(|node| names.remove(&node));
+    let mut nodes = client.node_names().await.unwrap_or_default();
+    let node = replica.node.and_then(|node| nodes.remove(&node));
     Ok(node.map(|node| (node, replica.id.to_string())))
 }

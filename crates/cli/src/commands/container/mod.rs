@@ -25,7 +25,7 @@ use crate::failure::Outcome;
 
 pub use inspect::inspect_each;
 pub use list::{ListOptions, show, table};
-pub use options::{labels, userns, variables};
+pub use options::{labels, split_fields, userns, variables};
 pub use run::EXIT_NOT_RUN;
 pub use transfer::Progress;
 pub use verbs::{confirm, for_each_container, name_line};

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use gantry_client::{Engine, stream_problem};
-use gantry_model::ByteSize;
 use gantry_model::container::ContainerStats;
+use gantry_model::{ApiError, ByteSize};
 use gantry_proto::Convert;
 use gantry_proto::api::{StatsContainersReply, StatsContainersRequest};
 use serde_json::json;
+use tonic::Streaming;
 
 use super::NodeArgs;
 use super::locate::locate;
@@ -37,25 +38,20 @@ pub struct StatsArgs {
 
 /// Displays usage statistics until interrupted.
 pub async fn run(global: &Global, args: &StatsArgs) -> Outcome {
-    let (engine, containers) = match args.containers.as_slice() {
-        [only] => {
-            let (engine, name) = locate(global, args.node.name(), only).await?;
-            (engine, vec![name])
-        }
-        several => (Engine::open(global, args.node.name()).await?, several.to_vec()),
-    };
-    let request = StatsContainersRequest {
-        containers,
-        stream: true,
-        all: args.all,
-    };
-    let response = engine.client().stats_containers(engine.request(request)).await;
-    let mut samples = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let mut streams = Vec::new();
+    if args.containers.is_empty() {
+        streams.push(open(&Engine::open(global, args.node.name()).await?, Vec::new(), args).await?);
+    }
+    // Replicas may be on different nodes.
+    for container in &args.containers {
+        let (engine, name) = locate(global, args.node.name(), container).await?;
+        streams.push(open(&engine, vec![name], args).await?);
+    }
     let mut previous: BTreeMap<String, ContainerStats> = BTreeMap::new();
     let is_live = terminal::stdout_is_tty() && !args.no_stream && global.output == Format::Table;
     // CPU usage is the difference between two samples, so the first sample is not displayed.
     let mut is_first = true;
-    while let Some(reply) = samples.message().await.map_err(|status| stream_problem(&status))? {
+    while let Some(reply) = next_round(&mut streams).await? {
         let (table, current) = table(&reply, &previous)?;
         previous = current;
         if is_first && !previous.is_empty() {
@@ -68,6 +64,32 @@ pub async fn run(global: &Global, args: &StatsArgs) -> Outcome {
         }
     }
     Ok(())
+}
+
+async fn open(
+    engine: &Engine,
+    containers: Vec<String>,
+    args: &StatsArgs,
+) -> Result<Streaming<StatsContainersReply>, ApiError> {
+    let request = StatsContainersRequest {
+        containers,
+        stream: true,
+        all: args.all,
+    };
+    let response = engine.client().stats_containers(engine.request(request)).await;
+    Ok(response.map_err(|status| stream_problem(&status))?.into_inner())
+}
+
+/// Returns the next sample of every stream, or `None` once one has ended.
+async fn next_round(streams: &mut [Streaming<StatsContainersReply>]) -> Result<Option<StatsContainersReply>, ApiError> {
+    let mut round = StatsContainersReply::default();
+    for stream in streams {
+        let Some(reply) = stream.message().await.map_err(|status| stream_problem(&status))? else {
+            return Ok(None);
+        };
+        round.items.extend(reply.items);
+    }
+    Ok(Some(round))
 }
 
 fn show(global: &Global, table: &Table, is_live: bool) -> Result<(), Failure> {

@@ -17,6 +17,7 @@ mod volumes;
 pub use environment::variables;
 pub use namespaces::userns;
 pub use resources::ResourceOptions;
+pub use volumes::split_fields;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

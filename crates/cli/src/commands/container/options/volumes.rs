@@ -219,7 +219,7 @@ fn mount(text: &str) -> Result<Mount, ApiError> {
 }
 
 /// Splits on commas. As in Docker, fields that contain commas use CSV quoting.
-fn split_fields(text: &str) -> Vec<String> {
+pub fn split_fields(text: &str) -> Vec<String> {
     let (mut fields, mut is_quoted) = (vec![String::new()], false);
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {

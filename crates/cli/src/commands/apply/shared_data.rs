@@ -1,0 +1,62 @@
+//! Supplies external configs and secrets that were created without a namespace, because in Swarm every stack can use them.
+//!
+//! **Invariant:** no service mounts an object of another namespace. The client copies the content with its own permissions,
+//! and only from objects that are marked as shared.
+
+use gantry_client::Client;
+use gantry_model::resource::Resource;
+use gantry_model::spec::{Application, DataKind};
+use gantry_model::{ApiError, ErrorCode, Name};
+
+use crate::commands::names::DEFAULT_NAMESPACE;
+
+/// The annotation of a config or secret that was created without a namespace.
+pub const ANNOTATION_SHARED: &str = "gantry.shared";
+
+/// The label of a copy, which every apply refreshes.
+const LABEL_COPIED: &str = "gantry.copied-from";
+
+/// Gives each external config and secret that the namespace lacks the content of the shared one. Returns a note for each.
+///
+/// # Errors
+/// Fails if the cluster is unreachable. An object that remains missing is reported by the apply.
+pub async fn copy(client: &Client, application: &mut Application) -> Result<Vec<String>, ApiError> {
+    let (namespace, mut notes) = (application.namespace.as_str(), Vec::new());
+    if namespace == DEFAULT_NAMESPACE {
+        return Ok(notes);
+    }
+    for (kind, word, specs) in [
+        (DataKind::Config, "config", &mut application.configs),
+        (DataKind::Secret, "secret", &mut application.secrets),
+    ] {
+        for (key, spec) in specs.iter_mut().filter(|(_, spec)| spec.content.is_none()) {
+            let name = spec.shared_name.clone().unwrap_or_else(|| key.clone());
+            let is_missing_or_copy = match client.get_resource(kind.into(), namespace, name.as_str()).await {
+                Err(problem) if problem.code == ErrorCode::Denied => false,
+                own => own?.is_none_or(|(own, _)| own.metadata.labels.contains_key(LABEL_COPIED)),
+            };
+            if is_missing_or_copy
+                && let Some(source) = shared(client, kind, &name).await?
+                && let Some((_, object)) = source.data()
+                && object.data.len() == 1
+            {
+                spec.content = object.data.values().next().cloned();
+                spec.labels
+                    .insert(LABEL_COPIED.to_string(), DEFAULT_NAMESPACE.to_string());
+                notes.push(format!(
+                    "copying {word} {DEFAULT_NAMESPACE}/{name} to {namespace}, whose editors can read it"
+                ));
+            }
+        }
+    }
+    Ok(notes)
+}
+
+/// Returns the shared object with this name, if the caller may read it.
+async fn shared(client: &Client, kind: DataKind, name: &Name) -> Result<Option<Resource>, ApiError> {
+    let found = match client.get_resource(kind.into(), DEFAULT_NAMESPACE, name.as_str()).await {
+        Err(problem) if problem.code == ErrorCode::Denied => None,
+        found => found?.map(|(resource, _)| resource),
+    };
+    Ok(found.filter(|resource| resource.metadata.annotations.contains_key(ANNOTATION_SHARED)))
+}

@@ -463,7 +463,11 @@ impl Core {
             let replicas = self.set.replicas().filter(|replica| !ended(replica.id));
             replicas.for_each(|replica| network.add_replica(replica));
             for ((id, _), attached) in &self.attached {
-                network.add_attached(*id, attached);
+                let mut attached = attached.clone();
+                attached.static_address = attached
+                    .static_address
+                    .filter(|one| node.static_addresses.contains(one));
+                network.add_attached(*id, &attached);
             }
             Arc::new(network)
         });

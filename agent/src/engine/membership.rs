@@ -41,6 +41,7 @@ pub(super) async fn join(
     for joined in networks {
         wait_for_network(context, &joined.network).await?;
         check_attachable(context, &joined.network)?;
+        wait_for_static_address(context, joined).await?;
     }
     let driver = &context.shared.drivers.network;
     if let Some(namespace) = namespace {
@@ -122,6 +123,7 @@ fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr) -> A
         aliases: joined.aliases.iter().cloned().chain([id]).collect(),
         network: joined.network.clone(),
         address,
+        static_address: joined.static_address,
     }
 }
 
@@ -149,8 +151,22 @@ fn allocate_address(
         ApiError::new(ErrorCode::Exhausted, object(), reason)
             .hint("run it on the default network, or as a service with `gantry apply`")
     })?;
-    let mut taken = None;
+    let (mut taken, mut conflict) = (None, None);
     context.shared.dynamic_info.send_if_modified(|dynamic_info| {
+        // The leader grants a static address to the node, and does not tell its containers apart.
+        let others = dynamic_info.attached.iter().filter(|((id, _), _)| *id != record.id);
+        conflict = others.map(|(_, other)| other).find_map(|other| {
+            let address = other.static_address?;
+            let joined = networks.iter().find(|joined| joined.static_address == Some(address))?;
+            Some(address_refused(
+                joined,
+                address,
+                &format!("already used by container {}", other.name),
+            ))
+        });
+        if conflict.is_some() {
+            return false;
+        }
         let own = dynamic_info.attached_mut(record.id).next().map(|own| own.address);
         let is_free = |address: &Ipv4Addr| dynamic_info.attached.values().all(|other| other.address != *address);
         // The last address is the broadcast address.
@@ -165,6 +181,9 @@ fn allocate_address(
         }
         true
     });
+    if let Some(conflict) = conflict {
+        return Err(conflict);
+    }
     taken.ok_or_else(|| {
         let reason = format!("the standalone container address pool {pool} is exhausted");
         ApiError::new(ErrorCode::Exhausted, object(), reason).hint("remove unused containers")
@@ -185,6 +204,42 @@ async fn wait_for_network(context: &EngineContext, network: &str) -> Result<(), 
     };
     let known = tokio::time::timeout(NETWORK_ACK_TIMEOUT.to_std(), known).await;
     known.map_err(|_| leader_unreachable(network))
+}
+
+/// Waits for the leader to grant the container's static address, if it has one.
+async fn wait_for_static_address(context: &EngineContext, joined: &NetworkMembership) -> Result<(), ApiError> {
+    let Some(address) = joined.static_address else {
+        return Ok(());
+    };
+    let decision = || {
+        let cluster_view = context.shared.cluster_view.load();
+        let node = cluster_view.node.as_ref()?;
+        let refusal = node.refused_addresses.get(&address);
+        let refusal = refusal.map(|reason| Err(address_refused(joined, address, reason)));
+        refusal.or_else(|| node.static_addresses.contains(&address).then_some(Ok(())))
+    };
+    let decided = async {
+        loop {
+            if let Some(decision) = decision() {
+                return decision;
+            }
+            tokio::time::sleep(NETWORK_ACK_POLL_INTERVAL.to_std()).await;
+        }
+    };
+    let decided = tokio::time::timeout(NETWORK_ACK_TIMEOUT.to_std(), decided).await;
+    decided.unwrap_or_else(|_| {
+        let reason = format!("no server has granted address {address}");
+        Err(
+            ApiError::new(ErrorCode::Unavailable, format!("network {}", joined.network), reason)
+                .hint("try again; static addresses need cluster version 2"),
+        )
+    })
+}
+
+fn address_refused(joined: &NetworkMembership, address: Ipv4Addr, reason: &str) -> ApiError {
+    let reason = format!("cannot use address {address}: {reason}");
+    ApiError::new(ErrorCode::Conflict, format!("network {}", joined.network), reason)
+        .hint("choose a free address in the subnet of a network from `gantry network create --subnet`")
 }
 
 fn leader_unreachable(network: &str) -> ApiError {

@@ -65,7 +65,10 @@ impl Record {
     /// Returns the networks on which the container has an address, in join order.
     pub(crate) fn on_networks(&self) -> impl Iterator<Item = (String, IpAddr)> {
         let joined = self.spec.network.memberships().iter();
-        joined.filter_map(|joined| Some((joined.network.clone(), self.addresses.on(joined)?.into())))
+        joined.filter_map(|joined| {
+            let own = self.addresses.on(joined)?;
+            Some((joined.network.clone(), joined.static_address.unwrap_or(own).into()))
+        })
     }
 
     /// Returns the lifecycle settings.

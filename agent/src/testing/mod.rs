@@ -27,6 +27,8 @@ pub(crate) fn node() -> NodeAssignment {
         labels: BTreeMap::new(),
         attached: Default::default(),
         user_defined: Default::default(),
+        static_addresses: Default::default(),
+        refused_addresses: Default::default(),
         internal: Default::default(),
     }
 }

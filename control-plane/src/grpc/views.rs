@@ -205,6 +205,7 @@ impl View {
             facts.volumes_ms.clear();
             facts.attached.clear();
             facts.refused_networks.clear();
+            facts.refused_addresses.clear();
             facts.instance.clear();
         }
         view(metadata, Spec::Node(message))

@@ -122,7 +122,7 @@ pub(super) async fn connect(
     });
     let joined = NetworkMembership {
         aliases: aliases.collect::<Result<_, _>>()?,
-        network: request.network,
+        ..NetworkMembership::new(request.network)
     };
     Ok(service.engine.connect(&request.container, joined).await?.to_proto())
 }

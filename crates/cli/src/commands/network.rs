@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::container::BRIDGE;
+use gantry_model::net::Ipv4Net;
 use gantry_model::resource::{ClusterNetwork, Kind, Resource, Spec};
 use gantry_model::{ApiError, ErrorCode, Name, Timestamp};
 use gantry_proto::api::{ConnectNetworkRequest, DisconnectNetworkRequest};
@@ -61,6 +62,9 @@ pub struct CreateArgs {
     /// Restrict external access to the network
     #[arg(long)]
     internal: bool,
+    /// Subnet in CIDR format from which `run --ip` may request addresses
+    #[arg(long, value_name = "CIDR")]
+    subnet: Option<Ipv4Net>,
     /// Ignored; user-defined networks are always attachable
     #[arg(long, hide = true)]
     attachable: bool,
@@ -79,7 +83,6 @@ pub struct CreateFlags;
 
 impl UnsupportedSet for CreateFlags {
     const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[
-        ("subnet", ADDRESS_REASON, ADDRESS_HINT),
         ("gateway", ADDRESS_REASON, ADDRESS_HINT),
         ("ip-range", ADDRESS_REASON, ADDRESS_HINT),
         ("aux-address", ADDRESS_REASON, ADDRESS_HINT),
@@ -97,7 +100,7 @@ impl UnsupportedSet for CreateFlags {
 }
 
 const ADDRESS_REASON: &str = "addresses are assigned by the cluster";
-const ADDRESS_HINT: &str = "remove the option; address pools are set by `gantry cluster init`";
+const ADDRESS_HINT: &str = "remove the option; for static addresses, use --subnet and `gantry run --ip`";
 
 // Arguments of `gantry network connect`.
 #[derive(Debug, Args)]
@@ -161,6 +164,8 @@ struct Network {
     user_defined: Option<UserDefined>,
     attachable: bool,
     internal: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    subnet: Option<Ipv4Net>,
     ipv6: bool,
     services: Vec<String>,
     containers: Vec<String>,
@@ -185,6 +190,7 @@ impl Network {
             }),
             attachable: status.attachable,
             internal: network.internal,
+            subnet: network.subnet,
             ipv6: status.ipv6,
             services: status.services,
             containers: status.containers,
@@ -371,6 +377,7 @@ async fn create(global: &Global, args: &CreateArgs) -> Outcome {
     let name = Name::new(&args.name).map_err(|error| invalid(error.to_string()))?;
     let spec = Spec::Network(ClusterNetwork {
         internal: args.internal,
+        subnet: args.subnet,
         status: None,
     });
     let mut network = Resource::new(None, name, spec);
@@ -386,6 +393,11 @@ fn docker(network: &Network) -> Value {
         let plain = name.rsplit('/').next().unwrap_or(name);
         (name.clone(), json!({ "Name": plain }))
     });
+    let subnets: Vec<Value> = network
+        .subnet
+        .iter()
+        .map(|subnet| json!({ "Subnet": subnet }))
+        .collect();
     json!({
         "Created": network.user_defined.as_ref().map(|created| age::precise(created.created_at)),
         "Labels": network.user_defined.as_ref().map(|created| &created.labels),
@@ -400,8 +412,7 @@ fn docker(network: &Network) -> Value {
         "Internal": network.internal,
         "EnableIPv6": network.ipv6,
         "IPv6": network.ipv6,
-        // Addresses belong to nodes, not to networks.
-        "IPAM": { "Driver": "default", "Options": null, "Config": [] },
+        "IPAM": { "Driver": "default", "Options": null, "Config": subnets },
     })
 }
 

@@ -30,6 +30,7 @@ mod register;
 mod report;
 mod rotation;
 mod session;
+mod static_addresses;
 mod work;
 
 pub use autoscale::{AUTOSCALE_INTERVAL, MetricSample};

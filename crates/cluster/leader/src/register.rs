@@ -10,6 +10,7 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 use crate::declared::{self, record_once};
 use crate::duplicate::is_unconfirmed_move;
+use crate::static_addresses;
 
 /// Maximum length of a node or identity name in bytes, as for a DNS name (RFC 1035).
 const NAME_BYTES_MAX: usize = 253;
@@ -142,6 +143,7 @@ impl<'a> Registration<'a> {
         }
         let mut node = rejoined(known, node_info, self.transaction.at);
         let mut warnings = declared::validate(self.state, &mut node, self.transaction.at);
+        static_addresses::grant(self.state, &mut node, &mut self.transaction);
         if node_info.name != known.name {
             warnings.push(format!(
                 "ignored the agent's new name {:.NAME_BYTES_MAX$}: to rename a node, remove it and join it again",
@@ -206,6 +208,7 @@ impl<'a> Registration<'a> {
             joined_at: at,
         };
         declared::validate(self.state, &mut node, at);
+        static_addresses::grant(self.state, &mut node, &mut self.transaction);
         self.transaction.ops.push(Op::put(node));
         Ok(())
     }
@@ -380,11 +383,53 @@ mod tests {
     }
 
     #[test]
+    fn static_address_is_granted_once_and_only_in_the_subnet() {
+        let mut state = state();
+        let network = gantry_model::resource::ClusterNetwork {
+            subnet: Some("172.28.0.0/24".parse().expect("a network")),
+            ..Default::default()
+        };
+        let open = Resource::new(None, "open".parse().expect("a name"), Spec::Network(network));
+        write(&mut state, &Transaction::new(Timestamp(2), vec![Op::put(open)]));
+        for (id, name, requested, refusal) in [
+            (1, "a", [172, 28, 0, 10], None),
+            (1, "a", [172, 28, 0, 10], None),
+            (
+                2,
+                "b",
+                [172, 28, 0, 10],
+                Some("already used by container box on node a"),
+            ),
+            (
+                2,
+                "b",
+                [172, 28, 0, 255],
+                Some("it is not a host address of subnet 172.28.0.0/24"),
+            ),
+            (2, "b", [172, 28, 0, 11], None),
+        ] {
+            let requested = std::net::Ipv4Addr::from(requested);
+            let mut node = node_info(id, name);
+            node.facts.attached = vec![AttachedContainer {
+                name: "box".parse().expect("a name"),
+                aliases: Vec::new(),
+                network: "open".to_string(),
+                address: [10, 128, u8::from(id == 2), 250].into(),
+                static_address: Some(requested),
+            }];
+            let facts = registered(&mut state, &node).facts;
+            assert_eq!(facts.refused_addresses.get(&requested).map(String::as_str), refusal);
+            assert_eq!(facts.attached[0].static_address.is_some(), refusal.is_none());
+        }
+    }
+
+    #[test]
     fn a_node_attaches_only_its_own_addresses_to_open_networks() {
         let mut state = state();
         let open = Resource::new(None, "open".parse().expect("a name"), Spec::Network(Default::default()));
         write(&mut state, &Transaction::new(Timestamp(2), vec![Op::put(open)]));
         let attached = |network: &str, address: &str| AttachedContainer {
+            static_address: None,
             name: "box".parse().expect("a name"),
             aliases: Vec::new(),
             network: network.to_string(),

@@ -1,7 +1,7 @@
 //! The cluster version, and the gates that keep newer features out of the log and away from older agents.
 
 use gantry_model::object::{RolloutState, Service};
-use gantry_model::resource::Kind;
+use gantry_model::resource::{Kind, Spec};
 use gantry_model::version::{ClusterVersion, Feature, VersionRange};
 use gantry_model::{ApiError, ErrorCode};
 
@@ -172,9 +172,24 @@ impl Object {
                 let stopped = service.suspension.map(|_| Feature::StoppedServices);
                 service.spec.features().chain(stopped).collect()
             }
-            Self::Node(node) => node.facts.conditions.iter().filter_map(|one| one.feature()).collect(),
+            Self::Node(node) => {
+                let facts = &node.facts;
+                let has_addresses = !facts.refused_addresses.is_empty()
+                    || facts.attached.iter().any(|one| one.static_address.is_some());
+                let conditions = facts.conditions.iter().filter_map(|one| one.feature());
+                conditions
+                    .chain(has_addresses.then_some(Feature::StaticAddresses))
+                    .collect()
+            }
             Self::Revision(revision) => revision.spec.features().collect(),
-            Self::Resource(resource) => resource.kind().feature().into_iter().collect(),
+            Self::Resource(resource) => {
+                let has_subnet = matches!(&resource.spec, Spec::Network(network) if network.subnet.is_some());
+                let used = [
+                    resource.kind().feature(),
+                    has_subnet.then_some(Feature::StaticAddresses),
+                ];
+                used.into_iter().flatten().collect()
+            }
             Self::Cluster(cluster) => {
                 let has_backups = cluster.last_backup_at.is_some() || cluster.recovery.is_some();
                 let timing = cluster.config.election_timeout.or(cluster.config.previous_lease);

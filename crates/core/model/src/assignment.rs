@@ -97,6 +97,12 @@ pub struct NodeAssignment {
     /// The attached networks that have no external connectivity.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub internal: BTreeSet<Name>,
+    /// The static addresses that the node's standalone containers were granted.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub static_addresses: BTreeSet<Ipv4Addr>,
+    /// Those that they were refused, with the reasons.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub refused_addresses: BTreeMap<Ipv4Addr, String>,
 }
 
 /// A replica assigned to this node.

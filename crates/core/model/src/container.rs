@@ -123,14 +123,20 @@ pub struct NetworkMembership {
     /// The container's aliases on the network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<Name>,
+    /// A static virtual IP in the network's subnet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub static_address: Option<Ipv4Addr>,
 }
 
 impl NetworkMembership {
     /// Creates a membership without aliases.
     #[must_use]
     pub fn new(network: impl Into<String>) -> Self {
-        let (network, aliases) = (network.into(), Vec::new());
-        Self { network, aliases }
+        Self {
+            network: network.into(),
+            aliases: Vec::new(),
+            static_address: None,
+        }
     }
 
     /// Returns whether this is the node-local bridge network.
@@ -153,6 +159,9 @@ pub struct AttachedContainer {
     pub network: String,
     /// The container's IP address.
     pub address: Ipv4Addr,
+    /// A virtual IP in the network's subnet that leads to `address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub static_address: Option<Ipv4Addr>,
 }
 
 /// When an image is pulled (Compose's `pull_policy`).

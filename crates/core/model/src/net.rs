@@ -29,6 +29,13 @@ impl Ipv4Net {
         Self(ipnet::Ipv4Net::new_assert(address, prefix.min(32)).trunc())
     }
 
+    /// Returns whether the network has addresses for hosts, and none that the kernel treats specially.
+    #[must_use]
+    pub fn is_assignable(self) -> bool {
+        let is_special = matches!(self.base().octets(), [0 | 127 | 224..=255, ..] | [169, 254, ..]);
+        (8..=30).contains(&self.prefix()) && !is_special
+    }
+
     /// A `const` constructor. The host bits must be zero and the prefix at most 32.
     #[must_use]
     pub const fn aligned(address: Ipv4Addr, prefix: u8) -> Self {

@@ -89,6 +89,8 @@ pub enum Feature {
     ReplicaNames,
     /// Aliases that only one service resolves.
     LinkAliases,
+    /// The subnet of a user-defined network, and the static addresses of standalone containers in it.
+    StaticAddresses,
 }
 
 impl Feature {
@@ -114,6 +116,7 @@ impl Feature {
             Self::LogDrivers => (2, "a log driver"),
             Self::Frontends => (2, "a separate frontend or route"),
             Self::ReplicaNames => (2, "the DNS name of a replica"),
+            Self::StaticAddresses => (2, "a network subnet or a static container address"),
             Self::LinkAliases => (2, "a link alias"),
             Self::Backups => (2, "a record of a backup or recovery"),
         }

@@ -77,6 +77,9 @@ impl Rules {
         }
         isolation::isolate(network, &mut rules);
         network.host.add_sets(&mut rules, family);
+        if family == Family::Ipv4 {
+            rules.add_static_containers(network);
+        }
         for service in network.services.values() {
             rules.add_virtual_addresses(service);
             for port in &service.ports {
@@ -92,6 +95,25 @@ impl Rules {
         }
         rules.warnings.truncate(warnings);
         rules
+    }
+
+    /// Maps the static address of each standalone container to the container.
+    fn add_static_containers(&mut self, network: &NodeNetwork) {
+        let remote = network.peers.values().flat_map(|peer| &peer.attached);
+        let all = remote.chain(&network.attached);
+        let targets: BTreeMap<Ipv4Addr, Ipv4Addr> =
+            all.filter_map(|one| Some((one.static_address?, one.address))).collect();
+        for (address, target) in targets {
+            self.fixed.insert(address);
+            self.add_element(FIXED, Key::Address(address), None);
+            let entry = LbEntry {
+                sticky: false,
+                targets: vec![target],
+                port: None,
+                port_overrides: BTreeMap::new(),
+            };
+            self.ruleset.lb_table.insert(Key::Address(address), Arc::new(entry));
+        }
     }
 
     /// Maps the service's virtual IP on each network to the replicas on that network, usually all of them. With port mappings,

@@ -268,7 +268,8 @@ impl Zone {
         });
         let zone_entry = ZoneEntry {
             service: Arc::clone(&named),
-            addresses: Arc::from([attached.address]),
+            // The IPv6 address is derived from the answer, and a static address has none.
+            addresses: Arc::from([attached.static_address.filter(|_| !ipv6).unwrap_or(attached.address)]),
         };
         for name in names {
             let qualified = lowercase(format!("{name}.{namespace}"));

@@ -32,6 +32,8 @@ fn node() -> Assignment {
         labels: BTreeMap::new(),
         attached: Default::default(),
         user_defined: Default::default(),
+        static_addresses: Default::default(),
+        refused_addresses: Default::default(),
         internal: Default::default(),
     })
 }

@@ -300,6 +300,8 @@ mod tests {
             labels: BTreeMap::new(),
             attached: Default::default(),
             user_defined: Default::default(),
+            static_addresses: Default::default(),
+            refused_addresses: Default::default(),
             internal: Default::default(),
         })
     }

@@ -17,10 +17,10 @@ enumeration! { object::NodeStatus => api::NodeStatus { Ready, Down } }
 message! { object::NodeFacts => api::NodeFacts {
     os, arch, kernel, version, cluster_versions, cpu as cpu_millis, memory as memory_bytes, generic, devices, labels,
     runs_server, instance, refused_networks, tunnel_key, second_tunnel_key, tunnel_renewed_in, attached,
-    volumes as volumes_ms, conditions, ingress, listen_port, fences,
+    volumes as volumes_ms, conditions, ingress, listen_port, fences, refused_addresses,
 } }
 
-message! { container::AttachedContainer => api::AttachedContainer { name, aliases, network, address } }
+message! { container::AttachedContainer => api::AttachedContainer { name, aliases, network, address, static_address } }
 
 oneof! { object::NodeCondition => api::NodeCondition, kind: api::node_condition::Kind {
     DiskPressure, MemoryPressure, PidPressure, PortInUse(port_in_use),

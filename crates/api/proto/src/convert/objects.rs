@@ -14,7 +14,7 @@ use super::{Convert, DecodeError, field};
 use crate::api;
 
 message! { DataObject => api::Config { data } except { data_type: String::new(), version: None } }
-message! { ClusterNetwork => api::ClusterNetwork { internal, status } }
+message! { ClusterNetwork => api::ClusterNetwork { internal, subnet, status } }
 message! { NetworkStatus => api::NetworkStatus { user_defined, attachable, ipv6, services, containers } }
 message! { ClusterVolume => api::ClusterVolume { name_on_node, status } }
 message! { VolumeStatus => api::VolumeStatus { node, service, pinned, used, lost } }

@@ -39,7 +39,7 @@ message! { container::HealthResult => api::HealthResult {
     started_at as started_at_ms, finished_at as finished_at_ms, exit_code, output,
 } }
 
-message! { container::NetworkMembership => api::NetworkMembership { network, aliases } }
+message! { container::NetworkMembership => api::NetworkMembership { network, aliases, static_address } }
 
 message! { container::Volume => api::LocalVolume {
     name, node, path, created_at as created_at_ms, size as size_bytes, labels, device, anonymous, users,

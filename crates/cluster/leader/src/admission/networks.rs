@@ -1,7 +1,9 @@
 //! Cluster networks: their status, and the rules for creating and deleting user-defined ones.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
 
+use gantry_model::net::Ipv4Net;
 use gantry_model::object::Service;
 use gantry_model::resource::{ClusterNetwork, Kind, NetworkStatus, Resource, Spec};
 use gantry_model::{ApiError, ErrorCode, Name};
@@ -44,10 +46,14 @@ pub fn with_status(state: &State, network: &Resource) -> Resource {
         status.attachable |= attached.attachable;
         status.ipv6 |= attached.ipv6;
     }
-    let status = Some(status);
+    let (status, subnet) = (Some(status), subnet_of(network));
     Resource {
         metadata: network.metadata.clone(),
-        spec: Spec::Network(ClusterNetwork { internal, status }),
+        spec: Spec::Network(ClusterNetwork {
+            internal,
+            subnet,
+            status,
+        }),
     }
 }
 
@@ -58,6 +64,39 @@ pub(super) fn members(state: &State, name: &str) -> Vec<String> {
     let frontends = state.resources(Kind::Frontend).filter(is_attached);
     let frontends = frontends.map(|stored| stored.key().to_string()).collect();
     [services(state, name), frontends, containers(state, name)].concat()
+}
+
+/// Checks that the subnet of a new network overlaps nothing that the cluster routes.
+pub(super) fn check_subnet(state: &State, network: &Resource) -> Result<(), ApiError> {
+    let Some(subnet) = subnet_of(network) else {
+        return Ok(());
+    };
+    let pools = state.cluster().into_iter().flat_map(|cluster| {
+        [
+            (cluster.config.replica_pool, "the replica pool".to_string()),
+            (cluster.config.service_pool, "the service pool".to_string()),
+        ]
+    });
+    let networks = state.resources(Kind::Network);
+    let networks = networks.filter_map(|other| Some((subnet_of(other)?, other.key().to_string())));
+    let nodes = state.nodes().filter_map(|node| {
+        let address: SocketAddrV4 = node.address.parse().ok()?;
+        Some((Ipv4Net::new(*address.ip(), 32), format!("node {}", node.name)))
+    });
+    let mut taken = pools.chain(networks).chain(nodes);
+    let overlapping = taken.find(|(other, _)| other.contains(subnet.base()) || subnet.contains(other.base()));
+    let Some((other, owner)) = overlapping else {
+        return Ok(());
+    };
+    let reason = format!("subnet {subnet} overlaps {other} of {owner}");
+    Err(ApiError::new(ErrorCode::Conflict, network.key().to_string(), reason).hint("choose an unused subnet"))
+}
+
+fn subnet_of(resource: &Resource) -> Option<Ipv4Net> {
+    let Spec::Network(network) = &resource.spec else {
+        return None;
+    };
+    network.subnet
 }
 
 /// Returns the error for deleting a network that is not stored.

@@ -56,6 +56,7 @@ pub fn create(state: &State, env: &dyn Env, requested: &Resource) -> Result<Admi
             "already exists",
         ));
     }
+    networks::check_subnet(state, requested)?;
     owners::check(state, &key.to_string(), None, &requested.metadata)?;
     let resource = frontends::allocate(state, succeeding(None, requested.clone(), env))?;
     write(state, env, resource)

@@ -159,6 +159,13 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         service_pool: cluster.config.service_pool,
         encryption: cluster.config.encryption,
         key_epoch: cluster.tunnels.epoch,
+        static_addresses: node
+            .facts
+            .attached
+            .iter()
+            .filter_map(|one| one.static_address)
+            .collect(),
+        refused_addresses: node.facts.refused_addresses.clone(),
         labels,
         internal: user_defined()
             .filter(|(_, internal)| *internal)

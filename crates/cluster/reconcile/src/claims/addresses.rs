@@ -325,6 +325,10 @@ impl<'a> AddressAllocator<'a> {
                 let reason = format!("node {} is on the same subnet", node.name);
                 return refused(address.into(), reason);
             }
+            let mut containers = self.state.nodes().flat_map(|node| &node.facts.attached);
+            if let Some(container) = containers.find(|one| one.static_address == Some(address)) {
+                return refused(address.into(), format!("already used by container {}", container.name));
+            }
         }
         let ipv4 = attachment.ipv4_address.map(IpAddr::V4);
         for address in ipv4.into_iter().chain(attachment.ipv6_address.map(IpAddr::V6)) {

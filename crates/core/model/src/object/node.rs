@@ -82,6 +82,9 @@ pub struct NodeFacts {
     /// Networks to which the leader refused to attach the node's standalone containers. Set by the leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused_networks: Vec<String>,
+    /// Static addresses that the leader refused the node's standalone containers, with the reasons. Set by the leader.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub refused_addresses: BTreeMap<std::net::Ipv4Addr, String>,
     /// Public key of the node's first encrypted link; `None` if the node cannot encrypt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel_key: Option<TunnelKey>,

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::net::Ipv4Net;
+
 /// A cluster network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -9,6 +11,9 @@ pub struct ClusterNetwork {
     /// Whether the network has no external connectivity; immutable.
     #[serde(default)]
     pub internal: bool,
+    /// The subnet from which standalone containers may request static addresses; immutable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subnet: Option<Ipv4Net>,
     /// Derived from the network's members whenever it is read; never stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<NetworkStatus>,

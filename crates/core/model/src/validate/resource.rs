@@ -58,6 +58,7 @@ impl Resource {
                 (Spec::Network(new), Spec::Network(old)) if new.internal != old.internal => {
                     immutable("network", "internal")
                 }
+                (Spec::Network(new), Spec::Network(old)) if new.subnet != old.subnet => immutable("network", "subnet"),
                 _ => {}
             }
         })
@@ -90,7 +91,13 @@ impl Resource {
             Spec::RoleBinding(binding) => check_binding(root.key("role_binding"), metadata, binding),
             Spec::Config(data) => check_data(root.key("config"), DataKind::Config, data),
             Spec::Secret(data) => check_data(root.key("secret"), DataKind::Secret, data),
-            Spec::Network(_) => {
+            Spec::Network(network) => {
+                if let Some(subnet) = network.subnet.filter(|subnet| !subnet.is_assignable()) {
+                    root.key("network").key("subnet").reject_with(
+                        format_args!("{subnet} is not a unicast network with a prefix length from 8 to 30"),
+                        "use a private network, such as 172.28.0.0/24",
+                    );
+                }
                 if RESERVED_NETWORKS.contains(&metadata.name.as_str()) {
                     at.key("name")
                         .reject_with("is a reserved name for --network", "choose another name");

@@ -91,6 +91,8 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         labels: BTreeMap::new(),
         attached: Default::default(),
         user_defined: Default::default(),
+        static_addresses: Default::default(),
+        refused_addresses: Default::default(),
         internal: Default::default(),
     });
     for number in 1..=nodes {

@@ -379,6 +379,8 @@ impl Node {
             labels: BTreeMap::new(),
             attached: Default::default(),
             user_defined: Default::default(),
+            static_addresses: Default::default(),
+            refused_addresses: Default::default(),
             internal: Default::default(),
         };
         let mut network = NodeNetwork::new(&node);

@@ -223,6 +223,7 @@ fn attached_container_has_connectivity_across_nodes() {
     let sides = sides(&mut lab, &[("shop", &["shop_back"]), ("bank", &["bank_back"])]);
     let address = Ipv4Addr::new(10, 128, 1, 240);
     let probe = AttachedContainer {
+        static_address: None,
         name: Name::new("probe").expect("valid name"),
         aliases: Vec::new(),
         network: "shop_back".to_string(),
@@ -251,6 +252,7 @@ fn a_container_is_on_two_networks_at_the_same_time() {
     let sides = sides(&mut lab, &[("shop", &["shop_back"])]);
     let (id, address) = (ReplicaId(90), Ipv4Addr::new(10, 128, 1, 240));
     let attached = AttachedContainer {
+        static_address: None,
         name: Name::new("probe").expect("valid name"),
         aliases: Vec::new(),
         network: "shop_back".to_string(),

@@ -36,6 +36,8 @@ fn network() -> NodeNetwork {
         labels: BTreeMap::new(),
         attached: Default::default(),
         user_defined: Default::default(),
+        static_addresses: Default::default(),
+        refused_addresses: Default::default(),
         internal: Default::default(),
     })
 }
@@ -645,6 +647,7 @@ fn static_vip_is_balanced_and_routed() {
 #[test]
 fn attached_containers_are_network_members_with_names() {
     let probe = |text: &str, host| AttachedContainer {
+        static_address: None,
         name: name(text),
         aliases: vec![name(&format!("{text}-too"))],
         network: "shop_back".to_string(),

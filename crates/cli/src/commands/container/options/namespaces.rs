@@ -1,5 +1,7 @@
 //! Network and namespace sharing options.
 
+use std::net::Ipv4Addr;
+
 use clap::Args;
 use gantry_model::container::{BRIDGE, NetworkMembership, NetworkMode};
 use gantry_model::spec::{ContainerSpec, NamespaceMode, UserNamespace};
@@ -18,6 +20,9 @@ pub struct NamespaceOptions {
     /// Add a network-scoped alias for the container
     #[arg(long, value_name = "NAME")]
     network_alias: Vec<Name>,
+    /// Static IPv4 address in the subnet of the first user-defined network
+    #[arg(long, value_name = "ADDRESS")]
+    ip: Option<Ipv4Addr>,
     /// PID namespace to use: private, host or container:NAME
     #[arg(long, value_name = "MODE")]
     pid: Option<String>,
@@ -53,8 +58,10 @@ impl NamespaceOptions {
         container.cgroup = read("--cgroupns", &self.cgroupns, &["host", "private"])?.into();
         container.userns = self.userns.as_deref().map_or(Ok(UserNamespace::Default), userns)?;
         let mut network = network(&self.network)?;
-        let Some(alias) = self.network_alias.first() else {
-            return Ok(network);
+        let (option, value) = match (self.network_alias.first(), self.ip) {
+            (Some(alias), _) => ("--network-alias", alias.to_string()),
+            (None, Some(address)) => ("--ip", address.to_string()),
+            (None, None) => return Ok(network),
         };
         let cluster_network = match &mut network {
             NetworkMode::Own(joined) => joined.iter_mut().find(|joined| !joined.is_bridge()),
@@ -62,13 +69,14 @@ impl NamespaceOptions {
         };
         let Some(joined) = cluster_network else {
             return Err(invalid(
-                "--network-alias",
-                alias.as_str(),
+                option,
+                &value,
                 "requires a user-defined network",
                 "create one with `gantry network create NAME`, and add --network NAME",
             ));
         };
         joined.aliases.extend(self.network_alias.iter().cloned());
+        joined.static_address = self.ip;
         Ok(network)
     }
 }
@@ -104,8 +112,10 @@ fn network(texts: &[String]) -> Result<NetworkMode, ApiError> {
         if networks.iter().any(|known| known.network == name) {
             return to_error("specified more than once");
         }
-        let network = name.to_string();
-        networks.push(NetworkMembership { network, aliases });
+        networks.push(NetworkMembership {
+            aliases,
+            ..NetworkMembership::new(name)
+        });
     }
     Ok(match networks.is_empty() {
         true => NetworkMode::default(),

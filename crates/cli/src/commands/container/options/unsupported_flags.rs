@@ -13,7 +13,6 @@ impl UnsupportedSet for RunFlags {
             "containers discover each other through shared networks",
             NETWORK_HINT,
         ),
-        ("ip", "addresses are assigned by the node", ADDRESS_HINT),
         ("ip6", "addresses are assigned by the node", ADDRESS_HINT),
         ("link-local-ip", "addresses are assigned by the node", ADDRESS_HINT),
         ("mac-address", "addresses are assigned by the node", ADDRESS_HINT),

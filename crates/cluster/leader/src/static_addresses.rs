@@ -1,0 +1,78 @@
+//! Grants the static addresses that nodes request for their standalone containers.
+//!
+//! **Invariant:** a new grant rewrites its network under a precondition, so two concurrent requests for an address cannot both commit.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use gantry_model::container::AttachedContainer;
+use gantry_model::object::Node;
+use gantry_model::resource::{Kind, ResourceKey};
+use gantry_model::version::Feature;
+use gantry_state::{Key, Object, Op, Precondition, State, Transaction};
+
+/// Moves the addresses that `node` cannot have to its refused ones. The caller then adds the node to `transaction`.
+pub(crate) fn grant(state: &State, node: &mut Node, transaction: &mut Transaction) {
+    let known = state
+        .node(node.id)
+        .map_or(&[][..], |known| known.facts.attached.as_slice());
+    let mut refused = BTreeMap::new();
+    for container in &mut node.facts.attached {
+        let Some(address) = container.static_address else {
+            continue;
+        };
+        let is_held = |one: &AttachedContainer| one.static_address == Some(address) && one.network == container.network;
+        if known.iter().any(is_held) {
+            continue;
+        }
+        if let Some(reason) = refusal(state, transaction, &container.network, address) {
+            container.static_address = None;
+            refused.insert(address, reason);
+        } else if let Some(network) = state.resource(&ResourceKey::new(Kind::Network, "", &container.network)) {
+            let key = Key::Resource(network.key());
+            let modified = state.modified(&key);
+            transaction.require.push(Precondition::Unchanged { key, modified });
+            transaction.ops.push(Op::put(network.clone()));
+        }
+    }
+    if !state.supports(Feature::StaticAddresses) {
+        refused.clear();
+    }
+    node.facts.refused_addresses = refused;
+}
+
+/// Returns why a container cannot have the address.
+fn refusal(state: &State, transaction: &Transaction, network: &str, address: Ipv4Addr) -> Option<String> {
+    let Some(subnet) = state.network(network).and_then(|one| one.subnet) else {
+        return Some("the network was not created with --subnet".to_string());
+    };
+    let edges = [Some(subnet.base()), subnet.address(subnet.size() - 1)];
+    if !subnet.contains(address) || edges.contains(&Some(address)) {
+        return Some(format!("it is not a host address of subnet {subnet}"));
+    }
+    if let Some(claimant) = state.claimants_of_vip(address.into()).next() {
+        return Some(format!("already used by {}", claimant.object()));
+    }
+    let holder = |node: &Node| {
+        if node.address.starts_with(&format!("{address}:")) {
+            return Some(format!("it is the address of node {}", node.name));
+        }
+        let mut attached = node.facts.attached.iter();
+        let container = attached.find(|one| one.static_address == Some(address))?;
+        Some(format!(
+            "already used by container {} on node {}",
+            container.name, node.name
+        ))
+    };
+    let pending = |op: &Op| {
+        let Op::Put(object) = op else { return None };
+        let Object::Node(node) = object.as_ref() else {
+            return None;
+        };
+        holder(node)
+    };
+    state
+        .nodes()
+        .find_map(holder)
+        .or_else(|| transaction.ops.iter().find_map(pending))
+}

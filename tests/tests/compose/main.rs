@@ -1,1 +1,3 @@
 //! Compose projects and commands on real clusters.
+
+mod names;

@@ -153,7 +153,7 @@ fn allocate_address(
     })?;
     let (mut taken, mut conflict) = (None, None);
     context.shared.dynamic_info.send_if_modified(|dynamic_info| {
-        // The leader grants a static address to the node, and does not tell its containers apart.
+        // The leader grants a static address to the node, and does not distinguish its containers.
         let others = dynamic_info.attached.iter().filter(|((id, _), _)| *id != record.id);
         conflict = others.map(|(_, other)| other).find_map(|other| {
             let address = other.static_address?;

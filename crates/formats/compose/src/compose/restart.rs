@@ -42,7 +42,7 @@ pub(crate) fn restart(service: &Cursor<'_>, mode: Mode) -> Option<RestartPolicy>
     }))
 }
 
-/// Lets a service complete if nothing says that it is meant to run for ever. Unlike in Compose, a failure is still restarted.
+/// Lets a service complete unless a setting implies that it is a server. Unlike in Compose, a failure is still restarted.
 pub(crate) fn allow_completion(service: &Cursor<'_>, spec: &mut ServiceSpec) {
     let is_configured = service.get("restart").is_some() || service.get("deploy").is_some();
     if !is_configured && spec.stateful.is_none() && spec.autoscale.is_none() {

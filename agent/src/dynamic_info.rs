@@ -2,22 +2,33 @@
 //! cluster networks. The session reports every change to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::FileTypeExt;
 
 use gantry_datapath::TunnelStatus;
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts};
+use gantry_model::spec::DOCKER_SOCKET;
 use gantry_model::{ReplicaId, Timestamp};
 use tokio::sync::watch;
 
 use crate::drivers::{blocking, cdi};
 use crate::limits::DEVICES_POLL_INTERVAL;
 
+/// Returns the CDI device names, and the Docker socket if the node has one.
+pub(crate) fn device_names() -> Vec<String> {
+    let mut names = cdi::names();
+    if std::fs::metadata(DOCKER_SOCKET).is_ok_and(|found| found.file_type().is_socket()) {
+        names.push(DOCKER_SOCKET.to_string());
+    }
+    names
+}
+
 /// Keeps the device list up to date, since a vendor's toolkit may write CDI specs after the agent has started. Never
 /// returns.
 pub(crate) async fn monitor_devices(dynamic_info: &watch::Sender<NodeDynamicInfo>) {
     loop {
         tokio::time::sleep(DEVICES_POLL_INTERVAL.to_std()).await;
-        let devices = blocking(cdi::names).await;
+        let devices = blocking(device_names).await;
         dynamic_info.send_if_modified(|dynamic_info| {
             std::mem::replace(&mut dynamic_info.devices, devices) != dynamic_info.devices
         });
@@ -34,7 +45,7 @@ pub struct NodeDynamicInfo {
     /// Named volumes, each with the time a replica last started using it or its creation time. This lets a recreated
     /// service find its data.
     pub volumes: BTreeMap<String, Timestamp>,
-    /// CDI device names.
+    /// CDI device names, and the Docker socket.
     pub devices: Vec<String>,
     /// Current problems of the host.
     pub conditions: BTreeSet<NodeCondition>,

@@ -209,11 +209,12 @@ impl Agent {
             evictions: Default::default(),
             one_offs: Default::default(),
             has_session: Default::default(),
+            standalone: Default::default(),
             versions: config.versions,
             dynamic_info: watch::Sender::new(NodeDynamicInfo {
                 tunnels,
                 volumes: volumes.last_used(),
-                devices: drivers::cdi::names(),
+                devices: dynamic_info::device_names(),
                 ..NodeDynamicInfo::default()
             }),
         });

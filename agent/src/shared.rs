@@ -50,6 +50,8 @@ pub struct Shared {
     pub firewall: Notify,
     /// Whether a session with the leader is open.
     pub has_session: AtomicBool,
+    /// The standalone containers; set once the engine is open.
+    pub standalone: std::sync::OnceLock<std::sync::Weak<dyn crate::drivers::StandaloneContainers>>,
     /// The cluster versions that the agent supports.
     pub versions: VersionRange,
 }

@@ -294,6 +294,39 @@ pub trait Images: Send + Sync + 'static {
     fn ensure<'a>(&'a self, container: &'a ContainerSpec) -> BoxFuture<'a, Result<ReadyImage, Failure>>;
 }
 
+/// The network of a running container, as another container needs it.
+#[derive(Debug)]
+pub struct JoinedNetwork {
+    /// Its namespace.
+    pub network: LaunchNetwork,
+    /// Its hostname.
+    pub hostname: String,
+    /// Its name resolution files, if they are readable.
+    pub files: Option<Vec<InjectedFile>>,
+}
+
+/// The standalone containers of the node, whose volumes and namespaces replicas can use.
+pub trait StandaloneContainers: Send + Sync + 'static {
+    /// Returns the mounts of a container other than tmpfs and those at `except`. Its anonymous volumes get names and then outlive it.
+    fn shared_mounts<'a>(
+        &'a self,
+        container: &'a str,
+        except: &'a [Mount],
+    ) -> BoxFuture<'a, Result<Vec<Mount>, ApiError>>;
+
+    /// Returns the PID of the init process of a running container.
+    ///
+    /// # Errors
+    /// Fails if it does not exist or is not running.
+    fn init_process(&self, container: &str) -> Result<u32, ApiError>;
+
+    /// Returns the network of a running container.
+    ///
+    /// # Errors
+    /// Fails if it does not exist or is not running.
+    fn joined_network(&self, container: &str) -> Result<JoinedNetwork, ApiError>;
+}
+
 /// The service network.
 pub trait Network: Send + Sync + 'static {
     /// Applies the plan to the node's network.
@@ -356,6 +389,10 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Creates a volume that the containers of a replica share unless it exists, and returns its directory.
     fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>>;
+
+    /// Makes the files of an image available, read-only, as a [`ReadySource::Volume`].
+    fn mount_image(&self, layers: Vec<PathBuf>, subpath: Option<String>)
+    -> BoxFuture<'_, Result<ReadySource, Failure>>;
 
     /// Frees the shared volumes in memory of a replica that has ended.
     fn release_shared(&self, replica: ReplicaId) -> BoxFuture<'_, ()>;

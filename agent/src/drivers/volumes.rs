@@ -8,6 +8,7 @@
 mod checks;
 mod device;
 mod ephemeral;
+pub(crate) mod image;
 pub(crate) mod shipped;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -447,6 +448,7 @@ fn bind(source: &Path, create: bool) -> Result<PathBuf, Failure> {
             source.display()
         )));
     }
+    checks::docker_socket(source).map_err(permanent_failure)?;
     match fs::metadata(source) {
         Ok(_) => Ok(source.to_path_buf()),
         Err(error) if error.kind() == io::ErrorKind::NotFound && create => ensure_dir(source.to_path_buf()),
@@ -472,6 +474,15 @@ impl Volumes for LocalVolumes {
     fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>> {
         let (dir, mounts) = (self.owned(replica).with_file_name(SHARED), Arc::clone(&self.mounts));
         blocking(move || ephemeral::ensure(&dir, &mounts, replica, &volume)).boxed()
+    }
+
+    fn mount_image(
+        &self,
+        layers: Vec<PathBuf>,
+        subpath: Option<String>,
+    ) -> BoxFuture<'_, Result<ReadySource, Failure>> {
+        let mounts = Arc::clone(&self.mounts);
+        blocking(move || image::source(&mounts, &layers, subpath.as_deref())).boxed()
     }
 
     fn release_shared(&self, replica: ReplicaId) -> BoxFuture<'_, ()> {

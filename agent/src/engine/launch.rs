@@ -262,7 +262,7 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
 
 /// Reads the current name resolution files of the container whose network is shared. Symlinks cannot escape that
 /// container's root.
-fn files_of_peer(context: &EngineContext, other: &str) -> Option<Vec<InjectedFile>> {
+pub(super) fn files_of_peer(context: &EngineContext, other: &str) -> Option<Vec<InjectedFile>> {
     let pid = context.process_of(other).ok()?;
     let root = File::open(format!("/proc/{pid}/root")).ok()?;
     let read = |target: &str| {

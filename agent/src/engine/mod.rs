@@ -23,6 +23,7 @@ pub(crate) mod record;
 mod relay;
 mod replica;
 pub(crate) mod resolver;
+mod sharing;
 pub(crate) mod status;
 pub(crate) mod store;
 #[cfg(test)]
@@ -37,16 +38,14 @@ use std::time::Duration;
 use gantry_env::{Env, FreshIds};
 use gantry_model::container::{Container, ContainerStatus, NetworkMembership, NetworkMode, RunSpec};
 use gantry_model::phase::Health;
-use gantry_model::spec::{
-    ContainerSpec, Mount, MountKind, NamespaceMode, PortMode, PortSpec, Protocol, RestartCondition,
-};
+use gantry_model::spec::{ContainerSpec, NamespaceMode, PortMode, PortSpec, Protocol, RestartCondition};
 use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::disk::ImageMetadata;
-use crate::drivers::{LaunchSpec, ReadyImage, ReadyMount, blocking};
+use crate::drivers::{LaunchSpec, ReadyImage, StandaloneContainers, blocking};
 use crate::shared::Shared;
 use actor::{Actor, Command, ContainerUpdate, Reply, Stop, removed_error};
 use context::EngineContext;
@@ -103,6 +102,9 @@ impl Engine {
             shutdown,
         };
         engine.adopt(found).await;
+        let context: std::sync::Weak<EngineContext> = Arc::downgrade(&engine.context);
+        // An agent opens one engine.
+        let _ = engine.context.shared.standalone.set(context);
         Ok(engine)
     }
 
@@ -240,41 +242,12 @@ impl Engine {
     /// Resolves `volumes_from` into mounts of the container's own spec.
     async fn resolve_volumes_from(&self, spec: &mut RunSpec) -> Result<(), ApiError> {
         for from in std::mem::take(&mut spec.volumes_from) {
-            let (id, entry) = self.find(&from.container)?;
-            let record = entry.view.borrow().record.as_ref().clone();
-            let named = record.spec.container.mounts.clone();
-            // The source container may never have started, and its image may declare volumes.
-            let launch = launch::rootfs_spec(&self.context, record).await?;
-            for ReadyMount { target, read_only, .. } in launch.mounts {
-                let mounts = &mut spec.container.mounts;
-                let own = named
-                    .iter()
-                    .find(|mount| mount.target == target)
-                    .map(|mount| &mount.kind);
-                let kind = match own {
-                    Some(MountKind::Tmpfs { .. }) => continue,
-                    _ if mounts.iter().any(|mount| mount.target == target) => continue,
-                    Some(MountKind::Volume {
-                        name: None,
-                        node_name: None,
-                        ..
-                    })
-                    | None => MountKind::Volume {
-                        name: None,
-                        node_name: Some(self.context.volumes.share(id, target.clone()).await?),
-                        no_copy: true,
-                        subpath: None,
-                        device: None,
-                    },
-                    Some(kind) => kind.clone(),
-                };
-                let read_only = read_only || from.read_only;
-                mounts.push(Mount {
-                    target,
-                    read_only,
-                    kind,
-                });
-            }
+            let mut shared = self
+                .context
+                .shared_mounts(&from.container, &spec.container.mounts)
+                .await?;
+            shared.iter_mut().for_each(|mount| mount.read_only |= from.read_only);
+            spec.container.mounts.extend(shared);
         }
         Ok(())
     }

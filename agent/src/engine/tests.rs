@@ -60,6 +60,7 @@ impl Fixture {
             evictions: Default::default(),
             one_offs: Default::default(),
             has_session: Default::default(),
+            standalone: Default::default(),
             versions: Default::default(),
         });
         let machine = EngineDrivers {

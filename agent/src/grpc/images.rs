@@ -241,9 +241,10 @@ pub(super) fn in_use(shared: &Shared, store: &Store) -> Result<BTreeSet<Digest>,
     let containers: Vec<_> = containers.collect();
     let project_mounts = containers.iter().flat_map(|container| container.project_mounts.iter());
     let project_files = project_mounts.filter_map(|mount| mount.image()?.parse().ok());
-    let digests = containers.iter().filter_map(|container| match &container.image_digest {
+    let images = containers.iter().flat_map(|container| container.images());
+    let digests = images.filter_map(|(image, digest)| match digest {
         Some(digest) => digest.parse().ok(),
-        None => store.resolve(&container.image.parse().ok()?),
+        None => store.resolve(&image.parse().ok()?),
     });
     Ok(digests.chain(project_files).collect())
 }

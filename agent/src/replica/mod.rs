@@ -1,6 +1,7 @@
 //! The per-replica worker and its preparation steps.
 
 pub(crate) mod files;
+mod joins;
 mod prepare;
 mod project_files;
 pub(crate) mod template;

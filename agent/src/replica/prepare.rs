@@ -1,20 +1,25 @@
 //! Prepares everything a container needs before it can start. Each step is idempotent.
 
+use std::borrow::Cow;
+use std::path::Path;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
-use gantry_model::DurationMs;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
-use gantry_model::spec::{Container, ContainerSpec, Mount, MountKind, Propagation, anonymous_prefix};
+use gantry_model::spec::{
+    Container, ContainerSpec, JoinKind, JoinSource, Mount, MountKind, Propagation, anonymous_prefix,
+};
+use gantry_model::{DurationMs, Name};
 use gantry_runtime::LaunchOptions;
 
 use super::files::{self, DataError, HostInfo};
-use super::project_files;
 use super::template::TemplateContext;
+use super::{joins, project_files};
 use crate::disk::Record;
 use crate::drivers::{
-    InjectedFile, LaunchNetwork, LaunchSpec, ReadyMount, ReadySource, VolumeOwner, blocking, volumes,
+    InjectedFile, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, blocking, volumes,
 };
 use crate::facts::host_name;
 use crate::pressure::oom_score_adj;
@@ -57,37 +62,29 @@ pub(super) async fn prepare_container(
     await_deleted_predecessor(shared, item).await;
     let id = item.spec.template.container_id(item.id, &target.name);
     // The first container goes by the name of the replica.
-    let (name, volume_suffix) = if id == item.id {
-        (item.name(), String::new())
-    } else {
-        (format!("{}/{}", item.name(), target.name), target.name.to_string())
+    let name = match id == item.id {
+        true => item.name(),
+        false => format!("{}/{}", item.name(), target.name),
     };
     let node = node(shared)?;
-    let mut container = expand(item, &target.spec, &node)?;
+    let Content {
+        mut container,
+        image,
+        mut mounts,
+    } = content(shared, item, target, &node).await?;
     container
         .oom_score_adj
         .get_or_insert_with(|| oom_score_adj(&target.resources));
-    let image = shared.drivers.images.ensure(&container).await?;
-    project_files::prepare(shared, item, id, &mut container).await?;
-    project_files::require_file_sources(&mut container, &image);
-    let owner = VolumeOwner {
-        id,
-        namespace: Some(item.namespace.clone()),
-        slot: item
-            .spec
-            .keeps_anonymous_volumes()
-            .then(|| (anonymous_prefix(item.service, item.slot), volume_suffix)),
-        external: item.spec.external_volumes.to_vec(),
-    };
-    let missing = project_files::missing_sources(&container);
-    mount_shared_volumes(shared, item, target, &mut container).await?;
-    let mounts = shared
-        .drivers
-        .volumes
-        .ensure(&owner, &container.mounts, &image.config)
-        .await?;
-    warn_of_empty_mounts(shared, item, &node, &missing, &mounts);
-    report_volumes(shared, item, &container);
+    // Populating a volume that an init container has left empty would undo its change of the owner or mode.
+    if item
+        .spec
+        .template
+        .init_containers
+        .iter()
+        .any(|one| one.has_volumes_of(&target.name))
+    {
+        mounts.iter_mut().for_each(disable_copy);
+    }
     let network = attach(shared, item).await?;
     let hostname = container.hostname.clone().unwrap_or_else(|| default_hostname(item));
     let files = files(shared, item, &container, &node, &hostname)?;
@@ -106,6 +103,232 @@ pub(super) async fn prepare_container(
             ..LaunchOptions::default()
         },
     })
+}
+
+/// A container's spec with templates expanded, its image and its mounts.
+struct Content {
+    container: ContainerSpec,
+    image: ReadyImage,
+    mounts: Vec<ReadyMount>,
+}
+
+/// Prepares the image and all mounts of a container, including those that it inherits.
+fn content<'a>(
+    shared: &'a Arc<Shared>,
+    item: &'a ReplicaAssignment,
+    target: &'a Container,
+    node: &'a NodeAssignment,
+) -> BoxFuture<'a, Result<Content, Failure>> {
+    // Boxed, because it calls itself for the container whose volumes are inherited.
+    Box::pin(prepare_content(shared, item, target, node))
+}
+
+async fn prepare_content(
+    shared: &Arc<Shared>,
+    item: &ReplicaAssignment,
+    target: &Container,
+    node: &NodeAssignment,
+) -> Result<Content, Failure> {
+    let owner = volume_owner(item, target);
+    let mut container = expand(item, &target.spec, node)?;
+    let image = shared.drivers.images.ensure(&container).await?;
+    project_files::prepare(shared, item, owner.id, &mut container).await?;
+    project_files::require_file_sources(&mut container, &image);
+    let missing = project_files::missing_sources(&container);
+    mount_shared_volumes(shared, item, target, &mut container).await?;
+    let mut others = mount_images(shared, &container).await?;
+    for join in target.joins.iter() {
+        if !join.kind.is_volumes() {
+            continue;
+        }
+        let inherited = inherit(shared, (item, target), &join.source, &mut container, node).await;
+        for mut mount in inherited.map_err(|failure| joins::failure_of(join, failure))? {
+            let is_tmpfs = matches!(mount.source, ReadySource::Tmpfs { .. });
+            if !is_tmpfs && !container.mounts_at(&mount.target) && !covers(&others, &mount.target) {
+                mount.read_only |= join.kind == JoinKind::ReadOnlyVolumes;
+                disable_copy(&mut mount);
+                others.push(mount);
+            }
+        }
+    }
+    let mut config = Cow::Borrowed(&image.config);
+    if !others.is_empty() {
+        config.to_mut().volumes.retain(|path| !covers(&others, path));
+    }
+    let mut mounts = shared
+        .drivers
+        .volumes
+        .ensure(&owner, &container.mounts, &config)
+        .await?;
+    drop(config);
+    warn_of_empty_mounts(shared, item, node, &missing, &mounts);
+    report_volumes(shared, item, &container);
+    mounts.extend(others);
+    Ok(Content {
+        container,
+        image,
+        mounts,
+    })
+}
+
+fn covers(mounts: &[ReadyMount], target: &str) -> bool {
+    mounts.iter().any(|mount| Path::new(&mount.target) == Path::new(target))
+}
+
+fn disable_copy(mount: &mut ReadyMount) {
+    if let ReadySource::Volume { no_copy, .. } = &mut mount.source {
+        *no_copy = true;
+    }
+}
+
+fn volume_owner(item: &ReplicaAssignment, container: &Container) -> VolumeOwner {
+    let id = item.spec.template.container_id(item.id, &container.name);
+    let suffix = if id == item.id {
+        String::new()
+    } else {
+        container.name.to_string()
+    };
+    VolumeOwner {
+        id,
+        namespace: Some(item.namespace.clone()),
+        slot: item
+            .spec
+            .keeps_anonymous_volumes()
+            .then(|| (anonymous_prefix(item.service, item.slot), suffix)),
+        external: item.spec.external_volumes.to_vec(),
+    }
+}
+
+async fn mount_images(shared: &Shared, container: &ContainerSpec) -> Result<Vec<ReadyMount>, Failure> {
+    let mut mounts = Vec::new();
+    for mount in container.image_mounts.iter() {
+        let holder = ContainerSpec {
+            image: mount.image.clone(),
+            image_digest: mount.image_digest.clone(),
+            ..ContainerSpec::default()
+        };
+        let layers = shared.drivers.images.ensure(&holder).await?.layers;
+        let source = shared.drivers.volumes.mount_image(layers, mount.subpath.clone()).await;
+        mounts.push(ReadyMount {
+            target: mount.target.clone(),
+            read_only: true,
+            source: source.map_err(|failure| Failure {
+                reason: format!("failed to mount image {}: {}", mount.image, failure.reason),
+                retryable: failure.retryable,
+            })?,
+        });
+    }
+    Ok(mounts)
+}
+
+/// Returns the mounts that `target` inherits from `source`, and adds the configs and secrets that it inherits to `spec`.
+async fn inherit(
+    shared: &Arc<Shared>,
+    (item, target): (&ReplicaAssignment, &Container),
+    source: &JoinSource,
+    spec: &mut ContainerSpec,
+    node: &NodeAssignment,
+) -> Result<Vec<ReadyMount>, Failure> {
+    let volumes = &shared.drivers.volumes;
+    let missing = |name: &Name| Failure {
+        reason: format!("it has no container '{name}'"),
+        retryable: false,
+    };
+    match source {
+        JoinSource::Container(name) => {
+            let template = &item.spec.template;
+            let other = content(
+                shared,
+                item,
+                template.get(name.as_str()).ok_or_else(|| missing(name))?,
+                node,
+            )
+            .await?;
+            let first = template.init_containers.iter().find(|one| one.has_volumes_of(name));
+            if first.is_some_and(|first| first.name == target.name) {
+                populate_volumes(shared, &other).await?;
+            }
+            for (own, inherited) in [
+                (&mut spec.configs, other.container.configs),
+                (&mut spec.secrets, other.container.secrets),
+            ] {
+                for mount in inherited {
+                    if own.iter().all(|one| one.target != mount.target) {
+                        own.push(mount);
+                    }
+                }
+            }
+            Ok(other.mounts)
+        }
+        JoinSource::Service { service, container } => {
+            let item = joins::first_replica(shared, &item.namespace, service).await?.item;
+            let other = item
+                .spec
+                .template
+                .get(container.as_str())
+                .ok_or_else(|| missing(container))?;
+            let mut spec = expand(&item, &other.spec, node)?;
+            let mut config = shared.drivers.images.ensure(&spec).await?.config;
+            let is_shared = |path: &str| {
+                other
+                    .shared_mounts
+                    .iter()
+                    .any(|one| Path::new(&one.target) == Path::new(path))
+            };
+            config.volumes.retain(|path| !spec.mounts_at(path) && !is_shared(path));
+            spec.mounts.retain(|mount| {
+                matches!(
+                    mount.kind,
+                    MountKind::Volume {
+                        name: None,
+                        node_name: None,
+                        device: None,
+                        ..
+                    }
+                )
+            });
+            let owner = volume_owner(&item, other);
+            volumes.ensure(&owner, &spec.mounts, &config).await
+        }
+        JoinSource::Standalone(name) => {
+            let engine = joins::standalone(shared)?;
+            let mounts = engine
+                .shared_mounts(name, &spec.mounts)
+                .await
+                .map_err(joins::standalone_failure)?;
+            let owner = VolumeOwner {
+                namespace: None,
+                ..volume_owner(item, target)
+            };
+            let mut config = shared.drivers.images.ensure(spec).await?.config;
+            config.volumes.clear();
+            volumes.ensure(&owner, &mounts, &config).await
+        }
+    }
+}
+
+/// Fills the empty volumes of a container from its image, as its first start would, for an init container that runs before.
+async fn populate_volumes(shared: &Shared, content: &Content) -> Result<(), Failure> {
+    let fillable = content.mounts.iter().filter_map(|mount| match &mount.source {
+        ReadySource::Volume { path, no_copy, .. } => (!no_copy).then(|| (mount.target.clone(), path.clone())),
+        ReadySource::Bind { .. } | ReadySource::Tmpfs { .. } => None,
+    });
+    let fillable: Vec<_> = fillable.collect();
+    if fillable.is_empty() {
+        return Ok(());
+    }
+    let image = shared
+        .drivers
+        .volumes
+        .mount_image(content.image.layers.clone(), None)
+        .await?;
+    blocking(move || match &image {
+        ReadySource::Volume { path: root, .. } => fillable
+            .iter()
+            .try_for_each(|(target, volume)| volumes::image::populate(root, target, volume)),
+        ReadySource::Bind { .. } | ReadySource::Tmpfs { .. } => Ok(()),
+    })
+    .await
 }
 
 /// Creates the replica's shared volumes that a container mounts, and adds them to its spec as bind mounts.

@@ -25,6 +25,7 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::joins;
 use super::prepare::prepare_container;
 use super::traffic::{self, DrainStatus};
 use crate::disk::{ImageMetadata, Record};
@@ -388,7 +389,20 @@ impl Worker {
         };
         let (shared, reruns) = (Arc::clone(&self.shared), self.reruns_after_reboot(index));
         let handover = self.handover_of(index);
+        let container = self.record.container(index).0;
+        let joining = (!container.joins.is_empty()).then(|| (self.record.item.clone(), container.clone()));
         self.starts.spawn(async move {
+            let joined = match &joining {
+                Some((item, container)) => joins::with_namespaces(&shared, item, container, launch).await,
+                None => Ok(launch),
+            };
+            let launch = match joined {
+                Ok(launch) => launch,
+                Err(failure) => {
+                    let event = ContainerEvent::StartFailed { attempt, failure };
+                    return Outcome::Event(Some(Event::Container(index, event)));
+                }
+            };
             if reruns {
                 let (shared, id) = (Arc::clone(&shared), launch.id);
                 if let Err(problem) = blocking(move || shared.disk.save_boot(id)).await {

@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::drivers::{
     AttachedOutput, AttachedStreams, Bridge, Drivers, Images, LaunchFailure, LaunchSpec, NamedVolume, Network,
-    ReadyImage, ReadyMount, Runtime, StartedContainer, VolumeOwner, Volumes,
+    ReadyImage, ReadyMount, ReadySource, Runtime, StartedContainer, VolumeOwner, Volumes,
 };
 
 /// An in-memory implementation of all driver traits.
@@ -470,6 +470,14 @@ impl Volumes for FakeHost {
         volume: gantry_model::spec::SharedVolume,
     ) -> BoxFuture<'_, Result<PathBuf, Failure>> {
         async move { Ok(PathBuf::from(format!("/shared/{replica}/{}", volume.name))) }.boxed()
+    }
+
+    fn mount_image(
+        &self,
+        _layers: Vec<PathBuf>,
+        _subpath: Option<String>,
+    ) -> BoxFuture<'_, Result<ReadySource, Failure>> {
+        async move { Ok(ReadySource::Tmpfs { options: Vec::new() }) }.boxed()
     }
 
     fn release_shared(&self, _replica: ReplicaId) -> BoxFuture<'_, ()> {

@@ -75,6 +75,7 @@ impl Fixture {
             evictions: Default::default(),
             one_offs: Default::default(),
             has_session: Default::default(),
+            standalone: Default::default(),
             versions: Default::default(),
         })
     }

@@ -108,9 +108,9 @@ pub fn decode(context: &Context, message: Option<api::Application>) -> Result<Ap
 
 /// Replaces references to the cluster's own registry with the names of cluster images.
 pub fn resolve_images(context: &Context, spec: &mut ServiceSpec) {
-    for container in spec.containers_mut() {
-        if let Some(resolved) = resolve_cluster_reference(context, &container.image) {
-            container.image = resolved;
+    for (image, _) in spec.images_mut() {
+        if let Some(resolved) = resolve_cluster_reference(context, image) {
+            *image = resolved;
         }
     }
     if !spec.image_pull.images.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use gantry_model::spec::DOCKER_SOCKET_HINT;
 use gantry_sys::Errno;
 use gantry_sys::path::open_subpath;
 
@@ -13,6 +14,18 @@ pub(super) fn image_volume(target: &str) -> Result<(), String> {
     match RESERVED.iter().find(|reserved| Path::new(target).starts_with(reserved)) {
         Some(reserved) => Err(format!(
             "invalid VOLUME {target} in the image: {reserved} is reserved for the runtime; rebuild the image without it"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a bind source at or below a Docker socket that does not exist. A directory there would keep Docker from starting.
+pub(super) fn docker_socket(source: &Path) -> Result<(), String> {
+    let socket = source.ancestors().find(|path| path.ends_with("docker.sock"));
+    match socket.filter(|socket| !socket.exists() || socket.is_dir()) {
+        Some(socket) => Err(format!(
+            "this node has no Docker socket at {} ({DOCKER_SOCKET_HINT})",
+            socket.display()
         )),
         None => Ok(()),
     }

@@ -78,10 +78,15 @@ impl Mounts {
             }
             return Ok((path, None));
         }
-        let path = self.free_dir(name)?;
-        let mounted = MountGuard(path.clone());
+        let (path, mounted) = self.point(name)?;
         mount(name, device, &path)?;
         Ok((path, Some(Arc::new(mounted))))
+    }
+
+    /// Creates an empty mount point, which is unmounted and removed with the guard.
+    pub(super) fn point(&self, name: &str) -> Result<(PathBuf, MountGuard), Failure> {
+        let path = self.free_dir(name)?;
+        Ok((path.clone(), MountGuard(path)))
     }
 
     fn free_dir(&self, name: &str) -> Result<PathBuf, Failure> {

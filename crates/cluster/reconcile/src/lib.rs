@@ -46,6 +46,7 @@ mod invariant;
 mod job;
 mod job_end;
 mod job_slot;
+mod joins;
 mod names;
 mod overlap;
 mod placement_status;

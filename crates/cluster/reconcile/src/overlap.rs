@@ -48,11 +48,16 @@ pub(crate) fn is_service_stateless(builder: &PlanBuilder<'_>) -> bool {
 fn is_stateless(spec: &ServiceSpec) -> bool {
     let mut mounts = spec.containers().flat_map(|one| &one.mounts);
     let writes = mounts.any(|mount| !mount.read_only && !matches!(mount.kind, MountKind::Tmpfs { .. }));
-    let has_devices = spec.containers().any(|one| !one.devices.is_empty()) || spec.named_devices().next().is_some();
+    let has_devices = spec
+        .containers()
+        .any(|one| !one.devices.is_empty() || !one.cdi_devices.is_empty());
     !writes
         && !spec.placement.image_volumes
         && !has_devices
         && !spec.host_network
+        && spec
+            .external_joins()
+            .all(|join| join.kind == gantry_model::spec::JoinKind::ReadOnlyVolumes)
         && spec.stateful.is_none()
         && spec.reserved_generic().is_empty()
 }

@@ -12,10 +12,12 @@ use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId};
 use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
+use crate::joins;
+
 /// The opt-out that messages recommend.
 const OPT_OUT: &str = "set x-gantry.placement.volumes to prefer";
 
-/// A service and all services that are connected to it by shared node-local volumes.
+/// A service and all services that are connected to it by shared node-local volumes or by joins.
 struct Group<'a> {
     state: &'a State,
     /// The service itself comes first.
@@ -34,11 +36,22 @@ impl<'a> Group<'a> {
             volumes.extend(spec.local_volumes(&service.namespace));
         }
         let mut visited = BTreeSet::new();
-        while let Some(volume) = volumes.pop() {
-            if !visited.insert(volume.clone()) {
-                continue;
-            }
-            for other in state.volume_users(&volume) {
+        // The members before this index have had their joins followed.
+        let mut followed = usize::from(!shares(spec) || is_global(spec));
+        loop {
+            let others: Vec<&Service> = if let Some(volume) = volumes.pop() {
+                if !visited.insert(volume.clone()) {
+                    continue;
+                }
+                state.volume_users(&volume).collect()
+            } else if let Some(&(member, spec)) = members.get(followed) {
+                followed += 1;
+                let sources = joins::sources(state, &member.namespace, spec);
+                sources.chain(joins::users(state, member)).collect()
+            } else {
+                break;
+            };
+            for other in others {
                 // A cron job represents its runs, and a service its one-off commands.
                 let is_run = other.owner.is_some() || other.spec.is_one_off();
                 if is_run || !shares(&other.spec) || !seen.insert(other.id) {
@@ -174,19 +187,34 @@ fn describe<'a>(claims: impl IntoIterator<Item = &'a VolumeClaim>) -> String {
     Vec::from_iter(names).join(", ")
 }
 
+/// Describes what binds a slot to its node.
+fn describe_slot(claims: &[VolumeClaim], spec: &ServiceSpec) -> String {
+    let mut parts = vec![describe(claims), joins::describe(spec)];
+    parts.retain(|part| !part.is_empty());
+    match parts.is_empty() {
+        true => "the data of the services that share its node".to_string(),
+        false => parts.join(", "),
+    }
+}
+
 /// Whether a slot's replica with `spec` waits for the node of its data, by its own rule or that of a service it shares a volume with.
 pub(crate) fn is_pinned(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot) -> bool {
     let by_group = || {
         let members = Group::of(state, service, spec).members;
         members.iter().any(|(_, spec)| spec.is_pinned())
     };
-    (spec.has_local_data() && (spec.is_pinned() || by_group())) || has_modified_file(state, service, spec, slot)
+    let shares = spec.has_local_data() || spec.joined_services().next().is_some();
+    (shares && (spec.is_pinned() || by_group())) || has_modified_file(state, service, spec, slot)
 }
 
 /// Why a replica that is not pinned must follow a shared volume to another node.
 pub(crate) fn moved_away(state: &State, replica: &Replica, spec: &ServiceSpec) -> Option<String> {
-    if !spec.has_local_data() || spec.is_pinned() || spec.mode.is_job() {
+    if spec.is_pinned() || spec.mode.is_job() {
         return None;
+    }
+    let joined = joins::moved_away(state, replica, spec);
+    if joined.is_some() || !spec.has_local_data() {
+        return joined;
     }
     let mut shared = state.claims_of(replica).into_iter().filter(VolumeClaim::is_shared);
     shared.find_map(|claim| {
@@ -209,7 +237,12 @@ pub(crate) fn demand(
     predecessor: Option<&Replica>,
 ) -> (Vec<NodeId>, VolumeDemand) {
     let has_data = spec.has_local_data() || has_modified_file(state, service, spec, slot);
-    if !has_data || matches!(slot, Slot::Node(_)) {
+    if matches!(slot, Slot::Node(_)) {
+        return Default::default();
+    }
+    let joined = joins::nodes(state, &service.namespace, spec);
+    let is_joined = || slot == Slot::Index(1) && joins::users(state, service).next().is_some();
+    if !has_data && joined.is_none() && !is_joined() {
         return Default::default();
     }
     let group = Group::of(state, service, spec);
@@ -228,10 +261,14 @@ pub(crate) fn demand(
     let own_pins = || pins().filter(|(claim, _)| own.iter().any(|own| own.key == claim.key));
     let held = || located.iter().find(|(claim, node)| group.is_held(claim, *node, slot));
     let fixed = own_pins().next().or_else(|| pins().next()).or_else(held);
-    let nodes = match fixed {
-        Some((_, node)) if own_pins().any(|(_, other)| other != node) => Some(Vec::new()),
-        Some((_, node)) => Some(vec![*node]),
-        None => group.allowed_nodes(),
+    let nodes = match (joined, fixed) {
+        (Some(mut nodes), _) => {
+            nodes.retain(|node| own_pins().all(|(_, other)| other == node));
+            Some(nodes)
+        }
+        (None, Some((_, node))) if own_pins().any(|(_, other)| other != node) => Some(Vec::new()),
+        (None, Some((_, node))) => Some(vec![*node]),
+        (None, None) => group.allowed_nodes(),
     };
     let preferred = fixed.or(located.first()).map(|(_, node)| *node);
     let demand = VolumeDemand {
@@ -239,7 +276,7 @@ pub(crate) fn demand(
         keys: claims.iter().map(|claim| claim.key.clone()).collect(),
         reserved: group.reserved(),
         is_successor: fixed.is_some_and(|(_, node)| predecessor.is_some_and(|one| one.node == Some(*node))),
-        description: describe(&own),
+        description: describe_slot(&own, spec),
     };
     (Vec::from_iter(preferred.or_else(|| predecessor?.node)), demand)
 }
@@ -252,7 +289,7 @@ pub fn demand_of_new_slot(state: &State, service: &Service) -> VolumeDemand {
     let (_, mut demand) = demand(state, (service, &*service.spec), slot, None);
     let mut shared = state.volume_claims(service, &service.spec, slot);
     shared.retain(VolumeClaim::is_shared);
-    demand.description = describe(&shared);
+    demand.description = describe_slot(&shared, &service.spec);
     demand.keys = shared.into_iter().map(|claim| claim.key).collect();
     demand
 }
@@ -273,7 +310,10 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
     if is_global(spec) || !is_pinned(state, service, spec, replica.slot) {
         return None;
     }
-    let (name, what) = (&node.name, describe(&slot_claims(state, service, spec, replica.slot)));
+    let (name, what) = (
+        &node.name,
+        describe_slot(&slot_claims(state, service, spec, replica.slot), spec),
+    );
     if node.status == NodeStatus::Down {
         let hint = format!("start node {name} again; to discard the data, 'gantry node rm --abandon-volumes {name}'");
         return Some((

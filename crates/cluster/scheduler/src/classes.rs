@@ -71,7 +71,7 @@ impl Classes {
         if self.classes.len() >= CLASSES_MAX {
             *self = Self::default();
         }
-        let (placement, devices) = (&spec.placement, spec.named_devices().cloned().collect());
+        let (placement, devices) = (&spec.placement, spec.named_devices().map(str::to_string).collect());
         let required_version = spec.required_version();
         let content = format!(
             "{:?} {:?} {:?} {devices:?} {platform:?} {required_version}",
@@ -106,7 +106,7 @@ impl Class {
         self.placement.constraints == placement.constraints
             && self.placement.tolerations == placement.tolerations
             && self.placement.affinities == placement.affinities
-            && self.devices.iter().eq(spec.named_devices())
+            && self.devices.iter().map(String::as_str).eq(spec.named_devices())
             && self.required_version == spec.required_version()
             && self.platform.as_deref() == platform
     }
@@ -156,7 +156,7 @@ impl Class {
         let platform = self.platform.as_deref();
         record.is_schedulable()
             && static_failure(record, &self.placement, platform, TaintEffect::NoSchedule).is_none()
-            && missing_device(record, self.devices.iter()).is_none()
+            && missing_device(record, self.devices.iter().map(String::as_str)).is_none()
             && outdated_agent(record, self.required_version).is_none()
     }
 

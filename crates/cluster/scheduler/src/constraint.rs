@@ -9,7 +9,8 @@ use std::str::FromStr;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Node;
 use gantry_model::spec::{
-    Constraint, ConstraintKey, ConstraintOp, Placement, ServiceSpec, Taint, TaintEffect, Toleration, version_parts,
+    Constraint, ConstraintKey, ConstraintOp, DOCKER_SOCKET, Placement, ServiceSpec, Taint, TaintEffect, Toleration,
+    version_parts,
 };
 use gantry_model::system_ports::host_of;
 use gantry_model::version::ClusterVersion;
@@ -88,13 +89,10 @@ pub(crate) fn outdated_agent(node: &Node, required: ClusterVersion) -> Option<St
 /// Returns the first device that the node is known to lack.
 pub(crate) fn missing_device<'a>(
     node: &Node,
-    mut devices: impl Iterator<Item = &'a String>,
+    mut devices: impl Iterator<Item = &'a str>,
 ) -> Option<StaticFilterFailure> {
-    let has = node.facts.devices.as_ref()?;
-    devices
-        .find(|name| !has.contains(name))
-        .cloned()
-        .map(StaticFilterFailure::Device)
+    let missing = devices.find(|name| node.lacks_device(name))?;
+    Some(StaticFilterFailure::Device(missing.to_string()))
 }
 
 /// Returns the first failing static filter. `least` is the weakest taint effect that counts.
@@ -136,6 +134,7 @@ pub(crate) fn describe(
             None => format!("{does} not satisfy a constraint"),
         },
         StaticFilterFailure::Taint(taint) => format!("{has} the taint {taint}"),
+        StaticFilterFailure::Device(name) if name == DOCKER_SOCKET => format!("{has} no Docker socket"),
         StaticFilterFailure::Device(name) => format!("{has} no device {name}"),
         StaticFilterFailure::AgentVersion(required) => format!("{has} an agent older than cluster version {required}"),
         StaticFilterFailure::Platform => format!(

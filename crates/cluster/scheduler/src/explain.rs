@@ -1,7 +1,7 @@
 //! Aggregates per-node filter failures into one explanation, with the closest miss and a hint.
 
 use gantry_model::explain::{Explanation, NODES_NAMED_MAX, NodeRejection};
-use gantry_model::spec::ServiceSpec;
+use gantry_model::spec::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu, NodeId, Timestamp, plural};
 
 use crate::SchedulerCache;
@@ -277,6 +277,9 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
                 (None, _) => format!("{is} removed"),
             }
         }
+        FilterFailure::Volume if ctx.request.spec.external_joins().next().is_some() => {
+            format!("{does} not have {}", ctx.request.volumes.description)
+        }
         FilterFailure::Volume => format!("{does} not have the slot's volumes, or does not suit all of their users"),
         FilterFailure::ServiceAffinity(index) => affinity_reason(verbs, *index, ctx),
         FilterFailure::Cpu { free } => format!("needs {} cores, {free} free", ctx.reservation.cpu),
@@ -394,6 +397,9 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
     let name = used.name();
     let (cpu, memory) = (ctx.reservation.cpu, ctx.reservation.memory);
     match filter_failure {
+        FilterFailure::Static(StaticFilterFailure::Device(device)) if device == DOCKER_SOCKET => {
+            DOCKER_SOCKET_HINT.to_string()
+        }
         // The request would not fit even on an empty node.
         FilterFailure::Cpu { .. } if cpu > used.cpu_allocatable && used.cpu_allocatable > MilliCpu::ZERO => {
             let all = used.cpu_allocatable;

@@ -71,6 +71,10 @@ pub enum Feature {
     Hooks,
     /// Volumes that the containers of a replica share.
     SharedVolumes,
+    /// The use of another container's volumes or namespaces.
+    Joins,
+    /// Mounts of images.
+    ImageMounts,
     /// The node conditions for memory and PID pressure.
     NodePressure,
     /// A size limit for the writable layer of a container.
@@ -109,6 +113,8 @@ impl Feature {
             Self::Probes => (2, "a probe"),
             Self::Hooks => (2, "a lifecycle hook"),
             Self::SharedVolumes => (2, "a shared volume"),
+            Self::Joins => (2, "sharing the volumes or namespaces of another container"),
+            Self::ImageMounts => (2, "an image mount"),
             Self::NodePressure => (2, "memory or PID pressure"),
             Self::WritableLayerLimit => (2, "a writable layer limit"),
             Self::GenericResources => (2, "a generic resource"),

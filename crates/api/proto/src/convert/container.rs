@@ -11,12 +11,14 @@ message! { spec::ContainerSpec => api::ContainerSpec {
     sysctls, extra_hosts, dns, dns_search, dns_opt, shm_size as shm_size_bytes, oom_score_adj, domainname, devices,
     cdi_devices, device_cgroup_rules, pid, ipc, uts, cgroup, userns, seccomp_profile, apparmor_profile,
     writable_layer_limit as writable_layer_limit_bytes,
-    system_paths_unconfined, log,
+    system_paths_unconfined, log, image_mounts,
 } }
 
 message! { spec::User => api::ContainerUser { user, group } }
 
 message! { spec::Mount => api::Mount { target, read_only, kind } }
+
+message! { spec::ImageMount => api::ImageMount { image, image_digest, target, subpath } }
 
 message! { spec::ProjectMount => api::ProjectMount { source, delivery } }
 

@@ -8,8 +8,18 @@ message! { spec::ReplicaTemplate => api::ReplicaTemplate { labels, init_containe
 
 message! { spec::Container => api::Container {
     name = Self::default().name,
-    spec, resources, sidecar, start_after, probes, hooks, shared_mounts,
+    spec, resources, sidecar, start_after, probes, hooks, shared_mounts, joins,
 } }
+
+message! { spec::Join => api::Join { source, kind } }
+
+oneof! { spec::JoinSource => api::JoinSource, kind: api::join_source::Kind {
+    Container(container),
+    Service { service, container } in api::join_source::Service,
+    Standalone(standalone),
+} }
+
+enumeration! { spec::JoinKind => api::JoinKind { Volumes, ReadOnlyVolumes, Network, Pid, Ipc } }
 
 message! { spec::SharedVolume => api::SharedVolume { name, memory, size as size_bytes } }
 

@@ -23,13 +23,14 @@ pub fn pin(
 ) -> Result<Vec<PendingImage>, ApiError> {
     let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
     let mut pulls: Vec<PendingImage> = Vec::new();
-    for container in spec.containers_mut() {
-        let policy = settings.images.get(&container.image).map(|one| one.policy);
-        let mut earlier = existing.into_iter().flat_map(ServiceSpec::containers);
-        let earlier = earlier.find(|one| one.image == container.image);
-        container.image_digest = earlier.and_then(|one| one.image_digest.clone());
-        let pull = pin_one(state, container, policy.unwrap_or_default(), (object, now))?;
-        if pulls.iter().all(|one| one.image != container.image) {
+    for (image, digest) in spec.images_mut() {
+        let image = image.as_str();
+        let policy = settings.images.get(image).map(|one| one.policy);
+        let mut earlier = existing.into_iter().flat_map(ServiceSpec::images);
+        let earlier = earlier.find(|(one, _)| one.as_str() == image);
+        *digest = earlier.and_then(|(_, digest)| digest.clone());
+        let pull = pin_one(state, (image, digest), policy.unwrap_or_default(), (object, now))?;
+        if pulls.iter().all(|one| one.image != image) {
             pulls.extend(pull);
         }
     }
@@ -37,10 +38,11 @@ pub fn pin(
     let is_same_revision = |old: &ServiceSpec| !old.image_pull.pending && !old.replaces_replicas(spec);
     settings.pending = !pulls.is_empty() && !existing.is_some_and(is_same_revision);
     if settings.pending {
-        let is_pulled = |container: &&mut ContainerSpec| pulls.iter().any(|one| one.image == container.image);
-        spec.containers_mut()
-            .filter(is_pulled)
-            .for_each(|one| one.image_digest = None);
+        for (image, digest) in spec.images_mut() {
+            if pulls.iter().any(|one| one.image == *image) {
+                *digest = None;
+            }
+        }
         note_volumes(state, spec);
     }
     spec.image_pull = settings.into();
@@ -89,23 +91,20 @@ fn has_image_volume(state: &State, container: &ContainerSpec) -> bool {
     targets.any(|target| !container.mounts_at(target))
 }
 
-/// Pins one container, or leaves it with its earlier digest and returns the pull that it needs.
+/// Pins one image, or leaves it with its earlier digest and returns the pull that it needs.
 fn pin_one(
     state: &State,
-    container: &mut ContainerSpec,
+    (image, pinned): (&str, &mut Option<String>),
     policy: PullPolicy,
     (object, now): (&str, Timestamp),
 ) -> Result<Option<PendingImage>, ApiError> {
-    let image = container.image.clone();
+    let image = image.to_string();
     let reference: ImageReference = image
         .parse()
         .map_err(|error| ApiError::new(ErrorCode::Invalid, object, format!("invalid image '{image}': {error}")))?;
     let (name, is_tag) = (reference.to_string(), reference.digest().is_none());
     // Nodes report only the image that they chose from an index, so its digest is known only to the earlier revision.
-    let of_index = container
-        .image_digest
-        .clone()
-        .filter(|one| !is_tag && is_held(state, one));
+    let of_index = pinned.clone().filter(|one| !is_tag && is_held(state, one));
     let known = resolve(state, &reference).or(of_index);
     let (may_pull, is_outdated) = match policy {
         PullPolicy::Missing => (true, false),
@@ -120,7 +119,7 @@ fn pin_one(
     let may_pull = may_pull && image_namespace(&name).is_none();
     let refresh = may_pull && is_outdated && is_tag;
     if known.is_some() && !refresh {
-        container.image_digest = known;
+        *pinned = known;
         return Ok(None);
     }
     if !may_pull {

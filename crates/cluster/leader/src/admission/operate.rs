@@ -129,9 +129,15 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
     Ok(builder.finish())
 }
 
-/// Sets the image of the first container. It is pulled if it is missing, for the same platform as the earlier one.
+/// Sets the image of the first container, and of its `pre_start` containers that have the same one. It is pulled if it is missing, for the same platform as the earlier one.
 fn set_image(spec: &mut ServiceSpec, image: &str) {
     let earlier = std::mem::replace(&mut spec.template.first_mut().spec.image, image.to_string());
+    let first = spec.template.first().name.clone();
+    for hook in &mut spec.template.init_containers {
+        if hook.spec.image == earlier && hook.has_volumes_of(&first) {
+            hook.spec.image = image.to_string();
+        }
+    }
     let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
     if let Some(mut options) = settings.images.get(&earlier).cloned() {
         if options.policy != PullPolicy::Never {
@@ -139,9 +145,7 @@ fn set_image(spec: &mut ServiceSpec, image: &str) {
         }
         settings.images.insert(image.to_string(), options);
     }
-    settings
-        .images
-        .retain(|image, _| spec.containers().any(|one| one.image == *image));
+    settings.images.retain(|image, _| spec.uses_image(image));
     spec.image_pull = settings.into();
 }
 

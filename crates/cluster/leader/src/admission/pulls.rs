@@ -190,9 +190,9 @@ impl Pull {
 fn finish(builder: &mut TransactionBuilder<'_>, mut service: Service) -> Result<(), ApiError> {
     let pulled = std::mem::take(&mut service.pull).into_inner().images;
     let mut spec = ServiceSpec::clone(&service.spec);
-    for container in spec.containers_mut() {
-        if let Some(one) = pulled.iter().find(|one| one.image == container.image) {
-            container.image_digest.clone_from(&one.digest);
+    for (image, digest) in spec.images_mut() {
+        if let Some(one) = pulled.iter().find(|one| one.image == *image) {
+            digest.clone_from(&one.digest);
         }
     }
     if spec == *service.spec {

@@ -104,6 +104,19 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         ..ExecHook::default()
     })];
     container.hooks.pre_stop = vec![Hook::Sleep(DurationMs(1))];
+    container.joins.push(gantry_model::spec::Join {
+        source: gantry_model::spec::JoinSource::Service {
+            service: name("db"),
+            container: name("db"),
+        },
+        kind: gantry_model::spec::JoinKind::ReadOnlyVolumes,
+    });
+    container.spec.image_mounts.push(gantry_model::spec::ImageMount {
+        image: "assets:v1".to_string(),
+        image_digest: None,
+        target: "/assets".to_string(),
+        subpath: Some("public".to_string()),
+    });
     specs.push(spec);
     specs
 }

@@ -10,8 +10,8 @@ use super::NodeCondition;
 use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
 use crate::resource::RecordMeta;
-use crate::spec::{GenericResource, Taint, TaintEffect};
-use crate::version::VersionRange;
+use crate::spec::{DOCKER_SOCKET, GenericResource, Taint, TaintEffect};
+use crate::version::{ClusterVersion, VersionRange};
 use crate::{BoxedOrDefault, ByteSize, MilliCpu, NodeId, Timestamp, TunnelKey};
 
 /// One machine with an agent.
@@ -67,7 +67,7 @@ pub struct NodeFacts {
     /// Generic resources.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub generic: Vec<GenericResource>,
-    /// CDI device names (`vendor.com/class=name`); `None` if the agent is too old to report them.
+    /// CDI device names (`vendor.com/class=name`), and the Docker socket if the node has it; `None` if the agent is too old to report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices: Option<Vec<String>>,
     /// Labels of the agent's own configuration (`engine.labels.*`).
@@ -179,6 +179,15 @@ impl Node {
     #[must_use]
     pub fn has_disk_pressure(&self) -> bool {
         self.facts.conditions.contains(&NodeCondition::DiskPressure)
+    }
+
+    /// Returns whether the node is known to lack one of a spec's [named devices](crate::spec::ServiceSpec::named_devices).
+    #[must_use]
+    pub fn lacks_device(&self, name: &str) -> bool {
+        // Agents of the first version do not look for the socket.
+        let is_reported = name != DOCKER_SOCKET || self.facts.cluster_versions.max > ClusterVersion::BASE;
+        let devices = self.facts.devices.as_ref();
+        is_reported && devices.is_some_and(|devices| devices.iter().all(|device| device != name))
     }
 
     /// Returns the taints, from labels of the form `gantry.taint.KEY=VALUE:EFFECT`.

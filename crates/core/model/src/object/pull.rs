@@ -57,8 +57,8 @@ impl Service {
         if !self.spec.image_pull.pending {
             return None;
         }
-        let unpinned = self.spec.containers().filter(|one| one.image_digest.is_none());
-        let mut images = unpinned.map(|one| one.image.as_str());
+        let unpinned = self.spec.images().filter(|(_, digest)| digest.is_none());
+        let mut images = unpinned.map(|(image, _)| image.as_str());
         images.find(|image| listed.iter().all(|one| one.image != *image))
     }
 

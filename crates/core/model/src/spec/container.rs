@@ -76,6 +76,9 @@ pub struct ContainerSpec {
     /// Files and directories of the project, as the CLI resolved its project-relative bind mounts.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub project_mounts: BoxedOrDefault<Vec<super::ProjectMount>>,
+    /// Read-only mounts of images.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub image_mounts: BoxedOrDefault<Vec<super::ImageMount>>,
     /// Configs written into the root file system.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub configs: Vec<DataMount>,

@@ -15,6 +15,11 @@ impl ServiceSpec {
                 template.all().any(|one| one.spec.log.driver.is_some()),
             ),
             (Feature::OneOffs, self.is_one_off()),
+            (Feature::Joins, template.all().any(|one| !one.joins.is_empty())),
+            (
+                Feature::ImageMounts,
+                self.containers().any(|one| !one.image_mounts.is_empty()),
+            ),
             (Feature::SharedVolumes, !template.volumes.is_empty()),
             (
                 Feature::WritableLayerLimit,

@@ -76,7 +76,13 @@ impl ContainerSpec {
     #[must_use]
     pub fn mounts_at(&self, target: &str) -> bool {
         let shipped = self.project_mounts.iter().filter_map(super::ProjectMount::target);
-        let mut targets = self.mounts.iter().map(|mount| &mount.target).chain(shipped);
+        let images = self.image_mounts.iter().map(|mount| &mount.target);
+        let mut targets = self
+            .mounts
+            .iter()
+            .map(|mount| &mount.target)
+            .chain(shipped)
+            .chain(images);
         targets.any(|other| Path::new(other) == Path::new(target))
     }
 }

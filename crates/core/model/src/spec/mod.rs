@@ -7,12 +7,15 @@ mod build;
 mod build_cache;
 mod container;
 mod cron;
+mod docker_socket;
 mod features;
 mod health;
 mod image_layout;
+mod image_mount;
 mod image_pull;
 mod ingress;
 mod job;
+mod join;
 mod local_data;
 mod log;
 mod mount;
@@ -35,14 +38,17 @@ pub use build::{BuildSecret, BuildSpec};
 pub use build_cache::{BuildCache, BuildCacheError};
 pub use container::{ContainerSpec, DeviceSpec, NamespaceMode, Ulimit, User, UserNamespace};
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
+pub use docker_socket::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, is_docker_socket};
 pub use health::{HealthCheck, HealthTest};
 pub use image_layout::ImageLayout;
+pub use image_mount::ImageMount;
 pub use image_pull::{ImagePullSpec, PullOptions};
 pub use ingress::{
     ACME_DIRECTORY, Acme, HOST_LENGTH_MAX, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT,
     IngressRedirect, IngressRule, IngressTls, PathPattern, PatternError, SecretRef, UpstreamProtocol,
 };
 pub use job::{JobSpec, OneOff};
+pub use join::{Join, JoinKind, JoinSource};
 pub use local_data::{LocalKind, anonymous_prefix, anonymous_service_prefix, anonymous_volume, is_anonymous_volume};
 pub use log::{
     KeySelection, LogDriver, LogDriverKind, LogDriverSettings, LogLimits, SyslogAddress, SyslogFormat, expand_log_tag,

@@ -88,10 +88,10 @@ impl ProjectMount {
 }
 
 impl super::ContainerSpec {
-    /// Returns the manifest digests of all images that the container needs: its own and those with project files.
+    /// Returns the manifest digests of all images that the container needs: its own, mounted ones and those with project files.
     pub fn image_digests(&self) -> impl Iterator<Item = &String> {
         let project = self.project_mounts.iter().filter_map(ProjectMount::image);
-        self.image_digest.iter().chain(project)
+        self.images().filter_map(|(_, digest)| digest.as_ref()).chain(project)
     }
 }
 

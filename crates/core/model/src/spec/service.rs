@@ -94,7 +94,7 @@ static_default!(BlockIo, JobSpec, NamespaceMode, Placement, RestartPolicy, Updat
 static_default!(Vec<super::ProjectMount>, Vec<String>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
-const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1424);
+const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1440);
 
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.
@@ -138,9 +138,11 @@ impl ServiceSpec {
         all
     }
 
-    /// Returns the devices that the containers request by CDI name.
-    pub fn named_devices(&self) -> impl Iterator<Item = &String> {
-        self.containers().flat_map(|container| &container.cdi_devices)
+    /// Returns the devices that the containers request by CDI name, and the Docker socket if they mount it.
+    pub fn named_devices(&self) -> impl Iterator<Item = &str> {
+        let by_name = self.containers().flat_map(|container| &container.cdi_devices);
+        let socket = self.mounts_docker_socket().then_some(super::DOCKER_SOCKET);
+        by_name.map(String::as_str).chain(socket)
     }
 
     /// Returns whether changing from `self` to `other` requires replacing the replicas.

@@ -63,6 +63,9 @@ pub struct Container {
     /// Mounts of the template's volumes.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub shared_mounts: BoxedOrDefault<Vec<SharedMount>>,
+    /// The volumes and namespaces of other containers that it uses.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub joins: BoxedOrDefault<Vec<super::Join>>,
 }
 
 /// A volume with the lifetime of one replica, like Kubernetes' `emptyDir`. It survives container restarts.
@@ -215,6 +218,7 @@ impl Container {
             probes: BoxedOrDefault::default(),
             hooks: BoxedOrDefault::default(),
             shared_mounts: BoxedOrDefault::default(),
+            joins: BoxedOrDefault::default(),
         }
     }
 

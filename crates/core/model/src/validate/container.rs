@@ -18,6 +18,9 @@ const MODE_MAX: u32 = 0o7777;
 /// Log files that a node keeps per container; rotation renames each of them.
 const LOG_FILES_MAX: u32 = 10_000;
 
+/// Image mounts per container; each may need a pull, and is a mount on the node.
+const IMAGE_MOUNTS_MAX: usize = 32;
+
 pub(super) fn check_container(at: Field<'_>, container: &ContainerSpec) {
     if let Err(error) = container.image.parse::<ImageReference>() {
         at.key("image").reject(error);
@@ -41,6 +44,17 @@ pub(super) fn check_settings(at: Field<'_>, container: &ContainerSpec) {
                 targets.check(at, target);
             }
             project_mount(at, one);
+        });
+    at.key("image_mounts")
+        .list(&container.image_mounts, IMAGE_MOUNTS_MAX, |at, one| {
+            target(at.key("target"), &one.target);
+            targets.check(at, &one.target);
+            if let Err(error) = one.image.parse::<ImageReference>() {
+                at.key("image").reject(error);
+            }
+            if let Some(path) = &one.subpath {
+                check_subpath(at.key("subpath"), path);
+            }
         });
     at.key("configs").list(&container.configs, ITEMS_MAX, data_mount);
     at.key("secrets").list(&container.secrets, ITEMS_MAX, data_mount);

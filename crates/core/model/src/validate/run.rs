@@ -20,6 +20,10 @@ impl RunSpec {
                 let reason = "only the writable layers of a service's replicas can be limited";
                 root.key("container").key("writable_layer_limit").reject(reason);
             }
+            if !self.container.image_mounts.is_empty() {
+                let reason = "only the replicas of a service can mount images";
+                root.key("container").key("image_mounts").reject(reason);
+            }
             check_resources(root.key("resources"), &self.resources);
             root.key("ports").list(&self.ports, PORTS_PER_SERVICE_MAX, port);
             root.encoded(self, SPEC_BYTES_MAX);

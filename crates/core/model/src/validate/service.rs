@@ -48,6 +48,15 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     ingress(at.key("ingress"), &spec.ingress);
     at.key("restart_generation")
         .at_most(spec.restart_generation, u64::from(u32::MAX));
+    let joins_network = spec
+        .external_joins()
+        .any(|join| join.kind == crate::spec::JoinKind::Network);
+    if joins_network
+        && (spec.host_network || !spec.networks.is_empty() || !spec.ports.is_empty() || !spec.ingress.is_empty())
+    {
+        at.key("networks")
+            .reject("a service that uses the network of a container cannot have networks, ports or ingress rules");
+    }
     at.encoded(spec, SPEC_BYTES_MAX);
 }
 
@@ -55,7 +64,7 @@ fn image_pull(at: Field<'_>, spec: &ServiceSpec) {
     at.key("secrets").count(spec.image_pull.secrets.len(), RULES_MAX);
     let at = at.key("images");
     for (image, options) in &spec.image_pull.images {
-        if spec.containers().all(|container| container.image != *image) {
+        if !spec.uses_image(image) {
             return at.reject("has an image that no container uses");
         }
         let (at, platform) = (at.key(image), &options.platform);

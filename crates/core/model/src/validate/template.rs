@@ -9,11 +9,16 @@ use super::resources::check_resources;
 use crate::limits::{
     ARGUMENT_BYTES_MAX, CONTAINERS_MAX, DURATION_MAX, HOOKS_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX,
 };
-use crate::spec::{Container, ExecHook, HealthTest, Hook, HttpGet, Probe, ProbeAction, ReplicaTemplate};
+use crate::spec::{
+    Container, ExecHook, HealthTest, Hook, HttpGet, JoinKind, JoinSource, Probe, ProbeAction, ReplicaTemplate,
+};
 use crate::{ByteSize, DurationMs, Name};
 
 /// The shortest period of a probe, which bounds the work that a spec can cause in an agent.
 const PERIOD_MIN: DurationMs = DurationMs(100);
+
+/// Joins per container; each is resolved at every start.
+const JOINS_MAX: usize = 64;
 
 pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
     check_labels(at.key("labels"), &template.labels);
@@ -87,6 +92,28 @@ fn container(at: Field<'_>, container: &Container, template: &ReplicaTemplate, n
         .list(&container.hooks.post_start, HOOKS_MAX, hook);
     hooks.key("pre_stop").list(&container.hooks.pre_stop, HOOKS_MAX, hook);
     shared_mounts(at.key("shared_mounts"), container, template);
+    joins(at.key("joins"), container, template);
+}
+
+/// A container inherits volumes from at most one earlier container of its replica, so that the agent follows a finite chain.
+fn joins(at: Field<'_>, container: &Container, template: &ReplicaTemplate) {
+    let earlier = template.containers.iter().take_while(|one| one.name != container.name);
+    let mut has_sibling_volumes = false;
+    at.list(&container.joins, JOINS_MAX, |at, join| match &join.source {
+        JoinSource::Standalone(name) => at.key("source").identifier(name),
+        JoinSource::Container(_) | JoinSource::Service { .. } if join.kind == JoinKind::Network => {
+            at.reject("only the network of a standalone container can be joined");
+        }
+        JoinSource::Container(name) if earlier.clone().all(|one| one.name != *name) => {
+            at.reject(format_args!("no earlier container is named '{name}'"));
+        }
+        JoinSource::Container(_) if join.kind.is_volumes() => {
+            if std::mem::replace(&mut has_sibling_volumes, true) {
+                at.reject("a container can use the volumes of only one container of its replica");
+            }
+        }
+        JoinSource::Container(_) | JoinSource::Service { .. } => {}
+    });
 }
 
 fn shared_mounts(at: Field<'_>, container: &Container, template: &ReplicaTemplate) {
@@ -105,6 +132,7 @@ fn shared_mounts(at: Field<'_>, container: &Container, template: &ReplicaTemplat
         .iter()
         .map(|one| one.target.as_str())
         .chain(shipped)
+        .chain(container.spec.image_mounts.iter().map(|one| one.target.as_str()))
     {
         // An invalid one is reported at its own field.
         let _ = targets.add(path);

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::object::{Replica, Service};
 use gantry_model::resource::{Kind, PodSecurityLevel, Resource, ResourceKey, image_namespace};
-use gantry_model::spec::{Application, ContainerSpec};
+use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name};
 use gantry_state::{Claimant, Key, Object, Op, State, Transaction};
 
@@ -219,11 +219,11 @@ fn check_occupied_names(state: &State, service: &Service) -> Result<(), ApiError
 
 /// Keeps images whose tags the editors of a namespace can move out of services with host access.
 fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
-    let has_namespace_tag = |container: &&ContainerSpec| {
-        let reference = container.image.parse::<ImageReference>();
+    let has_namespace_tag = |image: &&String| {
+        let reference = image.parse::<ImageReference>();
         reference.is_ok_and(|parsed| parsed.digest().is_none() && image_namespace(&parsed.to_string()).is_some())
     };
-    let Some(container) = service.spec.containers().find(has_namespace_tag) else {
+    let Some(image) = service.spec.images().map(|(image, _)| image).find(has_namespace_tag) else {
         return Ok(());
     };
     if configured_level(state, &service.namespace) == Some(PodSecurityLevel::Privileged)
@@ -231,10 +231,8 @@ fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
     {
         return Ok(());
     }
-    let reason = format!(
-        "violates Pod Security level baseline, so it cannot use image '{}', which editors can replace",
-        container.image
-    );
+    let reason =
+        format!("violates Pod Security level baseline, so it cannot use image '{image}', which editors can replace");
     Err(ApiError::new(ErrorCode::Denied, service.object(), reason)
         .hint("refer to the image by digest, or tag it outside gantry.local/"))
 }

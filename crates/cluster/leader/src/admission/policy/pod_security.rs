@@ -7,9 +7,9 @@ use gantry_model::Name;
 use gantry_model::resource::{FrontendSpec, PodSecurityLevel};
 use gantry_model::spec::{
     Acme, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks, HostPattern,
-    HttpGet, IngressRule, IngressTls, LogLimits, Mount, MountKind, NamespaceMode, NetworkAttachment, Placement,
-    PortMode, PortSpec, Probe, ProbeAction, ProjectMount, ReplicaTemplate, Resources, SecretRef, ServiceSpec,
-    SharedMount, SharedVolume, Ulimit, User, UserNamespace, VOLUME_SLOT,
+    HttpGet, IngressRule, IngressTls, Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode, NetworkAttachment,
+    Placement, PortMode, PortSpec, Probe, ProbeAction, ProjectMount, ReplicaTemplate, Resources, SecretRef,
+    ServiceSpec, SharedMount, SharedVolume, Ulimit, User, UserNamespace, VOLUME_SLOT,
 };
 use gantry_state::{Claimant, Source, State};
 
@@ -195,6 +195,7 @@ impl<'a> Checker<'a> {
                 probes,
                 hooks,
                 shared_mounts,
+                joins,
                 sidecar: _,
                 start_after: _,
             } = container;
@@ -207,6 +208,9 @@ impl<'a> Checker<'a> {
                 read_only: _,
             } in shared_mounts.iter()
             {}
+            for join in joins.iter() {
+                self.join(join);
+            }
             for (_, probe) in probes.iter() {
                 Self::probe(probe);
             }
@@ -214,6 +218,19 @@ impl<'a> Checker<'a> {
             for hook in post_start.iter().chain(pre_stop) {
                 self.hook(hook);
             }
+        }
+    }
+
+    /// The processes of another service may have host access, but its anonymous volumes are data of the namespace.
+    fn join(&mut self, join: &Join) {
+        let Join { source, kind } = join;
+        match source {
+            JoinSource::Container(_) => {}
+            JoinSource::Service {
+                service: _,
+                container: _,
+            } if kind.is_volumes() => {}
+            JoinSource::Service { .. } | JoinSource::Standalone(_) => self.reject(join.to_string()),
         }
     }
 
@@ -389,9 +406,10 @@ impl<'a> Checker<'a> {
             oom_score_adj,
             healthcheck,
             log,
-            // Any image in the cluster may be run.
+            // Any image in the cluster may be run or mounted.
             image: _,
             image_digest: _,
+            image_mounts: _,
             // These take effect only inside the container.
             entrypoint: _,
             command: _,

@@ -1,0 +1,153 @@
+//! Finds the containers outside a replica whose volumes it uses, and the processes whose namespaces it joins.
+//!
+//! **Invariant:** namespaces are looked up at each start, because the other container may have been restarted.
+//! **Invariant:** a joined service is looked up only in the replica's own namespace.
+
+use std::cmp::Reverse;
+use std::sync::{Arc, Weak};
+
+use gantry_lifecycle::{Failure, RecoveredContainer};
+use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::spec::{Container, Join, JoinKind, JoinSource, NamespaceMode};
+use gantry_model::{ApiError, DurationMs, Name};
+
+use crate::disk::Record;
+use crate::drivers::{FileKind, LaunchSpec, StandaloneContainers, blocking};
+use crate::shared::Shared;
+
+/// Interval between lookups of a container that is not running yet.
+const POLL_INTERVAL: DurationMs = DurationMs(100);
+
+/// Number of lookups before the start fails, and is retried with a backoff.
+const POLLS_MAX: u32 = 30;
+
+/// Returns the record of the lowest slot of a service on this node: its current replica, or else its newest.
+pub(super) async fn first_replica(shared: &Arc<Shared>, namespace: &Name, service: &Name) -> Result<Record, Failure> {
+    let own = Arc::clone(shared);
+    let records = blocking(move || own.disk.records()).await.map_err(retry)?;
+    let of_service = records
+        .into_iter()
+        .filter(|record| record.item.namespace == *namespace && record.item.service_name == *service);
+    let first = of_service.min_by_key(|Record { item, machine, .. }| {
+        (
+            item.slot,
+            machine.observed().phase.is_terminal(),
+            item.desired,
+            Reverse(item.revision),
+        )
+    });
+    first.ok_or_else(|| retry(format!("service '{service}' has no replica on this node")))
+}
+
+/// Returns the node's standalone containers.
+pub(super) fn standalone(shared: &Shared) -> Result<Arc<dyn StandaloneContainers>, Failure> {
+    let engine = shared.standalone.get().and_then(Weak::upgrade);
+    engine.ok_or_else(|| retry("the agent has not loaded its standalone containers yet"))
+}
+
+/// Converts the error of a standalone container, which may be on another node or start later.
+pub(super) fn standalone_failure(problem: ApiError) -> Failure {
+    retry(format!(
+        "{}: {}; start it with `gantry run --name`, and constrain the service to its node",
+        problem.object, problem.reason
+    ))
+}
+
+/// Names the join in its failure.
+pub(super) fn failure_of(join: &Join, failure: Failure) -> Failure {
+    Failure {
+        reason: format!("failed to use the {join}: {}", failure.reason),
+        retryable: failure.retryable,
+    }
+}
+
+fn retry(reason: impl ToString) -> Failure {
+    Failure {
+        reason: reason.to_string(),
+        retryable: true,
+    }
+}
+
+/// Adds the namespaces that a container joins to its launch.
+pub(super) async fn with_namespaces(
+    shared: &Arc<Shared>,
+    item: &ReplicaAssignment,
+    container: &Container,
+    mut launch: Arc<LaunchSpec>,
+) -> Result<Arc<LaunchSpec>, Failure> {
+    for join in container.joins.iter() {
+        if join.kind.is_volumes() {
+            continue;
+        }
+        let mut polls = 0;
+        while let Err(failure) = add_namespace(shared, item, join, Arc::make_mut(&mut launch)).await {
+            polls += 1;
+            if polls == POLLS_MAX {
+                return Err(failure_of(join, failure));
+            }
+            tokio::time::sleep(POLL_INTERVAL.to_std()).await;
+        }
+    }
+    Ok(launch)
+}
+
+async fn add_namespace(
+    shared: &Arc<Shared>,
+    item: &ReplicaAssignment,
+    join: &Join,
+    launch: &mut LaunchSpec,
+) -> Result<(), Failure> {
+    let (name, pid) = match &join.source {
+        JoinSource::Standalone(name) if join.kind == JoinKind::Network => {
+            let (engine, name) = (standalone(shared)?, name.clone());
+            let joined = blocking(move || engine.joined_network(&name))
+                .await
+                .map_err(standalone_failure)?;
+            (launch.network, launch.hostname) = (joined.network, joined.hostname);
+            if let Some(files) = joined.files {
+                launch.files.retain(|file| file.kind != FileKind::NameResolution);
+                launch.files.extend(files);
+            }
+            return Ok(());
+        }
+        JoinSource::Standalone(name) => {
+            let (engine, own) = (standalone(shared)?, name.clone());
+            let pid = blocking(move || engine.init_process(&own)).await;
+            (name.clone(), pid.map_err(standalone_failure)?)
+        }
+        JoinSource::Container(name) => {
+            let (own, id) = (Arc::clone(shared), item.id);
+            let record = blocking(move || own.disk.record(id)).await.map_err(retry)?;
+            let record = record.ok_or_else(|| retry("it is not running"))?;
+            (name.to_string(), init_process(shared, &record, name).await?)
+        }
+        JoinSource::Service { service, container } => {
+            let record = first_replica(shared, &item.namespace, service).await?;
+            (record.item.name(), init_process(shared, &record, container).await?)
+        }
+    };
+    let (spec, peers) = (&mut launch.container, &mut launch.options.peers);
+    match join.kind {
+        JoinKind::Pid => (*spec.pid, peers.pid) = (NamespaceMode::Container(name), Some(pid)),
+        JoinKind::Ipc => (*spec.ipc, peers.ipc) = (NamespaceMode::Container(name), Some(pid)),
+        JoinKind::Volumes | JoinKind::ReadOnlyVolumes | JoinKind::Network => {}
+    }
+    Ok(())
+}
+
+/// Asks the runtime, because after a reboot the PID in the record may belong to any process.
+async fn init_process(shared: &Shared, record: &Record, name: &Name) -> Result<u32, Failure> {
+    let mut machines = record.machine.containers().iter().enumerate();
+    let found = machines.find(|(index, machine)| record.container(*index).0.name == *name && machine.pid().is_some());
+    if let Some((index, machine)) = found {
+        let state = shared
+            .drivers
+            .runtime
+            .find(record.container(index).1, machine.attempt())
+            .await;
+        if let RecoveredContainer::Running { pid, .. } = state.map_err(retry)? {
+            return Ok(pid);
+        }
+    }
+    Err(retry("it is not running"))
+}

@@ -1,3 +1,4 @@
 //! Compose projects and commands on real clusters.
 
+mod features;
 mod names;

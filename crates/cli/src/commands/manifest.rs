@@ -125,9 +125,14 @@ pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Re
             }
         }
         let images = loaded.images;
+        let (sockets, paths): (BTreeMap<_, _>, _) = loaded
+            .project_paths
+            .into_iter()
+            .partition(|(path, _)| gantry_model::spec::is_docker_socket(path));
         let project = Project {
+            docker_sockets: sockets.into_values().collect(),
             directory: options.base_dir,
-            paths: loaded.project_paths,
+            paths,
             sources: loaded.sources,
         };
         return Ok(Manifest {

@@ -16,7 +16,8 @@ use gantry_client::Client;
 use gantry_compose::{Diagnostic, Location, Severity, Source, render};
 use gantry_model::object::{ImageRecord, NodeStatus};
 use gantry_model::spec::{
-    Application, Constraint, ContainerSpec, Delivery, Mount, MountKind, ProjectMount, ServiceSpec, VolumeSpec,
+    Application, Constraint, ContainerSpec, DOCKER_SOCKET, DOCKER_SOCKET_HINT, Delivery, Mount, MountKind,
+    ProjectMount, ServiceSpec, VolumeSpec,
 };
 use gantry_model::{Name, NodeId};
 use gantry_proto::api::ImportImageStart;
@@ -46,6 +47,8 @@ pub struct Project {
     pub directory: PathBuf,
     /// The absolute path of each source, with its first position in the manifest.
     pub paths: BTreeMap<String, Location>,
+    /// The first position of each path by which the Docker socket is mounted.
+    pub docker_sockets: Vec<Location>,
     /// The manifests that those positions refer to.
     pub sources: Vec<Source>,
 }
@@ -66,13 +69,22 @@ pub struct Binds {
 /// Rewrites the project-relative bind mounts of `application`.
 ///
 /// # Errors
-/// When no server responds, or a source is missing, unreadable or too large; those are printed with their positions.
+/// When no server responds, or a source is missing, unreadable or too large, or is a Docker socket that no node has; those are printed with their positions.
 pub async fn resolve(
     global: &Global,
     client: &Client,
     application: &mut Application,
     project: &Project,
 ) -> Result<Binds, Failure> {
+    if application.services.values().any(ServiceSpec::mounts_docker_socket) {
+        let nodes = client.nodes().await?;
+        if nodes.iter().all(|node| node.lacks_device(DOCKER_SOCKET)) {
+            let errors = project.at_docker_sockets(Severity::Error, "no node has a Docker socket");
+            project.print(&errors);
+            emit_diagnostics(global, &errors)?;
+            return Err(Failure::REPORTED);
+        }
+    }
     if project.paths.is_empty() {
         return Ok(Binds::default());
     }
@@ -178,6 +190,17 @@ impl Project {
             .collect();
         let warning = |path: &Path| self.missing(Severity::Warning, path);
         self.print(&missing.into_iter().filter_map(warning).collect::<Vec<_>>());
+        self.print(&self.at_docker_sockets(
+            Severity::Warning,
+            "the service can run only on a node that has a Docker socket",
+        ));
+    }
+
+    fn at_docker_sockets(&self, severity: Severity, message: &str) -> Vec<Diagnostic> {
+        let locations = self.docker_sockets.iter();
+        locations
+            .map(|at| at.diagnostic(severity, message.to_string(), DOCKER_SOCKET_HINT))
+            .collect()
     }
 
     /// Returns the node-level names that the writable directories have if they are stored in volumes.

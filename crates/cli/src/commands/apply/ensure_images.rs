@@ -119,7 +119,7 @@ pub fn plan(
     options.retain(|_, one| *one != PullOptions::default());
     for spec in application.services.values_mut() {
         let mut own = options.clone();
-        own.retain(|image, _| spec.containers().any(|one| one.image == *image));
+        own.retain(|image, _| spec.uses_image(image));
         if !own.is_empty() {
             spec.image_pull.images = own;
         }
@@ -187,7 +187,7 @@ fn registries_to_pull_from(spec: &ServiceSpec, cluster_images: &ClusterImages) -
         Some(PullPolicy::Always | PullPolicy::Every(_)) => true,
         Some(PullPolicy::Never | PullPolicy::Build) => false,
     };
-    let images = spec.containers().map(|one| &one.image).filter(may_pull);
+    let images = spec.images().map(|(image, _)| image).filter(may_pull);
     let references = images.filter_map(|image| image.parse::<ImageReference>().ok());
     references.map(|reference| reference.registry().to_string()).collect()
 }
@@ -254,9 +254,9 @@ fn confine_to_namespace(
             renamed.insert(image, own);
         }
     }
-    for container in application.services.values_mut().flat_map(ServiceSpec::containers_mut) {
-        if let Some(own) = renamed.get(&container.image) {
-            container.image.clone_from(own);
+    for (image, _) in application.services.values_mut().flat_map(ServiceSpec::images_mut) {
+        if let Some(own) = renamed.get(image.as_str()) {
+            image.clone_from(own);
         }
     }
 }
@@ -291,6 +291,10 @@ pub fn images<'a>(application: &'a Application, name: &Name, source: &ImageSourc
     };
     let pulled = ImageSource {
         build: None,
+        policy: match source.policy {
+            PullPolicy::Build => PullPolicy::Missing,
+            policy => policy,
+        },
         ..source.clone()
     };
     let others = service.template.init_containers.iter();

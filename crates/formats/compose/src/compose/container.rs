@@ -38,6 +38,7 @@ pub(crate) fn container(service: &Cursor<'_>, name: &Name, context: &Context<'_>
         environment: environment::environment(service, context).into(),
         labels: environment::label_files(service, context),
         mounts: mounts::mounts(service, context),
+        image_mounts: mounts::image_mounts(service).into(),
         configs: data::data_mounts(service, DataKind::Config, context),
         secrets: data::data_mounts(service, DataKind::Secret, context),
         ..ContainerSpec::default()

@@ -26,7 +26,7 @@ pub struct ImageSource {
 pub(crate) fn name(service: &Cursor<'_>, service_name: &Name, context: &Context<'_>) -> String {
     let Some(at) = service.get("image") else {
         if service.get("build").is_some() {
-            return format!("{}-{service_name}", context.namespace).to_lowercase();
+            return default_name(&context.namespace, service_name);
         }
         service.error_key("'image' is missing", None);
         return String::new();
@@ -36,6 +36,27 @@ pub(crate) fn name(service: &Cursor<'_>, service_name: &Name, context: &Context<
         at.error(format!("invalid image reference '{image}'"));
     }
     image
+}
+
+/// Makes an image mount whose source is the name of a built service use that service's image, if it has the default name.
+pub(crate) fn resolve_mounted_services(services: &mut [super::ParsedService], namespace: &Name) {
+    let built = services.iter().filter_map(|service| {
+        let image = &service.spec.template.first().spec.image;
+        (*image == default_name(namespace, &service.name)).then(|| (service.name.to_string(), image.clone()))
+    });
+    let built: std::collections::BTreeMap<String, String> = built.collect();
+    for container in services.iter_mut().flat_map(|service| service.spec.containers_mut()) {
+        // The first is the container's own image.
+        for (image, _) in container.images_mut().skip(1) {
+            if let Some(own) = built.get(image.as_str()) {
+                image.clone_from(own);
+            }
+        }
+    }
+}
+
+fn default_name(namespace: &Name, service: &Name) -> String {
+    format!("{namespace}-{service}").to_lowercase()
 }
 
 /// `build`, `pull_policy` and `platform`.
@@ -48,6 +69,9 @@ pub(crate) fn source(service: &Cursor<'_>, context: &Context<'_>) -> ImageSource
         build.platforms = vec![platform.clone()];
     }
     let policy = service.read("pull_policy", |at| pull_policy(at, build.is_some()));
+    let policy = service
+        .read("pull_refresh_after", |at| refresh_after(at, service))
+        .or(policy);
     ImageSource {
         build,
         policy: policy.unwrap_or_default(),
@@ -79,6 +103,23 @@ fn pull_policy(at: &Cursor<'_>, is_built: bool) -> Option<PullPolicy> {
             period.map(PullPolicy::Every)
         }
     }
+}
+
+/// `pull_refresh_after`, the period of `pull_policy: refresh`.
+fn refresh_after(at: &Cursor<'_>, service: &Cursor<'_>) -> Option<PullPolicy> {
+    if service.read("pull_policy", non_empty_text).as_deref() != Some("refresh") {
+        at.warn_with("'pull_refresh_after' has no effect", "set pull_policy: refresh");
+        return None;
+    }
+    let text = non_empty_text(at)?;
+    let period = period(&text);
+    if period.is_none() {
+        at.error_with(
+            format!("invalid period '{text}'"),
+            "use a duration such as 12h, 1d or 2w",
+        );
+    }
+    period.map(PullPolicy::Every)
 }
 
 const DAY: DurationMs = DurationMs::secs(24 * 3600);

@@ -39,6 +39,7 @@ pub(crate) const SERVICE: &[Key] = &[
     ("image", Supported),
     ("build", Supported),
     ("pull_policy", Supported),
+    ("pull_refresh_after", Supported),
     ("platform", Supported),
     ("command", Supported),
     ("entrypoint", Supported),
@@ -68,10 +69,7 @@ pub(crate) const SERVICE: &[Key] = &[
         "external_links",
         Unsupported("attach both services to one external network"),
     ),
-    (
-        "volumes_from",
-        Unsupported("mount the same named volumes in both services"),
-    ),
+    ("volumes_from", Supported),
     (
         "provider",
         Unsupported("run the resource as a service, or manage it externally"),
@@ -85,6 +83,7 @@ pub(crate) const SERVICE: &[Key] = &[
     ("stop_signal", Supported),
     ("stop_grace_period", Supported),
     ("healthcheck", Supported),
+    ("pre_start", Supported),
     ("post_start", Supported),
     ("pre_stop", Supported),
     // Network
@@ -252,11 +251,9 @@ pub(crate) const MOUNT: &[Key] = &[
     ("bind", Supported),
     ("volume", Supported),
     ("tmpfs", Supported),
-    (
-        "image",
-        Unsupported("mount a named volume, or copy the files into the service's image"),
-    ),
+    ("image", Supported),
 ];
+pub(crate) const MOUNT_IMAGE: &[Key] = &[("subpath", Supported)];
 pub(crate) const MOUNT_BIND: &[Key] = &[
     ("propagation", Supported),
     ("create_host_path", Supported),
@@ -506,6 +503,15 @@ pub(crate) const HOOK: &[Key] = &[
     ("privileged", Supported),
     ("working_dir", Supported),
     ("environment", Supported),
+];
+pub(crate) const PRE_START: &[Key] = &[
+    ("image", Supported),
+    ("command", Supported),
+    ("user", Supported),
+    ("privileged", Supported),
+    ("working_dir", Supported),
+    ("environment", Supported),
+    ("per_replica", Supported),
 ];
 pub(crate) const X_GANTRY_HOOK: &[Key] = &[("http", Supported), ("sleep", Supported)];
 pub(crate) const PROBES: &[Key] = &[

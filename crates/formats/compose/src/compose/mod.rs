@@ -19,6 +19,7 @@ mod image;
 mod include;
 mod ingress;
 mod ipam;
+mod joins;
 pub(crate) mod keys;
 mod logging;
 mod mounts;
@@ -27,6 +28,7 @@ mod namespaces;
 mod network;
 mod policy;
 mod ports;
+mod pre_start;
 mod probes;
 mod project;
 mod rebase;
@@ -126,6 +128,8 @@ pub(crate) struct ParsedService {
     pub depends_on: BTreeMap<Name, Site>,
     /// The service whose network this one shares, and the location of that setting.
     pub shares_network_of: Option<(Name, Site)>,
+    /// Its references to the volumes and namespaces of other containers.
+    pub references: joins::References,
     /// Whether `restart` or `deploy.restart_policy` is given.
     pub has_restart: bool,
     /// Whether the manifest determines the number of replicas.
@@ -154,7 +158,10 @@ pub(crate) fn application(
         .iter()
         .map(|parsed_service| (parsed_service.name.clone(), parsed_service.image.clone()))
         .collect();
+    image::resolve_mounted_services(&mut parsed, &context.namespace);
+    joins::resolve(&mut parsed, &context.namespace, sink);
     shared_network::merge_into_hosts(&mut parsed, sink);
+    joins::inherit(&mut parsed);
     checks::across_services(&mut parsed, &inactive, sink);
     let configs = data::contents(root, data::Kind::Config, &context);
     let secrets = data::contents(root, data::Kind::Secret, &context);

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use gantry_model::Name;
-use gantry_model::spec::{Mount, MountKind, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice, VolumeSpec};
+use gantry_model::spec::{
+    ImageMount, Mount, MountKind, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice, VolumeSpec,
+};
 use gantry_model::validate::{MountTargets, volume_subpath};
 
 use super::scalar::{boolean, choice, file_mode, key_name, labels, non_empty_text, parsed};
@@ -112,6 +114,33 @@ pub(crate) fn mounts(service: &Cursor<'_>, context: &Context<'_>) -> Vec<Mount> 
     mounts
 }
 
+/// Reads the `volumes` of type `image`, which are always read-only.
+pub(crate) fn image_mounts(service: &Cursor<'_>) -> Vec<ImageMount> {
+    let Some(list) = service.get("volumes").filter(Cursor::is_list) else {
+        return Vec::new();
+    };
+    let is_image = |at: &&Cursor<'_>| at.is_map() && at.read("type", non_empty_text).as_deref() == Some("image");
+    list.items().iter().filter(is_image).filter_map(image_mount).collect()
+}
+
+fn image_mount(at: &Cursor<'_>) -> Option<ImageMount> {
+    let Some(image) = at.read("source", non_empty_text) else {
+        at.error("'source' is required for an image mount");
+        return None;
+    };
+    let subpath = at.read("image", |options| {
+        options.check_keys(keys::MOUNT_IMAGE);
+        options.read("subpath", non_empty_text)
+    });
+    let subpath = subpath.map(|path| path.trim_start_matches('/').to_string());
+    Some(ImageMount {
+        image,
+        image_digest: None,
+        target: at.read("target", non_empty_text)?,
+        subpath: subpath.filter(|path| !path.is_empty()),
+    })
+}
+
 /// `[SOURCE:]TARGET[:OPTIONS]`.
 fn short(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
     let text = non_empty_text(at)?;
@@ -176,7 +205,7 @@ fn is_path(source: &str) -> bool {
 }
 
 /// Makes a bind source absolute, resolving relative paths against the project directory and `~` against `HOME`. Records
-/// sources that belong to the project.
+/// sources that belong to the project, and the Docker socket.
 fn node_path(at: &Cursor<'_>, source: &str, context: &Context<'_>) -> Option<String> {
     let path = match source.strip_prefix('~') {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => {
@@ -194,7 +223,7 @@ fn node_path(at: &Cursor<'_>, source: &str, context: &Context<'_>) -> Option<Str
         return None;
     }
     let path = path.to_string_lossy().into_owned();
-    if bind_source::is_project_relative(source) {
+    if bind_source::is_project_relative(source) || gantry_model::spec::is_docker_socket(&path) {
         let mut paths = context.project_paths.borrow_mut();
         paths.entry(path.clone()).or_insert_with(|| at.site());
     }
@@ -243,6 +272,7 @@ enum Type {
     Bind,
     Volume,
     Tmpfs,
+    Image,
     Unsupported(&'static str),
 }
 
@@ -250,7 +280,7 @@ const TYPES: &[(&str, Type)] = &[
     ("bind", Type::Bind),
     ("volume", Type::Volume),
     ("tmpfs", Type::Tmpfs),
-    ("image", Type::Unsupported("image")),
+    ("image", Type::Image),
     ("cluster", Type::Unsupported("cluster")),
     ("npipe", Type::Unsupported("npipe")),
 ];
@@ -275,10 +305,12 @@ fn long(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
             return None;
         }
         (Type::Tmpfs, None) => tmpfs_options(at),
+        // See `image_mounts`.
+        (Type::Image, _) => return None,
         (Type::Unsupported(word), _) => {
             type_at.error_with(
                 format!("mounts of type '{word}' are not supported yet"),
-                "use bind, volume or tmpfs",
+                "use bind, volume, tmpfs or image",
             );
             return None;
         }

@@ -40,14 +40,9 @@ pub(crate) fn namespaces(service: &Cursor<'_>, container: &mut ContainerSpec) {
     }
 }
 
-/// Rejects joining another container's namespace, because replicas of two services may run on different nodes.
+/// Returns `None` for the namespace of another container, which `joins` reads.
 fn mode(at: &Cursor<'_>, key: &str, words: &[(&str, ModeName)]) -> Option<NamespaceMode> {
-    let text = non_empty_text(at)?;
-    if ["service:", "container:"].iter().any(|start| text.starts_with(start)) {
-        at.error_with(
-            format!("{key} '{text}' is not supported: the other container may run on another node"),
-            "remove it, or run both processes in one container",
-        );
+    if matches!(key, "pid" | "ipc") && super::joins::is_reference(&non_empty_text(at)?) {
         return None;
     }
     Some(match choice(at, words)? {

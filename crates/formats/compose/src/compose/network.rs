@@ -223,13 +223,13 @@ pub(crate) fn shared_network_host(mode: &Cursor<'_>) -> Option<(Name, Site)> {
     }
 }
 
-/// Returns whether the service stays on the application's network. Modes that share an external network are rejected.
+/// Returns whether the service stays on the application's network. Unknown modes are rejected.
 fn joins_default(mode: &Cursor<'_>) -> bool {
     let Some(word) = non_empty_text(mode) else { return true };
     match word.as_str() {
         "none" | "host" => false,
         // It uses the networks of the other service.
-        shared if shared.starts_with("service:") => true,
+        shared if super::joins::is_reference(shared) => true,
         "bridge" | "default" => {
             mode.warn(format!(
                 "'{word}' has no effect: the service joins the application's default network"

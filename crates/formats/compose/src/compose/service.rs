@@ -120,6 +120,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
     ingress::extend(at, &name, &mut spec, context);
     autoscale::check_requests(at, &spec);
     check_order(at, &spec);
+    super::pre_start::warn_if_repeated(at, &spec);
     network::check(at, &spec);
     ParsedService {
         image: image::source(at, context),
@@ -128,6 +129,7 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
         ports: port_sites,
         depends_on: dependency_sites,
         shares_network_of: at.read("network_mode", network::shared_network_host),
+        references: super::joins::references(at),
         has_restart,
         has_count: deploy::has_count(at, mode),
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::Name;
-use gantry_model::spec::{Dependency, Mode, RestartCondition};
+use gantry_model::spec::{Dependency, JoinKind, Mode, RestartCondition};
 
 use super::ParsedService;
 use super::template::inherit_shared;
@@ -93,7 +93,26 @@ fn add_to_host(host: &mut ParsedService, colocated: ParsedService) {
         host.depends_on.entry(name.clone()).or_insert(site);
         host.spec.depends_on.or_insert(name, dependency);
     }
-    host.spec.template.containers.push(container);
+    let template = &mut host.spec.template;
+    // It inherits the host's network, which may be that of a standalone container.
+    let network = template
+        .first()
+        .joins
+        .iter()
+        .find(|join| join.kind == JoinKind::Network)
+        .cloned();
+    container.joins.extend(network.clone());
+    template.containers.push(container);
+    for mut init in colocated.spec.template.init_containers {
+        inherit_shared(&template.first().spec, &mut init.spec);
+        init.joins.extend(network.clone());
+        if template.get(init.name.as_str()).is_some()
+            && let Ok(name) = Name::new(format!("{}-{}", colocated.name, init.name))
+        {
+            init.name = name;
+        }
+        template.init_containers.push(init);
+    }
     for volume in colocated.spec.template.volumes.iter() {
         host.spec.template.volumes.push(volume.clone());
     }

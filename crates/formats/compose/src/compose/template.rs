@@ -5,17 +5,26 @@ use gantry_model::Name;
 use gantry_model::spec::{Container, ContainerSpec, ReplicaTemplate, SharedMount, SharedVolume};
 
 use super::scalar::{boolean, key_name, non_empty_text, parsed};
-use super::{Context, container, keys, probes, resources};
+use super::{Context, container, keys, pre_start, probes, resources};
 use crate::yaml::cursor::Cursor;
 
 /// Reads the containers of a service. Its own container has its name, and that container's labels are the replica's.
 pub(crate) fn template(service: &Cursor<'_>, name: &Name, context: &Context<'_>) -> ReplicaTemplate {
     let mut template = ReplicaTemplate::from(one_container(service, name.clone(), context));
     template.labels = template.first().spec.labels.clone();
-    let Some(extension) = service.get("x-gantry") else {
-        return template;
-    };
-    extend(&extension, template.first_mut());
+    if let Some(extension) = service.get("x-gantry") {
+        add_extension(&extension, &mut template, context);
+    }
+    // They run last, so that sidecars serve them as they serve the service.
+    for mut hook in pre_start::containers(service, template.first(), context) {
+        inherit_shared(&template.first().spec, &mut hook.spec);
+        template.init_containers.push(hook);
+    }
+    template
+}
+
+fn add_extension(extension: &Cursor<'_>, template: &mut ReplicaTemplate, context: &Context<'_>) {
+    extend(extension, template.first_mut());
     if let Some(volumes) = extension.get("shared_volumes") {
         *template.volumes = volumes.all_entries().iter().filter_map(shared_volume).collect();
     }
@@ -32,7 +41,6 @@ pub(crate) fn template(service: &Cursor<'_>, name: &Name, context: &Context<'_>)
             template.init_containers.push(container);
         }
     }
-    template
 }
 
 fn one_container(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> Container {

@@ -25,6 +25,8 @@ const SOURCES: &[(&str, &[&str])] = &[
     ),
     ("mode", &["deploy.replicas", "scale", "x-gantry.autoscale.min"]),
     ("spec.mounts", &["volumes", "tmpfs"]),
+    ("spec.image_mounts", &["volumes"]),
+    ("joins", &["volumes_from", "pid", "ipc"]),
     ("spec.log", &["logging.options"]),
     ("spec", &[""]),
     ("template.labels", &["labels"]),
@@ -121,7 +123,9 @@ fn locate(violation: &Violation, application: &Application, root: &Cursor<'_>, s
         .map(|(field, sources)| (keys(field), *sources))
         .find(|(field, _)| path.starts_with(field))
         .unwrap_or((Vec::new(), &[""]));
-    let rest = &path[field.len()..];
+    // These lists are numbered differently in the file.
+    let is_renumbered = [keys("spec.image_mounts"), keys("joins")].contains(&field);
+    let rest = if is_renumbered { &[] } else { &path[field.len()..] };
     let site = sources.iter().find_map(|source| {
         let source = keys(source);
         let requested = [&owner[..], &source[..], rest].concat();
@@ -149,12 +153,22 @@ fn container_owner<'p>(application: &Application, service: &str, path: &'p [Segm
         let name = container.name.as_str();
         let owner = match (list.as_str(), container.sidecar) {
             ("containers", _) => segments(&["services", name]),
+            (_, false) if let Some(index) = pre_start_index(name) => {
+                let mut owner: Vec<Segment> = segments(&["services", service, "pre_start"]);
+                owner.push(Segment::Index(index));
+                owner
+            }
             (_, true) => segments(&["services", service, "x-gantry", "sidecars", name]),
             (_, false) => segments(&["services", service, "x-gantry", "init", name]),
         };
         return (owner, rest);
     }
     (segments(&["services", service]), path)
+}
+
+fn pre_start_index(container: &str) -> Option<usize> {
+    let number: usize = container.strip_prefix(super::pre_start::PREFIX)?.parse().ok()?;
+    number.checked_sub(1)
 }
 
 fn keys(dotted: &str) -> Vec<Segment> {

@@ -579,7 +579,6 @@ fn invalid_deploy_settings_are_rejected() {
 fn unsupported_keys_are_rejected() {
     for key in [
         "cgroup_parent: x",
-        "volumes_from: [b]",
         "external_links: [b]",
         "runtime: runsc",
         "mac_address: x",
@@ -597,11 +596,6 @@ fn unsupported_keys_are_rejected() {
         );
         assert!(loaded.diagnostics[0].help.is_some(), "{key}");
     }
-    let loaded = super::common::load_texts(&["services: {a: {image: i, network_mode: 'container:x'}, b: {image: i}}"]);
-    assert_eq!(
-        loaded.diagnostics[0].message,
-        "network_mode 'container:x' is not supported yet"
-    );
     for (key, path) in [("include: [x.yaml]", "include[0]"), ("models: {x: y}", "models")] {
         let loaded = super::common::load_texts(&[&format!("{key}\nservices: {{a: {{image: i}}}}")]);
         assert_eq!(
@@ -609,14 +603,6 @@ fn unsupported_keys_are_rejected() {
             path,
             "{key}"
         );
-    }
-    for mode in ["service:b", "container:x"] {
-        for key in ["pid", "ipc"] {
-            let text = format!("services: {{a: {{image: i, {key}: '{mode}'}}, b: {{image: i}}}}");
-            let loaded = super::common::load_texts(&[&text]);
-            let expected = format!("{key} '{mode}' is not supported: the other container may run on another node");
-            assert_eq!(loaded.diagnostics[0].message, expected);
-        }
     }
 }
 

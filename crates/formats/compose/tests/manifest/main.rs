@@ -7,6 +7,7 @@ mod discovery;
 mod errors;
 mod files;
 mod ingress;
+mod joins;
 mod keys;
 mod limits;
 mod networks;

@@ -1,0 +1,130 @@
+//! `pre_start`, `volumes_from`, shared namespaces, image mounts and `pull_refresh_after`.
+
+use gantry_model::DurationMs;
+use gantry_model::container::PullPolicy;
+use serde_json::{Value, json};
+
+use super::common::{line, load_texts};
+
+/// Returns the services as JSON, and the diagnostics.
+fn load(text: &str) -> (Value, Vec<String>) {
+    let loaded = load_texts(&[text]);
+    let services = loaded.application.map(|application| application.services);
+    (json!(services), loaded.diagnostics.iter().map(line).collect())
+}
+
+#[test]
+fn pre_start_inherits_the_image_and_environment_and_warns_with_several_replicas() {
+    let hooks = "[{command: migrate up, environment: {B: hook}}, {image: tools, user: root, per_replica: true}]";
+    let text =
+        format!("services: {{a: {{image: i, user: web, scale: 2, environment: [A=1, B=2], pre_start: {hooks}}}}}");
+    let (services, diagnostics) = load(&text);
+    let [first, second] = [0, 1].map(|index| &services["a"]["template"]["init_containers"][index]);
+    assert_eq!(first["name"], "pre-start-1");
+    assert_eq!(first["spec"]["image"], "i");
+    assert_eq!(first["spec"]["command"], json!(["migrate", "up"]));
+    assert_eq!(first["spec"]["environment"], json!({"A": "1", "B": "hook"}));
+    assert_eq!(first["spec"]["user"], Value::Null);
+    assert_eq!(second["spec"]["image"], "tools");
+    assert_eq!(
+        second["joins"],
+        json!([{"source": {"container": "a"}, "kind": "volumes"}])
+    );
+    assert!(
+        matches!(&diagnostics[..], [one] if one.contains("pre_start[0]: the hook runs in each replica")),
+        "{diagnostics:?}"
+    );
+}
+
+#[test]
+fn volumes_from_is_transitive_and_own_mounts_win() {
+    let (services, diagnostics) = load(
+        "services:
+  store: {image: i, container_name: box, volumes: ['data:/data', '/srv/x:/x', /anonymous], tmpfs: /tmp}
+  middle: {image: i, volumes_from: ['container:box:ro']}
+  last: {image: i, volumes_from: [middle], volumes: ['/srv/y:/x']}
+volumes: {data: {}}",
+    );
+    assert_eq!(diagnostics, [""; 0]);
+    let last = &services["last"]["template"]["containers"][0];
+    let mounts = last["spec"]["mounts"].as_array().expect("mounts").iter();
+    let mounts: Vec<Value> = mounts.map(|one| json!([one["target"], one["read_only"]])).collect();
+    assert_eq!(mounts, [json!(["/x", false]), json!(["/data", true])]);
+    let join =
+        |name: &str, kind: &str| json!({"source": {"service": {"service": name, "container": name}}, "kind": kind});
+    assert_eq!(
+        last["joins"],
+        json!([join("store", "read_only_volumes"), join("middle", "volumes")])
+    );
+    assert_eq!(
+        services["middle"]["depends_on"]["store"]["condition"],
+        "service_started"
+    );
+}
+
+#[test]
+fn a_container_name_means_its_service_and_any_other_a_standalone_container() {
+    let (services, diagnostics) = load(
+        "services:
+  vpn: {image: i, container_name: tunnel}
+  app: {image: i, network_mode: 'container:tunnel', pid: 'service:vpn', pre_start: [{command: x}]}
+  other: {image: i, network_mode: 'container:elsewhere'}",
+    );
+    let template = &services["vpn"]["template"];
+    assert_eq!(
+        template["containers"][1]["joins"],
+        json!([{"source": {"container": "vpn"}, "kind": "pid"}]),
+        "{diagnostics:?}"
+    );
+    assert_eq!(template["init_containers"][0]["joins"][0]["source"]["container"], "app");
+    assert_eq!(services["other"]["networks"], json!({}));
+    let joins = &services["other"]["template"]["containers"][0]["joins"];
+    assert_eq!(
+        *joins,
+        json!([{"source": {"standalone": "elsewhere"}, "kind": "network"}])
+    );
+}
+
+#[test]
+fn an_image_mount_may_name_a_built_service() {
+    let (services, _) = load(
+        "name: shop
+services:
+  assets: {build: .}
+  web: {image: i, volumes: [{type: image, source: assets, target: /www, image: {subpath: /public}}]}",
+    );
+    assert_eq!(
+        services["web"]["template"]["containers"][0]["spec"]["image_mounts"],
+        json!([{"image": "shop-assets", "target": "/www", "subpath": "public"}])
+    );
+}
+
+#[test]
+fn pull_refresh_after_is_the_period_of_the_refresh_policy() {
+    let loaded = load_texts(&["services: {a: {image: i, pull_policy: refresh, pull_refresh_after: 1d}}"]);
+    let policies: Vec<PullPolicy> = loaded.images.values().map(|source| source.policy).collect();
+    assert_eq!(policies, [PullPolicy::Every(DurationMs::secs(86_400))]);
+}
+
+#[test]
+fn invalid_references_are_located() {
+    for (keys, expected) in [
+        ("volumes_from: [nobody]", "volumes_from[0]: service 'nobody' not found"),
+        ("volumes_from: ['b:rx']", "volumes_from[0]: invalid access mode 'rx'"),
+        ("ipc: 'container:'", "ipc: the container's name is empty"),
+        (
+            "network_mode: 'container:x', ports: ['80']",
+            "network_mode: service 'a' cannot have ports",
+        ),
+        (
+            "volumes: [{type: image, target: /x}]",
+            "volumes[0]: 'source' is required",
+        ),
+    ] {
+        let (services, diagnostics) = load(&format!("services: {{a: {{image: i, {keys}}}, b: {{image: i}}}}"));
+        assert!(
+            services.is_null() && diagnostics.iter().any(|one| one.contains(expected)),
+            "{keys}: {diagnostics:?}"
+        );
+    }
+}

@@ -218,8 +218,8 @@ pub async fn localize(
 
 /// Drops the builds that `application` does not need, after services were removed from it.
 pub fn retain_needed(steps: &mut Vec<Step>, application: &Application) {
-    let containers = application.services.values().flat_map(ServiceSpec::containers);
-    let mut needed: BTreeSet<String> = containers.map(|one| one.image.clone()).collect();
+    let images = application.services.values().flat_map(ServiceSpec::images);
+    let mut needed: BTreeSet<String> = images.map(|(image, _)| image.clone()).collect();
     for step in steps.iter().rev() {
         if needed.contains(&step.image) {
             let contexts = step.spec.additional_contexts.values();

@@ -4,7 +4,8 @@ use gantry_leader::admission::policy::check_write;
 use gantry_model::object::{Replica, Slot};
 use gantry_model::resource::{NamespaceSpec, PodSecurityLevel, Quota, Resource, Spec};
 use gantry_model::spec::{
-    Container, Delivery, ExecHook, Hook, NamespaceMode, ProjectMount, Ulimit, User, UserNamespace,
+    Container, Delivery, ExecHook, Hook, Join, JoinKind, JoinSource, NamespaceMode, ProjectMount, Ulimit, User,
+    UserNamespace,
 };
 
 use super::*;
@@ -199,6 +200,47 @@ fn editor_can_only_delete_a_protected_service_without_volumes() {
     delete("web", EDITOR).expect("it is not protected");
     assert_fails(delete("agent", EDITOR), ErrorCode::Denied, "expose volume shop_data");
     delete("agent", ADMIN).expect("admins are exempt");
+}
+
+fn joining(service: &str, kind: JoinKind) -> ServiceSpec {
+    let source = JoinSource::Service {
+        service: name(service),
+        container: name("main"),
+    };
+    let started = gantry_model::spec::Dependency {
+        condition: gantry_model::spec::DependencyCondition::Started,
+        restart: false,
+        required: false,
+    };
+    with(|spec| {
+        spec.template.first_mut().joins.push(Join { source, kind });
+        spec.depends_on.insert(name(service), started);
+    })
+}
+
+#[test]
+fn editor_shares_only_volumes_and_only_with_unprotected_services() {
+    let mut cluster = Cluster::new();
+    cluster.write("agent", privileged(), ADMIN).expect("admins are exempt");
+    cluster.write("app", spec(), EDITOR).expect("it is not privileged");
+    cluster
+        .write("web", joining("app", JoinKind::Volumes), EDITOR)
+        .expect("neither is protected");
+    let denied = cluster.write("web", joining("app", JoinKind::Pid), EDITOR);
+    assert_fails(denied, ErrorCode::Denied, "PID namespace of service 'app'");
+    let denied = cluster.write("web", joining("agent", JoinKind::ReadOnlyVolumes), EDITOR);
+    assert_fails(denied, ErrorCode::Denied, "with protected service shop/agent");
+
+    cluster
+        .write("debug", joining("app", JoinKind::Pid), ADMIN)
+        .expect("admins are exempt");
+    for (service, spec) in [("app", scaled(2)), ("other", joining("app", JoinKind::Volumes))] {
+        assert_fails(
+            cluster.write(service, spec, EDITOR),
+            ErrorCode::Denied,
+            "with protected service shop/debug",
+        );
+    }
 }
 
 #[test]

@@ -89,6 +89,31 @@ fn revision_starts_only_once_its_image_is_pinned() {
 }
 
 #[test]
+fn mounted_image_is_pulled_and_pinned_before_the_revision_starts() {
+    let mut web = spec();
+    web.template
+        .first_mut()
+        .spec
+        .image_mounts
+        .push(gantry_model::spec::ImageMount {
+            image: REMOTE.to_string(),
+            image_digest: None,
+            target: "/assets".to_string(),
+            subpath: None,
+        });
+    let (mut cluster, application) = (Cluster::new(), application(&[("web", web)]));
+    cluster.apply(&application);
+    assert!(!cluster.requests_placement());
+    cluster.complete(&cluster.pull().expect("it is missing"), "2");
+    let service = cluster.service("web");
+    assert_eq!(
+        service.spec.template.first().spec.image_mounts[0].image_digest,
+        Some(digest("2"))
+    );
+    assert!(cluster.requests_placement() && cluster.is_no_op(&application));
+}
+
+#[test]
 fn transient_errors_back_off_and_a_permanent_one_waits_for_an_apply() {
     let (mut cluster, application) = (Cluster::new(), web(REMOTE, PullPolicy::Missing));
     cluster.apply(&application);

@@ -322,6 +322,34 @@ fn services_sharing_volumes_get_a_node_that_satisfies_all() {
 }
 
 #[test]
+fn replicas_run_on_the_node_of_the_services_that_they_join() {
+    use gantry_model::spec::{Dependency, DependencyCondition, Join, JoinKind, JoinSource};
+
+    let (mut world, nodes) = World::with_nodes(4);
+    let mut user = replicated(3);
+    user.placement
+        .constraints
+        .push("node.hostname==gamma".parse().expect("a constraint"));
+    for (source, kind) in [("a", JoinKind::Volumes), ("b", JoinKind::Ipc)] {
+        let service = Name::new(source).expect("a valid name");
+        let started = Dependency {
+            condition: DependencyCondition::Started,
+            restart: false,
+            required: true,
+        };
+        user.depends_on.insert(service.clone(), started);
+        let container = user.template.first().name.clone();
+        let source = JoinSource::Service { service, container };
+        user.template.first_mut().joins.push(Join { source, kind });
+    }
+    let specs = [("a", mounting(1, &["one"])), ("b", replicated(1)), ("user", user)];
+    let ids = specs.map(|(name, spec)| world.apply_spec(name, spec));
+    world.rounds(12);
+    assert_eq!(ids.map(|id| homes(&world, id).len()), [1, 1, 3]);
+    assert_eq!(nodes_of(&world, &ids), [nodes[2]].into());
+}
+
+#[test]
 fn a_shared_cache_moves_with_all_its_users_unless_one_is_pinned() {
     for (rule, moves) in [(VolumeRule::Prefer, true), (VolumeRule::Stay, false)] {
         let (mut world, _) = World::with_nodes(4);

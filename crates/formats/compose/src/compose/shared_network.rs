@@ -86,7 +86,7 @@ fn add_to_host(host: &mut ParsedService, colocated: ParsedService) {
         .spec
         .depends_on
         .into_iter()
-        .filter(|(name, _)| *name != host.name)
+        .filter(|(name, _)| host.spec.template.containers.iter().all(|one| one.name != *name))
         .collect();
     for (name, dependency) in inherited {
         let site = colocated.depends_on.get(&name).cloned().unwrap_or_default();

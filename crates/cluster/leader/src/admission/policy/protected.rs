@@ -61,6 +61,7 @@ pub(super) fn check_dependencies(
     writes: &Writes<'_>,
 ) -> Result<(), ApiError> {
     let written = || writes.services.iter().filter(|service| !service.deleting);
+    written().try_for_each(|service| check_joins(state, service, level))?;
     let mounted: Vec<String> = written()
         .flat_map(|service| ownership::volumes(namespace, &service.spec))
         .collect();
@@ -104,6 +105,24 @@ pub(super) fn check_dependencies(
         {
             let reason = format!("is used by protected {}", service.object());
             return Err(ApiError::new(ErrorCode::Denied, object, reason).hint(HINT));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a protected service shares volumes or namespaces with `service` through a join: in either direction, or of a third service.
+fn check_joins(state: &State, service: &Service, level: PodSecurityLevel) -> Result<(), ApiError> {
+    let namespace = &service.namespace;
+    let sources: BTreeSet<&Name> = service.spec.joined_services().chain([&service.name]).collect();
+    for source in sources {
+        let joins_it = |other: &&Service| other.spec.joined_services().any(|name| name == source);
+        let users = state.dependents_of(namespace, source).filter(joins_it);
+        let mut others = users.chain(state.service_named(namespace, source));
+        if let Some(other) =
+            others.find(|other| other.name != service.name && check(state, other, level, None).is_err())
+        {
+            let reason = format!("shares volumes or namespaces with protected {}", other.object());
+            return Err(ApiError::new(ErrorCode::Denied, service.object(), reason).hint(HINT));
         }
     }
     Ok(())

@@ -220,6 +220,11 @@ fn configs_guide_runs() {
 }
 
 #[test]
+fn swarm_guide_runs() {
+    follow("swarm.md", 1, &[("shop/web:v1", WEB)]);
+}
+
+#[test]
 fn images_guide_runs() {
     follow("images.md", 2, &[("busybox", IDLE)]);
 }

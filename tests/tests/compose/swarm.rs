@@ -1,0 +1,144 @@
+//! Swarm's commands, and the names that all commands accept.
+
+use std::fs;
+
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput};
+
+const SHAPE: ClusterSpec = ClusterSpec {
+    servers: 1,
+    agents: 2,
+    lease_s: 30,
+};
+
+const STACK: &str = "
+name: my-shop
+services:
+  web:
+    image: busybox:v1
+    command: [sleep, '1000']
+    stop_signal: SIGKILL
+    environment: [PROJECT=shop]
+    secrets: [password]
+    ports: ['8080:80']
+    deploy: {replicas: 2, update_config: {monitor: 0s}}
+secrets:
+  password: {external: true}
+";
+
+/// Runs a command line whose words are separated by spaces.
+fn gantry(cluster: &Cluster, line: &str) -> CommandOutput {
+    cluster.gantry(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// Like [`gantry`], in a directory below that of the project.
+fn in_project(cluster: &Cluster, line: &str) -> CommandOutput {
+    let directory = cluster.dir().join("src");
+    fs::create_dir_all(&directory).expect("the directory can be created");
+    let context = format!("GANTRY_CONTEXT={}", cluster.context().display());
+    let (directory, binary) = (directory.to_string_lossy(), gantry_tests::binary());
+    let mut command = vec!["timeout", "60", "env", "-C", &directory, &context, &binary];
+    command.extend(line.split(' '));
+    cluster.lab.exec("h1", &command)
+}
+
+#[test]
+fn stack_and_service_are_created_found_by_every_name_and_removed() {
+    let cluster = &Cluster::start(SHAPE);
+    cluster.import_busybox(&["busybox:v1"]);
+    let (file, secret) = (
+        cluster.manifest("compose.yaml", STACK),
+        cluster.manifest("password", "sesame"),
+    );
+    let deploy = format!("stack deploy -c {file} --detach=false my-shop");
+
+    // Only a secret without a namespace is shared.
+    let _ = gantry(cluster, &format!("secret create default/password {secret}")).ok();
+    assert!(gantry(cluster, &deploy).fails_with(1).contains("is external"));
+    let _ = gantry(cluster, "secret rm password").ok();
+    let _ = gantry(cluster, &format!("secret create password {secret}")).ok();
+    assert!(gantry(cluster, &deploy).ok().contains("Creating service my-shop_web\n"));
+    let create = "service create --name web -e PROJECT=$none --secret password --stop-signal SIGKILL --update-monitor 0s \
+                  busybox:v1 sleep 1000";
+    let id = gantry(cluster, create).ok();
+    assert!(gantry(cluster, create).fails_with(1).contains("already exists"));
+    assert_eq!(gantry(cluster, "service ls -q -f name=default_").ok(), id);
+
+    assert_eq!(
+        gantry(cluster, "stack ls").ok(),
+        "NAME      SERVICES\ndefault   1\nmy-shop   1\n"
+    );
+    let services = gantry(
+        cluster,
+        "stack services my-shop --format {{.Name}},{{.Replicas}},{{.Ports}}",
+    );
+    assert_eq!(services.ok(), "my-shop_web,2/2,*:8080->80/tcp\n");
+    let replicas = gantry(
+        cluster,
+        "stack ps my-shop --format {{.Name}},{{.Image}},{{.DesiredState}}",
+    );
+    assert_eq!(
+        replicas.ok(),
+        "my-shop_web.1,busybox:v1,Running\nmy-shop_web.2,busybox:v1,Running\n"
+    );
+
+    every_command_accepts_the_printed_names(cluster);
+
+    let ambiguous = gantry(cluster, "service rm web").fails_with(1);
+    assert!(ambiguous.contains("default/web, my-shop/web"), "{ambiguous}");
+    let replica = gantry(cluster, "service rm my-shop_web.1").fails_with(1);
+    assert!(replica.contains("is a replica"), "{replica}");
+    assert!(in_project(cluster, "exec web env").ok().contains("PROJECT=shop\n"));
+    assert!(
+        in_project(cluster, "exec -n default web env")
+            .ok()
+            .contains("PROJECT=$none\n")
+    );
+
+    let removed = gantry(cluster, "stack rm --detach=false my-shop").ok();
+    assert!(removed.contains("Removing service my-shop_web\n"), "{removed}");
+    assert_eq!(gantry(cluster, "secret ls -q").ok(), "default/password\n");
+    // The name is unique now, but the project's own service is meant.
+    assert!(
+        in_project(cluster, "service rm web")
+            .fails_with(1)
+            .contains("my-shop/web")
+    );
+    assert_eq!(gantry(cluster, &format!("service rm --wait {}", id.trim())).ok(), id);
+    assert_eq!(gantry(cluster, "service ls -q").ok(), "");
+}
+
+fn every_command_accepts_the_printed_names(cluster: &Cluster) {
+    let second = |line: &str| {
+        gantry(cluster, line)
+            .ok()
+            .lines()
+            .nth(1)
+            .expect("two replicas")
+            .to_string()
+    };
+    let id = second("stack ps -q my-shop");
+    let names = [
+        second("ps -n my-shop -o name"),
+        second("stack ps my-shop --format {{.Name}}"),
+        second("compose -p my-shop ps --format {{.Name}}"),
+        id.clone(),
+    ];
+    for name in &names {
+        assert_eq!(gantry(cluster, &format!("ps -q {name}")).ok().trim(), id, "{name}");
+        assert_eq!(
+            gantry(cluster, &format!("exec {name} cat /run/secrets/password")).ok(),
+            "sesame"
+        );
+        for command in ["logs", "explain", "inspect", "top", "service inspect"] {
+            let _ = gantry(cluster, &format!("{command} {name}")).ok();
+        }
+        let _ = gantry(cluster, &format!("cp {name}:/bin/sh -")).ok();
+    }
+    let stats = gantry(cluster, "stats --no-stream -o name my-shop-web-1 my-shop_web.2").ok();
+    assert_eq!(stats.lines().count(), 2, "{stats}");
+    let events = gantry(cluster, "events --filter service=my-shop_web").ok();
+    assert!(
+        events.contains("my-shop/web") && !events.contains("default/web"),
+        "{events}"
+    );
+}

@@ -47,6 +47,30 @@ tar --numeric-owner --sort=name -C "$root" -cf "$new/root.tar" .
 rm -rf "$root"
 "#;
 
+/// Script that installs `$packages` in the root file system `$base`, without documentation and PostgreSQL's JIT compiler.
+/// The result has no package sources, so installing these packages again needs no network.
+const INSTALL_SCRIPT: &str = r#"
+root=$new/root
+mkdir "$root"
+tar --numeric-owner -C "$root" -xf "$base"
+rm "$root"/etc/apt/sources.list "$root"/etc/apt/apt.conf.d/*
+cp "$sources" "$root/etc/apt/sources.list.d/debian.sources"
+cp -a /etc/apt/apt.conf.d/. "$root/etc/apt/apt.conf.d/"
+cp /etc/resolv.conf "$root/etc/resolv.conf"
+printf '#!/bin/sh\nexit 101\n' >"$root/usr/sbin/policy-rc.d"
+chmod +x "$root/usr/sbin/policy-rc.d"
+printf 'path-exclude=%s\n' '/usr/lib/*/libLLVM*' '/usr/lib/*/libz3*' >>"$root/etc/dpkg/dpkg.cfg.d/90-tests"
+root=$root unshare --mount --pid --fork --kill-child --mount-proc="$root/proc" sh -ec '
+    mount --rbind /dev "$root/dev"
+    chroot "$root" apt-get update -qq
+    chroot "$root" apt-get install -qq --yes --no-install-recommends $packages' >&2
+rm -rf "$root"/etc/apt/apt.conf.d/* "$root"/etc/apt/sources.list.d/* "$root"/etc/resolv.conf "$root"/var/lib/apt/lists/* \
+    "$root"/var/cache/apt/*.bin "$root"/var/cache/apt/archives/*.deb "$root"/var/lib/postgresql/* \
+    "$root"/usr/share/doc/* "$root"/usr/share/man/* "$root"/usr/share/locale/* "$root"/usr/share/i18n/*
+tar --numeric-owner --sort=name -C "$root" -cf "$new/root.tar" .
+rm -rf "$root"
+"#;
+
 /// The cached Debian root file system and packages.
 #[derive(Debug)]
 pub struct Debian {
@@ -60,13 +84,16 @@ impl Debian {
         let cache = std::env::var_os("GANTRY_CACHE").map(PathBuf::from);
         let cache = cache.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/gantry")))?;
         let dir = cache.join(CACHE_NAME);
-        if !dir.join("root.tar").exists()
-            && let Err(reason) = build_once(&cache, &dir)
-        {
-            eprintln!("SKIP: the Debian root file system cannot be built: {reason}");
-            return None;
-        }
-        Some(Self { dir })
+        is_built(&cache, &dir, (BUILD_SCRIPT, PACKAGES)).then_some(Self { dir })
+    }
+
+    /// Returns the path of a root file system tar in which these packages are already installed, building it if necessary.
+    /// Prints a skip message and returns `None` if that fails.
+    #[must_use]
+    pub fn root_with(&self, packages: &[&str]) -> Option<PathBuf> {
+        let cache = self.dir.parent()?;
+        let dir = cache.join(format!("{CACHE_NAME}+{}", packages.join("+")));
+        is_built(cache, &dir, (INSTALL_SCRIPT, &packages.join(" "))).then(|| dir.join("root.tar"))
     }
 
     /// Returns the path of the root file system tar.
@@ -98,9 +125,22 @@ fn address() -> String {
     format!("http://{}:{PORT}", Lab::address("h1"))
 }
 
+/// A script that builds a fixture, and its packages.
+type Recipe<'a> = (&'a str, &'a str);
+
+fn is_built(cache: &Path, dir: &Path, recipe: Recipe<'_>) -> bool {
+    if !dir.join("root.tar").exists()
+        && let Err(reason) = build_once(cache, dir, recipe)
+    {
+        eprintln!("SKIP: the Debian root file system cannot be built: {reason}");
+        return false;
+    }
+    true
+}
+
 /// Builds the fixture under a file lock, unless another process has built it in the meantime. A failure is recorded in
 /// the lock file, so that the other tests of the same nextest run do not repeat a slow attempt.
-fn build_once(cache: &Path, dir: &Path) -> Result<(), String> {
+fn build_once(cache: &Path, dir: &Path, recipe: Recipe<'_>) -> Result<(), String> {
     let path = dir.with_extension("lock");
     let acquire = || -> std::io::Result<fs::File> {
         fs::create_dir_all(cache)?;
@@ -113,17 +153,17 @@ fn build_once(cache: &Path, dir: &Path) -> Result<(), String> {
         return Ok(());
     }
     let Ok(run) = std::env::var("NEXTEST_RUN_ID") else {
-        return build(cache, dir);
+        return build(cache, dir, recipe);
     };
     if let Some(reason) = fs::read_to_string(&path).unwrap_or_default().strip_prefix(&run) {
         return Err(reason.trim().to_string());
     }
-    build(cache, dir).inspect_err(|reason| {
+    build(cache, dir, recipe).inspect_err(|reason| {
         let _ = fs::write(&path, format!("{run} {reason}"));
     })
 }
 
-fn build(cache: &Path, dir: &Path) -> Result<(), String> {
+fn build(cache: &Path, dir: &Path, (script, packages): Recipe<'_>) -> Result<(), String> {
     for program in ["debootstrap", "dpkg-scanpackages"] {
         let found = Command::new("sh")
             .args(["-c", &format!("command -v {program}")])
@@ -138,12 +178,13 @@ fn build(cache: &Path, dir: &Path) -> Result<(), String> {
     let sources = new.path().join("sources");
     fs::write(&sources, source.stanzas).map_err(|error| error.to_string())?;
     let result = Command::new("timeout")
-        .args([BUILD_SECONDS_MAX, "sh", "-ec", BUILD_SCRIPT])
+        .args([BUILD_SECONDS_MAX, "sh", "-ec", script])
         .env("new", new.path())
         .env("sources", sources)
         .env("suite", source.suite)
         .env("mirror", source.mirror)
-        .env("packages", PACKAGES)
+        .env("packages", packages)
+        .env("base", cache.join(CACHE_NAME).join("root.tar"))
         .env("address", address())
         .env("DEBIAN_FRONTEND", "noninteractive")
         .stdin(Stdio::null())

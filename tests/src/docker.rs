@@ -14,7 +14,7 @@ const CLIENT: &str = "/usr/bin/docker";
 /// Timeout for Docker commands.
 const COMMAND_SECONDS_MAX: &str = "240";
 
-/// A Docker daemon without a bridge network. Stopped on drop.
+/// A Docker daemon. Stopped on drop.
 #[derive(Debug)]
 pub struct Docker<'a> {
     lab: &'a Lab,
@@ -24,13 +24,26 @@ pub struct Docker<'a> {
 }
 
 impl<'a> Docker<'a> {
-    /// Starts a daemon. Prints a skip message and returns `None` if Docker is not installed. `registry_ca` is a registry
+    /// Starts a daemon without a bridge network. Prints a skip message and returns `None` if Docker is not installed. `registry_ca` is a registry
     /// and its CA certificate.
     ///
     /// # Panics
     /// Panics if the daemon does not respond.
     #[must_use]
     pub fn start(lab: &'a Lab, host: &'static str, registry_ca: Option<(&str, &str)>) -> Option<Self> {
+        Self::launch(lab, host, registry_ca, "--bridge=none --iptables=false --ip-masq=false")
+    }
+
+    /// Like [`start`](Self::start), with Docker's networks and firewall rules, which affect only the host.
+    ///
+    /// # Panics
+    /// Panics if the daemon does not respond.
+    #[must_use]
+    pub fn with_bridge(lab: &'a Lab, host: &'static str) -> Option<Self> {
+        Self::launch(lab, host, None, "")
+    }
+
+    fn launch(lab: &'a Lab, host: &'static str, registry_ca: Option<(&str, &str)>, options: &str) -> Option<Self> {
         if !Path::new(CLIENT).exists() || Command::new("dockerd").arg("--version").output().is_err() {
             eprintln!("SKIP: Docker Engine is not installed: apt-get install docker.io");
             return None;
@@ -45,7 +58,7 @@ impl<'a> Docker<'a> {
         }
         let script = format!(
             "mkdir -p /etc/docker && mount -t tmpfs none /etc/docker && cp -r {dir}/certs.d /etc/docker/ && exec dockerd \
-             --bridge=none --iptables=false --ip-masq=false --exec-opt=native.cgroupdriver=cgroupfs --cgroup-parent=/{groups} \
+             {options} --exec-opt=native.cgroupdriver=cgroupfs --cgroup-parent=/{groups} \
              --data-root={dir}/data --exec-root={dir}/exec --pidfile={dir}/pid --host=unix://{dir}/sock",
             groups = cgroup_parent(lab),
             dir = dir.display()
@@ -96,6 +109,20 @@ impl<'a> Docker<'a> {
             &format!("unix://{dir}/sock"),
         ]);
         command.args(arguments);
+        command
+    }
+
+    /// Returns a command of the `docker-compose` in `PATH`, which builds with the daemon's own builder.
+    #[must_use]
+    pub fn compose(&self, arguments: &[&str]) -> Command {
+        let dir = self.dir.path().display();
+        let mut command = self.lab.command(self.host);
+        command
+            .args(["timeout", COMMAND_SECONDS_MAX, "docker-compose"])
+            .args(arguments);
+        command.env("DOCKER_HOST", format!("unix://{dir}/sock"));
+        command.env("DOCKER_CONFIG", format!("{dir}/config"));
+        command.env("DOCKER_BUILDKIT", "0");
         command
     }
 }

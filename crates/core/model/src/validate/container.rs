@@ -173,7 +173,8 @@ fn is_host_name(text: &str) -> bool {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         (1..=63).contains(&label.len()) && label.bytes().all(allowed) && !label.starts_with('-')
     };
-    text.len() <= HOST_LENGTH_MAX && (text.contains("{{") || text.split('.').all(label))
+    let relative = text.strip_suffix('.').unwrap_or(text);
+    text.len() <= HOST_LENGTH_MAX && (text.contains("{{") || relative.split('.').all(label))
 }
 
 fn kernel(at: Field<'_>, container: &ContainerSpec) {

@@ -6,7 +6,7 @@ use gantry_model::ByteSize;
 use gantry_model::spec::BlockIo;
 
 use super::keys;
-use super::scalar::{integer, non_empty_text, parsed};
+use super::scalar::{integer, non_empty_text, parsed, scalar};
 use crate::yaml::cursor::Cursor;
 
 /// The valid weight range in the kernel, BFQ and Docker.
@@ -28,7 +28,11 @@ pub(crate) fn block_io(at: &Cursor<'_>) -> BlockIo {
     }
 }
 
+/// Zero means the default.
 fn weight(at: &Cursor<'_>) -> Option<u16> {
+    if scalar(at)?.text == "0" {
+        return None;
+    }
     u16::try_from(integer(at, WEIGHT_MIN, WEIGHT_MAX)?).ok()
 }
 

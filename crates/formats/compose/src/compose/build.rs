@@ -5,7 +5,7 @@ use std::path::Path;
 
 use gantry_model::spec::{BuildCache, BuildSecret, BuildSpec, ImageLayout};
 
-use super::scalar::{boolean, labels, name, non_empty_text, pairs, parsed, scalar, text, texts};
+use super::scalar::{boolean, labels, name, non_empty_text, pairs, parsed, scalar, text, texts, to_name};
 use super::{Context, container, keys, resolver};
 use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
@@ -18,7 +18,7 @@ const ENTITLEMENT_NETWORK: &str = "network.host";
 pub(crate) fn build(at: &Cursor<'_>, context: &Context<'_>) -> Option<BuildSpec> {
     if !at.is_map() {
         return Some(BuildSpec {
-            context: resolve_location(&non_empty_text(at)?, &context.options.base_dir),
+            context: resolve_location(&text(at)?, &context.options.base_dir),
             ..BuildSpec::default()
         });
     }
@@ -235,7 +235,7 @@ fn secrets(at: &Cursor<'_>, context: &Context<'_>) -> Vec<BuildSecret> {
             return None;
         };
         Some(BuildSecret {
-            id: target.unwrap_or_else(|| name.to_string()),
+            id: target.or_else(|| text(&source_at))?,
             file: file.clone(),
             environment: environment.clone(),
         })
@@ -255,7 +255,7 @@ pub(crate) fn secret_sources(at: &Cursor<'_>, base: &Path) -> super::SecretSourc
         };
         let file = text_of("file").map(|file| resolve(&file, base).to_string_lossy().into_owned());
         let environment = text_of("environment");
-        let name = gantry_model::Name::new(entry.key()).ok()?;
+        let name = to_name(entry.key()).ok()?;
         (file.is_some() || environment.is_some()).then_some((name, (file, environment)))
     };
     at.all_entries().iter().filter_map(source).collect()

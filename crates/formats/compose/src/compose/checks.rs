@@ -106,8 +106,12 @@ fn one_off_services(services: &mut [ParsedService], sink: &Sink) {
         if !service.has_restart {
             service.spec.restart.condition = RestartCondition::OnFailure;
         } else if service.spec.restart.condition == RestartCondition::Any {
-            let message = format!("service '{}' is always restarted, so it never completes", service.name);
-            sink.error(
+            let message = format!(
+                "service '{}' is restarted only on failure, or it would never complete",
+                service.name
+            );
+            service.spec.restart.condition = RestartCondition::OnFailure;
+            sink.warn(
                 site,
                 message,
                 Some("set restart: on-failure on that service".to_string()),

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use gantry_model::Name;
 use gantry_model::spec::{ContainerSpec, DataKind, Ulimit, User};
 
-use super::scalar::{boolean, integer, labels, non_empty_text, pairs, parsed, scalar, text, texts};
+use super::scalar::{
+    boolean, duration, integer, labels, non_empty_items, non_empty_text, pairs, parsed, scalar, size, text, texts,
+};
 use super::{Context, data, devices, environment, health, image, keys, logging, mounts, namespaces, resolver};
 use crate::limits::SECCOMP_BYTES_MAX;
-use crate::words::{WordsError, split};
+use crate::words::split;
 use crate::yaml::cursor::Cursor;
 
 /// Resource limits of `getrlimit(2)`.
@@ -68,7 +70,7 @@ fn process(service: &Cursor<'_>, container: &mut ContainerSpec) {
     container.stdin_open = flag(service, "stdin_open");
     container.healthcheck = service.read("healthcheck", health::healthcheck).map(Box::new);
     container.stop_signal = service.read("stop_signal", signal);
-    container.stop_grace_period = service.read("stop_grace_period", parsed);
+    container.stop_grace_period = service.read("stop_grace_period", duration);
     container.log = service.read("logging", logging::logging).unwrap_or_default().into();
 }
 
@@ -82,35 +84,42 @@ pub(crate) fn command_line(at: &Cursor<'_>) -> Option<Vec<String>> {
         return Some(at.items().iter().filter_map(text).collect());
     }
     let line = text(at)?;
-    match split(&line) {
-        Ok(words) => Some(words),
-        Err(error @ (WordsError::Quote(_) | WordsError::Backslash)) => {
-            at.error_with(format!("failed to parse the command: {error}"), "use the list form");
-            None
-        }
+    let found = split(&line)
+        .map_err(|error| at.error_with(format!("failed to parse the command: {error}"), "use the list form"))
+        .ok()?;
+    // Reported at the key, because a command line may contain a password.
+    if let Some(operator) = found.operator {
+        at.warn_key(format!(
+            "'{operator}' and the rest of the line are passed as arguments, while Docker Compose drops them: \
+             quote it, or use sh -c to run a shell"
+        ));
     }
+    if found.has_continuation {
+        at.warn_key("a backslash joins two lines, while Docker Compose passes the line break as an argument");
+    }
+    Some(found.words)
 }
 
+/// Reads `USER[:GROUP]`. Either part may be empty, as in `${UID}:${GID}` with unset variables.
 pub(crate) fn user(at: &Cursor<'_>) -> Option<User> {
     let text = non_empty_text(at)?;
-    let (user, group) = match text.split_once(':') {
-        Some((user, group)) => (user, Some(group.to_string())),
-        None => (text.as_str(), None),
-    };
-    if user.is_empty()
-        || group
-            .as_deref()
-            .is_some_and(|group| group.is_empty() || group.contains(':'))
-    {
+    let (user, group) = text.split_once(':').unwrap_or((&text, ""));
+    if group.contains(':') {
         at.error_with(
             format!("invalid user '{text}'"),
             "use USER or USER:GROUP, as names or numeric IDs",
         );
         return None;
     }
+    if user.is_empty() {
+        at.warn_with(
+            "the user before ':' is empty, so the container runs as root",
+            "check for an unset variable",
+        );
+    }
     Some(User {
-        user: user.to_string(),
-        group,
+        user: if user.is_empty() { "0" } else { user }.to_string(),
+        group: (!group.is_empty()).then(|| group.to_string()),
     })
 }
 
@@ -131,23 +140,41 @@ fn security(service: &Cursor<'_>, container: &mut ContainerSpec, context: &Conte
     container.cap_add = service.read("cap_add", capabilities).unwrap_or_default();
     container.cap_drop = service.read("cap_drop", capabilities).unwrap_or_default();
     if let Some(options) = service.get("security_opt") {
-        for option in options.items() {
+        for option in non_empty_items(&options) {
             security_option(&option, container, context);
         }
     }
+    service.read("runtime", runtime);
+}
+
+/// Rejects other runtimes than the usual ones, because they may be sandboxes that the workload relies on.
+fn runtime(at: &Cursor<'_>) -> Option<()> {
+    match non_empty_text(at)?.as_str() {
+        "runc" | "crun" | "youki" | "io.containerd.runc.v2" => {}
+        "nvidia" => at.warn_ignored("request GPUs with 'gpus: all'"),
+        other => at.error_with(
+            format!("runtime '{other}' is not supported"),
+            "remove it to use the built-in runtime, which isolates containers as runc does",
+        ),
+    }
+    Some(())
 }
 
 fn security_option(at: &Cursor<'_>, container: &mut ContainerSpec, context: &Context<'_>) {
     let Some(text) = non_empty_text(at) else { return };
     match text.split_once(['=', ':']).unwrap_or((&text, "")) {
-        ("no-new-privileges", "" | "true") => container.no_new_privileges = true,
-        ("no-new-privileges", "false") => container.no_new_privileges = false,
+        ("no-new-privileges", "" | "true" | "True" | "TRUE" | "1") => container.no_new_privileges = true,
+        ("no-new-privileges", "false" | "False" | "FALSE" | "0") => container.no_new_privileges = false,
         ("seccomp", "unconfined") => container.seccomp_unconfined = true,
+        ("seccomp", "builtin") => (container.seccomp_unconfined, container.seccomp_profile) = (false, None),
         ("seccomp", file) if !file.is_empty() => container.seccomp_profile = seccomp(at, file, context),
         ("apparmor", profile) if !profile.is_empty() => container.apparmor_profile = Some(profile.to_string()),
         ("systempaths", "unconfined") => container.system_paths_unconfined = true,
-        ("label", "disable") | ("systempaths", "confined") => {}
-        ("label", _) => at.error_with("SELinux labels are not supported", "remove it"),
+        ("label", "disable") | ("disable", "") | ("systempaths", "confined") | ("writable-cgroups", "false") => {}
+        ("label", _) => at.warn(format!("'{text}' has no effect: SELinux labels are not applied")),
+        ("writable-cgroups", _) => at.warn(format!(
+            "'{text}' has no effect: only privileged containers can write to cgroups"
+        )),
         _ => at.error_with(
             format!("invalid security option '{text}'"),
             "use no-new-privileges, seccomp:FILE, seccomp:unconfined, apparmor:PROFILE or systempaths=unconfined",
@@ -195,7 +222,7 @@ fn capabilities(at: &Cursor<'_>) -> Option<Vec<String>> {
         }
         Some(name.to_string())
     };
-    Some(at.items().iter().filter_map(capability).collect())
+    Some(non_empty_items(at).iter().filter_map(capability).collect())
 }
 
 fn kernel(service: &Cursor<'_>, container: &mut ContainerSpec) {
@@ -203,9 +230,9 @@ fn kernel(service: &Cursor<'_>, container: &mut ContainerSpec) {
         .read("ulimits", |at| Some(ulimits(at)))
         .unwrap_or_default()
         .into();
-    container.shm_size = service.read("shm_size", parsed);
+    container.shm_size = service.read("shm_size", size);
     container.writable_layer_limit = service.read("storage_opt", |at| {
-        at.check_keys(keys::STORAGE_OPT);
+        at.check_options(keys::STORAGE_OPT);
         at.read("size", parsed)
     });
     let adjustment = service.read("oom_score_adj", |at| integer(at, -1000, 1000));

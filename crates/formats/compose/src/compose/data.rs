@@ -8,7 +8,7 @@ use gantry_model::spec::{DataItems, DataKind, DataMount, DataSpec};
 use gantry_model::{Bytes64, Name};
 
 use super::network::shared;
-use super::scalar::{boolean, file_mode, integer, key_name, labels, name, non_empty_text, text};
+use super::scalar::{boolean, file_mode, integer, key_name, labels, name, non_empty_text, text, to_name};
 use super::{Context, keys};
 use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
@@ -49,7 +49,7 @@ pub(crate) fn contents(root: &Cursor<'_>, kind: Kind, context: &Context<'_>) -> 
     };
     let used = context.used.borrow();
     let read = |entry: &Cursor<'_>| {
-        let name = Name::new(entry.key()).ok()?;
+        let name = to_name(entry.key()).ok()?;
         let table = match kind {
             Kind::Config => keys::CONFIG,
             Kind::Secret => keys::SECRET,
@@ -81,6 +81,11 @@ fn content(at: &Cursor<'_>, kind: Kind, external: bool, context: Option<&Context
         .collect();
     match (sources.as_slice(), external) {
         ([], true) | ([_], false) => {}
+        ([source], true) => {
+            at.get(source)?
+                .warn_ignored(&format!("the {} is external", kind_name(kind)));
+            return Some(None);
+        }
         ([], false) => {
             at.error_key(
                 format!("the {} has no content", kind_name(kind)),
@@ -179,7 +184,7 @@ pub(crate) fn data_mounts(service: &Cursor<'_>, kind: Kind, context: &Context<'_
 
 fn short(at: &Cursor<'_>, kind: Kind) -> Option<(DataMount, &'static str)> {
     let source = name(at)?;
-    let target = target(kind, source.as_str());
+    let target = target(kind, &text(at)?);
     Some((mount(source, target), ""))
 }
 
@@ -190,11 +195,8 @@ fn long(at: &Cursor<'_>, kind: Kind) -> Option<(DataMount, &'static str)> {
         return None;
     };
     let source = name(&source_at)?;
-    let given = at.read("target", non_empty_text);
-    let mut mount = mount(
-        source.clone(),
-        target(kind, given.as_deref().unwrap_or(source.as_str())),
-    );
+    let given = at.read("target", non_empty_text).or_else(|| text(&source_at))?;
+    let mut mount = mount(source, target(kind, &given));
     let id = |at: &Cursor<'_>| u32::try_from(integer(at, 0, i64::from(u32::MAX))?).ok();
     mount.uid = at.read("uid", id).unwrap_or(0);
     mount.gid = at.read("gid", id).unwrap_or(0);

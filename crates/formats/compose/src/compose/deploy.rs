@@ -6,7 +6,7 @@ use gantry_model::spec::{
 };
 
 use super::keys;
-use super::scalar::{choice, count, non_empty_text, parsed, scalar};
+use super::scalar::{choice, count, duration, non_empty_text, parsed, scalar};
 use crate::yaml::cursor::Cursor;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,10 +68,7 @@ pub(crate) fn mode(service: &Cursor<'_>) -> Mode {
         },
         global @ (ModeName::Global | ModeName::GlobalJob) => {
             for at in replicas_at.iter().chain(&scale_at) {
-                at.error_with(
-                    "a global service has one replica per node",
-                    "remove it, or use mode: replicated",
-                );
+                at.warn_ignored("a global service has one replica per node");
             }
             if global == ModeName::Global {
                 Mode::Global
@@ -113,11 +110,12 @@ pub(crate) fn placement(service: &Cursor<'_>, mode: Mode) -> Placement {
         if let Some(limit) = at.get("max_replicas_per_node") {
             placement.max_replicas_per_node = count(&limit).unwrap_or(0);
             if placement.max_replicas_per_node > 0 && matches!(mode, Mode::Global | Mode::GlobalJob) {
-                limit.error_with("a global service already has one replica per node", "remove it");
+                limit.warn_ignored("a global service has one replica per node");
+                placement.max_replicas_per_node = 0;
             }
         }
     }
-    if let Some(platform) = service.get("platform") {
+    if let Some(platform) = service.read("platform", platform) {
         placement.constraints.extend(platform_constraints(&platform));
     }
     placement
@@ -132,20 +130,29 @@ fn preference(at: &Cursor<'_>) -> Option<Preference> {
     parsed::<ConstraintKey>(&spread).map(Preference::Spread)
 }
 
-/// Converts `OS[/ARCHITECTURE[/VARIANT]]` to constraints. The variant selects an image, not a node.
-fn platform_constraints(at: &Cursor<'_>) -> Vec<Constraint> {
-    let Some(text) = non_empty_text(at) else {
-        return Vec::new();
-    };
-    let mut parts = text.split('/');
-    let (system, architecture) = (parts.next().unwrap_or_default(), parts.next());
-    if system != "linux" || architecture == Some("") {
-        at.error_with(
-            format!("platform '{text}' is not supported"),
-            "use linux/ARCHITECTURE, such as linux/amd64",
-        );
-        return Vec::new();
+/// Reads `OS[/ARCHITECTURE[/VARIANT]]`, or an architecture alone.
+pub(crate) fn platform(at: &Cursor<'_>) -> Option<String> {
+    const ARCHITECTURES: &[&str] = &[
+        "386", "aarch64", "amd64", "arm", "arm64", "ppc64le", "riscv64", "s390x", "x86_64", "x86-64",
+    ];
+    let text = non_empty_text(at)?.to_ascii_lowercase();
+    match text.split('/').collect::<Vec<_>>()[..] {
+        [architecture] if ARCHITECTURES.contains(&architecture) => Some(format!("linux/{text}")),
+        ["linux", ..] if !text.split('/').any(str::is_empty) => Some(text),
+        _ => {
+            at.error_with(
+                format!("platform '{text}' is not supported"),
+                "use linux/ARCHITECTURE, such as linux/amd64",
+            );
+            None
+        }
     }
+}
+
+/// Converts a platform to constraints. The variant selects an image, not a node.
+fn platform_constraints(platform: &str) -> Vec<Constraint> {
+    let mut parts = platform.split('/');
+    let (system, architecture) = (parts.next().unwrap_or_default(), parts.next());
     let equal = |key: ConstraintKey, value: &str| Constraint {
         key,
         op: ConstraintOp::Equal,
@@ -180,11 +187,11 @@ fn rollout(at: &Cursor<'_>, actions: &[(&str, FailureAction)]) -> UpdateConfig {
     let default = UpdateConfig::default();
     let mut config = UpdateConfig {
         parallelism: at.read("parallelism", count).unwrap_or(default.parallelism),
-        delay: at.read("delay", parsed).unwrap_or(default.delay),
+        delay: at.read("delay", duration).unwrap_or(default.delay),
         failure_action: at
             .read("failure_action", |at| choice(at, actions))
             .unwrap_or(default.failure_action),
-        monitor: at.read("monitor", parsed).unwrap_or(default.monitor),
+        monitor: at.read("monitor", duration).unwrap_or(default.monitor),
         max_failure_permille: at
             .read("max_failure_ratio", permille)
             .unwrap_or(default.max_failure_permille),

@@ -9,6 +9,11 @@ use crate::yaml::cursor::Cursor;
 /// The CDI kind of GPUs.
 const GPU_CLASS: &str = "nvidia.com/gpu";
 
+/// The capabilities that select a GPU: Docker's, and those of NVIDIA's driver.
+const GPU_CAPABILITIES: &[&str] = &[
+    "gpu", "nvidia", "compute", "compat32", "graphics", "utility", "video", "display",
+];
+
 /// Maximum GPU count in a request. Real nodes have around 16.
 const GPUS_MAX: i64 = 1024;
 
@@ -20,7 +25,7 @@ pub(crate) fn devices(service: &Cursor<'_>, container: &mut ContainerSpec) {
     if let Some(list) = service.get("devices") {
         for item in list.items() {
             if item.is_map() {
-                container.devices.extend(long(&item));
+                long(&item, container);
             } else {
                 short(&item, container);
             }
@@ -53,7 +58,7 @@ pub(crate) fn gpu_reservation(service: &Cursor<'_>) -> Option<GenericResource> {
         let count = at
             .get("count")
             .filter(|count| !is_all(count) && at.get("device_ids").is_none())?;
-        integer(&count, 1, GPUS_MAX).map(i64::unsigned_abs)
+        integer(&count, 0, GPUS_MAX).map(i64::unsigned_abs)
     };
     let mut value = 0;
     let mut add = |list: &Cursor<'_>| {
@@ -73,7 +78,7 @@ pub(crate) fn gpu_reservation(service: &Cursor<'_>) -> Option<GenericResource> {
 }
 
 fn is_all(count: &Cursor<'_>) -> bool {
-    matches!(non_empty_text(count).as_deref(), Some("all" | "-1"))
+    non_empty_text(count).is_some_and(|text| text.eq_ignore_ascii_case("all") || text == "-1")
 }
 
 /// Reads `deploy.resources.reservations.devices`.
@@ -97,7 +102,11 @@ fn reserved(list: &Cursor<'_>, container: &mut ContainerSpec) {
         let capabilities = item.read("capabilities", texts).unwrap_or_default();
         if capabilities.is_empty() {
             item.error_with("'capabilities' is missing", "add capabilities: [gpu]");
-        } else if !capabilities.iter().any(|word| word == "gpu") && item.get("device_ids").is_none() {
+        } else if !capabilities
+            .iter()
+            .any(|word| GPU_CAPABILITIES.contains(&word.as_str()))
+            && item.get("device_ids").is_none()
+        {
             item.error_with(
                 format!("unsupported device capabilities: {}", capabilities.join(", ")),
                 "use gpu, or list CDI device names in device_ids",
@@ -142,11 +151,15 @@ fn is_permissions(part: &str) -> bool {
     !part.is_empty() && part.chars().all(|letter| PERMISSIONS_ALL.contains(letter))
 }
 
+fn is_cdi_name(text: &str) -> bool {
+    let parts = text.split_once('=');
+    !text.starts_with('/') && parts.is_some_and(|(kind, name)| kind.contains('/') && !name.is_empty())
+}
+
 /// `PATH[:PATH[:rwm]]`, or a CDI name.
 fn short(at: &Cursor<'_>, container: &mut ContainerSpec) {
     let Some(text) = non_empty_text(at) else { return };
-    let is_cdi = |(kind, name): (&str, &str)| kind.contains('/') && !name.is_empty();
-    if !text.starts_with('/') && text.split_once('=').is_some_and(is_cdi) {
+    if is_cdi_name(&text) {
         container.cdi_devices.push(text);
         return;
     }
@@ -161,15 +174,18 @@ fn short(at: &Cursor<'_>, container: &mut ContainerSpec) {
     container.devices.extend(device(at, source, target, permissions));
 }
 
-fn long(at: &Cursor<'_>) -> Option<DeviceSpec> {
+fn long(at: &Cursor<'_>, container: &mut ContainerSpec) {
     at.check_keys(keys::DEVICE);
     let Some(source) = at.read("source", non_empty_text) else {
-        at.error("'source' is missing");
-        return None;
+        return at.error("'source' is missing");
     };
+    if is_cdi_name(&source) {
+        return container.cdi_devices.push(source);
+    }
     let target = at.read("target", non_empty_text).unwrap_or_else(|| source.clone());
     let permissions = at.read("permissions", non_empty_text);
-    device(at, &source, &target, permissions.as_deref().unwrap_or(PERMISSIONS_ALL))
+    let permissions = permissions.as_deref().unwrap_or(PERMISSIONS_ALL);
+    container.devices.extend(device(at, &source, &target, permissions));
 }
 
 fn device(at: &Cursor<'_>, source: &str, target: &str, permissions: &str) -> Option<DeviceSpec> {

@@ -7,8 +7,8 @@ use gantry_model::container::PullPolicy;
 use gantry_model::spec::BuildSpec;
 use gantry_model::{DurationMs, Name};
 
-use super::scalar::non_empty_text;
-use super::{Context, build};
+use super::scalar::{non_empty_text, parse_duration};
+use super::{Context, build, deploy};
 use crate::yaml::cursor::Cursor;
 
 /// The source of a service's image.
@@ -61,7 +61,7 @@ fn default_name(namespace: &Name, service: &Name) -> String {
 
 /// `build`, `pull_policy` and `platform`.
 pub(crate) fn source(service: &Cursor<'_>, context: &Context<'_>) -> ImageSource {
-    let platform = service.read("platform", non_empty_text);
+    let platform = service.read("platform", deploy::platform);
     let mut build = service.read("build", |at| build::build(at, context));
     if let (Some(build), Some(platform)) = (&mut build, &platform)
         && build.platforms.is_empty()
@@ -87,7 +87,7 @@ fn pull_policy(at: &Cursor<'_>, is_built: bool) -> Option<PullPolicy> {
         "never" => Some(PullPolicy::Never),
         "build" if is_built => Some(PullPolicy::Build),
         "build" => {
-            at.error_with("the service has no 'build' section", "add 'build', or use missing");
+            at.warn_ignored("the service has no 'build' section");
             None
         }
         "daily" => Some(PullPolicy::Every(DAY)),
@@ -127,18 +127,7 @@ const WEEK: DurationMs = DurationMs::secs(7 * 24 * 3600);
 
 /// Parses a duration that may start with weeks and days, such as `1w2d` or `1d12h`.
 fn period(text: &str) -> Option<DurationMs> {
-    let mut rest = text;
-    let mut total = DurationMs::ZERO;
-    for (unit, length) in [('w', WEEK), ('d', DAY)] {
-        if let Some((count, after)) = rest.split_once(unit) {
-            total.0 = total.0.checked_add(count.parse::<u64>().ok()?.checked_mul(length.0)?)?;
-            rest = after;
-        }
-    }
-    if !rest.is_empty() {
-        total.0 = total.0.checked_add(rest.parse::<DurationMs>().ok()?.0)?;
-    }
-    (total > DurationMs::ZERO).then_some(total)
+    parse_duration(text).filter(|period| *period > DurationMs::ZERO)
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use gantry_model::Name;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::NetworkAttachment;
 
-use super::scalar::{parsed, scalar};
-use super::{Context, keys};
+use super::scalar::{parsed, scalar, to_name};
+use super::{Context, keys, network};
 use crate::yaml::cursor::Cursor;
 
 const SUBNET_HELP: &str = "use a private network with zero host bits, such as 172.28.0.0/16 or fd00:28::/64";
@@ -72,10 +72,15 @@ pub(crate) fn subnets(networks: &Cursor<'_>) -> Subnets {
         let Some(ipam) = network.get("ipam") else { continue };
         ipam.check_keys(keys::IPAM);
         let Some(config) = ipam.get("config") else { continue };
+        // Its subnet is that of a physical network, whose addresses must not become virtual IPs.
+        if network::foreign_driver(&network).is_some() {
+            config.warn_ignored("the network's driver is not supported");
+            continue;
+        }
         for item in config.items() {
             item.check_keys(keys::IPAM_CONFIG);
             if let Some(subnet) = item.read("subnet", subnet)
-                && let Ok(name) = Name::new(network.key())
+                && let Ok(name) = to_name(network.key())
             {
                 all.entry(name).or_default().push(subnet);
             }
@@ -88,7 +93,10 @@ fn subnet(at: &Cursor<'_>) -> Option<Subnet> {
     let text = scalar(at)?.text.trim();
     let subnet = Subnet::parse(text);
     if subnet.is_none() {
-        at.error_with(format!("invalid subnet '{text}' for service addresses"), SUBNET_HELP);
+        at.warn_with(
+            format!("subnet '{text}' has no effect: it cannot hold service addresses"),
+            SUBNET_HELP,
+        );
         return None;
     }
     at.warn("only applies to static service addresses: replicas get theirs from the cluster's pool");
@@ -112,8 +120,8 @@ pub(crate) fn addresses(at: &Cursor<'_>, network: &Name, attachment: &mut Networ
         && let Some(address) = parsed::<Ipv6Addr>(&given)
     {
         if !attachment.ipv6 {
-            given.error_with(
-                format!("network '{network}' has no IPv6"),
+            given.warn_with(
+                format!("{address} has no effect: network '{network}' has no IPv6"),
                 "set `enable_ipv6: true` on the network",
             );
         } else if subnets.iter().any(|subnet| subnet.has_ipv6(address)) {
@@ -125,9 +133,9 @@ pub(crate) fn addresses(at: &Cursor<'_>, network: &Name, attachment: &mut Networ
 }
 
 fn report_outside_subnet(at: &Cursor<'_>, network: &Name, address: &str) {
-    at.error_with(
-        format!("{address} is not in any subnet of network '{network}'"),
-        "declare the subnet on the network, such as `ipam: {config: [{subnet: 172.28.0.0/16}]}`",
+    at.warn_with(
+        format!("{address} has no effect: it is not in a usable subnet of network '{network}'"),
+        "use the service's name, or declare a subnet such as `ipam: {config: [{subnet: 172.28.0.0/16}]}`",
     );
 }
 

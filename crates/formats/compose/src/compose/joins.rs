@@ -11,7 +11,7 @@ use gantry_model::spec::{
 };
 
 use super::ParsedService;
-use super::scalar::non_empty_text;
+use super::scalar::{non_empty_text, to_name};
 use crate::diagnostic::{Sink, Site};
 use crate::yaml::cursor::Cursor;
 
@@ -88,7 +88,7 @@ fn volumes_from(at: &Cursor<'_>) -> Option<(Target, JoinKind, Site)> {
 }
 
 fn service_target(at: &Cursor<'_>, name: &str) -> Option<Target> {
-    let name = Name::new(name).map_err(|error| at.error(error.to_string()));
+    let name = to_name(name).map_err(|error| at.error(error.to_string()));
     name.ok().map(Target::Service)
 }
 

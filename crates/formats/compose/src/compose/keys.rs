@@ -1,8 +1,8 @@
 //! Every key that Compose defines and its level of support, with one table per mapping. The tests in
 //! `reference.rs` keep `docs/reference` consistent with them.
 //!
-//! **Invariant:** an ignored key has no noticeable effect on the running application, and produces a warning. A key
-//! that would have an effect is rejected until it is implemented. A key that is in no table is a typo.
+//! **Invariant:** a key of Compose that cannot be carried out produces a warning, so that every project loads. Only a
+//! value that would endanger data or isolation if ignored is an error. A key that is in no table is a typo.
 
 /// The level of support for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub(crate) enum Support {
     Silent,
     /// The key has no effect. A warning gives the reason.
     Ignored(&'static str),
-    /// The key is not implemented. An error gives an alternative.
+    /// The key is not allowed in this part of `x-gantry`. An error gives an alternative.
     Unsupported(&'static str),
 }
 
@@ -21,6 +21,16 @@ use Support::{Ignored, Silent, Supported, Unsupported};
 
 /// A key and its level of support.
 pub(crate) type Key = (&'static str, Support);
+
+/// Returns whether an empty string means the same as omitting the key. This is usually the result of `${VARIABLE:-}`.
+pub(crate) fn is_unset_if_empty(key: &str) -> bool {
+    const KEYS: &str = "cgroup_parent condition context cpuset dns dns_search dockerfile dockerfile_inline domainname \
+        driver endpoint_mode failure_action gateway gid host_ip hostname image interface_name ip_range ipc ipv4_address \
+        ipv6_address isolation mac_address mode name network network_mode permissions pid platform propagation protocol \
+        provenance published pull_refresh_after restart runtime sbom source stop_signal subnet subpath target \
+        template_driver tmpfs uid user userns_mode uts working_dir";
+    KEYS.split(' ').any(|known| known == key)
+}
 
 pub(crate) const TOP: &[Key] = &[
     ("version", Silent),
@@ -31,7 +41,7 @@ pub(crate) const TOP: &[Key] = &[
     ("configs", Supported),
     ("secrets", Supported),
     ("include", Supported),
-    ("models", Unsupported("run the model server as a service")),
+    ("models", Ignored("run the model server as a service")),
 ];
 
 pub(crate) const SERVICE: &[Key] = &[
@@ -67,16 +77,16 @@ pub(crate) const SERVICE: &[Key] = &[
     ("links", Supported),
     (
         "external_links",
-        Unsupported("attach both services to one external network"),
+        Ignored("services on one external network resolve each other by name"),
     ),
     ("volumes_from", Supported),
     (
         "provider",
-        Unsupported("run the resource as a service, or manage it externally"),
+        Ignored("the service is not deployed; run the resource as a service, or manage it externally"),
     ),
     (
         "models",
-        Unsupported("run the model server as a service and set its address in 'environment'"),
+        Ignored("run the model server as a service and set its address in 'environment'"),
     ),
     // Lifecycle
     ("restart", Supported),
@@ -95,32 +105,29 @@ pub(crate) const SERVICE: &[Key] = &[
     ("dns_opt", Supported),
     ("dns_search", Supported),
     ("extra_hosts", Supported),
-    (
-        "mac_address",
-        Unsupported("addresses are assigned by the cluster; remove it"),
-    ),
+    ("mac_address", Ignored("addresses are assigned by the cluster")),
     // Namespaces and cgroups
     ("ipc", Supported),
     ("pid", Supported),
     ("uts", Supported),
     ("userns_mode", Supported),
     ("cgroup", Supported),
-    ("cgroup_parent", Unsupported("use deploy.resources to set limits")),
-    ("isolation", Supported),
-    ("runtime", Unsupported("Gantry uses its built-in runtime; remove it")),
     (
-        "use_api_socket",
-        Unsupported("there is no Docker Engine API socket; remove it"),
+        "cgroup_parent",
+        Ignored("nodes choose the cgroup; use deploy.resources to set limits"),
     ),
+    ("isolation", Supported),
+    ("runtime", Supported),
+    ("use_api_socket", Ignored("there is no Docker Engine API socket")),
     // Resources
     ("cpus", Supported),
     (
         "cpu_count",
-        Unsupported("it only applies to Windows; use deploy.resources.limits.cpus"),
+        Ignored("it only applies to Windows; use deploy.resources.limits.cpus"),
     ),
     (
         "cpu_percent",
-        Unsupported("it only applies to Windows; use deploy.resources.limits.cpus"),
+        Ignored("it only applies to Windows; use deploy.resources.limits.cpus"),
     ),
     ("cpu_shares", Supported),
     ("cpu_quota", Supported),
@@ -146,7 +153,7 @@ pub(crate) const SERVICE: &[Key] = &[
     ("privileged", Supported),
     ("read_only", Supported),
     ("security_opt", Supported),
-    ("credential_spec", Unsupported("it only applies to Windows; remove it")),
+    ("credential_spec", Ignored("it only applies to Windows")),
     ("device_cgroup_rules", Supported),
     ("devices", Supported),
     ("gpus", Supported),
@@ -271,18 +278,15 @@ pub(crate) const ATTACHMENT: &[Key] = &[
     ("aliases", Supported),
     (
         "interface_name",
-        Unsupported("a replica has one interface, eth0, for all its networks; remove it"),
+        Ignored("a replica has one interface, eth0, for all its networks"),
     ),
     ("ipv4_address", Supported),
     ("ipv6_address", Supported),
     (
         "link_local_ips",
-        Unsupported("replicas get addresses from the cluster; use the service's name or an alias"),
+        Ignored("replicas get addresses from the cluster; use the service's name or an alias"),
     ),
-    (
-        "mac_address",
-        Unsupported("addresses are assigned by the cluster; remove it"),
-    ),
+    ("mac_address", Ignored("addresses are assigned by the cluster")),
     ("driver_opts", Ignored("all networks use the cluster's built-in driver")),
     ("priority", Ignored("a replica has one interface for all its networks")),
     ("gw_priority", Ignored("all networks share one default gateway")),
@@ -407,7 +411,7 @@ pub(crate) const CONFIG: &[Key] = &[
     ("labels", Supported),
     (
         "template_driver",
-        Unsupported("templates in configs are not expanded; use environment variables in 'content'"),
+        Ignored("templates in configs are not expanded; use environment variables in 'content'"),
     ),
 ];
 
@@ -418,12 +422,9 @@ pub(crate) const SECRET: &[Key] = &[
     ("content", Supported),
     ("environment", Supported),
     ("labels", Supported),
-    ("driver", Unsupported("secrets are stored by the cluster; remove it")),
-    (
-        "driver_opts",
-        Unsupported("secrets are stored by the cluster; remove it"),
-    ),
-    ("template_driver", Unsupported("templates in secrets are not expanded")),
+    ("driver", Ignored("secrets are stored by the cluster")),
+    ("driver_opts", Ignored("secrets are stored by the cluster")),
+    ("template_driver", Ignored("templates in secrets are not expanded")),
 ];
 
 /// `x-gantry` of a service: settings that Compose has no keys for.

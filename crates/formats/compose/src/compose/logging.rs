@@ -3,7 +3,7 @@
 use gantry_model::spec::LogLimits;
 
 use super::keys;
-use super::scalar::{count, non_empty_text, parsed, text};
+use super::scalar::{count, non_empty_text, size, text};
 use crate::yaml::cursor::Cursor;
 
 /// Docker's file-based log drivers, which match how every node stores logs.
@@ -29,16 +29,20 @@ pub(crate) fn logging(at: &Cursor<'_>) -> Option<LogLimits> {
         return None;
     }
     let options = at.get("options")?;
-    options.check_keys(keys::LOGGING_OPTIONS);
+    options.check_options(keys::LOGGING_OPTIONS);
     Some(LogLimits {
-        size_max: options.read("max-size", parsed),
+        size_max: options.read("max-size", size),
         files_max: options.read("max-file", count),
         driver: None,
     })
 }
 
 fn driver_options(at: &Cursor<'_>, log: &mut LogLimits) {
-    for entry in at.entries().iter().filter(|entry| !entry.is_null()) {
+    for entry in at
+        .entries()
+        .iter()
+        .filter(|entry| !entry.is_null() && !entry.is_empty_text())
+    {
         if let Some(value) = text(entry)
             && let Err(reason) = log.set_driver_option(entry.key(), &value)
         {

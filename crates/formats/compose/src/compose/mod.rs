@@ -172,13 +172,8 @@ pub(crate) fn application(
         .into_iter()
         .map(|parsed_service| (parsed_service.name, parsed_service.spec))
         .collect();
-    let mut networks = context.networks;
-    let uses_default = services
-        .values()
-        .any(|service| service.networks.contains_key(NETWORK_DEFAULT));
-    if !uses_default {
-        networks.retain(|name, _| name.as_str() != NETWORK_DEFAULT);
-    }
+    mounts::check_storage(root, &services);
+    let networks = network::in_use(context.networks, &services);
     let application = Application {
         namespace: context.namespace,
         services,
@@ -217,5 +212,5 @@ fn declare(root: &Cursor<'_>, context: &mut Context<'_>) {
 
 fn service_names(at: &Cursor<'_>) -> BTreeSet<Name> {
     let entries = at.node.entries().iter();
-    entries.filter_map(|entry| Name::new(entry.key.as_str()).ok()).collect()
+    entries.filter_map(|entry| scalar::to_name(&entry.key).ok()).collect()
 }

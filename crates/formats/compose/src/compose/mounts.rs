@@ -1,14 +1,15 @@
 //! `volumes` of services and of the top level, and `tmpfs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use gantry_model::Name;
 use gantry_model::spec::{
-    ImageMount, Mount, MountKind, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice, VolumeSpec,
+    ImageMount, Mount, MountKind, Propagation, ServiceSpec, TMPFS_HINT, VOLUME_SLOT, VolumeDevice, VolumeSpec,
 };
 use gantry_model::validate::{MountTargets, volume_subpath};
 
-use super::scalar::{boolean, choice, file_mode, key_name, labels, non_empty_text, parsed};
+use super::scalar::{boolean, choice, file_mode, key_name, labels, non_empty_items, non_empty_text, size, to_name};
 use super::{Context, bind_source, keys, network};
 use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
@@ -27,21 +28,12 @@ pub(crate) fn volumes(at: &Cursor<'_>) -> BTreeMap<Name, VolumeSpec> {
     let volume = |entry: &Cursor<'_>| {
         let key = key_name(entry)?;
         entry.check_keys(keys::VOLUME);
-        if let Some(driver) = entry.get("driver") {
-            let text = non_empty_text(&driver)?;
-            if text != "local" {
-                driver.error_with(
-                    format!("volume driver '{text}' is not supported yet"),
-                    "use 'local', or a bind mount",
-                );
-            }
-        }
         let (external, shared_name) = network::shared(entry, &key);
         let spec = VolumeSpec {
             shared_name,
             external,
             per_slot: per_slot(entry, external),
-            device: entry.read("driver_opts", |options| device(options, external)),
+            device: entry.read("driver_opts", |options| device(options).ok()?),
             labels: entry.read("labels", labels).unwrap_or_default(),
         };
         Some((key, spec))
@@ -49,20 +41,47 @@ pub(crate) fn volumes(at: &Cursor<'_>) -> BTreeMap<Name, VolumeSpec> {
     at.all_entries().iter().filter_map(volume).collect()
 }
 
-/// Reads a filesystem to mount as the volume, as with Docker's `local` driver.
-fn device(options: &Cursor<'_>, external: bool) -> Option<VolumeDevice> {
-    if external {
-        options.error_with(
-            "an external volume cannot have 'driver_opts'",
-            "remove 'driver_opts' or 'external'",
-        );
-        return None;
-    }
-    match VolumeDevice::from_options(&labels(options)?.into_iter().collect()) {
-        Ok(device) => device,
-        Err((reason, hint)) => {
-            options.error_with(reason, hint);
-            None
+/// Reads a filesystem to mount as the volume, as with Docker's `local` driver. Fails with a reason and a hint.
+fn device(options: &Cursor<'_>) -> Result<Option<VolumeDevice>, (String, &'static str)> {
+    let options = labels(options).unwrap_or_default().into_iter();
+    VolumeDevice::from_options(&options.filter(|(_, value)| !value.is_empty()).collect())
+}
+
+/// Rejects a mounted volume whose storage cannot be provided, because its data would end up on a node's disk.
+pub(crate) fn check_storage(root: &Cursor<'_>, services: &BTreeMap<Name, ServiceSpec>) {
+    let Some(declared) = root.get("volumes") else { return };
+    let templates = services.values().map(|service| &service.template);
+    let used: BTreeSet<&Name> = templates
+        .flat_map(|template| template.containers.iter().chain(template.init_containers.iter()))
+        .flat_map(|container| &container.spec.mounts)
+        .filter_map(|mount| {
+            if let MountKind::Volume { name, .. } = &mount.kind {
+                name.as_ref()
+            } else {
+                None
+            }
+        })
+        .collect();
+    for entry in declared.all_entries() {
+        let Some(key) = to_name(entry.key()).ok().filter(|key| used.contains(key)) else {
+            continue;
+        };
+        if let Some(driver) = entry.get("driver")
+            && let Some(text) = non_empty_text(&driver).filter(|text| text != "local")
+        {
+            driver.error_with(
+                format!("volume driver '{text}' is not supported yet"),
+                "use 'local', or a bind mount",
+            );
+        } else if let Some(options) = entry.get("driver_opts") {
+            match device(&options) {
+                Ok(Some(_)) if network::shared(&entry, &key).0 => options.error_with(
+                    "an external volume cannot have 'driver_opts'",
+                    "remove 'driver_opts' or 'external'",
+                ),
+                Ok(_) => {}
+                Err((reason, hint)) => options.error_with(reason, hint),
+            }
         }
     }
 }
@@ -107,7 +126,7 @@ pub(crate) fn mounts(service: &Cursor<'_>, context: &Context<'_>) -> Vec<Mount> 
         }
     }
     if let Some(list) = service.get("tmpfs") {
-        for item in list.items_or_one() {
+        for item in non_empty_items(&list) {
             add(&item, tmpfs(&item));
         }
     }
@@ -168,10 +187,18 @@ fn short(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
             create_host_path: bind_source::may_create(source, target, options.split(',').any(|item| item == "ro")),
             propagation: Propagation::default(),
         },
-        Some(source) => named(at, source, context)?,
+        Some(source) => {
+            let kind = named(at, source, context)?;
+            if source.len() == 1 && source.bytes().all(|byte| byte.is_ascii_alphabetic()) {
+                at.warn(format!(
+                    "'{source}' is a volume, while Docker Compose reads it as a Windows drive"
+                ));
+            }
+            kind
+        }
     };
     let mut mount = Mount {
-        target: target.to_string(),
+        target: clean(target),
         read_only: false,
         kind,
     };
@@ -181,10 +208,19 @@ fn short(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
     Some(mount)
 }
 
+/// Removes `.`, `..` and repeated or trailing slashes from an absolute target.
+fn clean(target: &str) -> String {
+    if !target.starts_with('/') {
+        return target.to_string();
+    }
+    resolve(target, Path::new("/")).to_string_lossy().into_owned()
+}
+
 fn short_option(at: &Cursor<'_>, option: &str, mount: &mut Mount) {
     match (option, &mut mount.kind) {
         ("ro", _) => mount.read_only = true,
-        ("rw" | "cached" | "delegated" | "consistent", _) => {}
+        ("rw", _) => mount.read_only = false,
+        ("cached" | "delegated" | "consistent", _) => {}
         ("nocopy", MountKind::Volume { no_copy, .. }) => *no_copy = true,
         ("z" | "Z", _) => at.warn(format!("option '{option}' has no effect: files are not relabelled")),
         (word, MountKind::Bind { propagation, .. }) if PROPAGATIONS.iter().any(|(known, _)| *known == word) => {
@@ -192,8 +228,8 @@ fn short_option(at: &Cursor<'_>, option: &str, mount: &mut Mount) {
             *propagation = found.map(|(_, value)| *value).unwrap_or_default();
         }
         (_, MountKind::Bind { .. } | MountKind::Volume { .. } | MountKind::Tmpfs { .. }) => {
-            at.error_with(
-                format!("invalid option '{option}' for this mount"),
+            at.warn_with(
+                format!("option '{option}' has no effect on this mount"),
                 "use ro, rw, nocopy (volumes) or a propagation such as rslave (bind mounts)",
             );
         }
@@ -231,7 +267,7 @@ fn node_path(at: &Cursor<'_>, source: &str, context: &Context<'_>) -> Option<Str
 }
 
 fn named(at: &Cursor<'_>, source: &str, context: &Context<'_>) -> Option<MountKind> {
-    let name = match Name::new(source) {
+    let name = match to_name(source) {
         Ok(name) => name,
         Err(error) => {
             at.error_with(error.to_string(), format!("use './{source}' to refer to a directory"));
@@ -316,7 +352,7 @@ fn long(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
         }
     };
     Some(Mount {
-        target,
+        target: clean(&target),
         read_only: at.read("read_only", boolean).unwrap_or(false),
         kind,
     })
@@ -327,25 +363,42 @@ fn bind(at: &Cursor<'_>, source: &Cursor<'_>, context: &Context<'_>) -> Option<M
     let (mut create_host_path, mut propagation) = (false, Propagation::default());
     if let Some(options) = at.get("bind") {
         options.check_keys(keys::MOUNT_BIND);
-        create_host_path = options.read("create_host_path", boolean).unwrap_or(false);
+        create_host_path = options.read("create_host_path", boolean).unwrap_or_else(|| {
+            // As in Compose, `bind` implies the default of the short syntax.
+            let text = |key| at.read(key, non_empty_text).unwrap_or_default();
+            bind_source::may_create(
+                &text("source"),
+                &text("target"),
+                at.read("read_only", boolean) == Some(true),
+            )
+        });
         propagation = options
             .read("propagation", |at| choice(at, PROPAGATIONS))
             .unwrap_or_default();
-        if let Some(recursive) = options.get("recursive") {
-            let word = non_empty_text(&recursive)?;
-            if word != "enabled" {
-                recursive.error_with(
-                    format!("'{word}' is not supported yet"),
-                    "bind mounts are recursive; remove it",
-                );
-            }
-        }
+        options.read("recursive", recursive);
     }
     Some(MountKind::Bind {
         source: path,
         create_host_path,
         propagation,
     })
+}
+
+/// Bind mounts include their submounts, and `read_only` applies to all of them.
+fn recursive(at: &Cursor<'_>) -> Option<()> {
+    let word = choice(
+        at,
+        &["enabled", "readonly", "writable", "disabled"].map(|word| (word, word)),
+    )?;
+    match word {
+        "writable" => at.warn_ignored("the submounts of a read-only mount are read-only"),
+        "disabled" => at.error_with(
+            "'disabled' is not supported: the container would see the submounts",
+            "remove it, or mount a directory without submounts",
+        ),
+        _ => {}
+    }
+    Some(())
 }
 
 fn with_volume_options(at: &Cursor<'_>, mut kind: MountKind) -> MountKind {
@@ -364,14 +417,14 @@ fn with_volume_options(at: &Cursor<'_>, mut kind: MountKind) -> MountKind {
 }
 
 fn tmpfs_options(at: &Cursor<'_>) -> MountKind {
-    let (mut size, mut mode) = (None, None);
+    let (mut limit, mut mode) = (None, None);
     if let Some(options) = at.get("tmpfs") {
         options.check_keys(keys::MOUNT_TMPFS);
-        size = options.read("size", parsed);
+        limit = options.read("size", size);
         mode = options.read("mode", file_mode);
     }
     MountKind::Tmpfs {
-        size,
+        size: limit,
         mode,
         options: Vec::new(),
     }

@@ -38,7 +38,9 @@ fn container_name(at: &Cursor<'_>, has_names: bool) -> Option<String> {
 pub(crate) fn link_target(at: &Cursor<'_>) -> Option<Name> {
     let text = non_empty_text(at)?;
     let target = text.split_once(':').map_or(text.as_str(), |(target, _)| target);
-    Name::new(target).inspect_err(|error| at.error(error.to_string())).ok()
+    super::scalar::to_name(target)
+        .inspect_err(|error| at.error(error.to_string()))
+        .ok()
 }
 
 /// Returns the alias and the service of `SERVICE:ALIAS`. [`link_target`] reports the other errors.
@@ -48,5 +50,8 @@ fn link_alias(at: &Cursor<'_>) -> Option<(Name, Name)> {
     };
     let (target, alias) = scalar.text.split_once(':').filter(|(target, alias)| target != alias)?;
     let report = |error: &NameError| at.warn(format!("'{alias}' will not resolve: {error}"));
-    Some((Name::new(alias).inspect_err(report).ok()?, Name::new(target).ok()?))
+    Some((
+        Name::new(alias).inspect_err(report).ok()?,
+        super::scalar::to_name(target).ok()?,
+    ))
 }

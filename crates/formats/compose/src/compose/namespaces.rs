@@ -36,7 +36,7 @@ pub(crate) fn namespaces(service: &Cursor<'_>, container: &mut ContainerSpec) {
         && let Some(word) = non_empty_text(&at)
         && word != "default"
     {
-        at.error_with(format!("isolation '{word}' only applies to Windows"), "remove it");
+        at.warn_ignored("it only applies to Windows");
     }
 }
 

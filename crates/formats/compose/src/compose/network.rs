@@ -1,15 +1,16 @@
 //! Top-level networks and service attachments.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::Name;
 use gantry_model::SmallMap;
 use gantry_model::spec::{EndpointMode, NetworkAttachment, NetworkSpec, ServiceSpec};
 
-use super::scalar::{boolean, key_name, labels, name, non_empty_text, texts};
+use super::scalar::{boolean, key_name, labels, name, non_empty_text, texts, to_name};
 use super::{Context, NETWORK_DEFAULT, ipam, keys, policy};
 use crate::diagnostic::Site;
 use crate::yaml::cursor::Cursor;
+use crate::yaml::tree::Value;
 
 /// Docker drivers that denote an application network, which is the only kind here.
 const DRIVERS: &[&str] = &["bridge", "overlay", "default"];
@@ -38,19 +39,23 @@ pub(crate) fn networks(at: &Cursor<'_>, namespace: &Name) -> BTreeMap<Name, Netw
     at.all_entries().iter().filter_map(network).collect()
 }
 
+/// Returns the driver of a top-level network unless it denotes an application network.
+pub(crate) fn foreign_driver(network: &Cursor<'_>) -> Option<String> {
+    let driver = network.read("driver", non_empty_text);
+    driver.filter(|driver| !DRIVERS.contains(&driver.as_str()))
+}
+
 fn check_driver(at: &Cursor<'_>) {
-    if let Some(driver) = at.get("driver")
-        && let Some(text) = non_empty_text(&driver)
-        && !DRIVERS.contains(&text.as_str())
-    {
-        driver.error_with(
-            format!("network driver '{text}' is not supported yet"),
-            "remove it: every network spans all nodes",
+    if let (Some(driver), Some(text)) = (at.get("driver"), foreign_driver(at)) {
+        driver.warn_with(
+            format!("network driver '{text}' has no effect: this is an ordinary network that spans all nodes"),
+            "to reach a service from outside the cluster, publish its ports or use 'network_mode: host'",
         );
     }
     if let Some(options) = at.get("driver_opts") {
         for option in options.all_entries() {
-            if option.key() == "encrypted" {
+            let is_off = matches!(&option.node.value, Value::Scalar(scalar) if scalar.text == "false");
+            if option.key() == "encrypted" && !is_off {
                 option.error_key(
                     "encryption is configured per cluster, not per network",
                     Some(
@@ -59,17 +64,14 @@ fn check_driver(at: &Cursor<'_>) {
                     ),
                 );
             } else {
-                option.warn_key(format!(
-                    "'{}' has no effect: all networks use the cluster's built-in driver",
-                    option.key()
-                ));
+                option.warn_ignored("all networks use the cluster's built-in driver");
             }
         }
     }
     if let Some(ipv4) = at.get("enable_ipv4")
         && boolean(&ipv4) == Some(false)
     {
-        ipv4.error_with("networks without IPv4 are not supported yet", "remove it");
+        ipv4.warn_ignored("every network has IPv4");
     }
 }
 
@@ -91,13 +93,17 @@ pub(crate) fn shared(at: &Cursor<'_>, key: &Name) -> (bool, Option<Name>) {
 /// Returns a service's attachments: its `networks`, or `default` if there are none. Empty for `network_mode` `none` and
 /// `host`.
 pub(crate) fn attachments(service: &Cursor<'_>, context: &Context<'_>) -> SmallMap<Name, NetworkAttachment> {
-    let list = service.get("networks");
+    let is_empty = |list: &Cursor<'_>| list.node.size() == 1 && (list.is_list() || list.is_map());
+    let list = service.get("networks").filter(|list| !is_empty(list));
     if let Some(mode) = service.get("network_mode") {
         if let (Some(list), Some(word)) = (&list, non_empty_text(&mode)) {
             list.error_key(
                 format!("'networks' and 'network_mode: {word}' are mutually exclusive"),
                 None,
             );
+        }
+        if let Some(network) = named_by_mode(&mode, context) {
+            return SmallMap::from([network]);
         }
         if !joins_default(&mode) {
             return SmallMap::new();
@@ -128,6 +134,41 @@ pub(crate) fn attachments(service: &Cursor<'_>, context: &Context<'_>) -> SmallM
     } else {
         attachments.into()
     }
+}
+
+/// `network_mode: NETWORK`: a network by its name in the cluster. It is external unless the manifest declares it.
+fn named_by_mode(mode: &Cursor<'_>, context: &Context<'_>) -> Option<(Name, NetworkAttachment)> {
+    let name = Name::new(non_empty_text(mode)?).ok();
+    let name = name.filter(|name| !["none", "host", "bridge", "default"].contains(&name.as_str()))?;
+    let mut declared = context.networks.iter();
+    let found = declared
+        .find(|(key, spec)| context.cluster_name(key, spec.shared_name.as_ref()) == name.as_str())
+        .or_else(|| context.networks.get_key_value(&name));
+    let undeclared = external(&name);
+    let (key, spec) = found.unwrap_or((&name, &undeclared));
+    Some((key.clone(), attachment(key, Some(spec), Vec::new(), context)))
+}
+
+fn external(name: &Name) -> NetworkSpec {
+    NetworkSpec {
+        shared_name: Some(name.clone()),
+        external: true,
+        ..NetworkSpec::default()
+    }
+}
+
+/// Returns the networks of the application: without `default` if no service uses it, and with those that only
+/// a `network_mode` names.
+pub(crate) fn in_use(
+    mut declared: BTreeMap<Name, NetworkSpec>,
+    services: &BTreeMap<Name, ServiceSpec>,
+) -> BTreeMap<Name, NetworkSpec> {
+    let used: BTreeSet<&Name> = services.values().flat_map(|service| service.networks.keys()).collect();
+    declared.retain(|name, _| used.contains(name) || name.as_str() != NETWORK_DEFAULT);
+    for name in used {
+        declared.entry(name.clone()).or_insert_with(|| external(name));
+    }
+    declared
 }
 
 fn aliases(at: &Cursor<'_>) -> Vec<String> {
@@ -186,12 +227,6 @@ pub(crate) fn check(service: &Cursor<'_>, spec: &ServiceSpec) {
             Some(())
         });
     };
-    if spec.host_network && !spec.ports.is_empty() {
-        reject(
-            "'ports' and 'network_mode: host' are mutually exclusive",
-            "remove the ports: the program listens directly on its node",
-        );
-    }
     if spec.host_network && !spec.ingress.is_empty() {
         reject(
             "ingress rules cannot be used with 'network_mode: host', because its replicas have no address of their own",
@@ -214,7 +249,7 @@ pub(crate) fn check(service: &Cursor<'_>, spec: &ServiceSpec) {
 pub(crate) fn shared_network_host(mode: &Cursor<'_>) -> Option<(Name, Site)> {
     let text = non_empty_text(mode)?;
     let host = text.strip_prefix("service:")?;
-    match Name::new(host) {
+    match to_name(host) {
         Ok(host) => Some((host, mode.site())),
         Err(error) => {
             mode.error(error.to_string());

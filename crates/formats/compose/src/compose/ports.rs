@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use gantry_model::net::LinkName;
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
 
-use super::keys;
-use super::scalar::{choice, non_empty_text, parsed, scalar};
+use super::scalar::{choice, non_empty_items, non_empty_text, parsed, scalar};
+use super::{keys, network};
 use crate::diagnostic::Site;
 use crate::limits::PORTS_PER_SERVICE_MAX;
 use crate::yaml::cursor::Cursor;
@@ -21,17 +21,52 @@ pub(crate) fn ports(service: &Cursor<'_>) -> Vec<(PortSpec, Site)> {
     let Some(list) = service.get("ports") else {
         return Vec::new();
     };
-    let mut ports = Vec::new();
+    if service.read("network_mode", network::is_host) == Some(true) {
+        if !list.items().is_empty() {
+            list.warn_ignored("with 'network_mode: host', the program listens directly on its node");
+        }
+        return Vec::new();
+    }
+    let mut ports: Vec<(PortSpec, Site)> = Vec::new();
     for item in list.items() {
         let found = if item.is_map() { long(&item) } else { short(&item) };
         let site = item.site();
-        ports.extend(found.unwrap_or_default().into_iter().map(|port| (port, site.clone())));
+        for port in found.unwrap_or_default() {
+            if !ports.iter_mut().any(|(other, _)| absorb(other, &port)) {
+                ports.push((port, site.clone()));
+            }
+            if ports.len() > PORTS_PER_SERVICE_MAX {
+                break;
+            }
+        }
         if ports.len() > PORTS_PER_SERVICE_MAX {
             item.error(format!("the service publishes more than {PORTS_PER_SERVICE_MAX} ports"));
             break;
         }
     }
     ports
+}
+
+/// Extends `port` to cover `other` if they differ at most in a wildcard address, as `0.0.0.0:80:80` and `[::]:80:80` do.
+fn absorb(port: &mut PortSpec, other: &PortSpec) -> bool {
+    let is_wildcard = |port: &PortSpec| port.host_ip.is_none_or(|address| address.is_unspecified());
+    let mapping = |port: &PortSpec| {
+        (
+            port.target,
+            port.published,
+            port.published_last,
+            port.protocol,
+            port.mode,
+        )
+    };
+    let is_covered = port.published.is_some()
+        && mapping(port) == mapping(other)
+        && port.interface == other.interface
+        && (port.host_ip == other.host_ip || (is_wildcard(port) && is_wildcard(other)));
+    if is_covered && port.host_ip != other.host_ip {
+        port.host_ip = None;
+    }
+    is_covered
 }
 
 /// Reads the informational `expose` list: ports or ranges, with an optional protocol.
@@ -42,21 +77,24 @@ pub(crate) fn expose(service: &Cursor<'_>) -> Vec<String> {
     let valid = |item: &Cursor<'_>| {
         let text = non_empty_text(item)?;
         let (range_text, protocol) = text.split_once('/').unwrap_or((&text, "tcp"));
-        if range(range_text).is_none() || !PROTOCOLS.iter().any(|(word, _)| *word == protocol) {
-            item.error_with(
-                format!("invalid port '{text}'"),
+        if range(range_text).is_none() || !PROTOCOLS.iter().any(|(word, _)| word.eq_ignore_ascii_case(protocol)) {
+            item.warn_with(
+                format!("'{text}' has no effect: it is not a TCP or UDP port"),
                 "use a number from 1 to 65535, or a range such as 3000-3005",
             );
             return None;
         }
-        Some(text)
+        Some(text.to_ascii_lowercase())
     };
-    list.items().iter().filter_map(valid).collect()
+    non_empty_items(&list).iter().filter_map(valid).collect()
 }
 
 /// `[ADDRESS:][PUBLISHED:]TARGET[/PROTOCOL]`, where both ports may be ranges.
 fn short(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
     let text = scalar(at)?.text.trim();
+    if text.rsplit_once('/').is_some_and(|(_, word)| skip_sctp(at, word)) {
+        return None;
+    }
     match split_short(text) {
         Ok((target, published, template)) => paired(at, target, published, &template),
         Err(reason) => {
@@ -66,23 +104,36 @@ fn short(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
     }
 }
 
+/// Returns whether the protocol is SCTP, and warns that such a port is not published.
+fn skip_sctp(at: &Cursor<'_>, protocol: &str) -> bool {
+    let is_sctp = protocol.eq_ignore_ascii_case("sctp");
+    if is_sctp {
+        at.warn("the port is not published: only TCP and UDP are supported");
+    }
+    is_sctp
+}
+
+fn protocol(word: &str) -> Result<Protocol, String> {
+    let known = PROTOCOLS.iter().find(|(known, _)| known.eq_ignore_ascii_case(word));
+    match known {
+        Some((_, protocol)) => Ok(*protocol),
+        None if word.is_empty() => Ok(Protocol::Tcp),
+        None => Err(format!("unsupported protocol '{word}'")),
+    }
+}
+
 type PortRange = RangeInclusive<u16>;
 
 /// Splits the short syntax into target ports, published ports and a template with the other fields.
 fn split_short(text: &str) -> Result<(PortRange, Option<PortRange>, PortSpec), String> {
-    let (rest, protocol) = match text.rsplit_once('/') {
-        None => (text, Protocol::Tcp),
-        Some((rest, word)) => {
-            let known = PROTOCOLS.iter().find(|(known, _)| known.eq_ignore_ascii_case(word));
-            let (_, protocol) = known.ok_or_else(|| format!("unsupported protocol '{word}'"))?;
-            (rest, *protocol)
-        }
-    };
+    let (rest, word) = text.rsplit_once('/').unwrap_or((text, ""));
+    let protocol = protocol(word)?;
     let (front, target) = match rest.rsplit_once(':') {
         Some((front, target)) => (front, target),
         None => ("", rest),
     };
     let (host_ip, published) = match front.rsplit_once(':') {
+        Some(("", published)) => (None, published),
         Some((host_ip, published)) => (Some(address(host_ip)?), published),
         None => match front.parse::<Ipv4Addr>() {
             Ok(host_ip) => (Some(host_ip.into()), ""),
@@ -92,7 +143,7 @@ fn split_short(text: &str) -> Result<(PortRange, Option<PortRange>, PortSpec), S
     let bad_range = |text: &str| format!("invalid port '{text}': expected {PORT_SYNTAX}");
     let target = range(target).ok_or_else(|| bad_range(target))?;
     let published = match published {
-        "" => None,
+        "" | "0" => None,
         _ => Some(range(published).ok_or_else(|| bad_range(published))?),
     };
     let template = PortSpec {
@@ -153,11 +204,18 @@ fn long(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
         return None;
     };
     let target = port_range(&target)?;
+    let protocol = match at.get("protocol") {
+        Some(given) if skip_sctp(&given, &scalar(&given)?.text) => return None,
+        Some(given) => protocol(&scalar(&given)?.text)
+            .map_err(|reason| given.error_with(reason, "use tcp or udp"))
+            .ok()?,
+        None => Protocol::Tcp,
+    };
     let template = PortSpec {
         target: *target.start(),
         published: None,
         published_last: None,
-        protocol: at.read("protocol", |at| choice(at, PROTOCOLS)).unwrap_or(Protocol::Tcp),
+        protocol,
         mode: at.read("mode", mode).unwrap_or_default(),
         host_ip: at.read("host_ip", parsed::<IpAddr>),
         interface: at.read("x-gantry", |extension| {
@@ -173,7 +231,7 @@ fn long(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
         );
     }
     let published = match at.get("published") {
-        Some(published) if !scalar(&published)?.text.is_empty() => Some(port_range(&published)?),
+        Some(published) if scalar(&published)?.text != "0" => Some(port_range(&published)?),
         Some(_) | None => None,
     };
     paired(at, target, published, &template)

@@ -123,7 +123,7 @@ fn every_key_table_has_a_path() {
 }
 
 fn compose_tables() -> String {
-    let (mut supported, mut ignored, mut rejected) = (String::new(), String::new(), String::new());
+    let (mut supported, mut ignored) = (String::new(), String::new());
     for &(_, path, table) in COMPOSE {
         let mut names = BTreeSet::new();
         for &(key, support) in table {
@@ -134,7 +134,9 @@ fn compose_tables() -> String {
                 }
                 Support::Silent => ignored += &row("no effect, and no warning"),
                 Support::Ignored(reason) => ignored += &row(reason),
-                Support::Unsupported(alternative) => rejected += &row(alternative),
+                Support::Unsupported(alternative) => {
+                    panic!("{path}.{key} is rejected ({alternative}), but Compose accepts it")
+                }
             }
         }
         let mapping = match path {
@@ -145,8 +147,7 @@ fn compose_tables() -> String {
     }
     format!(
         "\n## Supported keys\n\n| Mapping | Keys |\n|---|---|\n{supported}\
-         \n## Ignored keys\n\n| Key | Reason |\n|---|---|\n{ignored}\
-         \n## Rejected keys\n\n| Key | Alternative |\n|---|---|\n{rejected}"
+         \n## Ignored keys\n\n| Key | Reason |\n|---|---|\n{ignored}"
     )
 }
 

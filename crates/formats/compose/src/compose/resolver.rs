@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use gantry_model::spec::ContainerSpec;
 
-use super::scalar::{non_empty_text, parsed, texts};
+use super::scalar::{non_empty_items, non_empty_text, parsed, texts};
 use crate::yaml::cursor::Cursor;
 
 /// The `extra_hosts` placeholder for the node's address.
@@ -13,7 +13,7 @@ const HOST_GATEWAY: &str = "host-gateway";
 /// Reads the resolver settings.
 pub(crate) fn resolver(service: &Cursor<'_>, container: &mut ContainerSpec) {
     if let Some(servers) = service.get("dns") {
-        let addresses = servers.items_or_one();
+        let addresses = non_empty_items(&servers);
         let addresses = addresses.iter().filter_map(parsed::<IpAddr>);
         container.dns = addresses.map(|address| address.to_string()).collect();
     }
@@ -24,14 +24,16 @@ pub(crate) fn resolver(service: &Cursor<'_>, container: &mut ContainerSpec) {
         .unwrap_or_default();
 }
 
-/// Reads `- NAME:ADDRESS`, `- NAME=ADDRESS` or `NAME: ADDRESS`. The mapping form may list several addresses.
+/// Reads `- NAME:ADDRESS`, `- NAME=ADDRESS` or `NAME: ADDRESS`. Both forms may list several addresses.
 pub(crate) fn extra_hosts(at: &Cursor<'_>) -> Vec<(String, String)> {
     let mut hosts = Vec::new();
     if at.is_list() {
-        for item in at.items() {
+        for item in non_empty_items(at) {
             let Some(text) = non_empty_text(&item) else { continue };
             match text.split_once('=').or_else(|| text.split_once(':')) {
-                Some((name, address)) => hosts.extend(host(&item, name, address)),
+                Some((name, addresses)) => {
+                    hosts.extend(addresses.split(',').filter_map(|address| host(&item, name, address)))
+                }
                 None => item.error_with(
                     format!("invalid host mapping '{text}'"),
                     "use NAME:ADDRESS, such as db:10.0.0.5",

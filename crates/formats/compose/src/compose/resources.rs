@@ -1,9 +1,9 @@
 //! Reservations and limits: `deploy.resources` and the legacy service-level keys.
 
 use gantry_model::spec::{GenericResource, Resources, SwapLimit};
-use gantry_model::{ByteSize, DurationMs, MilliCpu};
+use gantry_model::{ByteSize, MilliCpu, go_duration};
 
-use super::scalar::{boolean, integer, non_empty_text, parsed, scalar};
+use super::scalar::{boolean, integer, non_empty_text, parsed, scalar, size};
 use super::{block_io, devices, keys};
 use crate::yaml::cursor::Cursor;
 
@@ -28,7 +28,10 @@ pub(crate) fn resources(service: &Cursor<'_>) -> Resources {
         }
         if let Some(reservations) = at.get("reservations") {
             reservations.check_keys(keys::RESERVATIONS);
-            resources.cpu_reservation = reservations.read("cpus", cpus).flatten().unwrap_or_default();
+            let limit = resources.cpu_limit;
+            resources.cpu_reservation = reservations
+                .read("cpus", |at| cpu_reservation(at, limit))
+                .unwrap_or_default();
             let mut memory_reservation = non_zero(resources.memory_reservation);
             merge_value(&reservations, "memory", memory, &mut memory_reservation);
             resources.memory_reservation = memory_reservation.unwrap_or_default();
@@ -52,7 +55,13 @@ fn legacy(service: &Cursor<'_>) -> Resources {
     let quota = service
         .read("cpu_quota", |at| integer(at, -1, i64::MAX / 1000))
         .filter(|quota| *quota > 0);
-    let period = service.read("cpu_period", |at| integer(at, 1000, 1_000_000));
+    let period = service.read("cpu_period", |at| {
+        if scalar(at)?.text == "0" {
+            None
+        } else {
+            integer(at, 1000, 1_000_000)
+        }
+    });
     let from_quota = quota.map(|quota| {
         let milli = quota * 1000 / period.unwrap_or(CPU_PERIOD_DEFAULT_US);
         MilliCpu(milli.max(1).unsigned_abs())
@@ -69,8 +78,13 @@ fn legacy(service: &Cursor<'_>) -> Resources {
             .filter(|shares| *shares > 0),
         cpuset_cpus: service.read("cpuset", non_empty_text),
         cpu_period_us: period.map(i64::unsigned_abs),
-        cpu_rt_runtime_us: service.read("cpu_rt_runtime", microseconds),
-        cpu_rt_period_us: service.read("cpu_rt_period", microseconds).map(i64::unsigned_abs),
+        cpu_rt_runtime_us: service
+            .read("cpu_rt_runtime", microseconds)
+            .filter(|runtime| *runtime > 0),
+        cpu_rt_period_us: service
+            .read("cpu_rt_period", microseconds)
+            .filter(|period| *period > 0)
+            .map(i64::unsigned_abs),
         memory_swap_limit: service.read("memswap_limit", swap),
         memory_swappiness: swappiness.and_then(|value| u8::try_from(value).ok()),
         oom_kill_disable: service.read("oom_kill_disable", boolean).unwrap_or(false),
@@ -106,11 +120,10 @@ fn unsigned(at: &Cursor<'_>, max: i64) -> Option<u64> {
 
 /// Reads a number of microseconds, or a duration.
 fn microseconds(at: &Cursor<'_>) -> Option<i64> {
-    if scalar(at)?.text.trim().bytes().all(|byte| byte.is_ascii_digit()) {
+    let Some(duration) = go_duration::parse(scalar(at)?.text.trim()) else {
         return integer(at, 0, i64::MAX);
-    }
-    let duration: DurationMs = parsed(at)?;
-    i64::try_from(duration.0.saturating_mul(1000)).ok()
+    };
+    i64::try_from(duration.as_micros()).ok()
 }
 
 /// Reads the limit for memory plus swap. −1 is unlimited and 0 is unset.
@@ -118,18 +131,33 @@ fn swap(at: &Cursor<'_>) -> Option<SwapLimit> {
     if scalar(at)?.text.trim() == "-1" {
         return Some(SwapLimit::Unlimited);
     }
-    parsed(at).and_then(non_zero).map(SwapLimit::Total)
+    size(at).map(SwapLimit::Total)
 }
 
-/// Zero means unlimited.
+/// Reads a number of CPUs, rounded to thousandths. Zero means unlimited.
 fn cpus(at: &Cursor<'_>) -> Option<Option<MilliCpu>> {
-    let value: MilliCpu = parsed(at)?;
+    let value = match scalar(at)?.text.trim().parse::<f64>() {
+        Ok(cores) if cores > 0.0 && cores.is_finite() => MilliCpu((cores * 1000.0).round().max(1.0) as u64),
+        Ok(_) | Err(_) => parsed(at)?,
+    };
     Some((value > MilliCpu::ZERO).then_some(value))
 }
 
-/// Zero means unlimited.
+/// Docker Compose does not use the reservation, so files with one above the limit exist.
+fn cpu_reservation(at: &Cursor<'_>, limit: Option<MilliCpu>) -> Option<MilliCpu> {
+    let reserved = cpus(at)??;
+    let exceeded = limit.filter(|limit| reserved > *limit);
+    if let Some(limit) = exceeded {
+        at.warn(format!(
+            "the reservation of {reserved} cpus is lowered to the limit of {limit}"
+        ));
+    }
+    exceeded.or(Some(reserved))
+}
+
+/// −1 and 0 mean unlimited.
 fn memory(at: &Cursor<'_>) -> Option<Option<ByteSize>> {
-    parsed(at).map(non_zero)
+    Some(size(at))
 }
 
 fn non_zero(size: ByteSize) -> Option<ByteSize> {

@@ -4,7 +4,7 @@ use gantry_model::DurationMs;
 use gantry_model::spec::{Mode, RestartCondition, RestartPolicy, ServiceSpec};
 
 use super::keys;
-use super::scalar::{choice, count, parsed, scalar};
+use super::scalar::{choice, count, duration, scalar};
 use crate::yaml::cursor::Cursor;
 
 /// Swarm's delay between restarts (`api/defaults` of SwarmKit).
@@ -14,6 +14,10 @@ const CONDITIONS: &[(&str, RestartCondition)] = &[
     ("none", RestartCondition::None),
     ("on-failure", RestartCondition::OnFailure),
     ("any", RestartCondition::Any),
+    // Docker Compose also accepts the values of `restart`.
+    ("no", RestartCondition::None),
+    ("always", RestartCondition::Any),
+    ("unless-stopped", RestartCondition::Any),
 ];
 
 /// Returns the configured policy, if any. `deploy.restart_policy` takes precedence over `restart`.
@@ -91,7 +95,7 @@ fn engine_policy(at: &Cursor<'_>) -> Option<RestartPolicy> {
 
 fn swarm_policy(at: &Cursor<'_>, mode: Mode) -> RestartPolicy {
     at.check_keys(keys::RESTART_POLICY);
-    let delay = at.read("delay", parsed).unwrap_or(SWARM_DELAY);
+    let delay = at.read("delay", duration).unwrap_or(SWARM_DELAY);
     let condition = if mode.is_job() {
         RestartCondition::OnFailure
     } else {
@@ -102,6 +106,6 @@ fn swarm_policy(at: &Cursor<'_>, mode: Mode) -> RestartPolicy {
         delay,
         delay_max: delay,
         max_attempts: at.read("max_attempts", count).filter(|attempts| *attempts > 0),
-        window: at.read("window", parsed).unwrap_or(DurationMs::ZERO),
+        window: at.read("window", duration).unwrap_or(DurationMs::ZERO),
     }
 }

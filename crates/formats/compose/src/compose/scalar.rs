@@ -3,10 +3,13 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use gantry_model::Name;
+use gantry_model::{ByteSize, DurationMs, Name, NameError};
 
 use crate::yaml::cursor::Cursor;
 use crate::yaml::tree::{Scalar, Value};
+
+/// Precedes a name that starts with punctuation, which Compose allows and the cluster does not.
+const NAME_PREFIX: char = 'x';
 
 /// Returns the scalar, or reports any other kind of node.
 pub(crate) fn scalar<'n>(at: &Cursor<'n>) -> Option<&'n Scalar> {
@@ -49,20 +52,65 @@ where
     }
 }
 
+/// Converts the name of a service, network, volume, config or secret to its name in the cluster.
+pub(crate) fn to_name(text: &str) -> Result<Name, NameError> {
+    Name::new(text).or_else(|error| match Name::new(format!("{NAME_PREFIX}{text}")) {
+        Ok(name) if !text.is_empty() => Ok(name),
+        Ok(_) | Err(_) => Err(error),
+    })
+}
+
 /// Reads a value as a name.
 pub(crate) fn name(at: &Cursor<'_>) -> Option<Name> {
-    parsed(at)
+    let name = to_name(scalar(at)?.text.trim());
+    name.map_err(|error| at.error(error.to_string())).ok()
 }
 
 /// Reads the key of an entry as a name.
 pub(crate) fn key_name(at: &Cursor<'_>) -> Option<Name> {
-    match Name::new(at.key()) {
-        Ok(name) => Some(name),
-        Err(error) => {
-            at.error_key(error.to_string(), None);
-            None
+    let key = at.key();
+    let name = to_name(key)
+        .map_err(|error| at.error_key(error.to_string(), None))
+        .ok()?;
+    if name.as_str() != key {
+        let message = format!("'{key}' is named '{name}' in the cluster, where names start with a letter or digit");
+        if at.has_sibling(name.as_str()) {
+            at.error_key(message, Some(format!("'{name}' is in use; rename one of them")));
+        } else {
+            at.warn_key(message);
         }
     }
+    Some(name)
+}
+
+/// Reads a duration.
+pub(crate) fn duration(at: &Cursor<'_>) -> Option<DurationMs> {
+    parse_duration(scalar(at)?.text.trim()).or_else(|| parsed(at))
+}
+
+/// Parses a Go duration that may start with weeks and days, such as `1w2d` or `1d12h`.
+pub(crate) fn parse_duration(text: &str) -> Option<DurationMs> {
+    let mut rest = text;
+    let mut total = DurationMs::ZERO;
+    for (unit, hours) in [('w', 7 * 24), ('d', 24)] {
+        if let Some((count, after)) = rest.split_once(unit) {
+            let hour_per_unit: DurationMs = format!("{count}h").parse().ok()?;
+            total.0 = total.0.checked_add(hour_per_unit.0.checked_mul(hours)?)?;
+            rest = after;
+        }
+    }
+    if !rest.is_empty() || text.is_empty() {
+        total.0 = total.0.checked_add(rest.parse::<DurationMs>().ok()?.0)?;
+    }
+    Some(total)
+}
+
+/// Reads a size. As in Docker, 0 and -1 mean that there is none.
+pub(crate) fn size(at: &Cursor<'_>) -> Option<ByteSize> {
+    if scalar(at)?.text.trim() == "-1" {
+        return None;
+    }
+    parsed(at).filter(|size| *size > ByteSize::ZERO)
 }
 
 /// Reads `true`, `false` or their YAML 1.1 synonyms, quoted or not, as Compose does.
@@ -77,10 +125,14 @@ pub(crate) fn boolean(at: &Cursor<'_>) -> Option<bool> {
     }
 }
 
-/// Reads an integer from `min` to `max` inclusive.
+/// Reads an integer from `min` to `max` inclusive. `3.0` is an integer too.
 pub(crate) fn integer(at: &Cursor<'_>, min: i64, max: i64) -> Option<i64> {
     let text = scalar(at)?.text.trim();
-    match text.parse::<i64>() {
+    let whole = match text.split_once('.') {
+        Some((whole, zeros)) if zeros.bytes().all(|byte| byte == b'0') => whole,
+        Some(_) | None => text,
+    };
+    match whole.parse::<i64>() {
         Ok(value) if (min..=max).contains(&value) => Some(value),
         Ok(_) | Err(_) => {
             at.error(format!(
@@ -140,20 +192,27 @@ pub(crate) fn choice<T: Copy>(at: &Cursor<'_>, words: &[(&str, T)]) -> Option<T>
     None
 }
 
-/// Reads a list of strings, or a single string.
+/// Returns the items of a list, or a single value, without empty strings.
+pub(crate) fn non_empty_items<'n>(at: &'n Cursor<'n>) -> Vec<Cursor<'n>> {
+    let mut items = at.items_or_one();
+    items.retain(|item| !item.is_empty_text());
+    items
+}
+
+/// Reads a list of strings, or a single string. Empty strings are skipped.
 pub(crate) fn texts(at: &Cursor<'_>) -> Option<Vec<String>> {
-    Some(at.items_or_one().iter().filter_map(non_empty_text).collect())
+    Some(non_empty_items(at).iter().filter_map(non_empty_text).collect())
 }
 
 /// Reads `KEY: value` or `- KEY=value` pairs. A bare key has no value. Later entries win.
 pub(crate) fn pairs(at: &Cursor<'_>) -> Vec<(String, Option<String>)> {
     if at.is_list() {
-        let items = at.items();
+        let items = non_empty_items(at);
         let split = |item: &Cursor<'_>| {
             let text = non_empty_text(item)?;
             match text.split_once('=') {
                 Some(("", _)) => {
-                    item.error(format!("'{text}' has no name before '='"));
+                    item.warn_key("the entry has no effect: it has no name before '='");
                     None
                 }
                 Some((key, value)) => Some((key.to_string(), Some(value.to_string()))),

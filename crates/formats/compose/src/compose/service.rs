@@ -48,10 +48,14 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
                 .unwrap_or_default(),
         );
     }
+    let mut provided = BTreeSet::new();
     for entry in services.all_entries() {
         let Some(name) = key_name(&entry) else { continue };
         if !entry.is_map() {
             entry.error_key(format!("expected a mapping, found {}", entry.node.kind()), None);
+        } else if entry.get("provider").is_some() {
+            entry.check_keys(keys::SERVICE);
+            provided.insert(name);
         } else if is_active(&entry, &profiles) {
             let parsed_service = service(&entry, name, context);
             ports += parsed_service.ports.len();
@@ -63,6 +67,10 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
         } else {
             inactive.insert(name);
         }
+    }
+    // A provider's resource is outside the cluster, so there is nothing to wait for.
+    for service in &mut active {
+        service.spec.depends_on.retain(|name, _| !provided.contains(name));
     }
     let has_none = active.is_empty() && services.is_map();
     if has_none && count == inactive.len() {
@@ -165,7 +173,7 @@ fn dependencies(service: &Cursor<'_>) -> (BTreeMap<Name, Dependency>, BTreeMap<N
     };
     if let Some(list) = service.get("depends_on") {
         if list.is_map() {
-            for entry in list.entries() {
+            for entry in list.all_entries() {
                 if let (Some(name), Some(dependency)) = (key_name(&entry), dependency(&entry)) {
                     add(name, dependency, entry.site());
                 }

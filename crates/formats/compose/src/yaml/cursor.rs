@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::tree::{Node, Value};
-use crate::compose::keys::{Key, Support};
+use crate::compose::keys::{Key, Support, is_unset_if_empty};
 use crate::diagnostic::{Position, Sink, Site};
 use crate::suggest::nearest;
 
@@ -36,13 +36,11 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Returns the value of a key, unless it is absent or null. Compose treats both the same.
+    /// Returns the value of a key, unless it is absent or unset. Compose treats both the same.
     pub fn get(&'a self, key: &str) -> Option<Cursor<'a>> {
-        self.node
-            .entries()
-            .iter()
-            .find(|entry| entry.key == key && entry.value.value != Value::Null)
-            .map(|entry| self.child(Step::Key(&entry.key, entry.key_place), &entry.value))
+        let entry = self.node.entries().iter().find(|entry| entry.key == key)?;
+        let child = self.child(Step::Key(&entry.key, entry.key_place), &entry.value);
+        (!child.is_unset()).then_some(child)
     }
 
     /// Reads the value of a key, if present.
@@ -110,6 +108,20 @@ impl<'a> Cursor<'a> {
         matches!(self.node.value, Value::Null)
     }
 
+    /// Returns whether the value is an empty string.
+    pub fn is_empty_text(&self) -> bool {
+        matches!(&self.node.value, Value::Scalar(scalar) if scalar.text.is_empty())
+    }
+
+    fn is_unset(&self) -> bool {
+        self.is_null() || (self.is_empty_text() && is_unset_if_empty(self.key()))
+    }
+
+    /// Returns whether the mapping that contains this value also has `key`.
+    pub fn has_sibling(&self, key: &str) -> bool {
+        self.parent.is_some_and(|parent| parent.node.get(key).is_some())
+    }
+
     /// Returns the key of this value, or an empty string for a list item.
     pub fn key(&self) -> &'a str {
         match self.step {
@@ -121,12 +133,21 @@ impl<'a> Cursor<'a> {
     /// Checks a mapping's keys against a table and reports unknown, ignored and unsupported keys. Returns false if the
     /// node is not a mapping.
     pub fn check_keys(&self, table: &[Key]) -> bool {
+        self.check_entries(table, |entry| entry.report_unknown(table))
+    }
+
+    /// Like [`Self::check_keys`], for driver options, where Compose allows any key.
+    pub fn check_options(&self, table: &[Key]) -> bool {
+        self.check_entries(table, |entry| entry.warn_ignored("the option is unknown"))
+    }
+
+    fn check_entries(&self, table: &[Key], unknown: impl Fn(&Cursor<'_>)) -> bool {
         for entry in self.entries() {
             match table.iter().find(|(name, _)| *name == entry.key()) {
-                None => entry.report_unknown(table),
+                None => unknown(&entry),
                 Some((_, Support::Supported | Support::Silent)) => {}
-                Some(_) if entry.is_null() => {}
-                Some((name, Support::Ignored(reason))) => entry.warn_key(format!("'{name}' has no effect: {reason}")),
+                Some(_) if entry.is_unset() => {}
+                Some((_, Support::Ignored(reason))) => entry.warn_ignored(reason),
                 Some((name, Support::Unsupported(reason))) => {
                     entry.error_key(format!("'{name}' is not supported yet"), Some((*reason).to_string()));
                 }
@@ -177,6 +198,11 @@ impl<'a> Cursor<'a> {
 
     pub fn warn_key(&self, message: impl Into<String>) {
         self.sink.warn(&self.key_site(), message, None);
+    }
+
+    /// Warns that the key has no effect.
+    pub fn warn_ignored(&self, reason: &str) {
+        self.warn_key(format!("'{}' has no effect: {reason}", self.key()));
     }
 
     /// Returns the location for diagnostics about the value: a scalar itself, or the key of a list or mapping.

@@ -3,6 +3,7 @@
 mod auxiliary;
 mod cases;
 mod common;
+mod compatibility;
 mod discovery;
 mod errors;
 mod files;

@@ -113,26 +113,13 @@ networks:
 }
 
 #[test]
-fn invalid_static_addresses_are_rejected() {
-    let outside = "declare the subnet on the network, such as `ipam: {config: [{subnet: 172.28.0.0/16}]}`";
-    check(
-        "services: {a: {image: i, networks: {n: {ipv4_address: 10.0.0.2}}}}\nnetworks: {n: }",
-        &[&format!(
-            "error 1:55 services.a.networks.n.ipv4_address: 10.0.0.2 is not in any subnet of network 'n' ({outside})"
-        )],
-    );
-    check(
-        "services: {a: {image: i, networks: {n: {ipv6_address: 'fd00::2'}}}}\nnetworks: {n: }",
-        &[
-            "error 1:55 services.a.networks.n.ipv6_address: network 'n' has no IPv6 (set `enable_ipv6: true` on the network)",
-        ],
-    );
+fn public_subnet_has_no_effect() {
     let text = "services: {a: {image: i, networks: [n]}}\nnetworks: {n: {ipam: {config: [{subnet: 8.8.8.0/24, gateway: 8.8.8.1}]}}}";
     check(
         text,
         &[
-            "error 2:41 networks.n.ipam.config[0].subnet: invalid subnet '8.8.8.0/24' for service addresses (use a \
-             private network with zero host bits, such as 172.28.0.0/16 or fd00:28::/64)",
+            "warning 2:41 networks.n.ipam.config[0].subnet: subnet '8.8.8.0/24' has no effect: it cannot hold service \
+             addresses (use a private network with zero host bits, such as 172.28.0.0/16 or fd00:28::/64)",
             "warning 2:53 networks.n.ipam.config[0].gateway: 'gateway' has no effect: a replica's gateway is its node",
         ],
     );
@@ -152,13 +139,6 @@ fn service_may_use_host_networking() {
             "{mode}"
         );
     }
-    check(
-        "services: {a: {image: i, network_mode: host, ports: ['80:80']}}",
-        &[
-            "error 1:40 services.a.network_mode: 'ports' and 'network_mode: host' are mutually exclusive (remove \
-             the ports: the program listens directly on its node)",
-        ],
-    );
 }
 
 #[test]

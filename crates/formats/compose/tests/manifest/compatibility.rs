@@ -1,0 +1,192 @@
+//! Unusual input that Docker Compose accepts: it either equals a usual spelling, or loads with a warning.
+
+use gantry_compose::Severity;
+use gantry_model::spec::Application;
+
+use super::common::{line, load_texts};
+
+/// Loads service `a` with `fields`. Returns the application and its warnings, which must all have a position.
+fn load(fields: &str) -> (Application, Vec<String>) {
+    let text = format!(
+        "services:\n  a: {{image: i, {fields}}}\n  b: {{image: i}}\nvolumes: {{v: , data: }}\nnetworks: {{n: }}\n"
+    );
+    let loaded = load_texts(&[&text]);
+    let lines: Vec<String> = loaded.diagnostics.iter().map(line).collect();
+    let mut diagnostics = loaded.diagnostics.iter();
+    assert!(
+        diagnostics.all(|found| found.severity == Severity::Warning && found.span.is_some()),
+        "{fields}: {lines:?}"
+    );
+    (loaded.application.expect("there are no errors"), lines)
+}
+
+#[test]
+fn other_spellings_mean_the_same() {
+    for (unusual, usual) in [
+        (
+            "user: '', hostname: '', platform: '', working_dir: '', restart: '', network_mode: '', runtime: ''",
+            "",
+        ),
+        (
+            "dns: '', dns_search: [''], tmpfs: '', cap_add: [''], environment: [''], pid: '', mac_address: ''",
+            "",
+        ),
+        (
+            "mem_limit: -1, shm_size: 0, cpu_period: 0, blkio_config: {weight: 0}, runtime: runc",
+            "",
+        ),
+        ("user: '1000:'", "user: '1000'"),
+        ("platform: AMD64", "platform: linux/amd64"),
+        ("stop_grace_period: 1d2h", "stop_grace_period: 26h"),
+        ("cpus: 0.33333, pids_limit: 5.0", "cpus: 0.333, pids_limit: 5"),
+        ("command: sh -c 'a';", "command: [sh, -c, a]"),
+        ("ports: [':8080:80', '0:81', '82/']", "ports: ['8080:80', 81, 82]"),
+        (
+            "ports: ['0.0.0.0:80:80', '[::]:80:80', '80:80/tcp']",
+            "ports: ['80:80']",
+        ),
+        (
+            "ports: [{target: 53, published: 0, protocol: UDP, mode: ''}]",
+            "ports: [53/udp]",
+        ),
+        ("volumes: ['data:/a/../b/:ro,rw']", "volumes: ['data:/b']"),
+        ("volumes: [{type: volume, source: '', target: /b}]", "volumes: [/b]"),
+        (
+            "volumes: [{type: bind, source: /a, target: /b, bind: {}}]",
+            "volumes: ['/a:/b']",
+        ),
+        ("devices: [{source: vendor.com/x=y}]", "devices: [vendor.com/x=y]"),
+        (
+            "extra_hosts: ['h=10.0.0.1,10.0.0.2']",
+            "extra_hosts: {h: [10.0.0.1, 10.0.0.2]}",
+        ),
+        ("healthcheck: {test: [], retries: 2}", "healthcheck: {retries: 2}"),
+        ("network_mode: host, networks: []", "network_mode: host"),
+        ("network_mode: shop_n", "networks: [n]"),
+        (
+            "deploy: {restart_policy: {condition: always}}",
+            "deploy: {restart_policy: {condition: any}}",
+        ),
+    ] {
+        assert_eq!(load(unusual), (load(usual).0, Vec::new()), "{unusual}");
+    }
+}
+
+#[test]
+fn what_cannot_be_carried_out_produces_one_warning() {
+    for (given, effective, warning) in [
+        ("cgroup_parent: x", "", "'cgroup_parent' has no effect"),
+        ("external_links: [x]", "", "'external_links' has no effect"),
+        ("mac_address: x", "", "'mac_address' has no effect"),
+        ("runtime: nvidia", "", "request GPUs"),
+        ("security_opt: ['label:type:x']", "", "SELinux"),
+        ("pull_policy: build", "", "no 'build' section"),
+        ("storage_opt: {x: y}", "", "the option is unknown"),
+        ("ports: [80/sctp]", "", "not published"),
+        ("expose: ['80:80']", "", "not a TCP or UDP port"),
+        ("environment: [=x]", "", "no name before '='"),
+        ("user: ':5'", "user: '0:5'", "runs as root"),
+        (
+            "network_mode: host, ports: [80]",
+            "network_mode: host",
+            "'ports' has no effect",
+        ),
+        (
+            "networks: {n: {ipv4_address: 10.0.0.2}}",
+            "networks: [n]",
+            "not in a usable subnet",
+        ),
+        (
+            "networks: {n: {ipv6_address: 'fd00::2'}}",
+            "networks: [n]",
+            "has no IPv6",
+        ),
+        (
+            "volumes: ['data:/x:U']",
+            "volumes: ['data:/x']",
+            "option 'U' has no effect",
+        ),
+        (
+            "volumes: ['v:/x']",
+            "volumes: [{type: volume, source: v, target: /x}]",
+            "Windows drive",
+        ),
+        (
+            "command: get /?a&b",
+            "command: [get, '/?a&b']",
+            "Docker Compose drops them",
+        ),
+        (r#"command: "a \\\n b""#, "command: [a, b]", "joins two lines"),
+        (
+            "healthcheck: {test: [CMD-SHELL, a, b]}",
+            "healthcheck: {test: [CMD, /bin/sh, -c, a, b]}",
+            "runs only 'a'",
+        ),
+        (
+            "deploy: {mode: global, replicas: 2}",
+            "deploy: {mode: global}",
+            "one replica per node",
+        ),
+        (
+            "cpus: 1, deploy: {resources: {reservations: {cpus: 2}}}",
+            "cpus: 1, deploy: {resources: {reservations: {cpus: 1}}}",
+            "lowered to the limit",
+        ),
+    ] {
+        let (application, warnings) = load(given);
+        assert_eq!(application, load(effective).0, "{given}");
+        assert!(
+            matches!(&warnings[..], [only] if only.contains(warning)),
+            "{given}: {warnings:?}"
+        );
+    }
+}
+
+#[test]
+fn network_mode_may_name_an_external_network() {
+    let (application, _) = load("network_mode: proxy");
+    assert_eq!(application.services["a"].networks["proxy"].network, "proxy");
+    assert!(application.networks["proxy"].external);
+}
+
+#[test]
+fn physical_network_gets_no_virtual_ips() {
+    let loaded = load_texts(&["\
+services: {a: {image: i, networks: {lan: {ipv4_address: 192.168.1.2}}}}
+networks: {lan: {driver: macvlan, ipam: {config: [{subnet: 192.168.1.0/24}]}}}
+"]);
+    assert_eq!(loaded.diagnostics.len(), 3);
+    let application = loaded.application.expect("valid");
+    assert_eq!(application.services["a"].networks["lan"].ipv4_address, None);
+}
+
+#[test]
+fn provider_is_not_deployed_or_awaited() {
+    let loaded = load_texts(&["services: {a: {image: i, depends_on: [db]}, db: {provider: {type: cloud}}}"]);
+    assert_eq!(loaded.diagnostics.len(), 1);
+    let application = loaded.application.expect("valid");
+    assert_eq!(application.services.len(), 1);
+    assert!(application.services["a"].depends_on.is_empty());
+}
+
+#[test]
+fn only_a_mounted_volume_needs_a_supported_driver() {
+    let has_errors = |mounts: &str| {
+        let text = format!("services: {{a: {{image: i, volumes: [{mounts}]}}}}\nvolumes: {{data: {{driver: cloud}}}}");
+        load_texts(&[&text]).has_errors()
+    };
+    assert!(!has_errors("") && has_errors("'data:/data'"));
+}
+
+#[test]
+fn names_may_start_with_punctuation() {
+    let loaded = load_texts(&["\
+services: {_a: {image: i, secrets: [.env]}, b: {image: i, depends_on: [_a]}}
+secrets: {.env: {environment: API_TOKEN}}
+"]);
+    let application = loaded.application.expect("valid");
+    assert!(application.services["b"].depends_on.contains_key("x_a"));
+    let secret = &application.services["x_a"].template.first().spec.secrets[0];
+    assert_eq!(secret.target, "/run/secrets/.env");
+    assert!(load_texts(&["services: {a: {image: i}}\nvolumes: {_v: , x_v: }"]).has_errors());
+}

@@ -1,6 +1,7 @@
 //! Tests that keep `docs/reference` consistent with the key tables.
 //!
-//! The key lists in `compose.md` are generated. `x-gantry.md` is written manually, and must list exactly the supported keys.
+//! The key lists in `compose.md` are generated. `x-gantry.md` and `x-gantry.schema.json` are written manually, and must list
+//! exactly the supported keys.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -214,4 +215,21 @@ fn extension_reference_lists_exactly_the_supported_keys() {
         undocumented.is_empty() && unknown.is_empty(),
         "docs/reference/x-gantry.md lacks {undocumented:?} and lists the unknown keys {unknown:?}"
     );
+}
+
+#[test]
+fn extension_schema_has_exactly_the_supported_keys() {
+    let text = fs::read_to_string(page_path("x-gantry.schema.json")).expect("the schema is readable");
+    let schema: serde_json::Value = serde_json::from_str(&text).expect("the schema is JSON");
+    for &(name, _, table) in EXTENSION {
+        let name = name.to_lowercase();
+        let properties = schema["definitions"][&name]["properties"].as_object();
+        let described: BTreeSet<&str> = properties.into_iter().flatten().map(|(key, _)| key.as_str()).collect();
+        let supported = table.iter().filter(|(_, support)| *support == Support::Supported);
+        let supported: BTreeSet<&str> = supported.map(|(key, _)| *key).collect();
+        assert_eq!(
+            described, supported,
+            "definitions.{name} in docs/reference/x-gantry.schema.json"
+        );
+    }
 }

@@ -14,4 +14,5 @@ mod limits;
 mod networks;
 mod never_panics;
 mod project;
+mod schema;
 mod workloads;

@@ -24,9 +24,10 @@ mod words;
 mod yaml;
 
 pub use compose::ImageSource;
+pub use compose::canonical::{Model, ModelOptions};
 pub use diagnostic::Location;
 pub use discover::{DiscoverError, Discovered, Invocation, discover};
 pub use env_file::{EnvFileError, env_file};
 pub use files::{Files, MemoryFiles, STDIN, resolve};
 pub use gantry_diagnostics::{Diagnostic, Severity, Source, Span, render};
-pub use load::{LoadResult, Options, load};
+pub use load::{LoadResult, Options, load, load_model};

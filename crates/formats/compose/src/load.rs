@@ -8,6 +8,7 @@ use gantry_diagnostics::{Diagnostic, Severity, Source};
 use gantry_model::Name;
 use gantry_model::spec::Application;
 
+use crate::compose::canonical::{self, Model, ModelOptions};
 use crate::compose::{self, Context, ImageSource, Sources};
 use crate::diagnostic::{Location, Sink, Site};
 use crate::files::Files;
@@ -63,10 +64,33 @@ impl LoadResult {
 /// Loads manifests as one application, with later files overriding earlier ones.
 #[must_use]
 pub fn load(sources: &[Source], options: &Options, files: &dyn Files) -> LoadResult {
+    load_inspecting(sources, options, files, &mut |_, _| ())
+}
+
+/// Like [`load`], and also returns the canonical model unless there are errors.
+#[must_use]
+pub fn load_model(
+    sources: &[Source],
+    options: &Options,
+    files: &dyn Files,
+    form: &ModelOptions,
+) -> (LoadResult, Option<Model>) {
+    let mut model = None;
+    let loaded = load_inspecting(sources, options, files, &mut |root, context| {
+        model = Some(canonical::model(root, context, form));
+    });
+    let model = model.filter(|_| !loaded.has_errors());
+    (loaded, model)
+}
+
+/// Receives the merged tree before the application is read from it.
+type Inspect<'i> = &'i mut dyn FnMut(&Node, &Context<'_>);
+
+fn load_inspecting(sources: &[Source], options: &Options, files: &dyn Files, inspect: Inspect<'_>) -> LoadResult {
     let sink = Sink::new(sources.iter().map(|source| source.name.clone()).collect());
     let mut referenced = Sources::new(files, &sink);
     let project_paths = RefCell::default();
-    let read = read(sources, options, &mut referenced, &project_paths);
+    let read = read(sources, options, &mut referenced, &project_paths, inspect);
     let project_paths = project_paths.into_inner().into_iter();
     let sources = [sources, &referenced.read].concat();
     let (application, images) = read.filter(|_| !sink.has_errors()).unzip();
@@ -84,6 +108,7 @@ fn read(
     options: &Options,
     referenced: &mut Sources<'_>,
     project_paths: &RefCell<BTreeMap<String, Site>>,
+    inspect: Inspect<'_>,
 ) -> Option<compose::ParsedApplication> {
     let (files, sink) = (referenced.files, referenced.sink);
     let roots = parse_all(sources, &mut referenced.budget, sink)?;
@@ -109,6 +134,7 @@ fn read(
         service_names: Default::default(),
         used: Default::default(),
     };
+    inspect(&root, &context);
     Some(compose::application(&Cursor::root(&root, sink), context, sink))
 }
 

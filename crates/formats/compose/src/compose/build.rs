@@ -90,7 +90,7 @@ pub(crate) fn is_remote(resolve_location: &str) -> bool {
 }
 
 /// Makes a local directory absolute. Repositories and images are returned unchanged.
-fn resolve_location(text: &str, base: &Path) -> String {
+pub(super) fn resolve_location(text: &str, base: &Path) -> String {
     if is_remote(text) {
         return text.to_string();
     }
@@ -131,7 +131,7 @@ fn arguments(at: &Cursor<'_>, context: &Context<'_>) -> BTreeMap<String, Option<
         .collect()
 }
 
-fn additional_contexts(at: &Cursor<'_>, context: &Context<'_>) -> BTreeMap<String, String> {
+pub(super) fn additional_contexts(at: &Cursor<'_>, context: &Context<'_>) -> BTreeMap<String, String> {
     let mut contexts = BTreeMap::new();
     for (name, value) in pairs(at) {
         let base = &context.options.base_dir;

@@ -55,7 +55,7 @@ pub(crate) fn contents(root: &Cursor<'_>, kind: Kind, context: &Context<'_>) -> 
             Kind::Secret => keys::SECRET,
         };
         entry.check_keys(table);
-        let (external, shared_name) = shared(entry, &name);
+        let (external, shared_name) = shared(entry, &name, &context.namespace);
         let is_used = used.contains(&(kind, name.clone()));
         let content = content(entry, kind, external, is_used.then_some(context))?;
         if !is_used {
@@ -238,7 +238,7 @@ fn mount(source: Name, target: String) -> DataMount {
 }
 
 /// Resolves a relative target against the default directory of its kind.
-fn target(kind: Kind, given: &str) -> String {
+pub(super) fn target(kind: Kind, given: &str) -> String {
     match kind {
         _ if given.starts_with('/') => given.to_string(),
         Kind::Config => format!("/{given}"),

@@ -18,7 +18,7 @@ const GPU_CAPABILITIES: &[&str] = &[
 const GPUS_MAX: i64 = 1024;
 
 /// All device permission letters.
-const PERMISSIONS_ALL: &str = "rwm";
+pub(super) const PERMISSIONS_ALL: &str = "rwm";
 
 /// `devices`, `device_cgroup_rules`, `gpus` and `deploy.resources.reservations.devices`.
 pub(crate) fn devices(service: &Cursor<'_>, container: &mut ContainerSpec) {
@@ -77,7 +77,7 @@ pub(crate) fn gpu_reservation(service: &Cursor<'_>) -> Option<GenericResource> {
     (value > 0).then_some(GenericResource { kind, value })
 }
 
-fn is_all(count: &Cursor<'_>) -> bool {
+pub(super) fn is_all(count: &Cursor<'_>) -> bool {
     non_empty_text(count).is_some_and(|text| text.eq_ignore_ascii_case("all") || text == "-1")
 }
 
@@ -157,7 +157,7 @@ fn is_cdi_name(text: &str) -> bool {
 }
 
 /// `PATH[:PATH[:rwm]]`, or a CDI name.
-fn short(at: &Cursor<'_>, container: &mut ContainerSpec) {
+pub(super) fn short(at: &Cursor<'_>, container: &mut ContainerSpec) {
     let Some(text) = non_empty_text(at) else { return };
     if is_cdi_name(&text) {
         container.cdi_devices.push(text);

@@ -608,7 +608,11 @@ pub(crate) const POLICY_RULE: &[Key] = &[("from", Supported), ("ports", Supporte
 pub(crate) const X_GANTRY_VOLUME: &[Key] = &[("per_slot", Supported)];
 pub(crate) const DISRUPTION: &[Key] = &[("max_unavailable", Supported)];
 /// `x-gantry` at the top level.
-pub(crate) const X_GANTRY_TOP: &[Key] = &[("placement", Supported), ("traefik_labels", Supported)];
+pub(crate) const X_GANTRY_TOP: &[Key] = &[
+    ("placement", Supported),
+    ("traefik_labels", Supported),
+    ("project_paths", Supported),
+];
 pub(crate) const X_GANTRY_TOP_PLACEMENT: &[Key] = &[("strategy", Supported)];
 pub(crate) const X_GANTRY_PLACEMENT: &[Key] = &[
     ("strategy", Supported),

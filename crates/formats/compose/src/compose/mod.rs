@@ -7,6 +7,7 @@ mod autoscale;
 pub(crate) mod bind_source;
 mod block_io;
 mod build;
+pub(crate) mod canonical;
 mod checks;
 mod container;
 mod data;
@@ -68,6 +69,7 @@ const NETWORK_DEFAULT: &str = "default";
 pub(crate) type SecretSources = BTreeMap<Name, (Option<String>, Option<String>)>;
 
 /// State shared by all readers.
+#[derive(Clone)]
 pub(crate) struct Context<'c> {
     pub options: &'c Options,
     /// The environment from the options, plus Compose's own variables.
@@ -193,11 +195,14 @@ pub(crate) fn application(
 /// Reads the top-level declarations that services may refer to.
 fn declare(root: &Cursor<'_>, context: &mut Context<'_>) {
     let namespace = context.namespace.clone();
+    mounts::declare_project_paths(root, context);
     context.networks = root
         .read("networks", |at| Some(network::networks(at, &namespace)))
         .unwrap_or_default();
     context.subnets = root.read("networks", |at| Some(ipam::subnets(at))).unwrap_or_default();
-    context.volumes = root.read("volumes", |at| Some(mounts::volumes(at))).unwrap_or_default();
+    context.volumes = root
+        .read("volumes", |at| Some(mounts::volumes(at, &namespace)))
+        .unwrap_or_default();
     context.configs = root.read("configs", |at| Some(data::names(at))).unwrap_or_default();
     context.secrets = root.read("secrets", |at| Some(data::names(at))).unwrap_or_default();
     let names = root.get("services").map(|at| service_names(&at));

@@ -24,11 +24,11 @@ const PROPAGATIONS: &[(&str, Propagation)] = &[
 ];
 
 /// The top level's `volumes`.
-pub(crate) fn volumes(at: &Cursor<'_>) -> BTreeMap<Name, VolumeSpec> {
+pub(crate) fn volumes(at: &Cursor<'_>, namespace: &Name) -> BTreeMap<Name, VolumeSpec> {
     let volume = |entry: &Cursor<'_>| {
         let key = key_name(entry)?;
         entry.check_keys(keys::VOLUME);
-        let (external, shared_name) = network::shared(entry, &key);
+        let (external, shared_name) = network::shared(entry, &key, namespace);
         let spec = VolumeSpec {
             shared_name,
             external,
@@ -63,9 +63,9 @@ pub(crate) fn check_storage(root: &Cursor<'_>, services: &BTreeMap<Name, Service
         })
         .collect();
     for entry in declared.all_entries() {
-        let Some(key) = to_name(entry.key()).ok().filter(|key| used.contains(key)) else {
+        if !to_name(entry.key()).is_ok_and(|key| used.contains(&key)) {
             continue;
-        };
+        }
         if let Some(driver) = entry.get("driver")
             && let Some(text) = non_empty_text(&driver).filter(|text| text != "local")
         {
@@ -75,7 +75,7 @@ pub(crate) fn check_storage(root: &Cursor<'_>, services: &BTreeMap<Name, Service
             );
         } else if let Some(options) = entry.get("driver_opts") {
             match device(&options) {
-                Ok(Some(_)) if network::shared(&entry, &key).0 => options.error_with(
+                Ok(Some(_)) if network::is_external(&entry) => options.error_with(
                     "an external volume cannot have 'driver_opts'",
                     "remove 'driver_opts' or 'external'",
                 ),
@@ -161,13 +161,12 @@ fn image_mount(at: &Cursor<'_>) -> Option<ImageMount> {
 }
 
 /// `[SOURCE:]TARGET[:OPTIONS]`.
-fn short(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
+pub(super) fn short(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
     let text = non_empty_text(at)?;
     let parts: Vec<&str> = text.split(':').collect();
-    let (source, target, options) = match parts.as_slice() {
-        [target] => (None, *target, ""),
-        [source, target] => (Some(*source), *target, ""),
-        [source, target, options] => (Some(*source), *target, *options),
+    let (source, target) = match parts.as_slice() {
+        [target] => (None, *target),
+        [source, target] | [source, target, _] => (Some(*source), *target),
         _ => {
             at.error_with(
                 format!("invalid volume '{text}'"),
@@ -184,7 +183,7 @@ fn short(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
         }
         Some(source) if is_path(source) => MountKind::Bind {
             source: node_path(at, source, context)?,
-            create_host_path: bind_source::may_create(source, target, options.split(',').any(|item| item == "ro")),
+            create_host_path: bind_source::may_create(source, target, short_options(&text).any(|item| item == "ro")),
             propagation: Propagation::default(),
         },
         Some(source) => {
@@ -202,18 +201,24 @@ fn short(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
         read_only: false,
         kind,
     };
-    for option in options.split(',').filter(|option| !option.is_empty()) {
+    for option in short_options(&text) {
         short_option(at, option, &mut mount);
     }
     Some(mount)
 }
 
 /// Removes `.`, `..` and repeated or trailing slashes from an absolute target.
-fn clean(target: &str) -> String {
+pub(super) fn clean(target: &str) -> String {
     if !target.starts_with('/') {
         return target.to_string();
     }
     resolve(target, Path::new("/")).to_string_lossy().into_owned()
+}
+
+/// Returns the options of a mount in short syntax.
+pub(super) fn short_options(text: &str) -> impl DoubleEndedIterator<Item = &str> + Clone {
+    let options = text.splitn(3, ':').nth(2).unwrap_or_default();
+    options.split(',').filter(|option| !option.is_empty())
 }
 
 fn short_option(at: &Cursor<'_>, option: &str, mount: &mut Mount) {
@@ -236,13 +241,28 @@ fn short_option(at: &Cursor<'_>, option: &str, mount: &mut Mount) {
     }
 }
 
+/// Reads `x-gantry.project_paths`: absolute bind sources that count as relative to the project.
+pub(super) fn declare_project_paths(root: &Cursor<'_>, context: &Context<'_>) {
+    let declare = |list: &Cursor<'_>| {
+        for item in list.items() {
+            let path = non_empty_text(&item).and_then(|path| node_path(&item, &path, context));
+            context
+                .project_paths
+                .borrow_mut()
+                .extend(path.map(|path| (path, item.site())));
+        }
+        Some(())
+    };
+    root.read("x-gantry", |extension| extension.read("project_paths", declare));
+}
+
 fn is_path(source: &str) -> bool {
     source.starts_with(['.', '/', '~'])
 }
 
 /// Makes a bind source absolute, resolving relative paths against the project directory and `~` against `HOME`. Records
 /// sources that belong to the project, and the Docker socket.
-fn node_path(at: &Cursor<'_>, source: &str, context: &Context<'_>) -> Option<String> {
+pub(super) fn node_path(at: &Cursor<'_>, source: &str, context: &Context<'_>) -> Option<String> {
     let path = match source.strip_prefix('~') {
         Some(rest) if rest.is_empty() || rest.starts_with('/') => {
             let Some(home) = context.environment.get("HOME") else {
@@ -321,7 +341,7 @@ const TYPES: &[(&str, Type)] = &[
     ("npipe", Type::Unsupported("npipe")),
 ];
 
-fn long(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
+pub(super) fn long(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
     at.check_keys(keys::MOUNT);
     let (Some(type_at), Some(target)) = (at.get("type"), at.read("target", non_empty_text)) else {
         at.error("'type' and 'target' are required");

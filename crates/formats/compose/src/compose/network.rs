@@ -21,7 +21,7 @@ pub(crate) fn networks(at: &Cursor<'_>, namespace: &Name) -> BTreeMap<Name, Netw
         let key = key_name(entry)?;
         entry.check_keys(keys::NETWORK);
         check_driver(entry);
-        let (external, shared_name) = shared(entry, &key);
+        let (external, shared_name) = shared(entry, &key, namespace);
         let spec = NetworkSpec {
             shared_name,
             external,
@@ -75,19 +75,25 @@ fn check_driver(at: &Cursor<'_>) {
     }
 }
 
+/// Returns whether a top-level entry refers to an object that already exists.
+pub(crate) fn is_external(at: &Cursor<'_>) -> bool {
+    at.read("external", |external| Some(external.is_map() || boolean(external)?)) == Some(true)
+}
+
 /// Reads `external` and `name`: whether the object already exists, and its name in the cluster.
-pub(crate) fn shared(at: &Cursor<'_>, key: &Name) -> (bool, Option<Name>) {
-    let given = at.read("name", name);
-    let Some(external) = at.get("external") else {
-        return (false, given);
+pub(crate) fn shared(at: &Cursor<'_>, key: &Name, namespace: &Name) -> (bool, Option<Name>) {
+    let Some(external) = at.get("external").filter(|_| is_external(at)) else {
+        // The canonical model spells out the default name.
+        let is_default = at.read("name", non_empty_text) == Some(format!("{namespace}_{key}"));
+        return (false, at.get("name").filter(|_| !is_default).as_ref().and_then(name));
     };
+    let given = at.read("name", name);
     if external.is_map() {
         external.check_keys(keys::EXTERNAL);
         let old_style = external.read("name", name);
         return (true, given.or(old_style).or_else(|| Some(key.clone())));
     }
-    let is_external = boolean(&external).unwrap_or(false);
-    (is_external, given.or_else(|| is_external.then(|| key.clone())))
+    (true, given.or_else(|| Some(key.clone())))
 }
 
 /// Returns a service's attachments: its `networks`, or `default` if there are none. Empty for `network_mode` `none` and

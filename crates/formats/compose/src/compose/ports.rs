@@ -90,7 +90,7 @@ pub(crate) fn expose(service: &Cursor<'_>) -> Vec<String> {
 }
 
 /// `[ADDRESS:][PUBLISHED:]TARGET[/PROTOCOL]`, where both ports may be ranges.
-fn short(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
+pub(super) fn short(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
     let text = scalar(at)?.text.trim();
     if text.rsplit_once('/').is_some_and(|(_, word)| skip_sctp(at, word)) {
         return None;

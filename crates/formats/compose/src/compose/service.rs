@@ -38,16 +38,7 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
         );
         return (active, inactive);
     }
-    let mut profiles = context.options.profiles.clone();
-    for named in &context.options.services {
-        let own = services
-            .get(named)
-            .filter(|service| !is_active(service, &context.options.profiles));
-        profiles.extend(
-            own.and_then(|service| service.read("profiles", texts))
-                .unwrap_or_default(),
-        );
-    }
+    let profiles = active_profiles(&services, context);
     let mut provided = BTreeSet::new();
     for entry in services.all_entries() {
         let Some(name) = key_name(&entry) else { continue };
@@ -82,8 +73,23 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
     (active, inactive)
 }
 
+/// Returns the requested profiles and those of the services that the command names.
+pub(super) fn active_profiles(services: &Cursor<'_>, context: &Context<'_>) -> Vec<String> {
+    let mut profiles = context.options.profiles.clone();
+    for named in &context.options.services {
+        let own = services
+            .get(named)
+            .filter(|service| !is_active(service, &context.options.profiles));
+        profiles.extend(
+            own.and_then(|service| service.read("profiles", texts))
+                .unwrap_or_default(),
+        );
+    }
+    profiles
+}
+
 /// A service without profiles is always active. `*` activates all profiles.
-fn is_active(service: &Cursor<'_>, requested: &[String]) -> bool {
+pub(super) fn is_active(service: &Cursor<'_>, requested: &[String]) -> bool {
     let profiles = service.read("profiles", texts).unwrap_or_default();
     profiles.is_empty()
         || requested
@@ -189,7 +195,14 @@ fn dependencies(service: &Cursor<'_>) -> (BTreeMap<Name, Dependency>, BTreeMap<N
     if let Some(links) = service.get("links") {
         for link in links.items() {
             if let Some(name) = names::link_target(&link) {
-                add(name, started(), link.site());
+                add(
+                    name,
+                    Dependency {
+                        restart: true,
+                        ..started()
+                    },
+                    link.site(),
+                );
             }
         }
     }

@@ -1,0 +1,352 @@
+//! The parts of the canonical model that need more than a type: short syntax, defaults, paths and implied values.
+
+use std::collections::BTreeMap;
+
+use gantry_model::spec::{ContainerSpec, DataKind, Mount, MountKind, Propagation};
+use serde_json::{Map, Value, json};
+
+use super::shape::{Leaf, Shape, Writer, as_written, is_zero, mapping};
+use super::tables::{self, INTEGER, TEXT};
+use crate::compose::scalar::{pairs, text, texts};
+use crate::compose::{NETWORK_DEFAULT, bind_source, build, data, devices, environment, mounts, network, ports};
+use crate::yaml::cursor::Cursor;
+
+/// Removes the zero values of a mapping.
+fn without_zeros(mut value: Value) -> Value {
+    if let Value::Object(entries) = &mut value {
+        entries.retain(|_, value| !is_zero(value));
+    }
+    value
+}
+
+/// Makes a path absolute, unless it starts with a variable.
+fn absolute(writer: &Writer<'_>, path: &str) -> String {
+    if !writer.options.interpolate && path.starts_with('$') {
+        return path.to_string();
+    }
+    build::resolve_location(path, &writer.context.options.base_dir)
+}
+
+pub(super) fn path(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    Some(absolute(writer, &text(at)?).into())
+}
+
+pub(super) fn non_empty_texts(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    texts(at).map(Value::from)
+}
+
+pub(super) fn pull_policy(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    (text(at)? == "if_not_present").then(|| "missing".into())
+}
+
+pub(super) fn health_test(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    if at.is_list() || !writer.options.interpolate {
+        return Some(writer.value(at, &Shape::List(&TEXT))).filter(|_| at.is_list());
+    }
+    Some(json!(["CMD-SHELL", text(at)?]))
+}
+
+/// Each option of a provider is a list.
+pub(super) fn provider(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    const OPTIONS: Shape = Shape::Named(&Shape::List(&TEXT));
+    Some(writer.fields(at, &[("type", TEXT), ("options", OPTIONS)]).into())
+}
+
+pub(super) fn ulimit(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let limit = writer.value(at, &INTEGER);
+    let is_expanded = limit == 0 && writer.options.interpolate;
+    Some(if is_expanded {
+        json!({"soft": 0, "hard": 0})
+    } else {
+        limit
+    })
+}
+
+/// The init containers or sidecars of a service, which have its syntax and stay in their order.
+pub(super) fn auxiliary(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let container = |entry: &Cursor<'_>| {
+        let mut fields = writer.fields(entry, tables::SERVICE);
+        fields.retain(|key, value| key != "networks" && !value.is_null());
+        if let Some(Value::Object(deploy)) = fields.get_mut("deploy") {
+            deploy.shift_remove("placement");
+        }
+        (entry.key().to_string(), Value::from(fields))
+    };
+    Some(at.all_entries().iter().map(container).collect())
+}
+
+pub(super) fn pre_start(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
+    let hook = |at: &Cursor<'_>| {
+        let mut fields = writer.fields(at, tables::HOOK);
+        if let (false, Some(image)) = (fields.contains_key("image"), service.read("image", text)) {
+            let position = usize::from(fields.contains_key("command"));
+            fields.shift_insert(position, "image".to_string(), image.into());
+        }
+        Value::from(fields)
+    };
+    Some(service.get("pre_start")?.items().iter().map(hook).collect())
+}
+
+/// Reads variables. One without a value takes it from the environment.
+fn resolved(writer: &Writer<'_>, at: &Cursor<'_>) -> BTreeMap<String, Option<String>> {
+    let lookup = |(name, value): (String, Option<String>)| {
+        let value = value.or_else(|| writer.context.environment.get(&name).cloned());
+        (name, value)
+    };
+    pairs(at).into_iter().map(lookup).collect()
+}
+
+pub(super) fn variables(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    writer.options.interpolate.then(|| mapping(resolved(writer, at)))
+}
+
+pub(super) fn service_environment(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
+    if writer.options.reads_env_files() {
+        return Some(mapping(environment::environment(service, writer.context)));
+    }
+    Some(writer.value(&service.get("environment")?, &Shape::Converted(variables)))
+}
+
+pub(super) fn env_files(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
+    const ITEM: Shape = Shape::Short(|writer, at| Some(json!({"path": path(writer, at)?})), tables::ENV_FILE);
+    let files = service.get("env_file").filter(|_| !writer.options.reads_env_files())?;
+    Some(writer.value(&files, &Shape::List(&ITEM)))
+}
+
+pub(super) fn labels(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
+    if !writer.options.interpolate {
+        return Some(as_written(service.get("labels")?.node));
+    }
+    let mut labels = environment::label_files(service, writer.context);
+    labels.extend(
+        service
+            .read("labels", crate::compose::scalar::labels)
+            .unwrap_or_default(),
+    );
+    Some(mapping(labels))
+}
+
+pub(super) fn networks(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
+    const ITEM: Shape = Shape::Fields(tables::ATTACHMENT);
+    let mut networks = service
+        .read("networks", |at| Some(writer.named(at, &ITEM)))
+        .unwrap_or_default();
+    if networks.is_empty()
+        && ["network_mode", "provider"]
+            .iter()
+            .all(|key| service.get(key).is_none())
+    {
+        networks.insert(NETWORK_DEFAULT.to_string(), Value::Null);
+    }
+    Some(networks.into())
+}
+
+/// `depends_on`, and the dependencies that other keys imply.
+pub(super) fn depends_on(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
+    const ITEM: Shape = Shape::Fields(tables::DEPENDENCY);
+    let started = |restart: bool| without_zeros(json!({"condition": "service_started", "restart": restart}));
+    let mut all = service
+        .read("depends_on", |at| Some(writer.named(at, &ITEM)))
+        .unwrap_or_default();
+    let listed = |key: &str| service.read(key, texts).unwrap_or_default();
+    let modes = ["network_mode", "ipc", "pid"].into_iter().flat_map(listed);
+    let hosts = modes.filter_map(|mode| Some(mode.strip_prefix("service:")?.to_string()));
+    let restarting = listed("links").into_iter().chain(hosts).map(|name| (name, true));
+    let donors = listed("volumes_from").into_iter();
+    let donors = donors.filter(|name| !name.starts_with("container:"));
+    for (reference, restart) in restarting.chain(donors.map(|name| (name, false))) {
+        if writer.options.interpolate || !reference.contains('$') {
+            let name = reference.split(':').next().unwrap_or_default();
+            all.entry(name).or_insert_with(|| started(restart));
+        }
+    }
+    for dependency in all.values_mut() {
+        if dependency.is_null() {
+            *dependency = started(false);
+        }
+        if let Value::Object(fields) = dependency {
+            fields.entry("required").or_insert(true.into());
+        }
+    }
+    all.sort_keys();
+    Some(all.into())
+}
+
+pub(super) fn short_port(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let long = ports::short(at)?.into_iter().map(|port| {
+        let published = port.published.map(|first| match port.published_last {
+            Some(last) => format!("{first}-{last}"),
+            None => first.to_string(),
+        });
+        without_zeros(json!({
+            "mode": port.mode,
+            "host_ip": port.host_ip,
+            "target": port.target,
+            "published": published,
+            "protocol": port.protocol,
+        }))
+    });
+    Some(long.collect())
+}
+
+pub(super) fn mount(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let (mut fields, mount) = if at.is_map() {
+        let mount = writer.options.interpolate.then(|| mounts::long(at, writer.context));
+        (writer.fields(at, tables::MOUNT), mount.flatten())
+    } else if writer.has_variable(at) {
+        return None;
+    } else {
+        let mount = mounts::short(at, writer.context)?;
+        (short_mount(&mount, &text(at)?)?, Some(mount))
+    };
+    // Compose omits `create_host_path: true`. Here the default depends on the paths, so it is omitted if it follows from them.
+    if let (Some(mount), Some(Value::Object(bind))) = (&mount, fields.get_mut("bind"))
+        && let MountKind::Bind {
+            source,
+            create_host_path,
+            ..
+        } = &mount.kind
+    {
+        if *create_host_path != bind_source::may_create(source, &&mount.target, mount.read_only) {
+            bind.insert("create_host_path".to_string(), (*create_host_path).into());
+        } else if *create_host_path {
+            bind.shift_remove("create_host_path");
+        }
+    }
+    Some(fields.into())
+}
+
+fn short_mount(mount: &Mount, written: &str) -> Option<Map<String, Value>> {
+    let (kind, source, options) = match &mount.kind {
+        MountKind::Bind {
+            source, propagation, ..
+        } => {
+            let options = mounts::short_options(written);
+            let selinux = options.clone().rfind(|option| matches!(*option, "z" | "Z"));
+            let is_given = *propagation != Propagation::default() || options.clone().any(|option| option == "rprivate");
+            let propagation = is_given.then_some(propagation);
+            (
+                "bind",
+                json!(source),
+                json!({"selinux": selinux, "propagation": propagation}),
+            )
+        }
+        MountKind::Volume { name, no_copy, .. } => ("volume", json!(name), json!({"nocopy": no_copy})),
+        MountKind::Tmpfs { .. } => return None,
+    };
+    let fields = json!({"type": kind, "source": source, "target": &mount.target, "read_only": mount.read_only});
+    let mut fields = without_zeros(fields).as_object()?.clone();
+    fields.insert(kind.to_string(), without_zeros(options));
+    Some(fields)
+}
+
+pub(super) fn mount_source(writer: &Writer<'_>, mount: &Cursor<'_>) -> Option<Value> {
+    let at = mount.get("source")?;
+    let source = text(&at)?;
+    let is_path = mount.read("type", text)? == "bind" && !writer.has_variable(&at);
+    let path = is_path.then(|| mounts::node_path(&at, &source, writer.context));
+    Some(path.flatten().unwrap_or(source).into())
+}
+
+pub(super) fn mount_target(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let target = text(at).filter(|_| !writer.has_variable(at))?;
+    Some(mounts::clean(&target).into())
+}
+
+pub(super) fn short_data_mount(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    Some(json!({"source": text(at)?}))
+}
+
+/// Unlike a config, a secret shows its default target.
+pub(super) fn secret_mount(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let mut mount = writer.value(at, &Shape::Short(short_data_mount, tables::DATA_MOUNT));
+    let fields = mount.as_object_mut()?;
+    if !fields.contains_key("target") {
+        let target = data::target(DataKind::Secret, fields.get("source")?.as_str()?);
+        fields.shift_insert(1, "target".to_string(), target.into());
+    }
+    Some(mount)
+}
+
+pub(super) fn short_device(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let mut container = ContainerSpec::default();
+    devices::short(at, &mut container);
+    let (source, target, permissions) = match (container.devices.first(), container.cdi_devices.first()) {
+        (Some(device), _) => (&device.source, &device.target, device.permissions.as_str()),
+        (None, name) => (name?, name?, devices::PERMISSIONS_ALL),
+    };
+    Some(json!({"source": source, "target": target, "permissions": permissions}))
+}
+
+pub(super) fn all_gpus(_: &Writer<'_>, _: &Cursor<'_>) -> Option<Value> {
+    Some(json!({"count": -1}))
+}
+
+pub(super) fn device_count(writer: &Writer<'_>, request: &Cursor<'_>) -> Option<Value> {
+    match request.get("count") {
+        Some(count) if !devices::is_all(&count) => Some(writer.value(&count, &INTEGER)),
+        None if request.get("device_ids").is_some() => None,
+        Some(_) | None => Some((-1).into()),
+    }
+}
+
+pub(super) fn short_build(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    Some(json!({"context": path(writer, at)?, "dockerfile": "Dockerfile"}))
+}
+
+pub(super) fn build_context(writer: &Writer<'_>, build: &Cursor<'_>) -> Option<Value> {
+    let context = build.read("context", text);
+    Some(absolute(writer, context.as_deref().unwrap_or(".")).into())
+}
+
+pub(super) fn dockerfile(_: &Writer<'_>, build: &Cursor<'_>) -> Option<Value> {
+    let default = || {
+        build
+            .get("dockerfile_inline")
+            .is_none()
+            .then(|| "Dockerfile".to_string())
+    };
+    build.read("dockerfile", text).or_else(default).map(Value::from)
+}
+
+/// An argument without a value anywhere is left to the Dockerfile.
+pub(super) fn build_arguments(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let arguments = resolved(writer, at).into_iter();
+    let set = arguments.filter_map(|(name, value)| Some((name, value?)));
+    writer.options.interpolate.then(|| mapping(set))
+}
+
+pub(super) fn additional_contexts(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let contexts = || mapping(build::additional_contexts(at, writer.context));
+    writer.options.interpolate.then(contexts)
+}
+
+pub(super) fn ssh(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let key = |(id, path): (String, Option<String>)| match path.filter(|path| !path.is_empty()) {
+        Some(path) => format!("{id}={}", absolute(writer, &path)),
+        None => id,
+    };
+    writer
+        .options
+        .interpolate
+        .then(|| pairs(at).into_iter().map(key).collect())
+}
+
+pub(super) fn external(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    Some(if at.is_map() {
+        true.into()
+    } else {
+        writer.value(at, &Shape::Leaf(Leaf::Boolean))
+    })
+}
+
+/// The name of a network, volume, config or secret outside of the project.
+pub(super) fn cluster_name(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
+    let name = at.read("name", text);
+    let name = name.or_else(|| at.read("external", |external| external.read("name", text)));
+    let default = || match network::is_external(at) {
+        true => at.key().to_string(),
+        false => format!("{}_{}", writer.context.namespace, at.key()),
+    };
+    Some(name.unwrap_or_else(default).into())
+}

@@ -1,0 +1,240 @@
+//! The canonical model of a project, as `docker compose config` prints it: merged, in long syntax, with absolute paths
+//! and explicit defaults.
+//!
+//! **Invariant:** the model loads to the same application, apart from the networks and volumes that no service uses.
+//!
+//! Out of scope: validation, which is done by reading the application.
+
+mod convert;
+mod shape;
+mod tables;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_model::spec::is_docker_socket;
+use serde_json::{Map, Value, json};
+
+use self::shape::{Field, Writer, as_written};
+use super::scalar::texts;
+use super::{Context, NETWORK_DEFAULT, service};
+use crate::diagnostic::Sink;
+use crate::yaml::cursor::Cursor;
+use crate::yaml::tree::Node;
+
+/// The top-level mappings that services refer to.
+const RESOURCES: [(&str, &[Field]); 4] = [
+    ("networks", tables::NETWORK),
+    ("volumes", tables::VOLUME),
+    ("secrets", tables::DATA),
+    ("configs", tables::DATA),
+];
+
+/// Selects the form of a [`Model`].
+#[derive(Debug, Clone)]
+pub struct ModelOptions {
+    /// Whether variables are substituted. If not, the project is not validated, and all services are included.
+    pub interpolate: bool,
+    /// Whether `env_file` is merged into `environment`.
+    pub resolve_env_files: bool,
+    /// Whether the model is written as JSON, which has some empty values and no extension other than `x-gantry` below
+    /// the top level.
+    pub json: bool,
+}
+
+impl Default for ModelOptions {
+    fn default() -> Self {
+        Self {
+            interpolate: true,
+            resolve_env_files: true,
+            json: false,
+        }
+    }
+}
+
+impl ModelOptions {
+    const fn reads_env_files(&self) -> bool {
+        self.interpolate && self.resolve_env_files
+    }
+}
+
+/// The canonical model of a project.
+#[derive(Debug, Clone)]
+pub struct Model {
+    /// The project as a manifest, in which a literal `$` is written as `$$`.
+    pub document: Value,
+    /// The profiles of all services, active or not.
+    pub profiles: BTreeSet<String>,
+}
+
+impl Model {
+    /// Returns the keys of a top-level mapping such as `volumes`.
+    #[must_use]
+    pub fn names(&self, section: &str) -> Vec<&str> {
+        keys(&self.document[section]).collect()
+    }
+
+    /// Returns the image of each service. As in Compose, a built image defaults to `PROJECT-SERVICE`.
+    #[must_use]
+    pub fn images(&self) -> Vec<String> {
+        let project = self.document["name"].as_str().unwrap_or_default();
+        let image = |name: &str| match self.document["services"][name]["image"].as_str() {
+            Some(image) => image.to_string(),
+            None => format!("{project}-{name}").to_lowercase(),
+        };
+        self.services().into_iter().map(image).collect()
+    }
+
+    /// Returns the names of the services, each after those that it depends on.
+    #[must_use]
+    pub fn services(&self) -> Vec<&str> {
+        let services = &self.document["services"];
+        let (mut ordered, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut stack: Vec<_> = keys(services).rev().map(|name| (name, false)).collect();
+        while let Some((name, is_ready)) = stack.pop() {
+            if is_ready {
+                ordered.push(name);
+            } else if services.get(name).is_some() && seen.insert(name) {
+                stack.push((name, true));
+                stack.extend(keys(&services[name]["depends_on"]).rev().map(|name| (name, false)));
+            }
+        }
+        ordered
+    }
+}
+
+fn keys(mapping: &Value) -> impl DoubleEndedIterator<Item = &str> {
+    mapping.as_object().into_iter().flat_map(Map::keys).map(String::as_str)
+}
+
+/// Computes the model of a merged tree.
+pub(crate) fn model(root: &Node, context: &Context<'_>, options: &ModelOptions) -> Model {
+    // Reading the application reports the same diagnostics.
+    let (sink, project_paths) = (Sink::default(), RefCell::default());
+    let root = &Cursor::root(root, &sink);
+    let mut context = Context {
+        project_paths: &project_paths,
+        ..context.clone()
+    };
+    super::declare(root, &mut context);
+    let writer = Writer {
+        context: &context,
+        options,
+    };
+    let section = root.get("services");
+    let all = section.as_ref().map(Cursor::all_entries).unwrap_or_default();
+    let active = section.as_ref().map(|at| service::active_profiles(at, &context));
+    let services = services(&writer, &all, &active.unwrap_or_default());
+    let mut document = Map::new();
+    document.insert("name".to_string(), context.namespace.as_str().into());
+    let resources = RESOURCES.map(|(key, table)| (key, resources(&writer, root, key, table, &services)));
+    document.insert("services".to_string(), services.into());
+    for (key, declared) in resources.into_iter().filter(|(_, declared)| !declared.is_empty()) {
+        document.insert(key.to_string(), declared.into());
+    }
+    document.extend(extensions(root, &context));
+    if options.json {
+        document.sort_keys();
+    }
+    let mut document = Value::from(document);
+    if options.interpolate {
+        escape_dollars(&mut document);
+    }
+    let profiles = all.iter().filter_map(|service| service.read("profiles", texts));
+    Model {
+        document,
+        profiles: profiles.flatten().collect(),
+    }
+}
+
+/// Converts the services that the command names and their dependencies, or else the active ones.
+fn services(writer: &Writer<'_>, all: &[Cursor<'_>], profiles: &[String]) -> Map<String, Value> {
+    let is_active = |at: &&Cursor<'_>| !writer.options.interpolate || service::is_active(at, profiles);
+    let active: BTreeMap<_, _> = all.iter().filter(is_active).map(|at| (at.key(), at)).collect();
+    let mut pending = writer.context.options.services.clone();
+    if pending.is_empty() {
+        pending.extend(active.keys().map(ToString::to_string));
+    }
+    let mut services = Map::new();
+    while let Some(name) = pending.pop() {
+        if let Some(at) = active.get(name.as_str()).filter(|_| !services.contains_key(&name)) {
+            let service = Value::from(writer.fields(at, tables::SERVICE));
+            pending.extend(keys(&service["depends_on"]).map(str::to_string));
+            services.insert(name, service);
+        }
+    }
+    services.sort_keys();
+    services
+}
+
+/// Converts the entries of a top-level mapping that the services use.
+fn resources(
+    writer: &Writer<'_>,
+    root: &Cursor<'_>,
+    key: &str,
+    table: &[Field],
+    services: &Map<String, Value>,
+) -> Map<String, Value> {
+    let mut used = BTreeSet::new();
+    for service in services.values() {
+        used.extend(keys(&service[key]));
+        let lists = [&service[key], &service["build"][key]].into_iter();
+        let mounts = lists.filter_map(Value::as_array).flatten();
+        used.extend(mounts.filter_map(|mount| mount["source"].as_str()));
+        collect_strings(&service["x-gantry"], &mut used);
+    }
+    let section = root.get(key);
+    let mut declared = section.as_ref().map(Cursor::all_entries).unwrap_or_default();
+    declared.retain(|at| !writer.options.interpolate || used.contains(at.key()));
+    let entry = |at: &Cursor<'_>| (at.key().to_string(), Value::from(writer.fields(at, table)));
+    let mut entries: Map<String, Value> = declared.iter().map(entry).collect();
+    if key == "networks"
+        && services
+            .values()
+            .any(|service| service[key].get(NETWORK_DEFAULT).is_some())
+    {
+        let mut network = json!({"name": format!("{}_{NETWORK_DEFAULT}", writer.context.namespace)});
+        if writer.options.json && writer.options.interpolate {
+            network["ipam"] = json!({});
+        }
+        entries.entry(NETWORK_DEFAULT).or_insert(network);
+    }
+    entries.sort_keys();
+    entries
+}
+
+fn collect_strings<'v>(value: &'v Value, into: &mut BTreeSet<&'v str>) {
+    match value {
+        Value::String(text) => into.extend([text.as_str()]),
+        Value::Array(items) => items.iter().for_each(|item| collect_strings(item, into)),
+        Value::Object(entries) => entries.values().for_each(|item| collect_strings(item, into)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Returns the top-level extensions. An absolute bind source would mean a path on the node, so `x-gantry` lists those
+/// that were relative.
+fn extensions(root: &Cursor<'_>, context: &Context<'_>) -> Map<String, Value> {
+    let entries = root.node.entries().iter().filter(|entry| entry.key.starts_with("x-"));
+    let mut extensions: Map<_, _> = entries
+        .map(|entry| (entry.key.clone(), as_written(&entry.value)))
+        .collect();
+    let mut paths = context.project_paths.take();
+    paths.retain(|path, _| !is_docker_socket(path));
+    if !paths.is_empty()
+        && let own @ (Value::Null | Value::Object(_)) = extensions.entry("x-gantry").or_insert(Value::Null)
+    {
+        own["project_paths"] = paths.keys().cloned().collect();
+    }
+    extensions.sort_keys();
+    extensions
+}
+
+fn escape_dollars(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = text.replace('$', "$$"),
+        Value::Array(items) => items.iter_mut().for_each(escape_dollars),
+        Value::Object(entries) => entries.values_mut().for_each(escape_dollars),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}

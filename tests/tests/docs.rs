@@ -187,6 +187,11 @@ fn deploy_guide_runs() {
 }
 
 #[test]
+fn compose_guide_runs() {
+    follow("compose.md", 1, &[("shop/web:v1", WEB), ("shop/db:v1", IDLE)]);
+}
+
+#[test]
 fn rollouts_guide_runs() {
     let images = ["shop:2", "shop/web:v1", "shop/web:v2", "shop/web:v3"];
     follow("rollouts.md", 1, &images.map(|image| (image, WEB)));

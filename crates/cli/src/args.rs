@@ -165,6 +165,10 @@ pub enum Command {
     Delete(commands::apply::DeleteArgs),
     /// Define and run multi-container applications with Compose files
     Compose(Box<commands::compose::ComposeArgs>),
+    /// Create and start a project's services (alias for `gantry compose up`)
+    Up(Box<commands::compose::ShortUpArgs>),
+    /// Stop and remove a project's services (alias for `gantry compose down`)
+    Down(Box<commands::compose::ShortDownArgs>),
     /// Manage stacks, as in Docker Swarm
     #[command(subcommand)]
     Stack(commands::stack::Command),
@@ -255,6 +259,8 @@ impl Command {
             | Self::Plan(_)
             | Self::Delete(_)
             | Self::Compose(_)
+            | Self::Up(_)
+            | Self::Down(_)
             | Self::Namespace(_)
             | Self::User(commands::user::Command::Add(_))
             | Self::Role(_)

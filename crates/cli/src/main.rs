@@ -165,6 +165,8 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Plan(args) => commands::plan::run(global, &args).await,
         Command::Delete(args) => commands::apply::delete(global, &args).await,
         Command::Compose(args) => commands::compose::run(global, *args).await,
+        Command::Up(args) => commands::compose::run(global, (*args).into()).await,
+        Command::Down(args) => commands::compose::run(global, (*args).into()).await,
         Command::Stack(command) => commands::stack::run(global, &command).await,
         Command::Ingress(command) => commands::ingress::run(global, command).await,
         Command::Namespace(command) => commands::namespace::run(global, command).await,

@@ -350,7 +350,8 @@ fn timeout_reason(goal: Goal, timeout: DurationMs, service: &str, status: &str, 
     )
 }
 
-fn failure(service: &Service, reason: &str) -> ApiError {
+/// Returns the error of a service that will not converge, with a hint.
+pub fn failure(service: &Service, reason: &str) -> ApiError {
     let hint = if service.pull.failed {
         "check the image name; if it is private, run `gantry login` and apply with --with-registry-auth".to_string()
     } else if service.spec.template.all().count() > 1 {

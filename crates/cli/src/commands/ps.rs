@@ -298,7 +298,7 @@ fn status(replica: &Replica, now: Timestamp) -> String {
 }
 
 /// Returns the last exit of a replica whose container is waiting to be restarted.
-fn exit_before_restart(replica: &Replica) -> Option<gantry_model::phase::Exit> {
+pub(super) fn exit_before_restart(replica: &Replica) -> Option<gantry_model::phase::Exit> {
     let observed = &replica.observed;
     let awaits_restart = observed.phase == Phase::Running && !observed.ready && replica.desired == Desired::Run;
     let exit = observed.last_exit.filter(|_| awaits_restart)?;

@@ -153,7 +153,8 @@ pub struct RestartArgs {
     wait: WaitArgs,
 }
 
-fn scale(text: &str) -> Result<(String, u32), String> {
+/// Parses `SERVICE=REPLICAS`.
+pub fn scale(text: &str) -> Result<(String, u32), String> {
     let (service, replicas) = text.split_once('=').ok_or("expected SERVICE=REPLICAS, such as web=3")?;
     let replicas = replicas
         .parse()

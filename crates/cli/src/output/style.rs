@@ -29,6 +29,11 @@ pub fn warning(text: &str, colored: bool) -> String {
     paint(text, Yellow.on_default().bold(), colored)
 }
 
+/// Styles a mark of success.
+pub fn success(text: &str, colored: bool) -> String {
+    paint(text, Green.on_default(), colored)
+}
+
 /// Styles a hint label.
 pub fn help(text: &str, colored: bool) -> String {
     paint(text, Cyan.on_default().bold(), colored)

@@ -36,6 +36,7 @@ pub enum Mode {
     /// Show an interactive display of running steps
     Tty,
     /// Print events as JSON lines
+    #[value(alias = "json")]
     Rawjson,
     /// Suppress progress output
     Quiet,

@@ -300,8 +300,8 @@ async fn remove_one(client: &Client, image: String, force: bool) -> Outcome {
     Ok(())
 }
 
-/// Removes a node's unused images from the cluster, skipping images in use elsewhere. Returns whether any were removed.
-async fn remove_unused(global: &Global, images: Vec<String>) -> Result<bool, Failure> {
+/// Removes images from the cluster, skipping those in use. Returns whether any were removed.
+pub async fn remove_unused(global: &Global, images: Vec<String>) -> Result<bool, Failure> {
     let client = Client::open(global).await?;
     let mut has_removed = false;
     for image in images {

@@ -82,6 +82,18 @@ pub async fn pull(global: &Global, args: &PullArgs) -> Outcome {
     Ok(())
 }
 
+/// Pulls one image with the default options. An empty `platform` is the node's.
+pub async fn pull_named(global: &Global, image: &str, platform: String, quiet: bool) -> Outcome {
+    let request = PullImageRequest {
+        reference: image.to_string(),
+        platform,
+        registry_auth: registry_auth(image).await,
+        ..PullImageRequest::default()
+    };
+    let engine = Engine::open(global, None).await?;
+    pull_one(global, &engine, request, quiet).await.map(drop)
+}
+
 /// Pulls an image, shows progress on stderr, and sets the cluster's tags.
 ///
 /// # Errors
@@ -127,12 +139,26 @@ pub async fn push(global: &Global, args: &PushArgs) -> Outcome {
             all_tags: args.all_tags,
             uncompressed: args.uncompressed,
         };
-        let response = engine.client().push_image(engine.request(request)).await;
-        let steps = response.map_err(|status| stream_problem(&status))?.into_inner();
-        let reply = follow(steps, image, args.quiet).await?;
-        super::show(global, &reply)?;
+        super::show(global, &push_one(&engine, request, args.quiet).await?)?;
     }
     Ok(())
+}
+
+/// Pushes one image with the default options.
+pub async fn push_named(engine: &Engine, image: &str, quiet: bool) -> Outcome {
+    let request = PushImageRequest {
+        reference: image.to_string(),
+        registry_auth: registry_auth(image).await,
+        ..PushImageRequest::default()
+    };
+    push_one(engine, request, quiet).await.map(drop)
+}
+
+async fn push_one(engine: &Engine, request: PushImageRequest, quiet: bool) -> Result<ImportImageReply, Failure> {
+    let image = request.reference.clone();
+    let response = engine.client().push_image(engine.request(request)).await;
+    let steps = response.map_err(|status| stream_problem(&status))?.into_inner();
+    follow(steps, &image, quiet).await
 }
 
 async fn follow(mut steps: Streaming<TransferProgress>, image: &str, quiet: bool) -> Result<ImportImageReply, Failure> {

@@ -137,6 +137,12 @@ pub fn volume_name(source: &str) -> Name {
     Name::new(format!("bind{slug}-{}", &hash[..8])).expect("it is short and has only letters, digits and hyphens")
 }
 
+/// Returns whether a volume's key has the form of [`volume_name`].
+pub fn is_directory_volume(key: &str) -> bool {
+    let is_hash = |word: &str| word.len() == 8 && word.bytes().all(|digit| digit.is_ascii_hexdigit());
+    key.starts_with("bind-") && key.rsplit('-').next().is_some_and(is_hash)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

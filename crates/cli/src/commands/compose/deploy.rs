@@ -1,0 +1,269 @@
+//! Applies the selected services of a manifest: the part of `up` that `run` and `watch` share.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use clap::builder::FalseyValueParser;
+use gantry_client::{Client, Query};
+use gantry_model::object::{Service, ServiceStatus};
+use gantry_model::spec::{self, Application};
+use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_proto::Convert;
+use gantry_proto::api::change::Action;
+use gantry_proto::api::{ApplyReply, ApplyRequest, Kind, PlanRequest, ScaleServiceRequest};
+use gantry_rpc::Idempotency;
+
+use super::down;
+use super::lifecycle::{preview, request_start};
+use super::selection::{self, Names, Services, strings};
+use super::tracker::Tracker;
+use super::view::Goal;
+use crate::args::Global;
+use crate::commands::apply::ensure_images::{self, ImageArgs};
+use crate::commands::apply::{Prepared, prepare, request_deletion};
+use crate::commands::build::Mode;
+use crate::commands::manifest::Manifest;
+use crate::commands::{plan, service};
+use crate::failure::{Failure, Outcome};
+use crate::output::{self, style};
+
+// The options of `up` that decide what is applied.
+#[derive(Debug, Clone, Default, Args)]
+pub struct DeployArgs {
+    /// Services to create and start, with their dependencies [default: all]
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<String>,
+    /// Do not start the services that they depend on
+    #[arg(long)]
+    pub no_deps: bool,
+    /// Set the number of replicas, instead of that in the Compose file
+    #[arg(long, value_name = "SERVICE=NUM", value_parser = service::scale)]
+    pub scale: Vec<(String, u32)>,
+    /// Replace the replicas even if their configuration and image have not changed
+    #[arg(long, conflicts_with = "no_recreate")]
+    pub force_recreate: bool,
+    /// Replace the replicas of the dependencies
+    #[arg(long, conflicts_with = "no_recreate")]
+    pub always_recreate_deps: bool,
+    /// Do not update services that already exist
+    #[arg(long)]
+    pub no_recreate: bool,
+    /// Create the services without starting them
+    #[arg(long)]
+    pub no_start: bool,
+    /// Remove services that the Compose file does not define
+    #[arg(long, env = "COMPOSE_REMOVE_ORPHANS", value_parser = FalseyValueParser::new())]
+    pub remove_orphans: bool,
+    /// Suppress the build output
+    #[arg(long)]
+    pub quiet_build: bool,
+    #[command(flatten)]
+    pub images: ImageArgs,
+}
+
+/// What `up` is about to write.
+pub struct Plan {
+    prepared: Prepared,
+    /// The named services and their dependencies.
+    pub selected: Names,
+    /// Those that `--no-recreate` leaves out of the application, with their `--scale`.
+    kept: BTreeMap<Name, Option<u32>>,
+    /// The orphans to remove.
+    orphans: Names,
+    /// Whether the apply removes them, which lets a renamed service keep its ports.
+    prune: bool,
+}
+
+/// A project after the write of `up`.
+pub struct Deployment {
+    pub client: Client,
+    pub namespace: String,
+    pub selected: Names,
+    pub tracker: Tracker,
+    orphans: Names,
+}
+
+/// Does what `up --detach` does.
+pub async fn up(global: &Global, manifest: Manifest, args: &DeployArgs) -> Outcome {
+    let plan = Plan::new(global, manifest, args).await?;
+    let mut deployment = plan.apply(global, args, Mode::Auto).await?;
+    deployment.tracker.wait(&deployment.selected, Goal::Started).await?;
+    deployment.remove_orphans(Mode::Auto).await
+}
+
+impl Plan {
+    /// Narrows a manifest to the selected services, and applies the options to them.
+    pub async fn new(global: &Global, mut manifest: Manifest, args: &DeployArgs) -> Result<Self, Failure> {
+        let services = Services::declared(&manifest.application);
+        let named = services.named(&args.services)?;
+        let selected: Names = match args.no_deps {
+            true => named.clone(),
+            false => services.with_dependencies(&named).into_iter().collect(),
+        };
+        let scales = args
+            .scale
+            .iter()
+            .map(|(name, count)| Ok((services.find(name)?, *count)));
+        let scales = scales.collect::<Result<BTreeMap<Name, u32>, ApiError>>()?;
+        let dependencies: Names = selected
+            .iter()
+            .filter_map(|name| manifest.application.services.get(name))
+            .flat_map(|spec| spec.depends_on.keys())
+            .cloned()
+            .collect();
+        set_scales(&mut manifest.application, &scales)?;
+        let defined = selection::defined(&manifest);
+        // Where a directory is stored depends on the mounts of all services, so the manifest is narrowed afterwards.
+        let mut prepared = prepare(global, manifest, args.images).await?;
+        let application = &mut prepared.application;
+        let query = Query::namespace(application.namespace.as_str());
+        let listed: Vec<(Service, Option<ServiceStatus>)> = prepared.client.list(&query).await?;
+        let is_up = |(service, status): &&(Service, Option<ServiceStatus>)| {
+            service.suspension.is_none() && status.as_ref().is_some_and(ServiceStatus::is_converged)
+        };
+        let up: Names = listed.iter().filter(is_up).map(|(one, _)| one.name.clone()).collect();
+        let deployed = listed.into_iter().map(|(service, _)| service);
+        let deployed: Vec<Service> = deployed
+            .filter(|one| selection::is_declared(one) && !one.deleting)
+            .collect();
+
+        let mut kept = BTreeMap::new();
+        for Service { name, spec: stored, .. } in deployed.iter().filter(|one| selected.contains(&one.name)) {
+            let is_forced = (args.force_recreate && named.contains(name))
+                || (args.always_recreate_deps && dependencies.contains(name));
+            if args.no_recreate {
+                kept.insert(name.clone(), scales.get(name).copied());
+            } else if is_forced && let Some(spec) = application.services.get_mut(name) {
+                spec.restart_generation = stored.restart_generation + 1;
+            }
+        }
+        let applied: Names = selected
+            .iter()
+            .filter(|name| !kept.contains_key(*name))
+            .cloned()
+            .collect();
+        selection::narrow(application, &applied);
+        // With --no-deps, a service does not wait for the others.
+        for spec in application.services.values_mut().filter(|_| args.no_deps) {
+            spec.depends_on
+                .retain(|name, _| selected.contains(name) || up.contains(name));
+        }
+        ensure_images::retain_needed(&mut prepared.steps, application);
+
+        let mut orphans = down::orphans(&defined, &deployed);
+        if !args.remove_orphans {
+            down::warn_about_orphans(&std::mem::take(&mut orphans));
+        }
+        let is_decided = |one: &Service| applied.contains(&one.name) || orphans.contains(&one.name);
+        Ok(Self {
+            prune: !orphans.is_empty() && deployed.iter().all(is_decided),
+            prepared,
+            selected,
+            kept,
+            orphans,
+        })
+    }
+
+    /// Prints the changes without making them.
+    pub async fn preview(self, global: &Global) -> Outcome {
+        let namespace = self.prepared.application.namespace.to_string();
+        plan::preview(
+            global,
+            self.prepared,
+            PlanRequest {
+                prune: self.prune,
+                ..PlanRequest::default()
+            },
+        )
+        .await?;
+        match self.prune {
+            true => Ok(()),
+            false => preview("remove", &namespace, &strings(&self.orphans)),
+        }
+    }
+
+    /// Builds the images and writes the services.
+    pub async fn apply(self, global: &Global, args: &DeployArgs, progress: Mode) -> Result<Deployment, Failure> {
+        let build_progress = if args.quiet_build { Mode::Quiet } else { progress };
+        let (client, application) = self.prepared.upload(global, build_progress).await?;
+        let namespace = application.namespace.to_string();
+        for (name, count) in self.kept.iter().filter_map(|(name, count)| Some((name, (*count)?))) {
+            let request = ScaleServiceRequest {
+                namespace: namespace.clone(),
+                service: name.to_string(),
+                replicas: count,
+            };
+            let scaled = client.call(Idempotency::Idempotent, |mut cluster| {
+                let request = request.clone();
+                async move { cluster.scale_service(request).await }
+            });
+            scaled.await?;
+        }
+        if !self.kept.is_empty() && !args.no_start {
+            request_start(&client, &namespace, strings(self.kept.keys())).await?;
+        }
+        let request = ApplyRequest {
+            application: Some(application.to_proto()),
+            prune: self.prune,
+            no_start: args.no_start,
+            ..ApplyRequest::default()
+        };
+        let reply = client.call(Idempotency::Idempotent, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.apply(request).await }
+        });
+        let reply = reply.await?;
+        print_warnings(&namespace, &reply);
+        let mut tracker = Tracker::new(&client, &namespace, reply.revision, progress);
+        let is_changed = |name: &Name| {
+            let mut changes = reply
+                .changes
+                .iter()
+                .filter(|one| one.kind() == Kind::Service && one.name == name.as_str());
+            changes.any(|one| matches!(one.action(), Action::Create | Action::Update))
+        };
+        tracker.unchanged = self.selected.iter().filter(|name| !is_changed(name)).cloned().collect();
+        Ok(Deployment {
+            client,
+            namespace,
+            selected: self.selected,
+            tracker,
+            orphans: self.orphans,
+        })
+    }
+}
+
+impl Deployment {
+    /// Removes the orphans, unless the apply has, and waits until they are gone.
+    pub async fn remove_orphans(&self, progress: Mode) -> Outcome {
+        if self.orphans.is_empty() {
+            return Ok(());
+        }
+        let reply = request_deletion(&self.client, &down::deletion(&self.namespace, &self.orphans)).await?;
+        let mut tracker = Tracker::new(&self.client, &self.namespace, reply.revision, progress);
+        tracker.wait(&self.orphans, Goal::Removed).await
+    }
+}
+
+fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Result<(), ApiError> {
+    for (name, spec) in &mut application.services {
+        let Some(&replicas) = scales.get(name) else { continue };
+        if !matches!(spec.mode, spec::Mode::Replicated { .. }) || spec.autoscale.is_some() {
+            let reason = "cannot be scaled: it is global, a job or autoscaled";
+            let problem = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
+            return Err(problem.hint("remove --scale, and change the Compose file instead"));
+        }
+        spec.mode = spec::Mode::Replicated { replicas };
+        application.keep_replicas.remove(name);
+    }
+    Ok(())
+}
+
+fn print_warnings(namespace: &str, reply: &ApplyReply) {
+    let label = style::warning("warning:", style::on_stderr());
+    for change in &reply.changes {
+        for warning in change.details.iter().filter_map(|line| line.strip_prefix("warning: ")) {
+            output::note(&format!("{label} {namespace}/{}: {warning}", change.name));
+        }
+    }
+}

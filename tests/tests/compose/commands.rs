@@ -1,0 +1,227 @@
+//! The life cycle of a project with `gantry compose up`, `stop`, `start`, `restart` and `down`.
+
+use std::io::{Read, Write};
+use std::process::Stdio;
+
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, binary, until};
+use serde_json::Value;
+
+const BASE: &str = r#"
+name: shop
+x-base: &base
+  image: busybox:v1
+  command: [sh, -c, 'trap "exit 0" TERM; echo "up $$NAME"; sleep 1000 & wait']
+"#;
+
+/// The monitor period is longer than any command may take.
+const SHOP: &str = r"
+services:
+  db: { <<: *base, volumes: ['data:/data', /anonymous] }
+  web:
+    <<: *base
+    environment: { NAME: web }
+    depends_on: [db]
+    ports: ['8080:80']
+    healthcheck: { test: [CMD, 'true'], interval: 200ms }
+    deploy: { update_config: { monitor: 1h } }
+  debug: { <<: *base, profiles: [debug] }
+volumes: { data: {} }
+";
+
+const CHECKS: &str = r"
+services:
+  db: { <<: *base, environment: { NAME: db } }
+  migrate: { <<: *base, command: [echo, migrated], depends_on: [db] }
+  test:
+    <<: *base
+    command: [sh, -c, 'echo last words; exit 3']
+    depends_on: { migrate: { condition: service_completed_successfully } }
+";
+
+struct Project {
+    cluster: Cluster,
+    file: String,
+}
+
+impl Project {
+    fn start(services: &str) -> Self {
+        let cluster = Cluster::start(ClusterSpec {
+            servers: 1,
+            agents: 1,
+            lease_s: 20,
+        });
+        cluster.import_busybox(&["busybox:v1"]);
+        let file = cluster.manifest("compose.yaml", &format!("{BASE}{services}"));
+        Self { cluster, file }
+    }
+
+    fn write(&self, services: &str) {
+        std::fs::write(&self.file, format!("{BASE}{services}")).expect("the file can be written");
+    }
+
+    fn compose(&self, line: &str) -> CommandOutput {
+        let words: Vec<&str> = ["compose", "-f", self.file.as_str()]
+            .into_iter()
+            .chain(line.split(' '))
+            .collect();
+        self.cluster.gantry(&words)
+    }
+
+    /// Runs a command that must succeed, and returns its standard error.
+    fn run(&self, line: &str) -> String {
+        let output = self.compose(line);
+        assert_eq!(output.code, 0, "{line}:\n{}{}", output.out, output.err);
+        output.err
+    }
+
+    fn running(&self) -> String {
+        self.compose("ps --format {{.Name}}").ok().trim().replace('\n', " ")
+    }
+
+    fn id(&self, service: &str) -> String {
+        self.compose(&format!("ps -q {service}")).ok()
+    }
+
+    fn in_db(&self, script: &str) -> String {
+        self.cluster.gantry(&["exec", "shop/db", "sh", "-c", script]).ok()
+    }
+}
+
+#[test]
+fn project_keeps_its_data_and_scale_until_down_removes_them() {
+    let project = Project::start(SHOP);
+    project.run("up -d --no-deps web");
+    assert_eq!(project.running(), "shop-web-1");
+    let progress = project.run("up -d");
+    assert!(progress.contains(" Service shop-db Started\n"), "{progress}");
+    assert!(!progress.contains('\x1b'), "{progress}");
+    assert_eq!(project.running(), "shop-db-1 shop-web-1");
+    let web: Value = serde_json::from_str(&project.compose("ps --format json web").ok()).expect("one JSON object");
+    assert_eq!(web["State"], "running");
+    assert_eq!(web["Publishers"][0]["PublishedPort"], 8080);
+    project.in_db("echo named > /data/file; echo anonymous > /anonymous/file");
+
+    let (db, web) = (project.id("db"), project.id("web"));
+    assert!(project.run("up -d").contains("shop-web Running"));
+    project.run("--dry-run down");
+    project.run("up -d --force-recreate web");
+    assert_eq!(project.id("db"), db);
+    assert_ne!(project.id("web").trim(), web.trim());
+
+    project.run("up --wait --scale web=2");
+    project.run("stop");
+    assert!(project.cluster.all_containers().is_empty());
+    assert!(project.compose("ps -a").ok().contains("Exited (0)"));
+    assert_eq!(project.compose("ls -q").ok(), "");
+    assert_eq!(project.compose("ls -aq").ok(), "shop\n");
+    project.run("start web");
+    assert_eq!(project.running(), "shop-db-1 shop-web-1 shop-web-2");
+    let db = project.id("db");
+    project.run("restart db");
+    assert_ne!(project.id("db"), db);
+    assert_eq!(project.in_db("cat /data/file /anonymous/file"), "named\nanonymous\n");
+
+    project.run("up -d debug");
+    let without_web = "services:\n  db: { <<: *base, volumes: ['data:/data', /anonymous] }\n  \
+                       debug: { <<: *base, profiles: [debug] }\nvolumes: { data: {} }\n";
+    project.write(without_web);
+    assert!(project.run("up -d").contains("does not define: web;"));
+    project.run("up -d --remove-orphans");
+    assert_eq!(
+        project.running(),
+        "shop-db-1 shop-debug-1",
+        "an inactive profile is no orphan"
+    );
+
+    let _ = project.cluster.gantry(&["down", "-p", "shop"]).ok();
+    assert!(project.cluster.all_containers().is_empty());
+    let _ = project.cluster.gantry(&["up", "-d", "-f", &project.file]).ok();
+    assert_eq!(project.in_db("cat /data/file"), "named\n");
+    project.run("down -v");
+    project.run("up -d");
+    assert_eq!(project.in_db("ls /data"), "");
+
+    assert!(project.compose("up -d cache").fails_with(1).contains("no such service"));
+    assert!(project.compose("down -t 1").fails_with(1).contains("stop_grace_period"));
+}
+
+#[test]
+fn attached_up_follows_logs_and_stops_the_project() {
+    let project = Project::start(CHECKS);
+    for _ in 0..2 {
+        let output = project.compose("up --exit-code-from test");
+        assert_eq!(output.code, 3, "{}{}", output.out, output.err);
+        assert!(output.out.contains("last words"), "{}", output.out);
+        assert_eq!(project.running(), "");
+    }
+
+    // `script` provides a pseudo-terminal, which turns the byte 3 into SIGINT.
+    let line = format!("exec {} compose -f {} up db", binary(), project.file);
+    let context = format!("GANTRY_CONTEXT={}", project.cluster.context().display());
+    let mut command = project.cluster.lab.command("h1");
+    command.args(["env", &context, "timeout", "60", "script", "-qec", &line, "/dev/null"]);
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("script runs");
+    let (mut keyboard, mut terminal) = (
+        child.stdin.take().expect("a pipe"),
+        child.stdout.take().expect("a pipe"),
+    );
+    let mut screen = Vec::new();
+    while !String::from_utf8_lossy(&screen).contains("up db") {
+        let mut chunk = [0; 4096];
+        let count = terminal.read(&mut chunk).expect("the terminal is readable");
+        assert!(count > 0, "{}", String::from_utf8_lossy(&screen));
+        screen.extend(&chunk[..count]);
+    }
+    keyboard.write_all(&[3]).expect("the terminal is writable");
+    terminal.read_to_end(&mut screen).expect("the terminal is readable");
+    let screen = String::from_utf8_lossy(&screen);
+    assert_eq!(child.wait().expect("script exits").code(), Some(130), "{screen}");
+    for expected in [
+        "\x1b[1A",
+        "✔",
+        "Service shop-db",
+        "Gracefully stopping",
+        "shop-db Stopped",
+    ] {
+        assert!(screen.contains(expected), "{expected:?} in {screen:?}");
+    }
+    until("no container runs", || match project.cluster.all_containers().len() {
+        0 => Ok(()),
+        count => Err(format!("{count} containers")),
+    });
+}
+
+#[test]
+fn images_are_built_on_request_and_failures_name_the_service() {
+    let services = r#"
+services:
+  db:
+    command: [sleep, "1000"]
+    stop_grace_period: 0s
+    build: { dockerfile_inline: "FROM busybox:v1\nARG WORD=default\nRUN echo $$WORD > /word" }
+  broken:
+    <<: *base
+    healthcheck: { test: [CMD, "false"], interval: 100ms, retries: 1 }
+"#;
+    let project = Project::start(services);
+    let on_node = |line: &str| {
+        let words = ["compose", "-f", project.file.as_str()]
+            .into_iter()
+            .chain(line.split(' '));
+        let _ = project.cluster.gantry_on("h2", &words.collect::<Vec<_>>()).ok();
+    };
+    on_node("build --build-arg WORD=given");
+    on_node("up -d db");
+    assert_eq!(project.in_db("cat /word"), "given\n");
+    on_node("up -d --build db");
+    assert_eq!(project.in_db("cat /word"), "default\n");
+    let error = project.compose("up --wait broken").fails_with(1);
+    assert!(error.contains("service shop/broken: broken.1 is unhealthy"), "{error}");
+    project.run("down --rmi local");
+    let images = project.cluster.gantry(&["images"]).ok();
+    assert!(images.contains("busybox") && !images.contains("shop-db"), "{images}");
+}

@@ -57,8 +57,8 @@ def timed(action):
 class Lab:
     """Hosts `h1`…`hN` at 10.77.0.1…N on a private network."""
 
-    def __init__(self, count):
-        self.name = f"b{os.getpid()}"
+    def __init__(self, count, suffix=""):
+        self.name = f"b{os.getpid()}{suffix}"
         self.dir = pathlib.Path("/run/gantry-lab") / self.name
         self.hosts = [f"h{index + 1}" for index in range(count)]
         try:

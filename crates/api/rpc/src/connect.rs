@@ -9,7 +9,6 @@ use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode, NodeId, ServerId};
 use gantry_pki::{Peer, SERVER_NAME, member_name};
 use hyper_util::rt::TokioIo;
-use nix::sys::socket::{setsockopt, sockopt};
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
 use tokio::net::TcpStream;
@@ -19,8 +18,9 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, RELAY_CONNECTION_WINDOW_BYTES,
-    RELAY_STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES, TCP_KEEPALIVE_IDLE, TCP_USER_TIMEOUT,
+    RELAY_STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES,
 };
+use crate::liveness::MonitoredStream;
 use crate::{Credentials, CredentialsError, Revocations, tls};
 
 /// Maximum number of cached channels, far above any cluster's size. Beyond it, all are dropped and recreated on demand.
@@ -313,7 +313,7 @@ async fn open(
     name: &str,
     config: Arc<ClientConfig>,
     revocations: &Revocations,
-) -> Result<TlsStream<TcpStream>, ConnectFailure> {
+) -> Result<TlsStream<MonitoredStream>, ConnectFailure> {
     let network = |source| ConnectFailure::Network {
         address: address.to_string(),
         source,
@@ -328,7 +328,7 @@ async fn open(
         .await?
         .map_err(network)?;
     stream.set_nodelay(true).map_err(network)?;
-    enable_keepalive(&stream).map_err(network)?;
+    let stream = MonitoredStream::new(stream).map_err(network)?;
     let handshake = TlsConnector::from(config).connect(server_name, stream);
     let stream = within(CONNECT_TIMEOUT, address, handshake).await?.map_err(tls)?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -337,16 +337,6 @@ async fn open(
         return Err(tls(io::Error::other(rustls::Error::from(CertificateError::Revoked))));
     }
     Ok(stream)
-}
-
-/// Enables TCP keep-alive and a user timeout, so that the kernel detects a dead peer.
-fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
-    let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
-    setsockopt(stream, sockopt::KeepAlive, &true)?;
-    setsockopt(stream, sockopt::TcpKeepIdle, &seconds(TCP_KEEPALIVE_IDLE))?;
-    setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
-    let unacknowledged_ms = seconds(TCP_USER_TIMEOUT) * 1000;
-    Ok(setsockopt(stream, sockopt::TcpUserTimeout, &unacknowledged_ms)?)
 }
 
 async fn within<F: Future>(limit: Duration, address: &str, future: F) -> Result<F::Output, ConnectFailure> {

@@ -17,6 +17,7 @@ pub mod diagnostics;
 mod enroll;
 pub mod http;
 mod limits;
+mod liveness;
 mod pool;
 pub mod renewal;
 mod retry;

@@ -8,7 +8,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("third-party", &[]),
     ("formats", &["core"]),
     ("cluster", &["core"]),
-    ("api", &["core"]),
+    ("api", &["core", "node"]),
     ("node", &["core"]),
     ("net", &["core", "node"]),
     ("images", &["core", "formats", "node"]),

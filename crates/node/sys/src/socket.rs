@@ -2,6 +2,7 @@
 
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, recvmsg, sendmsg};
 
@@ -22,6 +23,22 @@ pub fn accept(listener: impl AsFd) -> Result<OwnedFd> {
     )?;
     // SAFETY: the kernel just created this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(raw) })
+}
+
+/// Returns the time since the last packet from the peer of a TCP socket, or `None` if it has acknowledged everything that was sent
+/// (`TCP_INFO`).
+///
+/// # Errors
+/// Fails if the descriptor is not a TCP socket.
+pub fn unacknowledged_silence(socket: impl AsFd) -> Result<Option<Duration>> {
+    // SAFETY: `tcp_info` consists of integers, for which zero is valid.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+    let (fd, value) = (socket.as_fd().as_raw_fd(), (&raw mut info).cast());
+    // SAFETY: the kernel writes at most `length` bytes to `value`, which points to that many.
+    crate::Errno::result(unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut length) })?;
+    let silence_ms = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
+    Ok((info.tcpi_unacked > 0).then(|| Duration::from_millis(silence_ms.into())))
 }
 
 /// Waits for a connection and accepts it as a blocking socket (`accept4(2)`).

@@ -126,27 +126,70 @@ fn a_server_replaces_a_lost_admin_context() {
     until_writable(&cluster);
 }
 
+/// Waits until the rest of a node's lease is in a range.
+fn until_lease_left(cluster: &Cluster, host: &str, seconds: std::ops::Range<f64>) {
+    until("the agent has the new lease", || {
+        let lease: Value =
+            serde_json::from_str(&shell(cluster, host, "cat /run/gantry/lease.json")).unwrap_or_default();
+        let uptime = shell(cluster, host, "cut -d' ' -f1 /proc/uptime");
+        let left =
+            lease["until_ms"].as_f64().unwrap_or_default() / 1000.0 - uptime.trim().parse::<f64>().expect("seconds");
+        seconds.contains(&left).then_some(()).ok_or(format!("{left} s"))
+    });
+}
+
 #[test]
 fn an_agent_follows_a_changed_lease() {
     let cluster = start(1, 1);
-    let until_remaining = |seconds: std::ops::Range<f64>| {
-        until("the agent has the new lease", || {
-            let lease: Value =
-                serde_json::from_str(&shell(&cluster, "h2", "cat /run/gantry/lease.json")).unwrap_or_default();
-            let uptime = shell(&cluster, "h2", "cut -d' ' -f1 /proc/uptime");
-            let left = lease["until_ms"].as_f64().unwrap_or_default() / 1000.0
-                - uptime.trim().parse::<f64>().expect("seconds");
-            seconds.contains(&left).then_some(()).ok_or(format!("{left} s"))
-        });
-    };
     let _ = cluster
         .gantry(&["cluster", "update", "--lease", "10m", "--election-timeout", "2s"])
         .ok();
-    until_remaining(500.0..601.0);
+    until_lease_left(&cluster, "h2", 500.0..601.0);
     let shortened = cluster.json(&["cluster", "update", "--lease", "20s"]).expect("updated");
     assert_eq!(shortened["previous_lease"], 602_000, "{shortened}");
-    until_remaining(0.0..21.0);
+    until_lease_left(&cluster, "h2", 0.0..21.0);
     cluster.until_nodes_ready(1);
+}
+
+#[test]
+fn a_new_leader_waits_for_a_lease_from_before_it_was_shortened() {
+    let cluster = Cluster::start(ClusterSpec {
+        servers: 1,
+        agents: 2,
+        lease_s: 10,
+    });
+    cluster.import_busybox(&["busybox:v1"]);
+    let manifest = "name: one\nservices:\n  db: { image: 'busybox:v1', command: [sleep, '1000'], stop_grace_period: 100ms, \
+                    x-gantry: { stateful: { exclusive: true } } }\n";
+    let _ = cluster
+        .gantry(&["apply", "-f", &cluster.manifest("compose.yaml", manifest)])
+        .ok();
+    let first = cluster.host_of(&cluster.until_ready("db", 1)[0]);
+    let second = if first == "h2" { "h3" } else { "h2" };
+    until("both nodes hold the image", || {
+        let images = cluster.json(&["image", "ls"])?;
+        let copies = images[0]["nodes"].as_array().map(Vec::len);
+        (copies == Some(2)).then_some(()).ok_or(images.to_string())
+    });
+    let running = cluster.containers(&first);
+    let _ = cluster.gantry(&["cluster", "update", "--lease", "14s"]).ok();
+    until_lease_left(&cluster, &first, 11.0..15.0);
+    assert_eq!(
+        cluster.containers(&first),
+        running,
+        "a change of the lease stops nothing"
+    );
+
+    cluster.lab.disconnect(&first);
+    let _ = cluster.gantry(&["cluster", "update", "--lease", "3s"]).ok();
+    cluster.process("server", "h1").kill();
+    cluster.start_server("h1");
+    until("the replica is replaced", || {
+        (!cluster.containers(second).is_empty())
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+    assert!(cluster.containers(&first).is_empty(), "two instances run");
 }
 
 /// Delays every `fdatasync` of a process until it is dropped.

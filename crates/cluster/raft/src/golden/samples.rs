@@ -9,9 +9,9 @@ use gantry_model::audit::AuditRecord;
 use gantry_model::explain::{Explanation, NodeRejection};
 use gantry_model::object::{
     ClusterConfig, ClusterRecord, ConditionKind, ConditionReason, DataRecord, IdentityRecord, ImageRecord, Node,
-    NodeFacts, RegistryAction, RegistryToken, Replica, RepositoryManifest, RepositoryPattern, RevisionRecord, Role,
-    RootCertificate, Service, ServiceCondition, ServiceStatus, StopCause, StopReason, TagRecord, TokenRecord,
-    UploadedBlob, VolumeRecord,
+    NodeCondition, NodeFacts, RegistryAction, RegistryToken, Replica, RepositoryManifest, RepositoryPattern,
+    RevisionRecord, Role, RootCertificate, Service, ServiceCondition, ServiceStatus, StopCause, StopReason, TagRecord,
+    TokenRecord, UnlockKey, UploadedBlob, VolumeRecord,
 };
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::resource::{
@@ -23,8 +23,8 @@ use gantry_model::spec::{
 };
 use gantry_model::version::{ClusterVersion, VersionRange};
 use gantry_model::{
-    ByteSize, Bytes64, DataId, Digest, DurationMs, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp,
-    TokenId, Uid,
+    ByteSize, Bytes64, DataId, Digest, DurationMs, Name, NodeId, QualifiedName, ReplicaId, ServerId, ServiceId,
+    Timestamp, TokenId, Uid,
 };
 use gantry_state::{Claim, Key, NewEvent, Object, Op, Precondition, RegistryObject, Transaction};
 use serde::de::DeserializeOwned;
@@ -117,6 +117,8 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         target: "/assets".to_string(),
         subpath: Some("public".to_string()),
     });
+    container.spec.writable_layer_limit = Some(ByteSize(1 << 30));
+    container.spec.log = record(json!({ "driver": { "kind": "syslog", "options": { "tag": "web" } } }));
     specs.push(spec);
     specs
 }
@@ -204,30 +206,52 @@ fn registry() -> [RegistryObject; 3] {
     ]
 }
 
+fn cluster(version: ClusterVersion) -> ClusterRecord {
+    let root = RootCertificate {
+        certificate_pem: "certificate".to_string(),
+        key_pem: "key".to_string(),
+    };
+    let mut cluster = ClusterRecord {
+        name: "golden".to_string(),
+        created_at: AT,
+        keys: Default::default(),
+        root: root.clone(),
+        config: ClusterConfig {
+            version,
+            ..ClusterConfig::default()
+        },
+        subnets_allocated: 1,
+        last_backup_at: None,
+        recovery: None,
+        tunnels: Default::default(),
+    };
+    if version > ClusterVersion::BASE {
+        cluster.keys = record(json!({
+            "data_key_generation": 1, "unlock_key": UnlockKey::from_bytes([1; 32]), "ca_generation": 1,
+            "ca_rotation": { "root": root, "cross_signed_pem": "certificate", "started_at": AT, "signs_members": true },
+        }));
+        cluster.config.election_timeout = Some(DurationMs::secs(1));
+        cluster.config.previous_lease = Some(DurationMs::secs(60));
+        cluster.last_backup_at = Some(AT);
+        cluster.recovery = Some(record(json!({
+            "at": AT, "former_servers": [[ServerId(2), "192.0.2.2:7600"]], "hold": { "reason": "ahead", "is_confirmed": true },
+        })));
+    }
+    cluster
+}
+
 /// Returns an object of each table, and a resource of each kind that the version has.
 pub fn objects(version: ClusterVersion) -> Vec<Object> {
     let facts = NodeFacts {
         cluster_versions: VersionRange::up_to(version),
+        conditions: [NodeCondition::MemoryPressure, NodeCondition::PidPressure]
+            .into_iter()
+            .filter(|_| version > ClusterVersion::BASE)
+            .collect(),
         ..NodeFacts::default()
     };
     let mut objects = vec![
-        Object::from(ClusterRecord {
-            name: "golden".to_string(),
-            created_at: AT,
-            keys: Default::default(),
-            root: RootCertificate {
-                certificate_pem: "certificate".to_string(),
-                key_pem: "key".to_string(),
-            },
-            config: ClusterConfig {
-                version,
-                ..ClusterConfig::default()
-            },
-            subnets_allocated: 1,
-            last_backup_at: None,
-            recovery: None,
-            tunnels: Default::default(),
-        }),
+        Object::from(cluster(version)),
         Object::from(record::<Node>(json!({
             "id": NODE, "name": "alpha", "address": "192.0.2.1:7601", "subnet": "10.128.0.0/24", "labels": { "zone": "a" },
             "status": "ready", "status_since": AT, "facts": facts, "joined_at": AT,

@@ -114,6 +114,7 @@ fn apt_packages_match_docker() {
 }
 
 #[test]
+#[ignore = "long: installs packages with both builders"]
 fn python_application_matches_docker() {
     assert_matches_on_debian(&Case {
         dockerfile: "FROM base\n\
@@ -139,6 +140,7 @@ fn python_application_matches_docker() {
 }
 
 #[test]
+#[ignore = "long: installs packages with both builders"]
 fn multi_stage_node_application_matches_docker() {
     assert_matches_on_debian(&Case {
         dockerfile: "FROM base AS node\n\

@@ -55,10 +55,13 @@ impl Site {
             lab: Lab::up(1 + MACHINES.len()),
             dir: TempDir::new().expect("temporary directory"),
         };
-        let mut xtask = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        xtask.args(["xtask", "package", "--compression", "0", "--binary", &binary(), "--out"]);
+        // `cargo xtask` would wait for the lints, which lock the build directory while these tests run.
+        let tests = std::env::current_exe().expect("the test's path");
+        let mut xtask = Command::new(tests.with_file_name("../xtask"));
+        xtask.env("CARGO_MANIFEST_DIR", checkout().join("crates/dev/xtask"));
+        xtask.args(["package", "--compression", "0", "--binary", &binary(), "--out"]);
         let packaged = xtask.arg(site.dir.path()).current_dir(checkout()).output();
-        let _ = CommandOutput::of(&packaged.expect("cargo runs")).ok();
+        let _ = CommandOutput::of(&packaged.expect("deploy/setup has built xtask")).ok();
         // `ssh` ignores HOME, so a wrapper keeps it away from the user's own keys and known hosts.
         site.local_ok(&format!(
             r#"mkdir bin; ln -s '{}' bin/gantry; ssh-keygen -q -t ed25519 -N '' -f key

@@ -208,6 +208,7 @@ impl Agent {
             firewall: Notify::new(),
             evictions: Default::default(),
             one_offs: Default::default(),
+            restarts: Default::default(),
             has_session: Default::default(),
             standalone: Default::default(),
             versions: config.versions,

@@ -44,6 +44,8 @@ pub struct Shared {
     pub dynamic_info: watch::Sender<NodeDynamicInfo>,
     /// The replicas that the node evicts, each with its status message.
     pub evictions: watch::Sender<BTreeMap<ReplicaId, String>>,
+    /// The number of in-place restarts that were requested of each replica.
+    pub restarts: watch::Sender<BTreeMap<ReplicaId, u64>>,
     /// The one-off commands that start with a client attached.
     pub one_offs: OneOffs,
     /// Notified when the host firewall changes, since it may now drop inbound traffic.

@@ -59,6 +59,7 @@ impl Fixture {
             firewall: Default::default(),
             evictions: Default::default(),
             one_offs: Default::default(),
+            restarts: Default::default(),
             has_session: Default::default(),
             standalone: Default::default(),
             versions: Default::default(),

@@ -62,6 +62,9 @@ pub(crate) struct Worker {
     record: Record,
     inbox: watch::Receiver<Option<Command>>,
     evictions: watch::Receiver<BTreeMap<ReplicaId, String>>,
+    restarts: watch::Receiver<BTreeMap<ReplicaId, u64>>,
+    /// The last of `restarts` that was handled.
+    restarted: Option<u64>,
     shutdown: CancellationToken,
     /// Actions that have not started yet.
     queue: VecDeque<Action>,
@@ -95,6 +98,7 @@ enum Outcome {
 enum Wake {
     Command(Option<Command>),
     Evictions,
+    Restarts,
     Task(Result<Outcome, JoinError>),
     Timer,
     Shutdown,
@@ -131,6 +135,8 @@ impl Worker {
         Self {
             handover: has_client.then(|| shared.one_offs.register(record.item.id)),
             evictions: shared.evictions.subscribe(),
+            restarts: shared.restarts.subscribe(),
+            restarted: None,
             shared,
             record,
             inbox,
@@ -199,6 +205,7 @@ impl Worker {
             Some(outcome) = self.tasks.join_next() => Wake::Task(outcome),
             Ok(()) = self.inbox.changed() => Wake::Command(self.inbox.borrow_and_update().clone()),
             Ok(()) = self.evictions.changed() => Wake::Evictions,
+            Ok(()) = self.restarts.changed() => Wake::Restarts,
             () = self.shared.clock.sleep_until(timer) => Wake::Timer,
         }
     }
@@ -219,6 +226,14 @@ impl Worker {
                 let message = self.evictions.borrow().get(&self.id()).cloned();
                 if let Some(message) = message {
                     self.step(Event::Evicted(message));
+                }
+            }
+            Wake::Restarts => {
+                let requested = self.restarts.borrow().get(&self.id()).copied();
+                if requested > self.restarted {
+                    self.restarted = requested;
+                    let first = self.record.item.spec.template.init_containers.len();
+                    self.step(Event::Container(first, ContainerEvent::Restart));
                 }
             }
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),

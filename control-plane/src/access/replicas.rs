@@ -50,6 +50,12 @@ pub fn copy_to(message: Bytes, _: &Identity) -> Derived {
     on_container(CREATE, REPLICAS_EXEC, container.as_deref())
 }
 
+/// A command in the replica can do the same by ending its first process.
+pub fn restart(message: Bytes, _: &Identity) -> Derived {
+    let request: api::StopContainerRequest = decode(message)?;
+    on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
+}
+
 /// Command lines may hold secrets. Options are passed to the node's `ps`.
 pub fn top(message: Bytes, _: &Identity) -> Derived {
     let request: api::TopContainerRequest = decode(message)?;

@@ -177,6 +177,7 @@ fn relayed(name: &str) -> Method {
         "Attach" => stream(Rule::ByRequest(replicas::attach), Audit::Before),
         "CopyFrom" => stream(Rule::ByRequest(replicas::copy_from), Audit::Before),
         "CopyTo" => stream(Rule::ByRequest(replicas::copy_to), Audit::Before),
+        "RestartContainer" => stream(Rule::ByRequest(replicas::restart), Audit::Before),
         "TopContainer" => stream(Rule::ByRequest(replicas::top), Audit::Read),
         "StatsContainers" => stream(Rule::ByRequest(replicas::stats), Audit::Read),
         "WaitContainer" | "ListContainers" | "InspectContainer" | "WatchEvents" | "ListVolumes" | "InspectVolume"

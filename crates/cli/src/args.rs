@@ -196,6 +196,8 @@ pub enum Command {
     Logs(commands::logs::LogsArgs),
     /// Execute a command in a running replica or container
     Exec(commands::exec::ExecArgs),
+    /// Forward local ports to a replica or service
+    PortForward(commands::port_forward::PortForwardArgs),
     /// Show cluster events and this machine's container and image events
     Events(commands::events::EventsArgs),
     /// Explain the status or placement of a service or replica
@@ -288,6 +290,7 @@ impl Command {
                 | Self::Ps(_)
                 | Self::Logs(_)
                 | Self::Exec(_)
+                | Self::PortForward(_)
                 | Self::Events(_)
                 | Self::Explain(_)
                 | Self::Audit(_)

@@ -192,6 +192,13 @@ fn translate_compose(mut words: Vec<OsString>, at: usize) -> Vec<OsString> {
             own
         }
         "build" => rewrite_option(&own, "-m", "", |bytes| format!("--memory={bytes}")),
+        "logs" => {
+            let mut own = rewrite_option(&own, "-n", "", |lines| format!("--tail={lines}"));
+            if let Some(at) = own.windows(2).position(|pair| pair[0] == "-n" && pair[1] == "all") {
+                own[at] = "--tail".into();
+            }
+            own
+        }
         "version" => {
             let format = |word: &OsString| text(Some(word)).replace("pretty", "table").into();
             own.iter().map(format).collect()

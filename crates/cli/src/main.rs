@@ -175,6 +175,7 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Ps(args) => commands::ps::run(global, &args).await,
         Command::Logs(args) => commands::logs::run(global, &args).await,
         Command::Exec(args) => commands::exec::run(global, args).await,
+        Command::PortForward(args) => commands::port_forward::run(global, &args).await,
         Command::System(command) => commands::system::run(global, &command).await,
         Command::Events(args) => commands::events::run(global, &args).await,
         Command::Explain(args) => commands::explain::run(global, &args).await,

@@ -4,4 +4,5 @@ mod commands;
 mod examples;
 mod features;
 mod names;
+mod run;
 mod swarm;

@@ -1,5 +1,7 @@
 //! RPC handlers to create, start, stop, list and remove containers.
 
+use std::time::Duration;
+
 use gantry_model::container::{NetworkMembership, RunSpec};
 use gantry_model::spec::{Resources, RestartPolicy};
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Name, NameError, signal};
@@ -16,6 +18,10 @@ use super::super::NodeService;
 use super::ensure_image;
 use crate::engine::WaitCondition;
 use crate::engine::actor::{ContainerUpdate, Stop};
+
+/// How long the restart of a replica is awaited, and how often it is checked.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Decodes the spec of a request.
 pub(super) fn spec(spec: Option<api::RunSpec>) -> Result<RunSpec, ApiError> {
@@ -52,6 +58,37 @@ fn parse_signal(text: &str) -> Result<i32, ApiError> {
         ApiError::new(ErrorCode::Invalid, format!("signal '{text}'"), "unknown signal")
             .hint("use a name such as SIGTERM, or a number")
     })
+}
+
+/// Restarts the first container of a replica in place, so that it keeps its writable layer. Its connections are not drained.
+pub(super) async fn restart_replica(
+    service: &NodeService,
+    request: &StopContainerRequest,
+) -> Result<StandaloneContainer, ApiError> {
+    let record = service.record(&request.container).await?;
+    let (id, shared) = (record.item.id, &service.shared);
+    if record.item.spec.mode.is_job() || request.grace_ms.is_some() || !request.signal.is_empty() {
+        let reason =
+            "cannot be restarted in place: it is a job, or the request overrides its stop signal or grace period";
+        let object = format!("replica {}", record.item.name());
+        return Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("use `gantry service restart`"));
+    }
+    shared.restarts.send_modify(|restarts| {
+        restarts.retain(|other, _| shared.outbox.phase(*other).is_some());
+        *restarts.entry(id).or_default() += 1;
+    });
+    let before = record.machine.observed().started_at.get();
+    let restarted = async {
+        while let Ok(current) = service.record(&request.container).await
+            && current.machine.observed().started_at.get() == before
+            && !current.machine.observed().phase.is_terminal()
+        {
+            tokio::time::sleep(RESTART_POLL_INTERVAL).await;
+        }
+    };
+    // The restart continues after a timeout, and the reply shows its state.
+    let _ = tokio::time::timeout(RESTART_TIMEOUT, restarted).await;
+    inspect(service, &id.to_string())
 }
 
 pub(super) async fn stop(

@@ -108,7 +108,11 @@ impl Engine for NodeService {
         &self,
         request: Request<StopContainerRequest>,
     ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::stop(self, &authorized(request)?, true).await)
+        let request = authorized(request)?;
+        respond(match request.container.split_once('/') {
+            Some((namespace, _)) if !namespace.is_empty() => containers::restart_replica(self, &request).await,
+            Some(_) | None => containers::stop(self, &request, true).await,
+        })
     }
 
     async fn kill_container(

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use gantry_model::container::Container;
+use gantry_model::object::Replica;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::ContainerRequest;
@@ -63,6 +64,18 @@ impl Engine {
             channel: client.channel().await?,
             node: header.transpose()?,
         })
+    }
+
+    /// Connects to the node of a replica, and returns the name under which permissions in its namespace suffice.
+    ///
+    /// # Errors
+    /// Fails if no server is reachable.
+    pub async fn of_replica(client: &Client, replica: &Replica) -> Result<(Self, String), ApiError> {
+        let engine = Self {
+            channel: client.channel().await?,
+            node: replica.node.and_then(|node| node.to_string().parse().ok()),
+        };
+        Ok((engine, format!("{}/{}", replica.namespace, replica.id)))
     }
 
     /// Connects to the local agent, if one is running and accessible.

@@ -29,46 +29,46 @@ use crate::terminal::{self, RawMode};
 const INPUTS_MAX: usize = 16;
 
 // Arguments of `gantry exec`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct ExecArgs {
     /// Pass stdin to the command
     #[arg(short, long)]
-    interactive: bool,
+    pub(super) interactive: bool,
     /// Allocate a pseudo-TTY
     #[arg(short, long)]
-    tty: bool,
+    pub(super) tty: bool,
     /// Detached mode: run the command in the background
     #[arg(short, long)]
-    detach: bool,
+    pub(super) detach: bool,
     /// Override the key sequence for detaching
     #[arg(long, value_name = "KEYS", default_value = input::DEFAULT_DETACH_KEYS)]
-    detach_keys: String,
+    pub(super) detach_keys: String,
     /// Give extended privileges: all capabilities and no seccomp filter
     #[arg(long)]
-    privileged: bool,
+    pub(super) privileged: bool,
     /// Set an environment variable (without a value, it is read from the local environment)
     #[arg(short, long, value_name = "KEY[=VALUE]")]
-    env: Vec<String>,
+    pub(super) env: Vec<String>,
     /// Read in a file of environment variables
     #[arg(long, value_name = "FILE")]
-    env_file: Vec<PathBuf>,
+    pub(super) env_file: Vec<PathBuf>,
     /// Username or UID to run as
     #[arg(short, long, default_value = "", hide_default_value = true)]
-    user: String,
+    pub(super) user: String,
     /// Working directory inside the container
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
-    workdir: String,
+    pub(super) workdir: String,
     /// Name of the container to run in [default: the first container]
     #[arg(short, long, value_name = "NAME", default_value = "", hide_default_value = true)]
-    container: String,
+    pub(super) container: String,
     #[command(flatten)]
-    node: NodeArgs,
+    pub(super) node: NodeArgs,
     /// SERVICE, SERVICE.SLOT, a replica ID or a standalone container
     #[arg(add = ArgValueCompleter::new(complete::replicas))]
-    replica: String,
+    pub(super) replica: String,
     /// Command and arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
-    command: Vec<String>,
+    pub(super) command: Vec<String>,
 }
 
 /// Runs the command and propagates its exit code.

@@ -58,11 +58,11 @@ pub struct LogsArgs {
     details: bool,
 }
 
-fn parse_time(text: &str) -> Result<Timestamp, String> {
+pub(super) fn parse_time(text: &str) -> Result<Timestamp, String> {
     age::parse_time(text, System.now())
 }
 
-fn tail(text: &str) -> Result<i64, String> {
+pub(super) fn tail(text: &str) -> Result<i64, String> {
     match text {
         "all" => Ok(-1),
         // As in Docker, any negative number means all lines.
@@ -96,16 +96,11 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
     };
     let is_single = standalone.is_some() || is_single_replica(&replica);
     let mut stream = open(global, standalone, request).await?;
-    let mut printer = Printer {
-        format: global.output,
-        prefix: !args.no_prefix && !is_single,
-        timestamps: args.timestamps,
-        colored: style::on_stdout(),
-        open: None,
-    };
+    let mut printer = Printer::new(global.output);
+    let prefix = (!args.no_prefix && !is_single).then(style::on_stdout);
     let mut is_empty = true;
     while let Some(record) = stream.message().await.map_err(|status| stream_problem(&status))? {
-        printer.print(&record)?;
+        printer.print(&record, &head(&record, prefix, args.timestamps))?;
         is_empty = false;
     }
     if is_empty && args.removed {
@@ -139,24 +134,44 @@ fn is_single_replica(object: &str) -> bool {
     object.parse::<ReplicaId>().is_ok() || slot.is_some_and(|slot| slot.parse::<u32>().is_ok())
 }
 
-struct Printer {
+/// Returns what precedes a line: the replica and its node, and the time. `prefix` holds whether the name is colored.
+fn head(record: &LogRecord, prefix: Option<bool>, timestamps: bool) -> String {
+    let mut head = String::new();
+    if let Some(colored) = prefix {
+        head.push_str(&style::name(&record.replica, colored));
+        if !record.node.is_empty() {
+            head.push_str(&format!("@{}", record.node));
+        }
+        head.push_str(" | ");
+    }
+    if timestamps {
+        head.push_str(&age::precise(Timestamp(record.at_ns / 1_000_000)));
+        head.push(' ');
+    }
+    head
+}
+
+/// Prints log records as lines or objects.
+pub(super) struct Printer {
     format: Format,
-    prefix: bool,
-    timestamps: bool,
-    colored: bool,
     /// The replica and stream of the current unterminated line.
     open: Option<(String, u32)>,
 }
 
 impl Printer {
-    fn print(&mut self, record: &LogRecord) -> std::io::Result<()> {
+    pub(super) const fn new(format: Format) -> Self {
+        Self { format, open: None }
+    }
+
+    /// Prints a record. `head` precedes a new line.
+    pub(super) fn print(&mut self, record: &LogRecord, head: &str) -> std::io::Result<()> {
         if record.warning {
             output::note(&format!("warning: {}", String::from_utf8_lossy(&record.line)));
             return Ok(());
         }
         match self.format {
             Format::Table | Format::Wide | Format::Name => {
-                let bytes = self.line(record);
+                let bytes = self.line(record, head);
                 if record.stream == STDERR {
                     std::io::stderr().lock().write_all(&bytes)
                 } else {
@@ -180,7 +195,7 @@ impl Printer {
     }
 
     /// Formats a record. A long line arrives in parts and is prefixed once, unless another line interrupts it.
-    fn line(&mut self, record: &LogRecord) -> Vec<u8> {
+    fn line(&mut self, record: &LogRecord, head: &str) -> Vec<u8> {
         let own = (record.replica.clone(), record.stream);
         let mut bytes = Vec::new();
         let continues = self.open.as_ref() == Some(&own);
@@ -188,7 +203,7 @@ impl Printer {
             bytes.push(b'\n');
         }
         if !continues {
-            bytes.extend(self.head(record).into_bytes());
+            bytes.extend_from_slice(head.as_bytes());
         }
         bytes.extend_from_slice(&record.line);
         if record.partial {
@@ -198,22 +213,6 @@ impl Printer {
             self.open = None;
         }
         bytes
-    }
-
-    fn head(&self, record: &LogRecord) -> String {
-        let mut head = String::new();
-        if self.prefix {
-            head.push_str(&style::name(&record.replica, self.colored));
-            if !record.node.is_empty() {
-                head.push_str(&format!("@{}", record.node));
-            }
-            head.push_str(" | ");
-        }
-        if self.timestamps {
-            head.push_str(&age::precise(Timestamp(record.at_ns / 1_000_000)));
-            head.push(' ');
-        }
-        head
     }
 }
 
@@ -235,13 +234,7 @@ mod tests {
 
     #[test]
     fn partial_lines_are_joined_per_replica() {
-        let mut printer = Printer {
-            format: Format::Table,
-            prefix: true,
-            timestamps: false,
-            colored: false,
-            open: None,
-        };
+        let mut printer = Printer::new(Format::Table);
         let mut text = String::new();
         for (replica, line, partial) in [
             ("web.1", "a", true),
@@ -249,7 +242,9 @@ mod tests {
             ("web.1", "c", true),
             ("web.2", "d", false),
         ] {
-            text.push_str(&String::from_utf8_lossy(&printer.line(&record(replica, line, partial))));
+            let record = record(replica, line, partial);
+            let head = head(&record, Some(false), false);
+            text.push_str(&String::from_utf8_lossy(&printer.line(&record, &head)));
         }
         assert_eq!(text, "web.1@alpha | ab\nweb.1@alpha | c\nweb.2@alpha | d\n");
     }
@@ -258,14 +253,10 @@ mod tests {
     fn single_replica_has_no_prefix() {
         assert!(is_single_replica("web.3") && is_single_replica("0123456789abc"));
         assert!(!is_single_replica("web") && !is_single_replica("my.web"));
-        let printer = Printer {
-            format: Format::Table,
-            prefix: false,
-            timestamps: true,
-            colored: false,
-            open: None,
-        };
-        assert_eq!(printer.head(&record("web.1", "", false)), "1970-01-01T00:00:01.500Z ");
+        assert_eq!(
+            head(&record("web.1", "", false), None, true),
+            "1970-01-01T00:00:01.500Z "
+        );
     }
 
     #[test]

@@ -41,6 +41,9 @@ pub struct ManifestArgs {
     /// The services named by the command, whose profiles become active.
     #[arg(skip)]
     pub services: Vec<String>,
+    /// A manifest made from options, which overrides the files.
+    #[arg(skip)]
+    pub overrides: Option<String>,
 }
 
 impl ManifestArgs {
@@ -102,10 +105,14 @@ pub struct Manifest {
 /// Fails if a file cannot be read or the manifest is invalid. All diagnostics have already been printed.
 pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
     let Discovered {
-        sources,
+        mut sources,
         options,
         warnings,
     } = discover(global, args)?;
+    sources.extend(args.overrides.clone().map(|text| Source {
+        name: "command line".to_string(),
+        text,
+    }));
     eprint!("{}", render(&warnings, &[], style::on_stderr()));
     load_sources(global, &sources, options)
 }

@@ -38,6 +38,7 @@ pub mod node;
 pub mod oci;
 pub mod plan;
 mod pools;
+pub mod port_forward;
 mod provision;
 pub mod ps;
 pub mod registry;

@@ -13,7 +13,7 @@ use clap::ValueEnum;
 use gantry_model::version::VersionRange;
 use serde_json::Value;
 
-pub use table::{Column, Table};
+pub use table::{Column, Table, columns};
 
 use crate::terminal;
 

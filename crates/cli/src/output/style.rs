@@ -45,6 +45,15 @@ pub fn name(text: &str, colored: bool) -> String {
     paint(text, NAME_COLORS[sum % NAME_COLORS.len()].on_default(), colored)
 }
 
+/// Styles the name that is at `index` in a list, so that its neighbors have other colors.
+pub fn nth_name(text: &str, index: usize, colored: bool) -> String {
+    // Red is left out, because it would look like an error.
+    let colors = &NAME_COLORS[..NAME_COLORS.len() - 1];
+    let style = colors[index % colors.len()].on_default();
+    let is_bold = index / colors.len() % 2 == 1;
+    paint(text, if is_bold { style.bold() } else { style }, colored)
+}
+
 fn paint(text: &str, style: Style, colored: bool) -> String {
     if colored {
         format!("{style}{text}{style:#}")

@@ -23,8 +23,8 @@ mod suggest;
 mod words;
 mod yaml;
 
-pub use compose::ImageSource;
 pub use compose::canonical::{Model, ModelOptions};
+pub use compose::{ImageSource, WatchAction, WatchRule};
 pub use diagnostic::Location;
 pub use discover::{DiscoverError, Discovered, Invocation, discover};
 pub use env_file::{EnvFileError, env_file};

@@ -5,9 +5,9 @@
 //! | idle | `Start` | preparing, ended |
 //! | preparing | `Prepared`, `PrepareFailed`, a retry | starting, backoff, ended |
 //! | starting | `Started`, `StartFailed` | running, stopping, backoff, preparing, ended |
-//! | running | `Exited`, `Stop`, post-start hooks, checks | stopping, backoff, ended |
+//! | running | `Exited`, `Stop`, `Restart`, post-start hooks, checks | stopping, backoff, ended |
 //! | backoff | the restart delay, `Start` | preparing, ended |
-//! | stopping | `Exited`, pre-stop hooks, the grace period | backoff, ended |
+//! | stopping | `Exited`, pre-stop hooks, the grace period | idle, backoff, ended |
 //! | ended | `Start` | preparing |
 //!
 //! Every start is preceded by a preparation, which recreates whatever a host reboot removed (network namespaces,
@@ -85,6 +85,7 @@ impl ContainerMachine {
             ContainerEvent::Start => actions.extend(self.on_start()),
             ContainerEvent::Finish => self.finish(),
             ContainerEvent::Stop(options) => actions.extend(self.on_stop(options, policy, now)),
+            ContainerEvent::Restart => actions.extend(self.on_restart(policy, now)),
             ContainerEvent::Paused(is_paused) => self.is_paused = is_paused && self.has_process(),
             ContainerEvent::Prepared { image_health } => actions.extend(self.on_prepared(image_health, policy)),
             ContainerEvent::PrepareFailed(failure) => self.on_prepare_failed(failure, policy, now),
@@ -247,7 +248,7 @@ impl ContainerMachine {
         self.checks.decide_readiness()
     }
 
-    /// Makes a completed init container wait for another start.
+    /// Makes a container without a process wait for another start.
     pub(crate) fn reset(&mut self) {
         self.stage = Stage::Idle;
         self.message.clear();
@@ -264,6 +265,13 @@ impl ContainerMachine {
         }
         self.goal = Goal::Run;
         Some(self.prepare())
+    }
+
+    fn on_restart(&mut self, policy: &ContainerPolicy, now: Timestamp) -> Option<ContainerAction> {
+        if let Stage::Backoff { until } = &mut self.stage {
+            *until = now;
+        }
+        (self.is_running() && self.is_wanted()).then(|| self.stop(StopCause::Requested, policy, now))
     }
 
     fn finish(&mut self) {

@@ -24,8 +24,8 @@ use gantry_proto::api::ImportImageStart;
 use gantry_proto::api::import_image_start::Format;
 
 use self::pack::Content;
-pub use self::roots::is_directory_volume;
-use self::roots::{Deployed, Storage, relative};
+use self::roots::{Deployed, Storage};
+pub use self::roots::{is_directory_volume, relative};
 use crate::args::Global;
 use crate::commands::build::temporary::TempDir;
 use crate::commands::manifest::emit_diagnostics;

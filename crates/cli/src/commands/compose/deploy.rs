@@ -164,6 +164,25 @@ impl Plan {
         })
     }
 
+    /// Applies the job that `derive` makes of a selected service instead of that service, which stays as it is.
+    pub fn substitute(
+        &mut self,
+        service: &Name,
+        job: &Name,
+        derive: impl FnOnce(&spec::ServiceSpec) -> Result<spec::ServiceSpec, ApiError>,
+    ) -> Result<(), ApiError> {
+        let application = &mut self.prepared.application;
+        if let Some(spec) = application.services.remove(service) {
+            application.services.insert(job.clone(), derive(&spec)?);
+        }
+        application.keep_replicas.remove(service);
+        ensure_images::retain_needed(&mut self.prepared.steps, application);
+        self.selected.remove(service);
+        // It would delete the service.
+        self.prune = false;
+        Ok(())
+    }
+
     /// Prints the changes without making them.
     pub async fn preview(self, global: &Global) -> Outcome {
         let namespace = self.prepared.application.namespace.to_string();

@@ -1,18 +1,25 @@
 //! `gantry compose`: the commands of Docker Compose, against the cluster. A project is a namespace.
 
+mod cp;
 mod deploy;
 mod display;
 mod down;
+mod exec;
 mod images;
 mod lifecycle;
 mod list;
+mod logs;
 mod options;
 mod project;
+mod run;
+mod running;
 mod selection;
+mod top;
 mod tracker;
 mod up;
 mod version;
 mod view;
+mod watch;
 
 use clap::{Args, Subcommand};
 use gantry_model::{ApiError, ErrorCode};
@@ -71,6 +78,18 @@ enum Command {
     Pull(images::PullArgs),
     /// Push the images of services
     Push(images::PushArgs),
+    /// Show the logs of services
+    Logs(logs::LogsArgs),
+    /// Execute a command in a running replica
+    Exec(exec::ExecArgs),
+    /// Run a one-off command with the settings of a service
+    Run(Box<run::RunArgs>),
+    /// Copy files between the replicas of a service and the local filesystem
+    Cp(cp::CpArgs),
+    /// Display the running processes
+    Top(top::TopArgs),
+    /// Copy files into replicas, or rebuild or restart them, when local files change
+    Watch(watch::WatchArgs),
     /// Show the version
     Version(version::VersionArgs),
 }
@@ -109,6 +128,12 @@ pub async fn run(global: &Global, args: ComposeArgs) -> Outcome {
             let problem = ApiError::new(ErrorCode::Invalid, "--dry-run", "is not supported by this command");
             Err(problem.hint("remove the option").into())
         }
+        Command::Logs(args) => logs::run(global, &options.files, args).await,
+        Command::Exec(args) => exec::run(global, &options.files, args).await,
+        Command::Run(args) => run::run(global, options, &args).await,
+        Command::Cp(args) => cp::run(global, &options.files, &args).await,
+        Command::Top(args) => top::run(global, &options.files, &args).await,
+        Command::Watch(args) => watch::run(global, &options.files, &args).await,
         Command::Version(args) => version::run(global, &args),
     }
 }

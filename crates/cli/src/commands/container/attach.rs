@@ -202,7 +202,7 @@ async fn relay(
             Event::Signalled(kind) => {
                 interrupts += u32::from([SignalKind::interrupt(), SignalKind::terminate()].contains(&kind));
                 if interrupts >= INTERRUPTS_MAX {
-                    output::note("the container did not exit on repeated signals; detaching and leaving it running");
+                    output::note("the container did not exit on repeated signals; detaching");
                     return Err(Failure::Exit(1));
                 }
                 send(inputs, Input::Signal(kind.as_raw_value())).await;

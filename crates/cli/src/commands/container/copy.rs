@@ -38,19 +38,26 @@ const CHUNKS_MAX: usize = 4;
 pub struct CopyArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// Archive mode (copy all uid/gid information)
-    #[arg(short, long)]
-    archive: bool,
     /// Ignored; accepted for Docker compatibility
     #[arg(short, long, hide = true)]
     quiet: bool,
+    #[command(flatten)]
+    paths: CopyPaths,
+}
+
+// What to copy, and how.
+#[derive(Debug, Args)]
+pub struct CopyPaths {
+    /// Archive mode (copy all uid/gid information)
+    #[arg(short, long)]
+    archive: bool,
     /// Always follow a symbolic link in the source path
     #[arg(short = 'L', long)]
     follow_link: bool,
     /// CONTAINER:PATH, a local path, or - to read a tar archive from stdin
-    source: String,
+    pub source: String,
     /// CONTAINER:PATH, a local path, or - to write a tar archive to stdout
-    target: String,
+    pub target: String,
 }
 
 // Arguments of `gantry export`.
@@ -81,22 +88,42 @@ fn location(text: &str) -> CopyPath<'_> {
     }
 }
 
-/// Copies files into or out of a container.
-pub async fn run(global: &Global, args: &CopyArgs) -> Outcome {
-    match (location(&args.source), location(&args.target)) {
-        (CopyPath::Container(container, path), CopyPath::Local(target)) => {
-            let (engine, container) = locate(global, args.node.name(), container).await?;
-            copy_out(&engine, args, &container, path, target).await
-        }
-        (CopyPath::Local(source), CopyPath::Container(container, path)) => {
-            let (engine, container) = locate(global, args.node.name(), container).await?;
-            copy_in(&engine, args, source, &container, path).await
-        }
-        (CopyPath::Local(_), CopyPath::Local(_)) => Err(invalid_args(&args.source, "no container specified").into()),
-        (CopyPath::Container(..), CopyPath::Container(..)) => {
-            Err(invalid_args(&args.source, "copying between containers is not supported").into())
+/// The direction of a copy, with its source and target paths.
+pub enum Direction<'a> {
+    In(&'a str, &'a str),
+    Out(&'a str, &'a str),
+}
+
+impl CopyPaths {
+    /// Returns the container that the arguments name, and the direction.
+    ///
+    /// # Errors
+    /// Fails unless exactly one argument names a container.
+    pub fn direction(&self) -> Result<(&str, Direction<'_>), ApiError> {
+        match (location(&self.source), location(&self.target)) {
+            (CopyPath::Container(name, path), CopyPath::Local(target)) => Ok((name, Direction::Out(path, target))),
+            (CopyPath::Local(source), CopyPath::Container(name, path)) => Ok((name, Direction::In(source, path))),
+            (CopyPath::Local(_), CopyPath::Local(_)) => Err(invalid_args(&self.source, "no container specified")),
+            (CopyPath::Container(..), CopyPath::Container(..)) => Err(invalid_args(
+                &self.source,
+                "copying between containers is not supported",
+            )),
         }
     }
+
+    /// Copies the files, with `container` in place of the name in the arguments.
+    pub async fn copy(&self, engine: &Engine, container: &str) -> Outcome {
+        match self.direction()?.1 {
+            Direction::Out(path, target) => copy_out(engine, self, container, path, target).await,
+            Direction::In(source, path) => copy_in(engine, self, source, container, path).await,
+        }
+    }
+}
+
+/// Copies files into or out of a container.
+pub async fn run(global: &Global, args: &CopyArgs) -> Outcome {
+    let (engine, container) = locate(global, args.node.name(), args.paths.direction()?.0).await?;
+    args.paths.copy(&engine, &container).await
 }
 
 fn invalid_args(text: &str, reason: &str) -> ApiError {
@@ -104,7 +131,7 @@ fn invalid_args(text: &str, reason: &str) -> ApiError {
         .hint("use CONTAINER:PATH for one argument and a local path for the other")
 }
 
-async fn copy_out(engine: &Engine, args: &CopyArgs, container: &str, path: &str, target: &str) -> Outcome {
+async fn copy_out(engine: &Engine, args: &CopyPaths, container: &str, path: &str, target: &str) -> Outcome {
     let request = CopyFromRequest {
         container: container.to_string(),
         path: path.to_string(),
@@ -269,7 +296,7 @@ fn renamed(own: &Path, rename: Option<(&str, usize)>) -> Option<PathBuf> {
     Some(PathBuf::from(rename).join(rest).components().collect())
 }
 
-async fn copy_in(engine: &Engine, args: &CopyArgs, source: &str, container: &str, path: &str) -> Outcome {
+async fn copy_in(engine: &Engine, args: &CopyPaths, source: &str, container: &str, path: &str) -> Outcome {
     let source = PathBuf::from(source);
     let from_input = source.as_os_str() == "-";
     // A symlink's target may exist only inside the container.
@@ -298,16 +325,24 @@ async fn copy_in(engine: &Engine, args: &CopyArgs, source: &str, container: &str
         // A tar from stdin keeps the owners recorded in it.
         archive: args.archive || from_input,
     };
+    let (follow, packed) = (args.follow_link, source.clone());
+    let write = move |sink: &mut dyn Write| pack(&packed, name.as_deref(), follow, sink);
+    send_archive(engine, start, &source, write).await
+}
+
+/// Unpacks the tar that `write` produces in a container. A read error is reported for `source`.
+pub async fn send_archive(
+    engine: &Engine,
+    start: CopyToStart,
+    source: &Path,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+) -> Outcome {
     let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-    let _ = chunks
-        .send(CopyToInput {
-            input: Some(Input::Start(start)),
-        })
-        .await;
-    let follow = args.follow_link;
-    let packing = tokio::task::spawn_blocking({
-        let source = source.clone();
-        move || pack(&source, name.as_deref(), follow, chunks)
+    let input = Some(Input::Start(start));
+    let _ = chunks.send(CopyToInput { input }).await;
+    let packing = tokio::task::spawn_blocking(move || {
+        let mut sink = io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { chunks });
+        write(&mut sink).and_then(|()| sink.flush())
     });
     let response = engine
         .client()
@@ -315,7 +350,7 @@ async fn copy_in(engine: &Engine, args: &CopyArgs, source: &str, container: &str
         .await;
     match packing.await {
         Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
-            return Err(file_error("read", &source, &error).into());
+            return Err(file_error("read", source, &error).into());
         }
         Ok(_) | Err(_) => {}
     }
@@ -390,11 +425,9 @@ fn first_member(prefix: &[u8]) -> Poll<Option<Member>> {
 }
 
 /// Packs the source as a tar. Stdin is already a tar and is passed through.
-fn pack(source: &Path, name: Option<&str>, follow: bool, chunks: mpsc::Sender<CopyToInput>) -> io::Result<()> {
-    let mut sink = io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { chunks });
+fn pack(source: &Path, name: Option<&str>, follow: bool, sink: &mut dyn Write) -> io::Result<()> {
     if source.as_os_str() == "-" {
-        io::copy(&mut io::stdin().lock(), &mut sink)?;
-        return sink.flush();
+        return io::copy(&mut io::stdin().lock(), sink).map(drop);
     }
     // A symlink keeps its own name. `.` and `..` have to be resolved to get one.
     let resolved = match source.file_name() {
@@ -420,7 +453,7 @@ fn pack(source: &Path, name: Option<&str>, follow: bool, chunks: mpsc::Sender<Co
     } else {
         archive.append_path_with_name(source, &top)?;
     }
-    archive.into_inner()?.flush()
+    archive.finish()
 }
 
 struct ChunkWriter {

@@ -1,5 +1,6 @@
 //! Resolves a container argument, which names a standalone container or a replica.
 
+use gantry_auth::{resource, verb};
 use gantry_client::{Client, Engine};
 use gantry_model::{ApiError, ErrorCode};
 
@@ -17,18 +18,18 @@ pub async fn locate(global: &Global, node: Option<&str>, container: &str) -> Res
         if let Some(engine) = Engine::for_standalone(global, None, container).await? {
             return Ok((engine, container.to_string()));
         }
-        if let Some((node, replica)) = find_replica(global, container).await? {
-            return Ok((Engine::open(global, Some(&node)).await?, replica));
+        if let Some(found) = find_replica(global, container).await? {
+            return Ok(found);
         }
     }
     Ok((Engine::open(global, node).await?, container.to_string()))
 }
 
-/// Returns the node and id of the replica that a name refers to.
+/// Returns the engine and the name of the replica that a name refers to.
 ///
 /// # Errors
-/// Fails only if the name is ambiguous, because standalone containers must not depend on the servers.
-async fn find_replica(global: &Global, name: &str) -> Result<Option<(String, String)>, ApiError> {
+/// Fails only if the name is ambiguous or denotes a replica, because standalone containers must not depend on the servers.
+async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, String)>, ApiError> {
     let Ok(client) = Client::open(global).await else {
         return Ok(None);
     };
@@ -37,7 +38,13 @@ async fn find_replica(global: &Global, name: &str) -> Result<Option<(String, Str
         Err(ambiguous) if ambiguous.code == ErrorCode::Invalid => return Err(ambiguous),
         Err(_) => return Ok(None),
     };
-    let mut nodes = client.node_names().await.unwrap_or_default();
-    let node = replica.node.and_then(|node| nodes.remove(&node));
-    Ok(node.map(|node| (node, replica.id.to_string())))
+    let (engine, qualified) = Engine::of_replica(&client, &replica).await?;
+    // Only some calls, and no agent of version 1, accept the qualified name.
+    let has_node_access = client.is_allowed(verb::CREATE, resource::NODES_PROXY).await?;
+    let name = if has_node_access {
+        replica.id.to_string()
+    } else {
+        qualified
+    };
+    Ok(Some((engine, name)))
 }

@@ -23,6 +23,8 @@ use gantry_registry_client::DockerConfig;
 use crate::args::Global;
 use crate::failure::Outcome;
 
+pub use attach::{AttachOptions, AttachOutcome, attach};
+pub use copy::{CopyPaths, Direction, send_archive};
 pub use inspect::inspect_each;
 pub use list::{ListOptions, show, table};
 pub use options::{labels, split_fields, userns, variables};

@@ -8,7 +8,7 @@ use gantry_model::spec::BuildSpec;
 use gantry_model::{DurationMs, Name};
 
 use super::scalar::{non_empty_text, parse_duration};
-use super::{Context, build, deploy};
+use super::{Context, build, deploy, develop};
 use crate::yaml::cursor::Cursor;
 
 /// The source of a service's image.
@@ -20,6 +20,8 @@ pub struct ImageSource {
     pub policy: PullPolicy,
     /// The image platform. Defaults to the node's.
     pub platform: Option<String>,
+    /// When to rebuild the image or copy files over it during development.
+    pub watch: Vec<develop::WatchRule>,
 }
 
 /// Returns the image name. As in Compose, a built image defaults to `PROJECT-SERVICE`.
@@ -76,6 +78,7 @@ pub(crate) fn source(service: &Cursor<'_>, context: &Context<'_>) -> ImageSource
         build,
         policy: policy.unwrap_or_default(),
         platform,
+        watch: develop::rules(service, context),
     }
 }
 

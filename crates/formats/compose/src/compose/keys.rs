@@ -164,8 +164,19 @@ pub(crate) const SERVICE: &[Key] = &[
     ("secrets", Supported),
     // Logging and deployment
     ("logging", Supported),
-    ("develop", Ignored("it only applies to 'docker compose watch'")),
+    ("develop", Supported),
     ("deploy", Supported),
+];
+
+pub(crate) const DEVELOP: &[Key] = &[("watch", Supported)];
+pub(crate) const WATCH_RULE: &[Key] = &[
+    ("path", Supported),
+    ("action", Supported),
+    ("target", Supported),
+    ("include", Supported),
+    ("ignore", Supported),
+    ("initial_sync", Supported),
+    ("exec", Supported),
 ];
 
 pub(crate) const BUILD: &[Key] = &[

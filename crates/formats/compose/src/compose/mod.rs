@@ -12,6 +12,7 @@ mod checks;
 mod container;
 mod data;
 mod deploy;
+mod develop;
 mod devices;
 mod environment;
 mod extension;
@@ -53,6 +54,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::Name;
 use gantry_model::spec::{Application, NetworkSpec, VolumeSpec};
 
+pub use develop::{WatchAction, WatchRule};
 pub use image::ImageSource;
 pub(crate) use include::include;
 pub(crate) use project::{project_name, resolve_extends};

@@ -94,7 +94,7 @@ pub(crate) fn hooks(service: &Cursor<'_>, context: &Context<'_>) -> Hooks {
     }
 }
 
-fn hook(at: &Cursor<'_>, context: &Context<'_>) -> Option<Hook> {
+pub(crate) fn hook(at: &Cursor<'_>, context: &Context<'_>) -> Option<Hook> {
     if !at.check_keys(keys::HOOK) && !at.is_null() {
         return None;
     }

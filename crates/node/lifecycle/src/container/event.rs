@@ -73,6 +73,8 @@ pub enum ContainerEvent {
     Finish,
     /// Stop the container and do not restart it.
     Stop(StopOptions),
+    /// Stop the container and start it again, whatever its restart policy, or else end its backoff. It counts as no failure.
+    Restart,
     /// The container was frozen (true) or thawed.
     Paused(bool),
     /// Image, volumes, files and network are ready.

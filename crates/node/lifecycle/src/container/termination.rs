@@ -32,6 +32,10 @@ impl ContainerMachine {
             Stage::Idle | Stage::Preparing { .. } | Stage::Backoff { .. } | Stage::Ended(_) => return,
         };
         let ran = self.record_exit(exit);
+        // Only a restart requests the stop of a container that is still wanted.
+        if self.is_wanted() && matches!(self.stage, Stage::Stopping { cause, .. } if cause == StopCause::Requested) {
+            return self.reset();
+        }
         // The agent may have missed the whole run.
         self.has_run |= policy.role != Role::Init || reason.is_ok();
         match reason {

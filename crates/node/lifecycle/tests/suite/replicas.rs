@@ -320,6 +320,17 @@ fn failed_post_start_hook_restarts_the_container_and_a_slow_pre_stop_hook_is_kil
 }
 
 #[test]
+fn a_requested_restart_starts_the_container_again_and_is_not_counted() {
+    let mut fixture = Fixture::new(replica(vec![policy_for(Role::Service)]));
+    fixture.start(0);
+    let restart = Event::Container(0, ContainerEvent::Restart);
+    assert_eq!(fixture.step(restart), "G0");
+    assert_eq!(fixture.exit(0, 143), "P0");
+    fixture.start(0);
+    assert_eq!((fixture.status(), fixture.observed().restarts), ((true, ""), 0));
+}
+
+#[test]
 fn an_evicted_replica_is_unready_while_it_drains_and_ends_as_stopped() {
     let mut fixture = Fixture::new(Policy {
         drain_timeout: DurationMs::secs(5),

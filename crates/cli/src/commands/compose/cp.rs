@@ -1,0 +1,60 @@
+//! `gantry compose cp`: copies files into all replicas of a service, or out of the first.
+
+use clap::Args;
+use gantry_client::{Client, Engine};
+use gantry_model::{ApiError, ErrorCode};
+
+use super::project::Project;
+use super::running::Running;
+use crate::args::Global;
+use crate::commands::container::{CopyPaths, Direction};
+use crate::commands::manifest::ManifestArgs;
+use crate::failure::Outcome;
+use crate::output;
+
+// Arguments of `gantry compose cp`.
+#[derive(Debug, Args)]
+pub struct CpArgs {
+    /// Include the commands started with `gantry compose run`
+    #[arg(long)]
+    all: bool,
+    /// Slot of the replica [default: all when copying in, the first when copying out]
+    #[arg(long)]
+    index: Option<u32>,
+    #[command(flatten)]
+    paths: CopyPaths,
+}
+
+/// Copies the files.
+pub async fn run(global: &Global, files: &ManifestArgs, args: &CpArgs) -> Outcome {
+    let (service, direction) = args.paths.direction()?;
+    let project = Project::select(global, files)?;
+    let client = Client::open(global).await?;
+    let running = Running::read(&project.global, &client).await?;
+    let mut one_offs = running.one_offs(service);
+    one_offs.retain(|_| args.all && args.index.is_none());
+    let mut replicas = match running.select(&client, service, args.index).await {
+        Err(problem) if problem.code == ErrorCode::NotFound && !one_offs.is_empty() => Vec::new(),
+        selected => selected?.first_containers()?,
+    };
+    replicas.extend(one_offs);
+    match direction {
+        Direction::Out(..) => replicas.truncate(1),
+        Direction::In("-", _) if replicas.len() > 1 => {
+            let reason = "has several replicas, and standard input can be read only once";
+            let problem = ApiError::new(ErrorCode::Invalid, format!("service {service}"), reason);
+            return Err(problem.hint("select one with --index").into());
+        }
+        Direction::In(..) => {}
+    }
+    for replica in &replicas {
+        let (engine, container) = Engine::of_replica(&client, replica).await?;
+        args.paths.copy(&engine, &container).await?;
+        let name = format!("{}-{}-{}", project.namespace, replica.service_name, replica.slot);
+        output::note(&match direction {
+            Direction::In(source, target) => format!(" {name} Copied {source} to {name}:{target}"),
+            Direction::Out(source, target) => format!(" {name} Copied {name}:{source} to {target}"),
+        });
+    }
+    Ok(())
+}

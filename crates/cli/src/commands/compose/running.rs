@@ -1,0 +1,103 @@
+//! Finds the running replicas that an argument of `exec`, `cp`, `top` or `watch` denotes.
+
+use gantry_client::Client;
+use gantry_model::object::{Replica, Service, Slot};
+use gantry_model::phase::Phase;
+use gantry_model::{ApiError, ErrorCode};
+
+use crate::args::Global;
+use crate::commands::names;
+
+/// The services of a project and their running replicas.
+pub struct Running {
+    global: Global,
+    pub services: Vec<Service>,
+    /// In order of service and slot.
+    pub replicas: Vec<Replica>,
+}
+
+/// At least one replica.
+pub struct Selected {
+    pub replicas: Vec<Replica>,
+    /// The container of a service that shares the network of another one; empty for the first container.
+    pub container: String,
+}
+
+impl Running {
+    /// Reads the namespace of `global`.
+    pub async fn read(global: &Global, client: &Client) -> Result<Self, ApiError> {
+        let namespace = global.namespace();
+        let (services, mut replicas) = tokio::try_join!(client.services(&namespace), client.replicas(&namespace, ""))?;
+        replicas.retain(|one| one.is_active() && one.observed.phase == Phase::Running);
+        replicas.sort_by_key(|one| (one.service_name.clone(), one.slot, std::cmp::Reverse(one.created_at)));
+        Ok(Self {
+            global: global.clone(),
+            services,
+            replicas,
+        })
+    }
+
+    /// Returns the service with this name, or else the one in whose replicas it runs.
+    pub fn service(&self, name: &str) -> Option<&Service> {
+        let hosts = |service: &&Service| {
+            let mut further = service.spec.template.containers.iter().skip(1);
+            further.any(|one| one.name.as_str() == name)
+        };
+        let named = self.services.iter().find(|service| service.name.as_str() == name);
+        named.or_else(|| self.services.iter().find(hosts))
+    }
+
+    /// Returns the replicas of the one-off commands of a service.
+    pub fn one_offs(&self, name: &str) -> Vec<Replica> {
+        let is_one_off = |service: &Service| service.spec.one_off_of().is_some_and(|of| of.as_str() == name);
+        let mut replicas = self.replicas.clone();
+        replicas.retain(|one| self.service(one.service_name.as_str()).is_some_and(is_one_off));
+        replicas
+    }
+
+    /// Selects the replicas of a service, or one replica by any of its names.
+    ///
+    /// # Errors
+    /// Fails if none is running.
+    pub async fn select(&self, client: &Client, name: &str, index: Option<u32>) -> Result<Selected, ApiError> {
+        let (mut replicas, mut container) = (self.replicas.clone(), String::new());
+        if let Some(service) = self.service(name) {
+            replicas.retain(|one| one.service == service.id);
+            if service.name.as_str() != name {
+                container = name.to_string();
+            }
+        } else {
+            let id = match names::replica(&self.global, client, name).await {
+                Ok(replica) => Some(replica.id),
+                Err(problem) if problem.code == ErrorCode::NotFound => None,
+                Err(problem) => return Err(problem),
+            };
+            replicas.retain(|one| Some(one.id) == id);
+        }
+        replicas.retain(|one| index.is_none_or(|index| one.slot == Slot::Index(index)));
+        if !replicas.is_empty() {
+            return Ok(Selected { replicas, container });
+        }
+        let reason = match index {
+            Some(index) => format!("has no running replica with index {index}"),
+            None => "is not running".to_string(),
+        };
+        let object = format!("service {}/{name}", self.global.namespace());
+        Err(ApiError::new(ErrorCode::NotFound, object, reason).hint("run `gantry compose ps -a` to see its state"))
+    }
+}
+
+impl Selected {
+    /// Returns the replicas, for an operation that reaches only their first container.
+    ///
+    /// # Errors
+    /// Fails for another container.
+    pub fn first_containers(self) -> Result<Vec<Replica>, ApiError> {
+        if self.container.is_empty() {
+            return Ok(self.replicas);
+        }
+        let reason = "shares the network of another service, so only `exec` and `logs` reach it";
+        let problem = ApiError::new(ErrorCode::Invalid, format!("service {}", self.container), reason);
+        Err(problem.hint("use `gantry compose exec`"))
+    }
+}

@@ -1,0 +1,74 @@
+//! `gantry compose top`: the processes of a project in one table.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use gantry_client::{Client, Engine, stream_problem};
+use gantry_model::object::Replica;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::{TopContainerReply, TopContainerRequest};
+use serde_json::json;
+
+use super::project::Project;
+use super::running::Running;
+use crate::args::Global;
+use crate::commands::manifest::ManifestArgs;
+use crate::failure::Outcome;
+use crate::output;
+
+/// The replicas that are asked at a time.
+const CALLS_MAX: usize = 16;
+
+// Arguments of `gantry compose top`.
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    /// Services to show [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+/// Prints the processes of the running replicas.
+pub async fn run(global: &Global, files: &ManifestArgs, args: &TopArgs) -> Outcome {
+    let project = Project::select(global, files)?;
+    let client = Client::open(global).await?;
+    let running = Running::read(&project.global, &client).await?;
+    let mut replicas = Vec::new();
+    for service in &args.services {
+        let selected = running.select(&client, service, None).await?;
+        replicas.extend(selected.first_containers()?);
+    }
+    if args.services.is_empty() {
+        replicas = running.replicas;
+    }
+    let calls = stream::iter(&replicas).map(|replica| processes(&client, replica));
+    let replies: Vec<TopContainerReply> = calls.buffered(CALLS_MAX).try_collect().await?;
+    let (mut titles, mut rows) = (vec!["SERVICE".to_string(), "#".to_string()], Vec::new());
+    for (replica, reply) in replicas.iter().zip(replies) {
+        if rows.is_empty() && !reply.processes.is_empty() {
+            titles.extend(reply.titles);
+        }
+        let own = [replica.service_name.to_string(), replica.slot.to_string()];
+        rows.extend(reply.processes.iter().map(|one| [&own[..], &one.fields[..]].concat()));
+    }
+    let object = |row: &Vec<String>| json!(BTreeMap::from_iter(titles.iter().zip(row)));
+    let json = serde_json::Value::Array(rows.iter().map(object).collect());
+    output::object(global.output, &project.namespace, &json, || match rows.is_empty() {
+        true => String::new(),
+        false => output::columns(std::iter::once(titles).chain(rows)),
+    })?;
+    Ok(())
+}
+
+async fn processes(client: &Client, replica: &Replica) -> Result<TopContainerReply, ApiError> {
+    let (engine, container) = Engine::of_replica(client, replica).await?;
+    let options = Vec::new();
+    let request = engine.request(TopContainerRequest { container, options });
+    let response = engine.client().top_container(request).await;
+    match response.map_err(|status| stream_problem(&status)) {
+        Ok(response) => Ok(response.into_inner()),
+        // It has exited, or waits for a restart.
+        Err(problem) if matches!(problem.code, ErrorCode::Conflict | ErrorCode::NotFound) => Ok(Default::default()),
+        Err(problem) => Err(problem),
+    }
+}

@@ -107,7 +107,7 @@ impl Handover {
         result
     }
 
-    /// Tells the client when the replica has terminated.
+    /// Notifies the client when the replica has terminated.
     pub(crate) fn observe(&self, observed: &Observed) {
         if observed.phase.is_terminal() {
             self.end.send_replace(Some(observed.clone()));

@@ -18,7 +18,7 @@ services:
     command: [sh, -c, 'echo db is up; echo rows > /tmp/index.html; exec httpd -f -h /tmp']
   app:
     <<: *base
-    command: [sh, -c, 'echo "app says $$GREETING" >&2; exec sleep 1000']
+    command: [sh, -c, 'echo "app has $$GREETING" >&2; exec sleep 1000']
     environment: { GREETING: hello }
     depends_on: [db]
     volumes: ["data:/data"]
@@ -199,7 +199,7 @@ fn an_editor_reaches_the_logs_files_processes_and_ports_of_a_project() {
     following.until_prints("db-1  | db is up\n");
     let _ = shop.sh("gantry compose up -d").ok();
     for line in [
-        "app-1  | app says hello\n",
+        "app-1  | app has hello\n",
         "web-1  | web is up\n",
         "web-2  | web is up\n",
     ] {

@@ -119,6 +119,10 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     });
     container.spec.writable_layer_limit = Some(ByteSize(1 << 30));
     container.spec.log = record(json!({ "driver": { "kind": "syslog", "options": { "tag": "web" } } }));
+    spec.job.one_off = Some(gantry_model::spec::OneOff {
+        service: name("web"),
+        attached: true,
+    });
     specs.push(spec);
     specs
 }

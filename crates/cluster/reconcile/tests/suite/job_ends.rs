@@ -2,7 +2,7 @@
 
 use gantry_model::object::Availability;
 use gantry_model::phase::{Observed, Phase};
-use gantry_model::spec::{CronSpec, Dependency, DependencyCondition, JobSpec, Mode, ServiceSpec};
+use gantry_model::spec::{CronSpec, Dependency, DependencyCondition, JobSpec, Mode, OneOff, ServiceSpec};
 use gantry_model::{DurationMs, ReplicaId, ServiceId};
 use gantry_reconcile::{Target, converged, explain};
 use gantry_state::Op;
@@ -55,6 +55,48 @@ fn completed_job_stays_completed() {
     world.rounds(10);
     assert_eq!(world.state.replicas_of(id).count(), 3);
     assert!(world.plan(id).is_empty());
+}
+
+fn one_off() -> ServiceSpec {
+    let one_off = Some(OneOff {
+        service: "web".parse().expect("a name"),
+        attached: true,
+    });
+    let limits = JobSpec {
+        one_off,
+        ..JobSpec::default()
+    };
+    job(1, limits)
+}
+
+#[test]
+fn a_one_off_command_fails_instead_of_moving_to_another_node() {
+    for is_removed in [false, true] {
+        let (mut world, _) = World::with_nodes(2);
+        let id = world.apply_spec("web-run", one_off());
+        world.reconcile_all();
+        let node = world.state.replicas_of(id).find_map(|one| one.node);
+        let node = node.expect("it is placed");
+        match is_removed {
+            true => world.remove_node(node),
+            false => world.edit_node(node, |node| node.availability = Availability::Drain),
+        }
+        world.reconcile_all();
+        world.rounds(10);
+        assert!(world.state.replicas_of(id).all(|one| one.node == Some(node)));
+        assert!(failure(&world, id).is_some());
+    }
+}
+
+#[test]
+fn a_one_off_command_does_not_wait_for_a_node_forever() {
+    let (mut world, _) = World::with_nodes(0);
+    let id = world.apply_spec("web-run", one_off());
+    world.rounds(2);
+    assert_eq!(failure(&world, id), None);
+    world.advance(DurationMs::secs(3_600));
+    world.rounds(2);
+    assert!(failure(&world, id).is_some_and(|reason| reason.contains("not placed")));
 }
 
 #[test]

@@ -17,6 +17,7 @@ use std::time::Duration;
 use gantry_model::assignment::{Assignment, PeerAssignment, ReplicaAssignment};
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::container::AttachedContainer;
+use gantry_model::phase::Desired;
 use gantry_model::phase::Phase;
 use gantry_model::{ApiError, DurationMs, NodeId, ReplicaId, Timestamp};
 use gantry_netplan::{NodeNetwork, Peer};
@@ -329,7 +330,12 @@ impl Core {
         self.orphans.remove(&item.id);
         match self.workers.get(&item.id) {
             Some(worker) => {
-                worker.send_replace(Some(Command::Put(Arc::new(item))));
+                // The worker reads only the latest command, and so cannot know whether a drain preceded it.
+                let was_drained = matches!(&*worker.borrow(), Some(Command::Put(last)) if last.desired > Desired::Run);
+                worker.send_replace(Some(match item.desired {
+                    Desired::Remove if !was_drained => Command::Delete,
+                    Desired::Run | Desired::Drain | Desired::Stop | Desired::Remove => Command::Put(Arc::new(item)),
+                }));
             }
             None => self.spawn(item),
         }
@@ -435,7 +441,7 @@ impl Core {
         let again = self
             .set
             .replica(id)
-            .filter(|item| item.desired < gantry_model::phase::Desired::Remove)
+            .filter(|item| item.desired < Desired::Remove)
             .cloned();
         if let Some(item) = again {
             self.spawn(item);

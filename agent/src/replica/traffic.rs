@@ -131,6 +131,11 @@ pub(super) async fn wait_drained(
     }
 }
 
+/// Returns whether the replica has no connection at all, not even an idle one.
+pub(super) async fn is_unused(shared: &Shared, id: ReplicaId) -> bool {
+    matches!(shared.drivers.network.connections(id).await, Ok(Some(count)) if count == Connections::default())
+}
+
 /// Returns whether the replica has a reachable listener, and so could still get a new connection.
 async fn is_listening(shared: &Shared, id: ReplicaId) -> bool {
     matches!(shared.drivers.network.listening(id).await, Ok(Some(listening)) if !listening.reachable.is_empty())

@@ -41,6 +41,8 @@ use crate::shared::Shared;
 pub(crate) enum Command {
     /// A new assignment from the leader.
     Put(Arc<ReplicaAssignment>),
+    /// The replica is to be removed without having been drained, as when its service is deleted.
+    Delete,
     /// The replica is no longer in the assignment set.
     Unassigned,
     /// The replica must stop although it is still assigned: it is exclusive and the lease has expired, or the cluster was recovered.
@@ -83,6 +85,8 @@ pub(crate) struct Worker {
     listen_task: Option<AbortHandle>,
     /// The leader no longer tracks the replica, so its removal need not be reported.
     unassigned: bool,
+    /// Whether a connection that arrives after the stop request must still be served, because other replicas take over.
+    expects_late_connections: bool,
     /// Set for a one-off command that starts with a client attached.
     handover: Option<Arc<Handover>>,
 }
@@ -150,6 +154,7 @@ impl Worker {
             hook_tasks: BTreeMap::new(),
             listen_task: None,
             unassigned: false,
+            expects_late_connections: true,
         }
     }
 
@@ -216,6 +221,13 @@ impl Worker {
             Wake::Command(Some(Command::Put(item))) => {
                 (self.unassigned, self.record.item.desired) = (false, item.desired);
                 self.step(Event::Desired(item.desired));
+            }
+            Wake::Command(Some(Command::Delete)) => {
+                let item = &mut self.record.item;
+                // Another service may be taking over the hosts and paths of its ingress rules.
+                self.expects_late_connections = item.desired > Desired::Run || !item.spec.ingress.is_empty();
+                (self.unassigned, item.desired) = (false, Desired::Remove);
+                self.step(Event::Desired(Desired::Remove));
             }
             Wake::Command(Some(Command::Unassigned)) => {
                 (self.unassigned, self.record.item.desired) = (true, Desired::Remove);
@@ -517,8 +529,13 @@ impl Worker {
 
     fn watch_connections(&mut self, reported: Option<Connections>, until: Timestamp) {
         let (shared, id) = (Arc::clone(&self.shared), self.id());
-        self.tasks
-            .spawn(async move { Outcome::Drain(traffic::wait_drained(&shared, id, reported, until).await) });
+        let may_skip = !self.expects_late_connections && reported.is_none();
+        self.tasks.spawn(async move {
+            if may_skip && traffic::is_unused(&shared, id).await {
+                return Outcome::Drain(DrainStatus::Drained);
+            }
+            Outcome::Drain(traffic::wait_drained(&shared, id, reported, until).await)
+        });
     }
 
     fn release(&mut self) {

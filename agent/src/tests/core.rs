@@ -289,6 +289,39 @@ async fn drain_waits_for_a_late_connection() {
 }
 
 #[tokio::test]
+async fn only_a_replica_that_was_drained_waits_for_a_late_connection_before_its_removal() {
+    for is_drained in [false, true] {
+        let fixture = Fixture::new();
+        let mut agent = fixture.start();
+        agent.begin_session().await;
+        agent.send_full(vec![item(1)]).await;
+        agent.until_phase(1, Phase::Running).await;
+        let busy = Connections {
+            open: 1,
+            ..Connections::default()
+        };
+        {
+            let mut machine = fixture.machine.state();
+            machine.listening = Some(reachable(&[80]));
+            machine.connection_polls = VecDeque::from([Connections::default()]);
+            machine.connections.insert(ReplicaId(1), busy);
+        }
+        if is_drained {
+            agent.send_delta(vec![wanted(1, Desired::Drain)], vec![]).await;
+            agent.until_acknowledged().await;
+        }
+        agent.send_delta(vec![wanted(1, Desired::Remove)], vec![]).await;
+        let is_signalled = || fixture.machine.container(1).is_none_or(|one| !one.signals.is_empty());
+        until("it stops or waits", || {
+            is_signalled() || agent.observed(1).message.contains("in use")
+        })
+        .await;
+        assert_eq!(is_signalled(), !is_drained);
+        agent.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn a_stop_waits_for_connections_no_longer_than_the_grace_period() {
     let fixture = Fixture::new();
     let mut agent = fixture.start();

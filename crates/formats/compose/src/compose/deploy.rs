@@ -33,15 +33,11 @@ const ORDERS: &[(&str, UpdateOrder)] = &[
     ("stop-first", UpdateOrder::StopFirst),
     ("start-first", UpdateOrder::StartFirst),
 ];
-const UPDATE_ACTIONS: &[(&str, FailureAction)] = &[
+const FAILURE_ACTIONS: &[(&str, FailureAction)] = &[
     ("pause", FailureAction::Pause),
     ("continue", FailureAction::Continue),
     ("rollback", FailureAction::Rollback),
 ];
-
-/// The actions allowed after a failed rollback, which exclude another rollback.
-const ROLLBACK_ACTIONS: &[(&str, FailureAction)] =
-    &[("pause", FailureAction::Pause), ("continue", FailureAction::Continue)];
 
 /// `deploy.mode` with `deploy.replicas` or `scale`, which must agree.
 pub(crate) fn mode(service: &Cursor<'_>) -> Mode {
@@ -172,24 +168,32 @@ fn platform_constraints(platform: &str) -> Vec<Constraint> {
 
 /// `deploy.update_config`.
 pub(crate) fn update(deploy: &Cursor<'_>) -> UpdateConfig {
-    let config = deploy.read("update_config", |at| Some(rollout(at, UPDATE_ACTIONS)));
+    let config = deploy.read("update_config", |at| Some(rollout(at)));
     config.unwrap_or_default()
 }
 
 /// `deploy.rollback_config`.
 pub(crate) fn rollback(deploy: &Cursor<'_>) -> UpdateConfig {
-    let config = deploy.read("rollback_config", |at| Some(rollout(at, ROLLBACK_ACTIONS)));
+    let config = deploy.read("rollback_config", |at| {
+        let mut config = rollout(at);
+        if config.failure_action == FailureAction::Rollback {
+            at.get("failure_action")?
+                .warn_ignored("a failed rollback cannot be rolled back, so it pauses");
+            config.failure_action = FailureAction::Pause;
+        }
+        Some(config)
+    });
     config.unwrap_or_default()
 }
 
-fn rollout(at: &Cursor<'_>, actions: &[(&str, FailureAction)]) -> UpdateConfig {
+fn rollout(at: &Cursor<'_>) -> UpdateConfig {
     at.check_keys(keys::UPDATE_CONFIG);
     let default = UpdateConfig::default();
     let mut config = UpdateConfig {
         parallelism: at.read("parallelism", count).unwrap_or(default.parallelism),
         delay: at.read("delay", duration).unwrap_or(default.delay),
         failure_action: at
-            .read("failure_action", |at| choice(at, actions))
+            .read("failure_action", |at| choice(at, FAILURE_ACTIONS))
             .unwrap_or(default.failure_action),
         monitor: at.read("monitor", duration).unwrap_or(default.monitor),
         max_failure_permille: at

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::Name;
-use gantry_model::SmallMap;
 use gantry_model::spec::{EndpointMode, NetworkAttachment, NetworkSpec, ServiceSpec};
+use gantry_model::{Name, NameError, SmallMap};
 
-use super::scalar::{boolean, key_name, labels, name, non_empty_text, texts, to_name};
+use super::scalar::{boolean, key_name, labels, name, non_empty_items, non_empty_text, to_name};
 use super::{Context, NETWORK_DEFAULT, ipam, keys, policy};
 use crate::diagnostic::Site;
 use crate::yaml::cursor::Cursor;
@@ -187,7 +186,12 @@ fn aliases(at: &Cursor<'_>) -> Vec<String> {
     let Some(list) = at.get("aliases") else {
         return Vec::new();
     };
-    texts(&list).unwrap_or_default()
+    let alias = |item: &Cursor<'_>| {
+        let text = non_empty_text(item)?;
+        let report = |error: &NameError| item.warn(format!("the alias has no effect: {error}"));
+        Name::new(&text).inspect_err(report).ok().map(|_| text)
+    };
+    non_empty_items(&list).iter().filter_map(alias).collect()
 }
 
 fn default_only(context: &Context<'_>) -> SmallMap<Name, NetworkAttachment> {

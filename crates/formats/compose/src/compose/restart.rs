@@ -62,7 +62,7 @@ fn engine_policy(at: &Cursor<'_>) -> Option<RestartPolicy> {
         None => (text.as_str(), None),
     };
     let condition = match word {
-        "no" | "false" => RestartCondition::None,
+        "no" | "false" | "never" | "none" => RestartCondition::None,
         "always" | "unless-stopped" => RestartCondition::Any,
         "on-failure" => RestartCondition::OnFailure,
         _ => {

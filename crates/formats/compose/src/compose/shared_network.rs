@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use gantry_model::Name;
-use gantry_model::spec::{Dependency, JoinKind, Mode, RestartCondition};
+use gantry_model::spec::{Dependency, DependencyCondition, JoinKind, Mode, RestartCondition};
+use gantry_model::validate::dependency_cycle;
 
 use super::ParsedService;
 use super::template::inherit_shared;
-use crate::diagnostic::Sink;
+use crate::diagnostic::{Sink, Site};
 
 /// Merges all co-located services into their hosts.
 pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
@@ -16,12 +17,17 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
         .drain(..)
         .partition(|service| service.shares_network_of.is_some());
     *services = hosts;
-    for colocated in colocated_services {
-        let Some((host, site)) = colocated.shares_network_of.clone() else {
+    let hosts = hosts_of(&colocated_services);
+    let mut moved = Vec::new();
+    for service in services.iter_mut() {
+        moved.extend(take_dependencies(service, |name| hosts.contains_key(name)));
+    }
+    for mut colocated in colocated_services {
+        let (Some(host), Some((_, site))) = (hosts.get(&colocated.name), colocated.shares_network_of.clone()) else {
             continue;
         };
         let reject = |message: String, help: &str| sink.error(&site, message, Some(help.to_string()));
-        let index = services.iter().position(|service| service.name == host);
+        let index = services.iter().position(|service| service.name == *host);
         let Some(index) = index else {
             reject(
                 format!("no active service '{host}' with its own network"),
@@ -56,23 +62,81 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
             message.push_str(", and is restarted whenever it exits");
         }
         sink.warn(&site, message, Some(help));
-        redirect_dependencies(services, &colocated, index);
+        moved.extend(take_dependencies(&mut colocated, |_| true));
         add_to_host(&mut services[index], colocated);
     }
+    redirect_dependencies(services, moved, &hosts, sink);
 }
 
-/// Redirects dependencies on the co-located service to its host.
-fn redirect_dependencies(services: &mut [ParsedService], colocated: &ParsedService, host: usize) {
-    let host_name = services[host].name.clone();
-    for (index, service) in services.iter_mut().enumerate() {
-        let dependency = service.spec.depends_on.remove(&colocated.name);
-        let site = service.depends_on.remove(&colocated.name);
-        if let Some(dependency) = dependency.filter(|_| index != host) {
-            service.spec.depends_on.or_insert(host_name.clone(), dependency);
-            service
-                .depends_on
-                .entry(host_name.clone())
-                .or_insert(site.unwrap_or_default());
+/// Maps each co-located service to the service that owns the network, which may be several references away.
+fn hosts_of(colocated: &[ParsedService]) -> BTreeMap<Name, Name> {
+    let direct: BTreeMap<&Name, &Name> = colocated
+        .iter()
+        .filter_map(|service| Some((&service.name, &service.shares_network_of.as_ref()?.0)))
+        .collect();
+    let owner = |first: &Name| {
+        let chain = std::iter::successors(Some(first), |name| direct.get(name).copied());
+        chain.take(direct.len()).last().unwrap_or(first).clone()
+    };
+    direct
+        .iter()
+        .map(|(name, host)| ((*name).clone(), owner(host)))
+        .collect()
+}
+
+/// A dependency of, or on, a co-located service.
+struct Edge {
+    from: Name,
+    to: Name,
+    dependency: Dependency,
+    site: Site,
+}
+
+fn take_dependencies(service: &mut ParsedService, is_taken: impl Fn(&Name) -> bool) -> Vec<Edge> {
+    let names: Vec<Name> = service
+        .spec
+        .depends_on
+        .keys()
+        .filter(|name| is_taken(name))
+        .cloned()
+        .collect();
+    let take = |to: Name| {
+        Some(Edge {
+            from: service.name.clone(),
+            dependency: service.spec.depends_on.remove(&to)?,
+            site: service.depends_on.remove(&to).unwrap_or_default(),
+            to,
+        })
+    };
+    names.into_iter().filter_map(take).collect()
+}
+
+/// Turns dependencies of and on co-located services into dependencies between their hosts, unless that forms a cycle.
+fn redirect_dependencies(services: &mut [ParsedService], edges: Vec<Edge>, hosts: &BTreeMap<Name, Name>, sink: &Sink) {
+    let indexes: BTreeMap<Name, usize> = services.iter().map(|service| service.name.clone()).zip(0..).collect();
+    for mut edge in edges {
+        let [from, to] = [&edge.from, &edge.to].map(|name| hosts.get(name).unwrap_or(name));
+        let Some(&index) = indexes.get(from) else { continue };
+        if from == to || services[index].spec.depends_on.contains_key(to) {
+            continue;
+        }
+        if *to != edge.to && edge.dependency.condition == DependencyCondition::CompletedSuccessfully {
+            let message = format!(
+                "'{}' is a container of '{to}' and never completes, so only its start is awaited",
+                edge.to
+            );
+            sink.warn(&edge.site, message, None);
+            edge.dependency.condition = DependencyCondition::Started;
+        }
+        services[index].spec.depends_on.or_insert(to.clone(), edge.dependency);
+        let spec_of = |name: &Name| Some(&services[*indexes.get(name)?].spec);
+        if dependency_cycle([from].into_iter(), spec_of).is_some() {
+            services[index].spec.depends_on.remove(to);
+            let message = format!("the dependency has no effect: '{from}' and '{to}' would wait for each other");
+            let help = "services that share a network start together";
+            sink.warn(&edge.site, message, Some(help.to_string()));
+        } else {
+            services[index].depends_on.insert(to.clone(), edge.site);
         }
     }
 }
@@ -81,18 +145,6 @@ fn add_to_host(host: &mut ParsedService, colocated: ParsedService) {
     let mut container = colocated.spec.template.first().clone();
     inherit_shared(&host.spec.template.first().spec, &mut container.spec);
     container.start_after = Some(host.name.clone());
-    // It always starts after its host. Its other dependencies apply to the whole replica.
-    let inherited: BTreeMap<Name, Dependency> = colocated
-        .spec
-        .depends_on
-        .into_iter()
-        .filter(|(name, _)| host.spec.template.containers.iter().all(|one| one.name != *name))
-        .collect();
-    for (name, dependency) in inherited {
-        let site = colocated.depends_on.get(&name).cloned().unwrap_or_default();
-        host.depends_on.entry(name.clone()).or_insert(site);
-        host.spec.depends_on.or_insert(name, dependency);
-    }
     let template = &mut host.spec.template;
     // It inherits the host's network, which may be that of a standalone container.
     let network = template

@@ -85,6 +85,16 @@ fn what_cannot_be_carried_out_produces_one_warning() {
         ("ports: [80/sctp]", "", "not published"),
         ("expose: ['80:80']", "", "not a TCP or UDP port"),
         ("environment: [=x]", "", "no name before '='"),
+        (
+            "networks: {n: {aliases: ['*.x']}}",
+            "networks: [n]",
+            "the alias has no effect",
+        ),
+        (
+            "deploy: {rollback_config: {failure_action: rollback}}",
+            "deploy: {rollback_config: {}}",
+            "so it pauses",
+        ),
         ("user: ':5'", "user: '0:5'", "runs as root"),
         (
             "network_mode: host, ports: [80]",
@@ -147,6 +157,27 @@ fn network_mode_may_name_an_external_network() {
     let (application, _) = load("network_mode: proxy");
     assert_eq!(application.services["a"].networks["proxy"].network, "proxy");
     assert!(application.networks["proxy"].external);
+}
+
+#[test]
+fn services_that_share_a_network_may_form_chains_and_depend_on_others() {
+    let loaded = load_texts(&["\
+services:
+  vpn: {image: i}
+  a: {image: i, network_mode: 'service:vpn', depends_on: [db, proxy]}
+  b: {image: i, network_mode: 'service:a', depends_on: [a]}
+  db: {image: i}
+  proxy: {image: i, depends_on: [vpn]}
+  client: {image: i, depends_on: [b]}
+"]);
+    let application = loaded.application.expect("valid");
+    let awaited = |name: &str| Vec::from_iter(application.services[name].depends_on.keys().map(|name| name.as_str()));
+    assert_eq!(application.services["vpn"].template.containers.len(), 3);
+    assert_eq!(
+        [awaited("vpn"), awaited("proxy"), awaited("client")],
+        [["db"], ["vpn"], ["vpn"]]
+    );
+    assert!(line(&loaded.diagnostics[1]).contains("'vpn' and 'proxy' would wait for each other"));
 }
 
 #[test]

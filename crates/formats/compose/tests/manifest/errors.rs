@@ -526,10 +526,6 @@ fn invalid_deploy_settings_are_rejected() {
             "error 3:48 services.a.deploy.update_config.order: unknown value 'start' (use one of: stop-first, start-first)",
         ),
         (
-            "rollback_config: {failure_action: rollback}",
-            "error 3:59 services.a.deploy.rollback_config.failure_action: unknown value 'rollback' (use one of: pause, continue)",
-        ),
-        (
             "mode: replicated-job, restart_policy: {condition: any}",
             "error 2:3 services.a: a job cannot be restarted after it succeeds (use restart_policy.condition on-failure or none)",
         ),

@@ -74,6 +74,7 @@ pub(super) async fn prepare(global: &Global, manifest: Manifest, image_args: Ima
         project,
         ..
     } = manifest;
+    require_services(&application)?;
     let client = Client::open(global).await?;
     let known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
     let steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
@@ -87,6 +88,16 @@ pub(super) async fn prepare(global: &Global, manifest: Manifest, image_args: Ima
         binds,
         logins,
     })
+}
+
+/// A manifest without active services is valid, but applying it could only delete services.
+fn require_services(application: &Application) -> Result<(), ApiError> {
+    if !application.services.is_empty() {
+        return Ok(());
+    }
+    let object = format!("project {}", application.namespace);
+    let error = ApiError::new(ErrorCode::Invalid, object, "no service is active");
+    Err(error.hint("define a service, or activate a profile with --profile"))
 }
 
 impl Prepared {
@@ -208,6 +219,7 @@ fn delete_targets(
     application: Option<&Application>,
 ) -> Result<(String, Vec<String>), Failure> {
     if let Some(application) = application {
+        require_services(application)?;
         let services = application.services.keys().map(ToString::to_string);
         return Ok((application.namespace.to_string(), services.collect()));
     }

@@ -25,6 +25,7 @@ pub fn run(global: &Global, args: &CheckArgs) -> Outcome {
         application,
         images,
         project,
+        ..
     } = manifest::read(global, &args.manifest)?;
     project.warn_about_missing(&application);
     let builds: BTreeMap<_, _> = images

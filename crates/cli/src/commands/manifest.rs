@@ -1,6 +1,6 @@
 //! Loads manifests from local files, selecting files and variables like Compose.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
@@ -95,6 +95,8 @@ pub struct Manifest {
     pub application: Application,
     /// The image source of each service, which is handled by the client.
     pub images: BTreeMap<Name, ImageSource>,
+    /// The services whose profiles are inactive.
+    pub disabled: BTreeSet<Name>,
     /// The project-relative bind sources.
     pub project: Project,
 }
@@ -145,6 +147,7 @@ pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Re
         return Ok(Manifest {
             application,
             images,
+            disabled: loaded.disabled,
             project,
         });
     }

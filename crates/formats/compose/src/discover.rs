@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use gantry_diagnostics::{Diagnostic, Severity, Source};
 
-use crate::env_file::env_file;
-use crate::files::{Files, STDIN, manifest_text, resolve};
+use crate::env_file::{Format, Variables, add_env_file};
+use crate::files::{Files, STDIN, manifest_text, resolve, resolve_with_home};
 use crate::load::{Options, PROJECT_NAME_VARIABLE};
 
 /// Default file names, in Compose's order of preference.
@@ -25,8 +25,6 @@ const OVERRIDE_FILES: [&str; 4] = [
     "docker-compose.override.yml",
     "docker-compose.override.yaml",
 ];
-
-type Variables = BTreeMap<String, String>;
 
 /// Compose's project options, and the process that they were given to.
 #[derive(Debug, Clone, Default)]
@@ -121,6 +119,7 @@ pub fn discover(invocation: &Invocation, files: &dyn Files) -> Result<Discovered
             profiles: search.profiles(),
             services: invocation.services.clone(),
             environment: search.environment,
+            no_interpolate: false,
         },
         warnings: search.warnings,
     })
@@ -158,10 +157,7 @@ impl Search<'_> {
             let listed = self.variable("COMPOSE_ENV_FILES").unwrap_or_default().split(',');
             paths.extend(listed.filter(|path| !path.is_empty()).map(PathBuf::from));
         }
-        let absolute = |path: &PathBuf| match (path.strip_prefix("~"), self.variable("HOME")) {
-            (Ok(rest), Some(home)) => resolve(rest, Path::new(home)),
-            _ => self.absolute(path),
-        };
+        let absolute = |path: &PathBuf| resolve_with_home(path, &self.invocation.working_dir, &self.environment);
         paths.iter().map(absolute).collect()
     }
 
@@ -176,13 +172,14 @@ impl Search<'_> {
         let mut variables = Variables::new();
         for path in paths {
             let bytes = self.read(path)?;
-            let mut known = variables.clone();
-            known.extend(self.environment.clone());
-            let found = env_file(&String::from_utf8_lossy(&bytes), &known).map_err(|error| DiscoverError::Invalid {
+            let added = add_env_file(&bytes, Format::Compose, &[&self.environment], &mut variables);
+            let warnings = added.map_err(|error| DiscoverError::Invalid {
                 object: path.display().to_string(),
                 reason: error.to_string(),
             })?;
-            variables.extend(found.into_iter().filter_map(|(key, value)| Some((key, value?))));
+            for warning in warnings {
+                self.warn(format!("'{}', {warning}", path.display()), None);
+            }
         }
         variables.append(&mut self.environment);
         self.environment = variables;
@@ -228,7 +225,7 @@ impl Search<'_> {
         let first = found.next()?;
         for other in found {
             let message = format!("'{other}' is not read, because '{}' exists", dir.join(first).display());
-            self.warn(message, "remove one of them, or select the files with -f".to_string());
+            self.warn(message, Some("remove one of them, or select the files with -f"));
         }
         Some(dir.join(first))
     }
@@ -255,23 +252,23 @@ impl Search<'_> {
         })
     }
 
+    /// Without any, the profile with the empty name is active, which `profiles: ["${PROFILE:-}"]` relies on.
     fn profiles(&self) -> Vec<String> {
         if !self.invocation.profiles.is_empty() {
             return self.invocation.profiles.clone();
         }
         let listed = self.variable("COMPOSE_PROFILES").unwrap_or_default().split(',');
-        let listed = listed.map(str::trim).filter(|profile| !profile.is_empty());
-        listed.map(str::to_string).collect()
+        listed.map(|profile| profile.trim().to_string()).collect()
     }
 
-    fn warn(&mut self, message: String, help: String) {
+    fn warn(&mut self, message: String, help: Option<&str>) {
         self.warnings.push(Diagnostic {
             severity: Severity::Warning,
             source: String::new(),
             span: None,
             path: String::new(),
             message,
-            help: Some(help),
+            help: help.map(str::to_string),
         });
     }
 }

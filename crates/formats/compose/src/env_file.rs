@@ -1,12 +1,17 @@
-//! Parses env files in Compose's syntax: the project's `.env` and the `env_file` of services.
+//! Parses env files in Compose's syntax: the project's `.env`, and the `env_file` and `label_file` of services.
 //!
 //! Supports `KEY=value`, `KEY: value`, `export KEY=value`, `# comment`, `'literal'`, multi-line
 //! `"with \n and $VARIABLES"`, and a bare `KEY`, which takes its value from the environment.
+//!
+//! **Invariant:** errors and warnings quote no values, which may be secrets.
 
 use std::collections::BTreeMap;
 
-use crate::limits::ENV_FILE_BYTES_MAX;
-use crate::yaml::interpolate::expand;
+use crate::limits::{ENV_FILE_BYTES_MAX, ENV_VALUES_BYTES_MAX};
+use crate::yaml::interpolate::{ExpandError, expand, lookup};
+
+/// Variables by name.
+pub(crate) type Variables = BTreeMap<String, String>;
 
 /// An env file parse error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -18,131 +23,195 @@ pub struct EnvFileError {
     pub reason: String,
 }
 
-/// Parses an env file. A variable has no value only if it is also missing from `environment`. As in Compose, references
-/// are resolved from `environment` first, then from earlier lines.
-///
-/// To build [`Options::environment`](crate::Options), parse `.env` with the process environment, then extend the result
-/// with the process environment, which takes precedence.
+/// The syntax of an env file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    /// With quotes, escapes and references.
+    Compose,
+    /// Everything after `=` is the value, as in `docker run --env-file`.
+    Raw,
+}
+
+/// Parses an env file. References are resolved from `environment` first, then from earlier lines.
 ///
 /// # Errors
-/// Fails on an invalid line, an unterminated quote, a malformed reference, or a text larger than 1 MiB.
-pub fn env_file(
-    text: &str,
-    environment: &BTreeMap<String, String>,
-) -> Result<BTreeMap<String, Option<String>>, EnvFileError> {
-    if text.len() > ENV_FILE_BYTES_MAX {
-        return Err(EnvFileError {
-            line: 1,
-            reason: format!("the file exceeds the limit of {ENV_FILE_BYTES_MAX} bytes"),
-        });
-    }
-    let mut reader = Reader {
-        rest: text.strip_prefix('\u{feff}').unwrap_or(text),
-        line: 1,
-        known: environment.clone(),
-    };
-    let mut variables = BTreeMap::new();
-    while let Some((key, value)) = reader.next_variable()? {
-        let value = value.or_else(|| environment.get(&key).cloned());
-        if let Some(value) = &value {
-            let value = environment.get(&key).unwrap_or(value).clone();
-            reader.known.insert(key.clone(), value);
-        }
-        variables.insert(key, value);
-    }
+/// Fails on an invalid name, an unterminated quote, a malformed reference, or a text larger than 1 MiB.
+pub fn env_file(text: &str, environment: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, EnvFileError> {
+    let mut variables = Variables::new();
+    add_env_file(text.as_bytes(), Format::Compose, &[environment], &mut variables)?;
     Ok(variables)
 }
 
-/// Parses an env file with `format: raw`: everything after `=` is the value, as in `docker run --env-file`.
-pub(crate) fn raw_env_file(text: &str, environment: &BTreeMap<String, String>) -> BTreeMap<String, Option<String>> {
-    let lines = text.lines().map(str::trim_start);
-    lines
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-        .map(|line| match line.split_once('=') {
-            Some((key, value)) => (key.to_string(), Some(value.to_string())),
-            None => (line.to_string(), environment.get(line).cloned()),
-        })
-        .collect()
+/// Adds the variables of a file to those of earlier files, and returns warnings. References and bare names are resolved
+/// from the first of `scopes` that has them, and references then from `variables`.
+pub(crate) fn add_env_file(
+    bytes: &[u8],
+    format: Format,
+    scopes: &[&Variables],
+    variables: &mut Variables,
+) -> Result<Vec<String>, EnvFileError> {
+    let text = String::from_utf8_lossy(bytes);
+    let mut reader = Reader {
+        rest: text.strip_prefix('\u{feff}').unwrap_or(&text),
+        line: 1,
+        is_lossy: text.len() != bytes.len(),
+        bytes: variables.values().map(String::len).sum(),
+        scopes,
+        variables,
+        warnings: Vec::new(),
+    };
+    if bytes.len() > ENV_FILE_BYTES_MAX {
+        return Err(reader.error(format!("the file exceeds the limit of {ENV_FILE_BYTES_MAX} bytes")));
+    }
+    while reader.skip_to_variable() {
+        match format {
+            Format::Compose => reader.variable()?,
+            Format::Raw => reader.raw_variable()?,
+        }
+    }
+    Ok(reader.warnings)
 }
 
-struct Reader<'t> {
-    rest: &'t str,
+struct Reader<'r> {
+    rest: &'r str,
     line: usize,
-    known: BTreeMap<String, String>,
+    /// Whether invalid UTF-8 was replaced, which is harmless in a comment.
+    is_lossy: bool,
+    /// The total size of all values.
+    bytes: usize,
+    scopes: &'r [&'r Variables],
+    variables: &'r mut Variables,
+    warnings: Vec<String>,
 }
 
-impl<'t> Reader<'t> {
-    fn next_variable(&mut self) -> Result<Option<(String, Option<String>)>, EnvFileError> {
+impl<'r> Reader<'r> {
+    /// Skips whitespace and comments. Returns false at the end of the file.
+    fn skip_to_variable(&mut self) -> bool {
         loop {
-            let line = self.rest.lines().next().unwrap_or_default();
-            if self.rest.is_empty() {
-                return Ok(None);
+            self.advance(self.rest.len() - self.rest.trim_start().len());
+            if !self.rest.starts_with('#') {
+                return !self.rest.is_empty();
             }
-            let trimmed = line.trim();
-            if trimmed.is_empty() || trimmed.starts_with('#') {
-                self.skip_line();
-                continue;
-            }
-            return self.variable(line).map(Some);
+            self.rest_of_line();
         }
     }
 
-    fn variable(&mut self, line: &'t str) -> Result<(String, Option<String>), EnvFileError> {
-        let declaration = line.trim_start();
-        let declaration = declaration.strip_prefix("export ").map_or(declaration, str::trim_start);
-        let key_end = declaration.find(['=', ':']).unwrap_or(declaration.len());
-        let (key, tail) = declaration.split_at(key_end);
-        let key = key.split('#').next().unwrap_or_default().trim();
-        if key.is_empty() || key.contains(char::is_whitespace) {
-            return Err(self.error("invalid variable: expected KEY=value".to_string()));
+    fn variable(&mut self) -> Result<(), EnvFileError> {
+        if let Some(rest) = self
+            .rest
+            .strip_prefix("export")
+            .filter(|rest| rest.starts_with(is_blank))
+        {
+            self.rest = rest.trim_start_matches(is_blank);
         }
-        if tail.is_empty() {
-            self.skip_line();
-            return Ok((key.to_string(), None));
+        let is_name = |character: char| character.is_alphanumeric() || "_.-[]".contains(character);
+        let name = self.advance(self.rest.find(|next| !is_name(next)).unwrap_or(self.rest.len()));
+        self.rest = self.rest.trim_start_matches(is_blank);
+        if self.rest.is_empty() || self.rest.starts_with(['\n', '#']) {
+            return self.inherit(name);
         }
-        let value = tail[1..].trim_start_matches([' ', '\t']);
-        let offset = line.len() - value.len();
-        let key = key.to_string();
-        let value = match value.bytes().next() {
-            Some(quote @ (b'\'' | b'"')) => self.quoted(offset + 1, quote)?,
+        let Some(value) = self.rest.strip_prefix(['=', ':']) else {
+            let reason = "invalid variable: expected KEY=value, with only letters, digits and _.-[] in KEY";
+            return Err(self.error(reason.to_string()));
+        };
+        self.rest = value.trim_start_matches(is_blank);
+        let value = match self.rest.chars().next() {
+            Some('\'') => self.quoted('\'')?,
+            Some('"') => {
+                let inside = self.quoted('"')?;
+                self.expanded(&unescaped(&inside))?
+            }
             Some(_) | None => {
-                let value = uncommented(value).trim_end().to_string();
-                let value = self.expanded(&value)?;
-                self.skip_line();
-                value
+                let line = self.rest_of_line();
+                self.expanded(line.split_once(" #").map_or(line, |(value, _)| value).trim_end())?
             }
         };
-        Ok((key, Some(value)))
+        self.set(name, value)
     }
 
-    /// Reads a value from `start` (just after the opening quote) to the closing quote, which may be on a later line.
-    fn quoted(&mut self, start: usize, quote: u8) -> Result<String, EnvFileError> {
-        let body = &self.rest[start..];
-        let end = closing_quote(body, quote).ok_or_else(|| self.error("unterminated quote".to_string()))?;
-        let inside = &body[..end];
-        let value = if quote == b'"' {
-            self.expanded(&unescaped(inside))?
-        } else {
-            inside.to_string()
-        };
-        let after = body[end + 1..].lines().next().unwrap_or_default().trim();
-        if !after.is_empty() && !after.starts_with('#') {
-            return Err(self.error("unexpected text after the closing quote".to_string()));
+    fn raw_variable(&mut self) -> Result<(), EnvFileError> {
+        let line = self.rest_of_line();
+        let line = line.strip_suffix('\r').unwrap_or(line);
+        let (name, value) = line
+            .split_once('=')
+            .map_or((line, None), |(name, value)| (name, Some(value)));
+        if name.is_empty() || name.contains([' ', '\t']) {
+            return Err(self.error("invalid variable: expected KEY=value, without whitespace in KEY".to_string()));
         }
-        self.line += inside.matches('\n').count();
-        self.rest = &body[end + 1..];
-        self.skip_line();
-        Ok(value)
+        match value {
+            Some(value) => self.set(name, value.to_string()),
+            None => self.inherit(name),
+        }
     }
 
-    fn expanded(&self, text: &str) -> Result<String, EnvFileError> {
-        let expanded = expand(text, &self.known).map_err(|error| self.error(error.to_string()))?;
+    fn inherit(&mut self, name: &str) -> Result<(), EnvFileError> {
+        lookup(self.scopes, name).map_or(Ok(()), |value| self.set(name, value.clone()))
+    }
+
+    fn set(&mut self, name: &str, value: String) -> Result<(), EnvFileError> {
+        self.bytes += value.len();
+        if self.bytes > ENV_VALUES_BYTES_MAX {
+            return Err(self.error(format!(
+                "the values exceed {ENV_VALUES_BYTES_MAX} bytes after interpolation"
+            )));
+        }
+        if self.is_lossy && value.contains(char::REPLACEMENT_CHARACTER) {
+            return Err(self.error(format!("the value of '{name}' is not valid UTF-8")));
+        }
+        if name.is_empty() {
+            self.warn("a value without a name is ignored");
+        } else {
+            self.variables.insert(name.to_string(), value);
+        }
+        Ok(())
+    }
+
+    /// Reads a quoted value, which may span lines. Only escaped quotes are unescaped.
+    fn quoted(&mut self, quote: char) -> Result<String, EnvFileError> {
+        let mut inside = String::new();
+        let mut characters = self.rest.char_indices().skip(1);
+        while let Some((position, character)) = characters.next() {
+            if character == quote {
+                self.advance(position + 1);
+                return Ok(inside);
+            }
+            match (character == '\\').then(|| characters.next()).flatten() {
+                Some((_, escaped)) if escaped == quote => inside.push(quote),
+                Some((_, escaped)) => inside.extend([character, escaped]),
+                None => inside.push(character),
+            }
+        }
+        Err(self.error("unterminated quote".to_string()))
+    }
+
+    fn expanded(&mut self, text: &str) -> Result<String, EnvFileError> {
+        let scopes = [self.scopes, &[&*self.variables]].concat();
+        let expanded = expand(text, &scopes).map_err(|error| match error {
+            ExpandError::Format(_) => self.error("invalid variable reference; use $$ for a literal $".to_string()),
+            ExpandError::Required { .. } | ExpandError::Depth | ExpandError::Size => self.error(error.to_string()),
+        })?;
+        for warning in expanded.warnings {
+            self.warn(&warning.to_string());
+        }
         Ok(expanded.text)
     }
 
-    fn skip_line(&mut self) {
-        self.line += 1;
-        self.rest = self.rest.find('\n').map_or("", |end| &self.rest[end + 1..]);
+    /// Consumes the line, except for its line feed.
+    fn rest_of_line(&mut self) -> &'r str {
+        self.advance(self.rest.find('\n').unwrap_or(self.rest.len()))
+    }
+
+    fn advance(&mut self, bytes: usize) -> &'r str {
+        let (taken, rest) = self.rest.split_at(bytes);
+        self.line += taken.matches('\n').count();
+        self.rest = rest;
+        taken
+    }
+
+    fn warn(&mut self, message: &str) {
+        if self.warnings.len() < crate::limits::DIAGNOSTICS_MAX {
+            self.warnings.push(format!("line {}: {message}", self.line));
+        }
     }
 
     fn error(&self, reason: String) -> EnvFileError {
@@ -153,125 +222,113 @@ impl<'t> Reader<'t> {
     }
 }
 
-/// Strips a comment, which starts with a `#` after whitespace.
-fn uncommented(value: &str) -> &str {
-    let is_comment = |position: &usize| *position == 0 || value[..*position].ends_with([' ', '\t']);
-    let comment = value.match_indices('#').map(|(position, _)| position).find(is_comment);
-    comment.map_or(value, |position| &value[..position])
-}
-
-fn closing_quote(body: &str, quote: u8) -> Option<usize> {
-    let mut escaped = false;
-    for (position, byte) in body.bytes().enumerate() {
-        if escaped {
-            escaped = false;
-        } else if byte == b'\\' && quote == b'"' {
-            escaped = true;
-        } else if byte == quote {
-            return Some(position);
-        }
-    }
-    None
+fn is_blank(character: char) -> bool {
+    matches!(character, ' ' | '\t' | '\r' | '\u{b}' | '\u{c}' | '\u{85}' | '\u{a0}')
 }
 
 /// Expands the escapes of a double-quoted value. `\$` becomes `$$`, which interpolation turns into a dollar sign.
 fn unescaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    let mut characters = text.chars();
-    while let Some(character) = characters.next() {
-        if character != '\\' {
-            out.push(character);
+    let mut rest = text;
+    while let Some((before, escape)) = rest.split_once('\\') {
+        out.push_str(before);
+        let octal = escape.strip_prefix('0').and_then(|digits| digits.get(..3));
+        let octal = octal.filter(|digits| !digits.starts_with('+'));
+        if let Some(code) = octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+            out.push(char::from(code));
+            rest = &escape[4..];
             continue;
         }
-        match characters.next() {
-            Some('n') => out.push('\n'),
-            Some('r') => out.push('\r'),
-            Some('t') => out.push('\t'),
-            Some('$') => out.push_str("$$"),
-            Some(other @ ('"' | '\\' | '\'')) => out.push(other),
-            Some(other) => {
-                out.push('\\');
-                out.push(other);
-            }
-            None => out.push('\\'),
-        }
+        let (replacement, length) = match escape.bytes().next() {
+            Some(b'a') => ("\u{7}", 1),
+            Some(b'b') => ("\u{8}", 1),
+            Some(b'f') => ("\u{c}", 1),
+            Some(b'n') => ("\n", 1),
+            Some(b'r') => ("\r", 1),
+            Some(b't') => ("\t", 1),
+            Some(b'v') => ("\u{b}", 1),
+            Some(b'$') => ("$$", 1),
+            // Compose drops the zero of an incomplete octal escape.
+            Some(b'\\' | b'0') => ("\\", 1),
+            Some(_) | None => ("\\", 0),
+        };
+        out.push_str(replacement);
+        rest = &escape[length..];
     }
-    out
+    out + rest
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Vec<(String, Option<String>)>, EnvFileError> {
-        let environment = BTreeMap::from([("HOME".to_string(), "/root".to_string())]);
-        env_file(text, &environment).map(|variables| variables.into_iter().collect())
+    fn read(bytes: &[u8], format: Format) -> Result<String, usize> {
+        let environment = Variables::from([("HOME".to_string(), "/root".to_string())]);
+        let mut variables = Variables::new();
+        add_env_file(bytes, format, &[&environment], &mut variables).map_err(|error| error.line)?;
+        let pairs: Vec<String> = variables.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        Ok(pairs.join(","))
     }
 
     #[test]
-    fn parses_every_value_syntax() {
+    fn parses_every_syntax() {
         for (text, expected) in [
-            ("A=1", "1"),
-            ("A = 1 ", "1"),
-            ("export A=1", "1"),
-            ("A: 1", "1"),
-            ("A=", ""),
-            ("A=a b # comment", "a b"),
-            ("A=a#b", "a#b"),
-            ("A='$HOME # x'", "$HOME # x"),
-            ("A=\"$HOME\\n\\$x\"", "/root\n$x"),
-            ("A=${HOME}/x", "/root/x"),
-            ("A=\"two\nlines\" # end", "two\nlines"),
-            ("A=http://x:1/?a=b", "http://x:1/?a=b"),
-            ("# c\n\n  A=1\r\n", "1"),
-            ("\u{feff}A=1", "1"),
-            ("A=\"say \\\"hi\\\"\"", "say \"hi\""),
+            ("A = 1 ", "A=1"),
+            ("export\tA=1", "A=1"),
+            ("export=1", "export=1"),
+            ("A: 1", "A=1"),
+            ("A=\nB=1", "A=,B=1"),
+            ("A=a b # comment", "A=a b"),
+            ("A=a#b", "A=a#b"),
+            ("A=#fff", "A=#fff"),
+            ("A=a$", "A=a$"),
+            ("A='$HOME # x'", "A=$HOME # x"),
+            (r"A='a\'b\\'", r"A=a'b\\"),
+            (r#"A="$HOME\n\$x""#, "A=/root\n$x"),
+            (r#"A="\a\0101\x\'\\n""#, "A=\u{7}A\\x\\'\\n"),
+            ("A=\"two\nlines\" # end", "A=two\nlines"),
+            ("A=\"a\" B=2", "A=a,B=2"),
+            ("A=http://x:1/?a=b", "A=http://x:1/?a=b"),
+            ("# c\n\n  A=1\r\n", "A=1"),
+            ("\u{feff}a.b-c[0]=1", "a.b-c[0]=1"),
+            (r#"A="say \"hi\"""#, r#"A=say "hi""#),
+            ("A=1\nB=${A}2", "A=1,B=12"),
+            ("HOME=/own\nB=$HOME", "B=/root,HOME=/own"),
+            ("A=1\nA\r\nUNSET\nHOME", "A=1,HOME=/root"),
+            ("=x", ""),
         ] {
             assert_eq!(
-                read(text),
-                Ok(vec![("A".to_string(), Some(expected.to_string()))]),
+                read(text.as_bytes(), Format::Compose).as_deref(),
+                Ok(expected),
                 "{text:?}"
             );
         }
-    }
-
-    #[test]
-    fn bare_key_takes_its_value_from_the_environment() {
-        assert_eq!(
-            read("HOME\nUNSET\n"),
-            Ok(vec![
-                ("HOME".to_string(), Some("/root".to_string())),
-                ("UNSET".to_string(), None)
-            ])
-        );
-    }
-
-    #[test]
-    fn later_lines_can_reference_earlier_ones() {
-        let variables = read("A=1\nB=${A}2\nC=\"$B\"3\n").map_err(|error| error.line);
-        assert_eq!(variables, Err(3));
-        assert_eq!(
-            read("A=1\nB=${A}2").map(|variables| variables[1].1.clone()),
-            Ok(Some("12".to_string()))
-        );
+        assert_eq!(read(b"# caf\xe9\nA=1", Format::Compose).as_deref(), Ok("A=1"));
     }
 
     #[test]
     fn errors_report_their_line() {
         for (text, line) in [
-            ("A=1\nnot a variable", 2),
-            ("A=\"open\nB=1", 1),
-            ("\nA=${", 2),
-            ("=x", 1),
+            (&b"A=1\nnot a variable"[..], 2),
+            (b"A=\"open\nB=1", 1),
+            (b"A='a\nb'\nA=${", 3),
+            (b"A/B=1", 1),
+            (b"\nA=caf\xe9", 2),
         ] {
-            assert_eq!(read(text).map_err(|error| error.line), Err(line), "{text:?}");
+            assert_eq!(read(text, Format::Compose), Err(line), "{text:?}");
         }
     }
 
     #[test]
+    fn growth_by_references_is_limited() {
+        let text = "A=x\n".to_string() + &"A=$A$A\n".repeat(40);
+        assert_eq!(read(text.as_bytes(), Format::Compose), Err(23));
+    }
+
+    #[test]
     fn raw_files_are_not_interpolated() {
-        let variables = raw_env_file("A=\"$x\" # y\n#c\n\nB\n", &BTreeMap::new());
-        assert_eq!(variables.get("A"), Some(&Some("\"$x\" # y".to_string())));
-        assert_eq!(variables.get("B"), Some(&None));
+        let variables = read(b" A=\"$x\" # y \r\n#c\n\nB\nHOME", Format::Raw);
+        assert_eq!(variables.as_deref(), Ok("A=\"$x\" # y ,HOME=/root"));
+        assert_eq!(read(b"a b=1", Format::Raw), Err(1));
     }
 }

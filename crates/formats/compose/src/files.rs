@@ -49,6 +49,14 @@ pub fn resolve(path: impl AsRef<Path>, base: &Path) -> PathBuf {
     resolved
 }
 
+/// Like [`resolve`], but a leading `~` stands for `$HOME`.
+pub(crate) fn resolve_with_home(path: &Path, base: &Path, environment: &BTreeMap<String, String>) -> PathBuf {
+    match (path.strip_prefix("~"), environment.get("HOME")) {
+        (Ok(rest), Some(home)) => resolve(rest, &base.join(home)),
+        _ => resolve(path, base),
+    }
+}
+
 /// The reason why a file is not the text of a manifest.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TextError {

@@ -46,6 +46,12 @@ pub const FILES_MAX: usize = 1000;
 /// Maximum env file size in bytes.
 pub const ENV_FILE_BYTES_MAX: usize = 1 << 20;
 
+/// Maximum total size of the interpolated values of a sequence of env files, in bytes.
+pub const ENV_VALUES_BYTES_MAX: usize = 4 * ENV_FILE_BYTES_MAX;
+
+/// Maximum number of YAML documents in a file. Each is merged with all earlier ones, so this bounds the run time.
+pub const DOCUMENTS_MAX: usize = 100;
+
 const _: () = assert!(
     gantry_model::spec::DataKind::Config.size_max() * 4 < DOCUMENT_BYTES_MAX,
     "several configs of the maximum size must fit inline"

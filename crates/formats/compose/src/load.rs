@@ -1,22 +1,20 @@
 //! The pipeline from files to an application, and the inputs that the caller provides.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use gantry_diagnostics::{Diagnostic, Severity, Source};
+use gantry_diagnostics::{Diagnostic, Severity, Source, Span};
 use gantry_model::Name;
 use gantry_model::spec::Application;
 
 use crate::compose::canonical::{self, Model, ModelOptions};
-use crate::compose::{self, Context, ImageSource, Sources};
-use crate::diagnostic::{Location, Sink, Site};
+use crate::compose::{self, Context, ImageSource, Scope, Sources};
+use crate::diagnostic::{Location, Position, Sink, Site};
+use crate::env_file::Variables;
 use crate::files::Files;
 use crate::yaml::cursor::Cursor;
-use crate::yaml::interpolate::interpolate;
-use crate::yaml::merge::{drop_resets, merge};
-use crate::yaml::parse::parse;
-use crate::yaml::tree::{Budget, Node};
+use crate::yaml::tree::Node;
 
 /// The variable that holds the project name in a manifest, as in Compose.
 pub(crate) const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
@@ -35,6 +33,8 @@ pub struct Options {
     pub profiles: Vec<String>,
     /// The services named by the command, whose profiles are active too.
     pub services: Vec<String>,
+    /// Whether to leave `${…}` as written.
+    pub no_interpolate: bool,
 }
 
 /// The result of [`load`].
@@ -44,6 +44,8 @@ pub struct LoadResult {
     pub application: Option<Application>,
     /// The image source of each service. Empty if there is no application.
     pub images: BTreeMap<Name, ImageSource>,
+    /// The services whose profiles are inactive. Empty if there is no application.
+    pub disabled: BTreeSet<Name>,
     /// The bind sources that the caller must check, as absolute paths: those relative to the project, and the Docker socket. Each
     /// comes with its first position.
     pub project_paths: BTreeMap<String, Location>,
@@ -88,15 +90,19 @@ type Inspect<'i> = &'i mut dyn FnMut(&Node, &Context<'_>);
 
 fn load_inspecting(sources: &[Source], options: &Options, files: &dyn Files, inspect: Inspect<'_>) -> LoadResult {
     let sink = Sink::new(sources.iter().map(|source| source.name.clone()).collect());
-    let mut referenced = Sources::new(files, &sink);
+    let mut referenced = Sources::new(files, &sink, options);
     let project_paths = RefCell::default();
     let read = read(sources, options, &mut referenced, &project_paths, inspect);
     let project_paths = project_paths.into_inner().into_iter();
     let sources = [sources, &referenced.read].concat();
-    let (application, images) = read.filter(|_| !sink.has_errors()).unzip();
+    let (application, images, disabled) = match read.filter(|_| !sink.has_errors()) {
+        Some((application, images, disabled)) => (Some(application), images, disabled),
+        None => Default::default(),
+    };
     LoadResult {
         application,
-        images: images.unwrap_or_default(),
+        images,
+        disabled,
         project_paths: project_paths.map(|(path, site)| (path, sink.locate(site))).collect(),
         diagnostics: sink.into_sorted(),
         sources,
@@ -111,16 +117,11 @@ fn read(
     inspect: Inspect<'_>,
 ) -> Option<compose::ParsedApplication> {
     let (files, sink) = (referenced.files, referenced.sink);
-    let roots = parse_all(sources, &mut referenced.budget, sink)?;
-    let namespace = compose::project_name(&roots, options, sink)?;
-    let mut environment = options.environment.clone();
-    environment.insert(PROJECT_NAME_VARIABLE.to_string(), namespace.to_string());
-    let mut root = merge_all(roots, options, &environment, referenced)?;
-    compose::resolve_extends(&mut root, &options.base_dir, &environment, referenced)?;
-    drop_resets(&mut root);
+    let (namespace, environment, root) = merge_all(sources, options, referenced)?;
     let context = Context {
         options,
         environment: &environment,
+        included_variables: &referenced.included_variables,
         files,
         project_paths,
         namespace,
@@ -138,39 +139,48 @@ fn read(
     Some(compose::application(&Cursor::root(&root, sink), context, sink))
 }
 
+/// Returns the project name, the variables including that name, and the merged tree.
+fn merge_all(sources: &[Source], options: &Options, referenced: &mut Sources<'_>) -> Option<(Name, Variables, Node)> {
+    let mut documents = parse_all(sources, referenced)?;
+    let namespace = compose::project_name(&documents, options, referenced.sink)?;
+    let mut environment = options.environment.clone();
+    environment.insert(PROJECT_NAME_VARIABLE.to_string(), namespace.to_string());
+    documents
+        .iter_mut()
+        .for_each(|root| referenced.prepare(root, &environment));
+    let scope = Scope {
+        dir: &options.base_dir,
+        environment: &environment,
+        depth: 0,
+    };
+    let root = compose::merge_documents(documents, scope, referenced)?;
+    Some((namespace, environment, root))
+}
+
 /// Parses all files before failing, so that the errors of every file are reported.
-fn parse_all(sources: &[Source], budget: &mut Budget, sink: &Sink) -> Option<Vec<Node>> {
+fn parse_all(sources: &[Source], referenced: &mut Sources<'_>) -> Option<Vec<Node>> {
     if sources.is_empty() {
-        sink.error(&Default::default(), "no manifest specified", None);
+        referenced.sink.error(&Site::default(), "no manifest specified", None);
         return None;
     }
     let numbered = (0u32..).zip(sources);
-    let roots: Vec<Option<Node>> = numbered
-        .map(|(number, source)| {
-            let root = parse(&source.text, number, budget, sink)?;
-            let at = Cursor::root(&root, sink);
-            if !at.is_map() {
-                at.error(format!("a manifest must be a mapping, found {}", root.kind()));
-                return None;
-            }
-            Some(root)
-        })
+    let files: Vec<_> = numbered
+        .map(|(number, source)| referenced.parse(&source.text, number))
         .collect();
-    roots.into_iter().collect()
-}
-
-fn merge_all(
-    roots: Vec<Node>,
-    options: &Options,
-    environment: &BTreeMap<String, String>,
-    referenced: &mut Sources<'_>,
-) -> Option<Node> {
-    roots
-        .into_iter()
-        .map(|mut root| {
-            interpolate(&mut root, environment, referenced.sink);
-            compose::include(&mut root, &options.base_dir, environment, referenced);
-            root
-        })
-        .reduce(merge)
+    let files: Vec<Vec<Node>> = files.into_iter().collect::<Option<_>>()?;
+    if files.iter().all(Vec::is_empty) {
+        let span = Span {
+            line: 1,
+            column: 1,
+            end_line: 1,
+            end_column: 1,
+        };
+        let site = Site {
+            place: Some(Position { source: 0, span }),
+            path: String::new(),
+        };
+        referenced.sink.error(&site, "the file is empty", None);
+        return None;
+    }
+    Some(files.into_iter().flatten().collect())
 }

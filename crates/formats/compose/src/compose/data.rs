@@ -104,7 +104,7 @@ fn content(at: &Cursor<'_>, kind: Kind, external: bool, context: Option<&Context
     let Some(context) = context else { return Some(None) };
     let bytes = match sources.as_slice() {
         ["file"] => at.read("file", |at| file(at, context))?,
-        ["environment"] => at.read("environment", |at| variable(at, context))?,
+        ["environment"] => at.read("environment", |name| variable(name, at.key(), context))?,
         ["content"] => at.read("content", text)?.into_bytes(),
         _ => return Some(None),
     };
@@ -132,9 +132,10 @@ fn file(at: &Cursor<'_>, context: &Context<'_>) -> Option<Vec<u8>> {
     }
 }
 
-fn variable(at: &Cursor<'_>, context: &Context<'_>) -> Option<Vec<u8>> {
+fn variable(at: &Cursor<'_>, owner: &str, context: &Context<'_>) -> Option<Vec<u8>> {
     let name = non_empty_text(at)?;
-    let value = context.environment.get(&name);
+    let included = context.included_variables.get(&(owner.to_string(), name.clone()));
+    let value = context.environment.get(&name).or(included);
     if value.is_none() {
         at.error(format!("variable '{name}' is not set"));
     }

@@ -1,96 +1,117 @@
 //! `environment`, `env_file`, `label_file`: variables from the manifest and from files.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 use super::scalar::{boolean, choice, non_empty_text, pairs};
 use super::{Context, keys};
-use crate::env_file::{env_file, raw_env_file};
-use crate::files::resolve;
+use crate::env_file::{Format, Variables, add_env_file};
+use crate::files::{Files, resolve_with_home};
 use crate::yaml::cursor::Cursor;
 
-type Variables = BTreeMap<String, Option<String>>;
+const FORMATS: &[(&str, Format)] = &[("raw", Format::Raw), ("dotenv", Format::Compose)];
 
 /// Returns a service's variables: its env files in order, overridden by `environment`.
-pub(crate) fn environment(service: &Cursor<'_>, context: &Context<'_>) -> Variables {
-    let mut variables = Variables::new();
-    if let Some(files) = service.get("env_file") {
-        for item in files.items_or_one() {
-            variables.extend(env_file_item(&item, context));
-        }
-    }
-    if let Some(own) = service.get("environment") {
-        for (name, value) in pairs(&own) {
+pub(crate) fn environment(service: &Cursor<'_>, context: &Context<'_>) -> BTreeMap<String, Option<String>> {
+    let mut own = BTreeMap::new();
+    if let Some(at) = service.get("environment") {
+        for (name, value) in pairs(&at) {
             if name.is_empty() || name.contains(['=', '\0']) {
-                own.error(format!("invalid variable name '{name}'"));
+                at.error(format!("invalid variable name '{name}'"));
                 continue;
             }
             let value = value.or_else(|| context.environment.get(&name).cloned());
-            variables.insert(name, value);
+            own.insert(name, value);
         }
     }
-    variables
+    let mut from_files = Variables::new();
+    if let Some(files) = service.get("env_file") {
+        let set = own
+            .iter()
+            .filter_map(|(name, value)| Some((name.clone(), value.clone()?)));
+        let set = set.collect();
+        for item in files.items_or_one() {
+            if let Some(file) = env_file_item(&item, context) {
+                file.add(&item, context.files, &[context.environment, &set], &mut from_files);
+            }
+        }
+    }
+    let from_files = from_files.into_iter().map(|(name, value)| (name, Some(value)));
+    from_files.chain(own).collect()
 }
 
-/// Reads the labels of `label_file`, which `labels` overrides.
-pub(crate) fn label_files(service: &Cursor<'_>, context: &Context<'_>) -> BTreeMap<String, String> {
-    let mut labels = BTreeMap::new();
+/// Reads the labels of `label_file`, which `labels` overrides. As in Compose, they can only refer to other labels.
+pub(crate) fn label_files(service: &Cursor<'_>, context: &Context<'_>) -> Variables {
+    let mut labels = Variables::new();
     if let Some(files) = service.get("label_file") {
         for item in files.items_or_one() {
-            let variables = non_empty_text(&item).map(|path| read_env(&item, &path, Format::Compose, true, context));
-            let variables = variables.unwrap_or_default().into_iter();
-            labels.extend(variables.map(|(key, value)| (key, value.unwrap_or_default())));
+            let mut added = Variables::new();
+            if let Some(file) = named_file(&item, context) {
+                file.add(&item, context.files, &[&labels], &mut added);
+            }
+            labels.append(&mut added);
         }
     }
     labels
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Format {
-    Compose,
-    Raw,
+/// An env file that a manifest refers to.
+pub(super) struct EnvFile {
+    path: PathBuf,
+    format: Format,
+    required: bool,
 }
 
-fn env_file_item(at: &Cursor<'_>, context: &Context<'_>) -> Variables {
+impl EnvFile {
+    /// Returns a required file in Compose's syntax.
+    pub fn new(path: &str, dir: &Path, environment: &Variables) -> Self {
+        Self {
+            path: resolve_with_home(Path::new(path), dir, environment),
+            format: Format::Compose,
+            required: true,
+        }
+    }
+
+    /// Adds the file's variables, as [`add_env_file`] does. Problems are reported at `at`.
+    pub fn add(&self, at: &Cursor<'_>, files: &dyn Files, scopes: &[&Variables], variables: &mut Variables) {
+        let path = self.path.display();
+        match files.read(&self.path) {
+            Ok(bytes) => match add_env_file(&bytes, self.format, scopes, variables) {
+                Ok(warnings) => warnings
+                    .iter()
+                    .for_each(|warning| at.warn(format!("'{path}', {warning}"))),
+                Err(error) => at.error(format!("'{path}', {error}")),
+            },
+            Err(error) if !self.required && matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+            Err(error) => at.error(format!("failed to read '{path}': {error}")),
+        }
+    }
+}
+
+fn named_file(at: &Cursor<'_>, context: &Context<'_>) -> Option<EnvFile> {
+    let path = non_empty_text(at)?;
+    Some(EnvFile::new(&path, &context.options.base_dir, context.environment))
+}
+
+fn env_file_item(at: &Cursor<'_>, context: &Context<'_>) -> Option<EnvFile> {
     if !at.is_map() {
-        let path = non_empty_text(at);
-        return path
-            .map(|path| read_env(at, &path, Format::Compose, true, context))
-            .unwrap_or_default();
+        return named_file(at, context);
     }
     at.check_keys(keys::ENV_FILE);
     let required = at.read("required", boolean).unwrap_or(true);
-    let format = at
-        .read("format", |at| choice(at, &[("raw", Format::Raw)]))
-        .unwrap_or(Format::Compose);
+    let format = at.get("format").filter(|format| format.node.text() != Some(""));
+    let format = format.and_then(|at| choice(&at, FORMATS)).unwrap_or(Format::Compose);
+    if !required && at.node.get("path").is_some_and(|path| path.text() == Some("")) {
+        return None;
+    }
     let Some(path) = at.get("path") else {
         at.error("'path' is missing");
-        return Variables::new();
+        return None;
     };
-    let text = non_empty_text(&path);
-    text.map(|text| read_env(&path, &text, format, required, context))
-        .unwrap_or_default()
-}
-
-fn read_env(at: &Cursor<'_>, path: &str, format: Format, required: bool, context: &Context<'_>) -> Variables {
-    let path = resolve(path, &context.options.base_dir);
-    let bytes = match context.files.read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !required => return Variables::new(),
-        Err(error) => {
-            at.error(format!("failed to read '{}': {error}", path.display()));
-            return Variables::new();
-        }
-    };
-    let Ok(text) = String::from_utf8(bytes) else {
-        at.error(format!("'{}' is not valid UTF-8", path.display()));
-        return Variables::new();
-    };
-    let variables = match format {
-        Format::Raw => Ok(raw_env_file(&text, context.environment)),
-        Format::Compose => env_file(&text, context.environment),
-    };
-    variables.unwrap_or_else(|error| {
-        at.error(format!("'{}', {error}", path.display()));
-        Variables::new()
+    Some(EnvFile {
+        format,
+        required,
+        ..named_file(&path, context)?
     })
 }

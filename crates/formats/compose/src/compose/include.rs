@@ -1,58 +1,75 @@
-//! `include`: merges other projects into this one, each with its own directory and variables.
+//! Merges the documents of a project, each with the projects that it includes and the services that it extends.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::build::is_remote;
+use super::environment::EnvFile;
+use super::keys;
+use super::project::resolve_extends;
 use super::rebase::rebase;
 use super::scalar::{non_empty_text, texts};
-use super::sources::{Environment, Sources};
-use super::{keys, resolve_extends};
-use crate::env_file::env_file;
+use super::sources::{Scope, Sources};
+use crate::diagnostic::{Sink, Site};
+use crate::env_file::Variables;
 use crate::files::resolve;
-use crate::limits::INCLUDE_DEPTH_MAX;
+use crate::limits::{INCLUDE_DEPTH_MAX, VALUE_BYTES};
 use crate::yaml::cursor::Cursor;
-use crate::yaml::merge::{drop_resets, merge};
-use crate::yaml::tree::{Entry, Node, Value};
+use crate::yaml::merge::{apply_tags, merge};
+use crate::yaml::tree::{Directive, Entry, Node, Value};
 
 /// The sections imported from an included project.
-const SECTIONS: [&str; 5] = ["services", "networks", "volumes", "configs", "secrets"];
+const SECTIONS: [&str; 6] = ["services", "networks", "volumes", "configs", "secrets", "models"];
 
 /// One entry of `include`.
 struct IncludeEntry {
     paths: Vec<PathBuf>,
     dir: PathBuf,
-    env_files: Option<Vec<PathBuf>>,
+    env_files: Vec<EnvFile>,
 }
 
-/// Merges the included projects into the tree, reporting any that cannot be read.
-pub(crate) fn include(root: &mut Node, dir: &Path, environment: &Environment, sources: &mut Sources<'_>) {
-    include_nested(root, dir, environment, sources, 0);
+/// Merges documents in order. Returns `None` if there are none, or if `extends` cannot be resolved.
+pub(crate) fn merge_documents(documents: Vec<Node>, scope: Scope<'_>, sources: &mut Sources<'_>) -> Option<Node> {
+    let mut tree = None;
+    for mut root in documents {
+        include(&mut root, scope, sources);
+        resolve_extends(&mut root, Scope { depth: 0, ..scope }, sources)?;
+        tree = Some(match tree {
+            Some(earlier) => merge(earlier, root, &[], sources.sink),
+            None => root,
+        });
+    }
+    let mut tree = tree?;
+    apply_tags(&mut tree);
+    Some(tree)
 }
 
-fn include_nested(root: &mut Node, dir: &Path, environment: &Environment, sources: &mut Sources<'_>, depth: usize) {
+/// Merges the included projects into a document, reporting any that cannot be read.
+fn include(root: &mut Node, scope: Scope<'_>, sources: &mut Sources<'_>) {
     let mut imported = Vec::new();
     let at_root = Cursor::root(root, sources.sink);
-    if let Some(list) = at_root.get("include") {
+    let list = at_root.get("include");
+    if let Some(list) = list.filter(|list| list.node.directive != Directive::Reset) {
         for item in list.items() {
-            if depth >= INCLUDE_DEPTH_MAX {
+            if scope.depth >= INCLUDE_DEPTH_MAX {
                 item.error(format!(
                     "include cycle, or includes nested more than {INCLUDE_DEPTH_MAX} deep"
                 ));
                 break;
             }
-            if let Some(included) = included(&item, dir) {
-                imported.extend(project(&item, &included, environment, sources, depth));
+            if let Some(included) = included(&item, scope, sources) {
+                imported.extend(project(&item, &included, scope, sources));
             }
         }
     }
+    root.remove("include");
     let Value::Map(entries) = &mut root.value else { return };
-    entries.retain(|entry| entry.key != "include");
     for project in imported {
-        import(entries, project, sources);
+        import(entries, project, sources.sink);
     }
 }
 
-fn included(at: &Cursor<'_>, dir: &Path) -> Option<IncludeEntry> {
+fn included(at: &Cursor<'_>, scope: Scope<'_>, sources: &Sources<'_>) -> Option<IncludeEntry> {
     let (paths, own_dir, env_files) = if at.is_map() {
         at.check_keys(keys::INCLUDE);
         let Some(paths) = at.read("path", texts) else {
@@ -62,10 +79,10 @@ fn included(at: &Cursor<'_>, dir: &Path) -> Option<IncludeEntry> {
         (
             paths,
             at.read("project_directory", non_empty_text),
-            at.read("env_file", texts),
+            at.read("env_file", texts).unwrap_or_default(),
         )
     } else {
-        (vec![non_empty_text(at)?], None, None)
+        (vec![non_empty_text(at)?], None, Vec::new())
     };
     if let Some(remote) = paths.iter().find(|path| is_remote(path) || path.starts_with("oci:")) {
         at.error_with(
@@ -74,10 +91,17 @@ fn included(at: &Cursor<'_>, dir: &Path) -> Option<IncludeEntry> {
         );
         return None;
     }
-    let paths: Vec<PathBuf> = paths.iter().map(|path| resolve(path, dir)).collect();
+    let paths: Vec<PathBuf> = paths.iter().map(|path| resolve(path, scope.dir)).collect();
     let first_parent = || paths.first().and_then(|path| path.parent()).map(Path::to_path_buf);
-    let own_dir = own_dir.map(|own| resolve(&own, dir)).or_else(first_parent)?;
-    let env_files = env_files.map(|files| files.iter().map(|file| resolve(file, dir)).collect());
+    let own_dir = own_dir.map(|own| resolve(&own, scope.dir)).or_else(first_parent)?;
+    let env_files = if env_files.is_empty() && sources.files.is_file(&own_dir.join(".env")) {
+        vec![EnvFile::new(".env", &own_dir, scope.environment)]
+    } else {
+        let paths = env_files.iter().filter(|path| *path != "/dev/null");
+        paths
+            .map(|path| EnvFile::new(path, scope.dir, scope.environment))
+            .collect()
+    };
     Some(IncludeEntry {
         paths,
         dir: own_dir,
@@ -86,116 +110,103 @@ fn included(at: &Cursor<'_>, dir: &Path) -> Option<IncludeEntry> {
 }
 
 /// Loads an included project, with its paths made absolute.
-fn project(
-    at: &Cursor<'_>,
-    included: &IncludeEntry,
-    environment: &Environment,
-    sources: &mut Sources<'_>,
-    depth: usize,
-) -> Option<Node> {
-    let environment = variables(at, included, environment, sources)?;
-    let mut tree: Option<Node> = None;
-    for path in &included.paths {
-        let root = sources.open(at, path, &environment)?;
-        tree = Some(match tree {
-            Some(earlier) => merge(earlier, root),
-            None => root,
-        });
+fn project(at: &Cursor<'_>, included: &IncludeEntry, outer: Scope<'_>, sources: &mut Sources<'_>) -> Option<Node> {
+    let mut own = Variables::new();
+    for file in &included.env_files {
+        file.add(at, sources.files, &[outer.environment], &mut own);
     }
-    let mut tree = tree?;
+    own.retain(|name, _| !outer.environment.contains_key(name));
+    let mut environment = outer.environment.clone();
+    environment.extend(own.clone());
+    let mut documents = Vec::new();
+    for path in &included.paths {
+        documents.extend(sources.open(at, path, &environment)?);
+    }
+    let scope = Scope {
+        dir: &included.dir,
+        environment: &environment,
+        depth: outer.depth + 1,
+    };
+    let mut tree = merge_documents(documents, scope, sources)?;
     Cursor::root(&tree, sources.sink).check_keys(keys::TOP);
-    include_nested(&mut tree, &included.dir, &environment, sources, depth + 1);
-    resolve_extends(&mut tree, &included.dir, &environment, sources)?;
-    drop_resets(&mut tree);
     rebase(&mut tree, &included.dir);
+    if !resolve_variables(&mut tree, &own, sources) {
+        at.error("the manifest is too large after resolving the variables of the included project");
+    }
     Some(tree)
 }
 
-/// Returns the variables of the included project's env file, overridden by those of the including project.
-fn variables(
-    at: &Cursor<'_>,
-    included: &IncludeEntry,
-    outer: &Environment,
-    sources: &Sources<'_>,
-) -> Option<Environment> {
-    let default_files = vec![included.dir.join(".env")];
-    let (paths, required) = match &included.env_files {
-        Some(paths) => (paths, true),
-        None => (&default_files, false),
-    };
-    let mut environment = Environment::new();
-    for path in paths {
-        let bytes = match sources.files.read(path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !required => continue,
-            Err(error) => {
-                at.error(format!("failed to read '{}': {error}", path.display()));
-                return None;
-            }
+/// Resolves the uses of variables that only the included project has: `- NAME` in `environment`, and the `environment`
+/// of configs and secrets. Returns false if the result exceeds the size budget.
+fn resolve_variables(tree: &mut Node, variables: &Variables, sources: &mut Sources<'_>) -> bool {
+    for service in tree.get_mut("services").map(Node::entries_mut).unwrap_or_default() {
+        let Some(Value::List(items)) = service.value.get_mut("environment").map(|list| &mut list.value) else {
+            continue;
         };
-        match env_file(&String::from_utf8_lossy(&bytes), outer) {
-            Ok(variables) => environment.extend(variables.into_iter().filter_map(|(key, value)| Some((key, value?)))),
-            Err(error) => {
-                at.error(format!("'{}', {error}", path.display()));
-                return None;
+        for item in items {
+            if let Some((name, value)) = item.text().and_then(|name| variables.get_key_value(name)) {
+                item.value = Value::string(&format!("{name}={value}"));
+                if !sources.budget.take(item.size()) {
+                    return false;
+                }
             }
         }
     }
-    environment.extend(outer.iter().map(|(key, value)| (key.clone(), value.clone())));
-    Some(environment)
+    for section in ["configs", "secrets"] {
+        for declared in tree.get(section).map(Node::entries).unwrap_or_default() {
+            let name = declared.value.get("environment").and_then(Node::text);
+            if let Some((name, value)) = name.and_then(|name| variables.get_key_value(name)) {
+                if !sources.budget.take(value.len() / VALUE_BYTES) {
+                    return false;
+                }
+                let key = (declared.key.clone(), name.clone());
+                sources.included_variables.entry(key).or_insert_with(|| value.clone());
+            }
+        }
+    }
+    true
 }
 
-/// Adds the project's declarations. A name declared in both projects must have the same definition.
-fn import(entries: &mut Vec<Entry>, project: Node, sources: &Sources<'_>) {
+/// Adds the project's declarations. What is already declared overrides them, as a later file would.
+fn import(entries: &mut Vec<Entry>, project: Node, sink: &Sink) {
     let Value::Map(imported) = project.value else { return };
-    for section in imported
-        .into_iter()
-        .filter(|entry| SECTIONS.contains(&entry.key.as_str()))
-    {
+    for section in imported {
+        if !SECTIONS.contains(&section.key.as_str()) {
+            continue;
+        }
         let Some(own) = entries.iter_mut().find(|entry| entry.key == section.key) else {
             entries.push(section);
             continue;
         };
         match (&mut own.value.value, section.value.value) {
-            (Value::Map(own), Value::Map(declared)) => {
-                for entry in declared {
-                    import_one(own, entry, &section.key, sources);
-                }
-            }
+            (Value::Map(own), Value::Map(declared)) => import_section(own, declared, &section.key, sink),
             (own @ Value::Null, declared) => *own = declared,
-            (_, _) => {}
+            (_, Value::Null) | (Value::Scalar(_) | Value::List(_), _) => {}
+            // Its reader reports the invalid section.
+            (_, invalid) => own.value = Node::new(invalid, section.value.place),
         }
     }
 }
 
-fn import_one(own: &mut Vec<Entry>, entry: Entry, section: &str, sources: &Sources<'_>) {
-    let Some(known) = own.iter().find(|known| known.key == entry.key) else {
-        own.push(entry);
-        return;
-    };
-    if !same(&known.value, &entry.value) {
-        let site = crate::diagnostic::Site {
-            place: Some(known.key_place),
-            path: format!("{section}.{}", known.key),
+fn import_section(own: &mut Vec<Entry>, declared: Vec<Entry>, section: &str, sink: &Sink) {
+    let positions: BTreeMap<String, usize> = own.iter().map(|entry| entry.key.clone()).zip(0..).collect();
+    for entry in declared {
+        let Some(position) = positions.get(&entry.key) else {
+            own.push(entry);
+            continue;
         };
-        let help = "rename one of them, or override the included one in another file given with -f";
-        let message = format!("'{}' is already declared by an included file", known.key);
-        sources.sink.error(&site, message, Some(help.to_string()));
-    }
-}
-
-/// Returns whether two values are equal, ignoring their locations.
-fn same(left: &Node, right: &Node) -> bool {
-    match (&left.value, &right.value) {
-        (Value::Null, Value::Null) => true,
-        (Value::Scalar(left), Value::Scalar(right)) => left.text == right.text,
-        (Value::List(left), Value::List(right)) => {
-            left.len() == right.len() && left.iter().zip(right).all(|(left, right)| same(left, right))
+        let known = &mut own[*position];
+        if known.value.directive != Directive::None {
+            let site = Site {
+                place: Some(known.key_place),
+                path: format!("{section}.{}", known.key),
+            };
+            let message = format!(
+                "the included '{}' is discarded, but Docker Compose ignores this tag",
+                known.key
+            );
+            sink.warn(&site, message, Some("move the tag to an override file".to_string()));
         }
-        (Value::Map(entries), Value::Map(others)) => {
-            let found = |entry: &Entry| right.get(&entry.key).is_some_and(|other| same(&entry.value, other));
-            entries.len() == others.len() && entries.iter().all(found)
-        }
-        (Value::Null | Value::Scalar(_) | Value::List(_) | Value::Map(_), _) => false,
+        known.value = merge(entry.value, known.value.take(), &[section, &entry.key], sink);
     }
 }

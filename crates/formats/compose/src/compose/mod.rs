@@ -56,9 +56,9 @@ use gantry_model::spec::{Application, NetworkSpec, VolumeSpec};
 
 pub use develop::{WatchAction, WatchRule};
 pub use image::ImageSource;
-pub(crate) use include::include;
-pub(crate) use project::{project_name, resolve_extends};
-pub(crate) use sources::Sources;
+pub(crate) use include::merge_documents;
+pub(crate) use project::project_name;
+pub(crate) use sources::{Scope, Sources};
 
 use crate::diagnostic::Site;
 use crate::yaml::cursor::Cursor;
@@ -76,6 +76,7 @@ pub(crate) struct Context<'c> {
     pub options: &'c Options,
     /// The environment from the options, plus Compose's own variables.
     pub environment: &'c BTreeMap<String, String>,
+    pub included_variables: &'c sources::IncludedVariables,
     pub files: &'c dyn Files,
     /// Collects the bind sources that are relative to the project.
     pub project_paths: &'c RefCell<BTreeMap<String, Site>>,
@@ -140,8 +141,8 @@ pub(crate) struct ParsedService {
     pub has_count: bool,
 }
 
-/// An application and the image source of each service.
-pub(crate) type ParsedApplication = (Application, BTreeMap<Name, ImageSource>);
+/// An application, the image source of each service, and the services whose profiles are inactive.
+pub(crate) type ParsedApplication = (Application, BTreeMap<Name, ImageSource>, BTreeSet<Name>);
 
 /// Reads a whole application. The result is only valid if the sink has no errors.
 pub(crate) fn application(
@@ -191,7 +192,7 @@ pub(crate) fn application(
     if !sink.has_errors() {
         validation::report(&application, root, &sites, sink);
     }
-    (application, images)
+    (application, images, inactive)
 }
 
 /// Reads the top-level declarations that services may refer to.

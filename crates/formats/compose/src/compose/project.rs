@@ -7,21 +7,21 @@ use gantry_model::Name;
 
 use super::keys;
 use super::rebase::rebase_service;
-use super::scalar::non_empty_text;
-use super::sources::{Environment, Sources};
+use super::scalar::{non_empty_text, text};
+use super::sources::{Scope, Sources};
 use crate::Options;
 use crate::diagnostic::{Sink, Site};
 use crate::files::resolve;
 use crate::limits::{EXTENDS_DEPTH_MAX, SERVICES_MAX};
 use crate::yaml::cursor::Cursor;
 use crate::yaml::interpolate::expand_at;
-use crate::yaml::merge::merge_service;
-use crate::yaml::tree::{Node, Value};
+use crate::yaml::merge::merge;
+use crate::yaml::tree::{Directive, Node, Value};
 
 /// A directory name is truncated to the maximum length of a [`Name`].
 const NAME_LENGTH_MAX: usize = 63;
 
-/// Returns the namespace: from the options, else the last file that has a `name`, else the base directory.
+/// Returns the namespace: from the options, else the last document that has a `name`, else the base directory.
 pub(crate) fn project_name(roots: &[Node], options: &Options, sink: &Sink) -> Option<Name> {
     if let Some(name) = &options.project_name {
         return validate_name(name, sink, &Site::default());
@@ -29,8 +29,14 @@ pub(crate) fn project_name(roots: &[Node], options: &Options, sink: &Sink) -> Op
     for root in roots.iter().rev() {
         let root = Cursor::root(root, sink);
         let Some(at) = root.get("name") else { continue };
-        let name = expand_at(&at, &non_empty_text(&at)?, &options.environment)?;
-        return validate_name(&name, sink, &at.site());
+        let written = text(&at)?;
+        if written.is_empty() {
+            continue;
+        }
+        let name = expand_at(&at, &written, &options.environment)?;
+        // Unlike a name on the command line, this one is corrected, as in Compose.
+        let corrected = Some(normalized(&name)).filter(|corrected| !corrected.is_empty());
+        return validate_name(&corrected.unwrap_or(name), sink, &at.site());
     }
     let dir = options.base_dir.file_name().unwrap_or_default().to_string_lossy();
     let name = normalized(&dir);
@@ -69,23 +75,8 @@ fn normalized(text: &str) -> String {
     name.trim_start_matches(['_', '-']).to_string()
 }
 
-/// Resolves `extends` in every service. Returns `None` if the result exceeds the size budget.
-pub(crate) fn resolve_extends(
-    root: &mut Node,
-    dir: &Path,
-    environment: &Environment,
-    sources: &mut Sources<'_>,
-) -> Option<()> {
-    resolve_extends_nested(root, dir, environment, sources, 0)
-}
-
-fn resolve_extends_nested(
-    root: &mut Node,
-    dir: &Path,
-    environment: &Environment,
-    sources: &mut Sources<'_>,
-    depth: usize,
-) -> Option<()> {
+/// Resolves `extends` in every service of one document. Returns `None` if the result exceeds the size budget.
+pub(super) fn resolve_extends(root: &mut Node, scope: Scope<'_>, sources: &mut Sources<'_>) -> Option<()> {
     let sink = sources.sink;
     let plan = chains(root, sink);
     let mut done: BTreeMap<String, Node> = BTreeMap::new();
@@ -94,12 +85,10 @@ fn resolve_extends_nested(
             Base::SameFile(_) => None,
             Base::OtherFile { file, service } => {
                 let at_root = Cursor::root(root, sink);
-                let path = resolve(file, dir);
+                let path = resolve(file, scope.dir);
                 let parent = at_root.read("services", |services| {
                     services.read(&name, |own| {
-                        own.read("extends", |at| {
-                            external_base(at, &path, service, environment, sources, depth)
-                        })
+                        own.read("extends", |at| external_base(at, &path, service, scope, sources))
                     })
                 });
                 Some(parent?)
@@ -125,24 +114,14 @@ fn resolve_extends_nested(
             sink.error(&site, "the manifest is too large after resolving 'extends'", None);
             return None;
         }
-        let mut parent = parent.clone();
-        if let Value::Map(entries) = &mut parent.value {
-            entries.retain(|entry| entry.key != "extends" && entry.key != "profiles");
-        }
-        let mut merged = merge_service(parent, own.clone());
-        if let Value::Map(entries) = &mut merged.value {
-            entries.retain(|entry| entry.key != "extends");
-        }
+        // A tag on the whole service refers to earlier documents.
+        let untagged = Node::new(own.value.clone(), own.place);
+        let mut merged = merge(parent.clone(), untagged, &["services", &name], sink);
+        merged.remove("extends");
+        merged.directive = own.directive;
         done.insert(name, merged);
     }
-    let Value::Map(entries) = &mut root.value else {
-        return Some(());
-    };
-    let services = entries.iter_mut().filter(|entry| entry.key == "services");
-    for service in services.flat_map(|entry| match &mut entry.value.value {
-        Value::Map(services) => services.iter_mut(),
-        Value::Null | Value::Scalar(_) | Value::List(_) => [].iter_mut(),
-    }) {
+    for service in root.get_mut("services").map(Node::entries_mut).unwrap_or_default() {
         if let Some(merged) = done.remove(&service.key) {
             service.value = merged;
         }
@@ -155,30 +134,39 @@ fn external_base(
     at: &Cursor<'_>,
     path: &Path,
     service: &str,
-    environment: &Environment,
+    scope: Scope<'_>,
     sources: &mut Sources<'_>,
-    depth: usize,
 ) -> Option<Node> {
+    let Scope { environment, depth, .. } = scope;
     if depth >= EXTENDS_DEPTH_MAX {
         at.error(format!(
             "'extends' has a cycle or is nested more than {EXTENDS_DEPTH_MAX} deep"
         ));
         return None;
     }
-    let mut root = sources.open(at, path, environment)?;
-    let needed = required_services(&root, service);
-    if needed.is_empty() {
+    let documents = sources.open(at, path, environment)?.into_iter();
+    let root = documents.reduce(|earlier, later| merge(earlier, later, &[], sources.sink));
+    let needed = root.as_ref().map(|root| required_services(root, service));
+    let Some((mut root, needed)) = root.zip(needed).filter(|(_, needed)| !needed.is_empty()) else {
         at.error(format!(
             "cannot extend service '{service}': not found in '{}'",
             path.display()
         ));
         return None;
-    }
+    };
     keep_services(&mut root, &needed);
     let dir: PathBuf = path.parent().map(Path::to_path_buf).unwrap_or_default();
-    resolve_extends_nested(&mut root, &dir, environment, sources, depth + 1)?;
+    let inner = Scope {
+        dir: &dir,
+        environment,
+        depth: depth + 1,
+    };
+    resolve_extends(&mut root, inner, sources)?;
     let mut parent = root.get("services")?.get(service)?.clone();
-    rebase_service(&mut parent, &dir);
+    // Paths that need no change keep their spelling, by which env files are identified.
+    if dir != scope.dir {
+        rebase_service(&mut parent, &dir);
+    }
     Some(parent)
 }
 
@@ -197,20 +185,14 @@ fn required_services(root: &Node, service: &str) -> BTreeSet<String> {
         let extends = node.get("extends");
         let of_own_file = extends.filter(|extends| extends.get("file").is_none());
         let named = of_own_file.map(|extends| extends.get("service").unwrap_or(extends));
-        next = named.and_then(|named| match &named.value {
-            Value::Scalar(scalar) => Some(scalar.text.clone()),
-            Value::Null | Value::List(_) | Value::Map(_) => None,
-        });
+        next = named.and_then(Node::text).map(str::to_string);
     }
     required_services
 }
 
 fn keep_services(root: &mut Node, kept: &BTreeSet<String>) {
-    let Value::Map(entries) = &mut root.value else { return };
-    for entry in entries.iter_mut().filter(|entry| entry.key == "services") {
-        if let Value::Map(services) = &mut entry.value.value {
-            services.retain(|service| kept.contains(&service.key));
-        }
+    if let Some(Value::Map(services)) = root.get_mut("services").map(|services| &mut services.value) {
+        services.retain(|service| kept.contains(&service.key));
     }
 }
 
@@ -232,11 +214,15 @@ fn chains(root: &Node, sink: &Sink) -> Vec<(String, Base)> {
     };
     let mut bases: BTreeMap<String, Base> = BTreeMap::new();
     for service in services.all_entries() {
-        let Some(at) = service.get("extends") else { continue };
+        let extends = service.get("extends");
+        let Some(at) = extends.filter(|at| at.node.directive != Directive::Reset) else {
+            continue;
+        };
         let Some(base) = base_of(&at) else { continue };
         match &base {
             Base::SameFile(name) if services.get(name).is_none() => {
-                at.error(format!("cannot extend service '{name}': not found"));
+                let help = "a service of another file needs 'file'";
+                at.error_with(format!("cannot extend service '{name}': not found"), help);
             }
             Base::SameFile(_) | Base::OtherFile { .. } => {
                 bases.insert(service.key().to_string(), base);

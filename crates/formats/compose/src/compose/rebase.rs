@@ -5,7 +5,7 @@ use std::path::Path;
 use super::bind_source::rebased;
 use super::build::is_remote;
 use crate::files::resolve;
-use crate::yaml::tree::{Node, Value};
+use crate::yaml::tree::{Entry, Node, Value};
 
 /// Makes the paths of a whole manifest absolute.
 pub(crate) fn rebase(root: &mut Node, dir: &Path) {
@@ -14,33 +14,50 @@ pub(crate) fn rebase(root: &mut Node, dir: &Path) {
             field(declared, "file", |at| text(at, |path| absolute(path, dir)));
         }
     }
+    for volume in values(root, "volumes") {
+        let option = |key| volume.get("driver_opts")?.get(key)?.text();
+        if volume.get("driver").and_then(Node::text) == Some("local") && option("o") == Some("bind") {
+            field(volume, "driver_opts", |options| {
+                field(options, "device", |at| text(at, |path| absolute(path, dir)));
+            });
+        }
+    }
     for service in values(root, "services") {
+        field(service, "build", add_default_context);
         rebase_service(service, dir);
     }
 }
 
-/// Makes the paths of one service absolute.
+fn add_default_context(build: &mut Node) {
+    let has_context = build
+        .get("context")
+        .and_then(Node::text)
+        .is_some_and(|text| !text.is_empty());
+    if !has_context {
+        build.remove("context");
+        if let Value::Map(entries) = &mut build.value {
+            entries.push(Entry {
+                key: "context".to_string(),
+                key_place: build.place,
+                value: Node::new(Value::string("."), build.place),
+            });
+        }
+    }
+}
+
+/// Makes the paths of one service absolute. As in Compose, a seccomp profile stays relative to the main project.
 pub(crate) fn rebase_service(service: &mut Node, dir: &Path) {
     let make_absolute = |path: &str| absolute(path, dir);
     field(service, "build", |build| {
-        let has_context = build.get("context").is_some();
         text(build, make_absolute);
-        if let (Value::Map(entries), false) = (&mut build.value, has_context) {
-            let place = build.place;
-            let dir = Value::Scalar(crate::yaml::tree::Scalar {
-                text: dir.to_string_lossy().into_owned(),
-                plain: false,
-            });
-            entries.push(crate::yaml::tree::Entry {
-                key: "context".to_string(),
-                key_place: place,
-                value: Node::new(dir, place),
-            });
-        } else {
-            field(build, "context", |at| text(at, make_absolute));
+        field(build, "context", |at| text(at, make_absolute));
+        for key in ["additional_contexts", "ssh"] {
+            field(build, key, |at| rebase_pairs(at, dir));
         }
-        field(build, "additional_contexts", |at| {
-            each(at, |item| text(item, |path| rebase_value(path, '=', make_absolute)));
+    });
+    field(service, "develop", |develop| {
+        field(develop, "watch", |rules| {
+            each(rules, |rule| field(rule, "path", |at| text(at, make_absolute)));
         });
     });
     for key in ["env_file", "label_file"] {
@@ -62,27 +79,12 @@ pub(crate) fn rebase_service(service: &mut Node, dir: &Path) {
             }
         });
     });
-    field(service, "extends", |extends| {
-        field(extends, "file", |at| text(at, make_absolute))
-    });
-    field(service, "security_opt", |options| {
-        each(options, |item| {
-            text(item, |option| {
-                let profile = option
-                    .strip_prefix("seccomp")
-                    .and_then(|rest| rest.strip_prefix([':', '=']));
-                match profile {
-                    Some(file) if file != "unconfined" => Some(format!("seccomp:{}", absolute(file, dir)?)),
-                    Some(_) | None => None,
-                }
-            });
-        });
-    });
 }
 
 /// Returns `None` if the path is not relative.
 fn absolute(path: &str, dir: &Path) -> Option<String> {
-    if path.is_empty() || path.starts_with(['/', '~']) || is_remote(path) {
+    let is_reference = is_remote(path) || path.contains("://") || path.starts_with("service:");
+    if path.is_empty() || path.starts_with(['/', '~']) || is_reference {
         return None;
     }
     Some(resolve(path, dir).to_string_lossy().into_owned())
@@ -95,12 +97,18 @@ fn rebase_volume(volume: &str, dir: &Path) -> Option<String> {
     Some(format!("{source}:{rest}"))
 }
 
-/// Rebases `NAME=PATH`, or a bare path as in the mapping form.
-fn rebase_value(text: &str, separator: char, make_absolute: impl Fn(&str) -> Option<String>) -> Option<String> {
-    match text.split_once(separator) {
-        Some((name, path)) => make_absolute(path).map(|path| format!("{name}{separator}{path}")),
-        None => make_absolute(text),
-    }
+/// Rebases the paths of `- NAME=PATH` or `NAME: PATH`.
+fn rebase_pairs(pairs: &mut Node, dir: &Path) {
+    let is_list = matches!(pairs.value, Value::List(_));
+    each(pairs, |item| {
+        text(item, |written| {
+            if !is_list {
+                return absolute(written, dir);
+            }
+            let (name, path) = written.split_once('=')?;
+            Some(format!("{name}={}", absolute(path, dir)?))
+        });
+    });
 }
 
 fn text(node: &mut Node, change: impl Fn(&str) -> Option<String>) {
@@ -112,10 +120,8 @@ fn text(node: &mut Node, change: impl Fn(&str) -> Option<String>) {
 }
 
 fn field(node: &mut Node, key: &str, change: impl FnOnce(&mut Node)) {
-    if let Value::Map(entries) = &mut node.value
-        && let Some(entry) = entries.iter_mut().find(|entry| entry.key == key)
-    {
-        change(&mut entry.value);
+    if let Some(value) = node.get_mut(key) {
+        change(value);
     }
 }
 
@@ -128,16 +134,7 @@ fn each(node: &mut Node, change: impl FnMut(&mut Node)) {
     }
 }
 
-fn values<'n>(root: &'n mut Node, section: &str) -> Vec<&'n mut Node> {
-    let Value::Map(entries) = &mut root.value else {
-        return Vec::new();
-    };
-    match entries
-        .iter_mut()
-        .find(|entry| entry.key == section)
-        .map(|entry| &mut entry.value.value)
-    {
-        Some(Value::Map(declared)) => declared.iter_mut().map(|entry| &mut entry.value).collect(),
-        Some(Value::Null | Value::Scalar(_) | Value::List(_)) | None => Vec::new(),
-    }
+fn values<'n>(root: &'n mut Node, section: &str) -> impl Iterator<Item = &'n mut Node> + use<'n> {
+    let entries = root.get_mut(section).map(Node::entries_mut).unwrap_or_default();
+    entries.iter_mut().map(|entry| &mut entry.value)
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::Name;
 use gantry_model::spec::{Dependency, DependencyCondition, PortMode, ServiceSpec, UpdateOrder};
 
-use super::scalar::{boolean, choice, key_name, labels, name, texts};
+use super::scalar::{boolean, choice, key_name, labels, name, text};
 use super::{
     Context, ParsedService, autoscale, deploy, extension, image, ingress, keys, names, network, ports, restart,
     template,
@@ -27,7 +27,7 @@ const CONDITIONS: &[(&str, DependencyCondition)] = &[
 pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedService>, BTreeSet<Name>) {
     let (mut active, mut inactive, mut ports) = (Vec::new(), BTreeSet::new(), 0);
     let Some(services) = root.get("services") else {
-        root.error_with("no services defined", "define at least one service under 'services:'");
+        root.warn_with("no services defined", "define at least one service under 'services:'");
         return (active, inactive);
     };
     let count = services.node.entries().len();
@@ -65,9 +65,9 @@ pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedS
     }
     let has_none = active.is_empty() && services.is_map();
     if has_none && count == inactive.len() {
-        services.error_key(
+        services.warn_with(
             "no service is active",
-            (!inactive.is_empty()).then(|| "all services have profiles; activate one of them".to_string()),
+            "define a service, or activate a profile with --profile",
         );
     }
     (active, inactive)
@@ -80,17 +80,20 @@ pub(super) fn active_profiles(services: &Cursor<'_>, context: &Context<'_>) -> V
         let own = services
             .get(named)
             .filter(|service| !is_active(service, &context.options.profiles));
-        profiles.extend(
-            own.and_then(|service| service.read("profiles", texts))
-                .unwrap_or_default(),
-        );
+        profiles.extend(own.iter().flat_map(profiles_of));
     }
     profiles
 }
 
+/// A profile may be empty, which is the profile that is active by default.
+fn profiles_of(service: &Cursor<'_>) -> Vec<String> {
+    let read = |at: &Cursor<'_>| Some(at.items_or_one().iter().filter_map(text).collect());
+    service.read("profiles", read).unwrap_or_default()
+}
+
 /// A service without profiles is always active. `*` activates all profiles.
 pub(super) fn is_active(service: &Cursor<'_>, requested: &[String]) -> bool {
-    let profiles = service.read("profiles", texts).unwrap_or_default();
+    let profiles = profiles_of(service);
     profiles.is_empty()
         || requested
             .iter()

@@ -1,20 +1,31 @@
-//! Loads the manifests referenced by `include` and `extends`, with their variables interpolated.
+//! Turns manifests into interpolated documents, and reads those referenced by `include` and `extends`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::Files;
-use crate::Source;
 use crate::diagnostic::Sink;
+use crate::env_file::Variables;
 use crate::files::manifest_text;
 use crate::limits::FILES_MAX;
 use crate::yaml::cursor::Cursor;
 use crate::yaml::interpolate::interpolate;
+use crate::yaml::merge::drop_repeated_items;
 use crate::yaml::parse::parse;
 use crate::yaml::tree::{Budget, Node};
+use crate::yaml::typed::resolve_types;
+use crate::{Files, Options, Source};
 
-/// Variables by name.
-pub(crate) type Environment = BTreeMap<String, String>;
+/// The values that included projects give to their configs and secrets, by the name of each and of its variable.
+pub(crate) type IncludedVariables = BTreeMap<(String, String), String>;
+
+/// What the paths and variables of a document refer to.
+#[derive(Clone, Copy)]
+pub(crate) struct Scope<'s> {
+    pub dir: &'s Path,
+    pub environment: &'s Variables,
+    /// The length of the chain of `include` or `extends` that leads here.
+    pub depth: usize,
+}
 
 /// Reads manifests and retains their text for diagnostics.
 pub(crate) struct Sources<'s> {
@@ -23,24 +34,28 @@ pub(crate) struct Sources<'s> {
     pub budget: Budget,
     /// The manifests read so far.
     pub read: Vec<Source>,
+    pub included_variables: IncludedVariables,
     numbers: BTreeMap<PathBuf, u32>,
     opened: usize,
+    interpolates: bool,
 }
 
 impl<'s> Sources<'s> {
-    pub fn new(files: &'s dyn Files, sink: &'s Sink) -> Self {
+    pub fn new(files: &'s dyn Files, sink: &'s Sink, options: &Options) -> Self {
         Self {
             files,
             sink,
             budget: Budget::default(),
             read: Vec::new(),
+            included_variables: BTreeMap::new(),
             numbers: BTreeMap::new(),
             opened: 0,
+            interpolates: !options.no_interpolate,
         }
     }
 
-    /// Parses a manifest. `at` is the location that refers to it.
-    pub fn open(&mut self, at: &Cursor<'_>, path: &Path, environment: &Environment) -> Option<Node> {
+    /// Returns the documents of a manifest, ready to be merged. `at` is the location that refers to it.
+    pub fn open(&mut self, at: &Cursor<'_>, path: &Path, environment: &Variables) -> Option<Vec<Node>> {
         self.opened += 1;
         if self.opened > FILES_MAX {
             at.error(format!("the manifest refers to more than {FILES_MAX} files"));
@@ -60,14 +75,32 @@ impl<'s> Sources<'s> {
                 number
             }
         };
-        let mut root = parse(&text, number, &mut self.budget, self.sink)?;
-        let cursor = Cursor::root(&root, self.sink);
-        if !cursor.is_map() {
-            cursor.error(format!("a manifest must be a mapping, found {}", root.kind()));
-            return None;
+        let mut documents = self.parse(&text, number)?;
+        self.opened += documents.len().saturating_sub(1);
+        documents.iter_mut().for_each(|root| self.prepare(root, environment));
+        Some(documents)
+    }
+
+    /// Returns the documents of source number `number`, as written.
+    pub fn parse(&mut self, text: &str, number: u32) -> Option<Vec<Node>> {
+        let documents = parse(text, number, &mut self.budget, self.sink)?;
+        for root in &documents {
+            let at = Cursor::root(root, self.sink);
+            if !at.is_map() {
+                at.error(format!("a manifest must be a mapping, found {}", root.kind()));
+                return None;
+            }
         }
-        interpolate(&mut root, environment, self.sink);
-        Some(root)
+        Some(documents)
+    }
+
+    /// Gives the scalars of a document their final text.
+    pub fn prepare(&self, root: &mut Node, environment: &Variables) {
+        resolve_types(root, self.sink);
+        if self.interpolates {
+            interpolate(root, environment, self.sink);
+        }
+        drop_repeated_items(root, self.sink);
     }
 
     /// Reads the text of a file.

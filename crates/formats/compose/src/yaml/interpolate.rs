@@ -1,22 +1,31 @@
 //! Variable interpolation in values: `$V ${V} ${V:-d} ${V-d} ${V:?e} ${V?e} ${V:+r} ${V+r}`, with nesting, and `$$` for
 //! a dollar sign.
 //!
-//! The grammar and its corner cases follow Compose (compose-spec, "Interpolation"): keys are not interpolated, and an
-//! unset variable is empty and produces a warning.
+//! The grammar and its corner cases follow Compose (compose-spec, "Interpolation"): keys are not interpolated, an
+//! unset variable is empty and produces a warning, and a `$` that starts no reference is literal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cursor::Cursor;
-use super::tree::{Entry, Node, Value};
+use super::tree::{Entry, Node, Scalar, Value};
 use crate::compose::bind_source::mark_working_directory;
 use crate::diagnostic::{Sink, Site};
 use crate::limits::{INTERPOLATED_BYTES_MAX, INTERPOLATION_DEPTH_MAX};
 
-/// An interpolated string, and the variables that were unset.
+/// An interpolated string, and the warnings about it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Expanded {
     pub text: String,
-    pub unset: BTreeSet<String>,
+    pub warnings: BTreeSet<ExpandWarning>,
+}
+
+/// A reference that is probably not what it seems.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(crate) enum ExpandWarning {
+    #[error("variable '{0}' is not set, defaulting to an empty string")]
+    Unset(String),
+    #[error("the reference to '{0}' ends at its matching brace, but Docker Compose miscounts '{{{{' and '{{}}'")]
+    Braces(String),
 }
 
 /// An interpolation error.
@@ -36,21 +45,25 @@ pub(crate) enum ExpandError {
     Size,
 }
 
+/// Returns a variable from the first scope that has it.
+pub(crate) fn lookup<'s>(scopes: &[&'s BTreeMap<String, String>], name: &str) -> Option<&'s String> {
+    scopes.iter().find_map(|scope| scope.get(name))
+}
+
 /// Interpolates one string.
-pub(crate) fn expand(text: &str, environment: &BTreeMap<String, String>) -> Result<Expanded, ExpandError> {
+pub(crate) fn expand(text: &str, scopes: &[&BTreeMap<String, String>]) -> Result<Expanded, ExpandError> {
     let mut expander = Expander {
-        environment,
-        unset: BTreeSet::new(),
+        scopes,
+        warnings: BTreeSet::new(),
     };
     let text = expander.text(text, 0)?;
     Ok(Expanded {
         text,
-        unset: expander.unset,
+        warnings: expander.warnings,
     })
 }
 
-/// Interpolates all values of a tree, except top-level extension fields, which are ignored. Their anchors have already
-/// been copied to where they are used.
+/// Interpolates all values of a tree.
 pub(crate) fn interpolate(node: &mut Node, environment: &BTreeMap<String, String>, sink: &Sink) {
     let mut rewriter = Rewriter {
         environment,
@@ -89,7 +102,7 @@ impl Rewriter<'_> {
                     if self.bytes > INTERPOLATED_BYTES_MAX {
                         self.sink.error(&site, ExpandError::Size.to_string(), None);
                     }
-                    scalar.text = text;
+                    *scalar = Scalar { text, plain: false };
                 }
             }
             Value::List(items) => {
@@ -98,12 +111,11 @@ impl Rewriter<'_> {
                 }
             }
             Value::Map(entries) => {
-                let is_top = self.path.is_empty();
-                for Entry { key, value, .. } in entries {
-                    if is_top && key.starts_with("x-") {
-                        continue;
-                    }
-                    let dot = if is_top { "" } else { "." };
+                let dot = if self.path.is_empty() { "" } else { "." };
+                // A problem in an anchor is reported once, and is easier to understand where the anchor is used.
+                let (extensions, fields): (Vec<_>, Vec<_>) =
+                    entries.iter_mut().partition(|entry| entry.key.starts_with("x-"));
+                for Entry { key, value, .. } in fields.into_iter().chain(extensions) {
                     self.descend(format!("{dot}{key}"), value);
                 }
             }
@@ -129,7 +141,7 @@ impl Rewriter<'_> {
 /// Interpolates one value ahead of the tree. Used for the project name, which is itself a variable for the other
 /// values.
 pub(crate) fn expand_at(at: &Cursor<'_>, text: &str, environment: &BTreeMap<String, String>) -> Option<String> {
-    match expand(text, environment) {
+    match expand(text, &[environment]) {
         Ok(expanded) => Some(expanded.text),
         Err(error) => {
             at.error(error.to_string());
@@ -139,15 +151,18 @@ pub(crate) fn expand_at(at: &Cursor<'_>, text: &str, environment: &BTreeMap<Stri
 }
 
 fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Site, sink: &Sink) -> Option<String> {
-    match expand(text, environment) {
+    match expand(text, &[environment]) {
         Ok(expanded) => {
-            for name in expanded.unset {
-                let help = format!("set it in the environment or in .env, or use ${{{name}:-default}}");
-                sink.warn(
-                    site,
-                    format!("variable '{name}' is not set, defaulting to an empty string"),
-                    Some(help),
-                );
+            for warning in expanded.warnings {
+                let help = match &warning {
+                    ExpandWarning::Unset(name) => {
+                        format!("set it in the environment or in .env, or use ${{{name}:-default}}")
+                    }
+                    ExpandWarning::Braces(_) => {
+                        "put a space after each '{', or move the text to a variable".to_string()
+                    }
+                };
+                sink.warn(site, warning.to_string(), Some(help));
             }
             Some(expanded.text)
         }
@@ -160,8 +175,8 @@ fn expand_reported(text: &str, environment: &BTreeMap<String, String>, site: &Si
 }
 
 struct Expander<'e> {
-    environment: &'e BTreeMap<String, String>,
-    unset: BTreeSet<String>,
+    scopes: &'e [&'e BTreeMap<String, String>],
+    warnings: BTreeSet<ExpandWarning>,
 }
 
 /// The operator after the name in `${name…}`.
@@ -191,6 +206,7 @@ impl Expander<'_> {
                     let length = closing_brace(reference).ok_or_else(|| malformed(&rest[position..]))?;
                     let value = self.braced(&reference[1..length], depth)?;
                     out.push_str(&value);
+                    self.check_braces(reference, length, &value);
                     length + 1
                 }
                 Some(byte) if byte == b'_' || byte.is_ascii_alphabetic() => {
@@ -199,7 +215,10 @@ impl Expander<'_> {
                     out.push_str(&value);
                     length
                 }
-                Some(_) | None => return Err(malformed(&rest[position..])),
+                Some(_) | None => {
+                    out.push('$');
+                    0
+                }
             };
             if out.len() > INTERPOLATED_BYTES_MAX {
                 return Err(ExpandError::Size);
@@ -231,8 +250,7 @@ impl Expander<'_> {
             Some(_) | None => return Err(malformed(&format!("${{{inside}}}"))),
         };
         let argument = &tail[1..];
-        let environment = self.environment;
-        let value = environment.get(name);
+        let value = lookup(self.scopes, name);
         let present = value.filter(|value| !(empty_counts_as_unset && value.is_empty()));
         match (operator, present) {
             (Operator::Default | Operator::Required, Some(value)) => Ok(value.clone()),
@@ -246,11 +264,33 @@ impl Expander<'_> {
         }
     }
 
+    /// Warns if Compose, which skips the character after each `{`, ends the reference elsewhere with another result.
+    fn check_braces(&mut self, reference: &str, end: usize, value: &str) {
+        let (mut open, mut skip) = (0usize, false);
+        let miscounted = reference[..=end].bytes().position(|byte| {
+            match byte {
+                _ if std::mem::take(&mut skip) => {}
+                b'{' => (open, skip) = (open + 1, true),
+                b'}' => open = open.saturating_sub(1),
+                _ => {}
+            }
+            open == 0
+        });
+        let differs = match miscounted {
+            Some(earlier) => earlier < end && !value.ends_with('}'),
+            None => reference[end + 1..].matches(['}', '\n']).next() == Some("}"),
+        };
+        if differs {
+            let name = &reference[1..=name_length(&reference[1..])];
+            self.warnings.insert(ExpandWarning::Braces(name.to_string()));
+        }
+    }
+
     fn value(&mut self, name: &str) -> String {
-        if let Some(value) = self.environment.get(name) {
+        if let Some(value) = lookup(self.scopes, name) {
             return value.clone();
         }
-        self.unset.insert(name.to_string());
+        self.warnings.insert(ExpandWarning::Unset(name.to_string()));
         String::new()
     }
 }
@@ -268,29 +308,19 @@ fn name_length(text: &str) -> usize {
     }
 }
 
-/// Returns the position of the `}` that closes the leading `{`. Only the braces of nested references are counted.
+/// Returns the position of the `}` that matches the leading `{`, or else of the last `}` on the line.
 fn closing_brace(text: &str) -> Option<usize> {
-    let bytes = text.as_bytes();
-    let mut open = 1usize;
-    let mut position = 1;
-    while position < bytes.len() {
-        match (bytes[position], bytes.get(position + 1)) {
-            (b'$', Some(b'$')) => position += 1,
-            (b'$', Some(b'{')) => {
-                open += 1;
-                position += 1;
-            }
-            (b'}', _) => {
-                open -= 1;
-                if open == 0 {
-                    return Some(position);
-                }
-            }
+    let (mut open, mut last) = (0usize, None);
+    for (position, byte) in text.bytes().enumerate() {
+        match byte {
+            b'{' => open += 1,
+            b'}' if open == 1 => return Some(position),
+            b'}' => (open, last) = (open.saturating_sub(1), Some(position)),
+            b'\n' if last.is_some() => break,
             _ => {}
         }
-        position += 1;
     }
-    None
+    last
 }
 
 #[cfg(test)]
@@ -332,10 +362,15 @@ mod tests {
             ("${V:+${E:-deep}}", "deep"),
             ("${U:-$$x}", "$x"),
             ("$N", "${V}"),
+            ("$ $1 $(a) $ü a$", "$ $1 $(a) $ü a$"),
+            ("${V:-{\"a\":{\"b\":1}}}", "value"),
+            ("${U:-{{.Name}}}", "{{.Name}}"),
+            ("${V:-{a} x", "value x"),
+            ("${V:-$${V}}", "value"),
             ("ü$V", "üvalue"),
         ] {
             assert_eq!(
-                expand(text, &environment()).map(|e| e.text),
+                expand(text, &[&environment()]).map(|e| e.text),
                 Ok(expected.to_string()),
                 "{text}"
             );
@@ -344,34 +379,21 @@ mod tests {
 
     #[test]
     fn unset_variables_are_reported() {
-        let expanded = expand("$U-${W}-${U:-d}-${E}", &environment());
+        let expanded = expand("$U-${W}-${U:-d}-${E}", &[&environment()]);
         assert_eq!(
             expanded,
             Ok(Expanded {
                 text: "--d-".to_string(),
-                unset: ["U".to_string(), "W".to_string()].into()
+                warnings: ["U", "W"].map(|name| ExpandWarning::Unset(name.to_string())).into()
             })
         );
     }
 
     #[test]
     fn malformed_and_missing_references_are_errors() {
-        for text in [
-            "$",
-            "a$",
-            "$1",
-            "${",
-            "${}",
-            "${V",
-            "${1}",
-            "${V!x}",
-            "${V:}",
-            "${ V}",
-            "${U:-${V}",
-            "$ü",
-        ] {
+        for text in ["${", "${}", "${V", "${1}", "${V!x}", "${V:}", "${ V}", "${U:-${V}"] {
             assert!(
-                matches!(expand(text, &environment()), Err(ExpandError::Format(_))),
+                matches!(expand(text, &[&environment()]), Err(ExpandError::Format(_))),
                 "{text}"
             );
         }
@@ -381,8 +403,25 @@ mod tests {
             ("${U?}", "required variable 'U' is not set"),
         ] {
             assert_eq!(
-                expand(text, &environment()).map_err(|error| error.to_string()),
+                expand(text, &[&environment()]).map_err(|error| error.to_string()),
                 Err(expected.to_string())
+            );
+        }
+    }
+
+    #[test]
+    fn braces_that_compose_miscounts_are_reported() {
+        for (text, expected, warns) in [
+            ("${V:-{{.Name}}}", "value", true),
+            ("${V:-{}} ${V}", "value value", true),
+            ("${V:-{}} x", "value x", false),
+            ("${U:-{{.Name}}}", "{{.Name}}", false),
+        ] {
+            let expanded = expand(text, &[&environment()]).unwrap();
+            assert_eq!(
+                (&*expanded.text, !expanded.warnings.is_empty()),
+                (expected, warns),
+                "{text}"
             );
         }
     }
@@ -390,6 +429,6 @@ mod tests {
     #[test]
     fn nesting_is_limited() {
         let deep = "${U:-".repeat(100) + &"}".repeat(100);
-        assert_eq!(expand(&deep, &environment()), Err(ExpandError::Depth));
+        assert_eq!(expand(&deep, &[&environment()]), Err(ExpandError::Depth));
     }
 }

@@ -1,188 +1,273 @@
-//! Merges files: maps are merged and lists are appended, with Compose's exceptions listed in a table.
+//! Merges documents as Compose does: maps are merged and lists gain the new items, with the exceptions in a table.
 //!
-//! Follows compose-go's `override` package: a later file wins, `!reset` removes a field, and `!override` replaces it
-//! entirely.
+//! A later document wins, `!reset` removes a field, and `!override` replaces it entirely. A merge keeps the tags of the
+//! later side only, so that a service's tags apply first to what it extends and then to earlier documents.
 
-use super::tree::{Directive, Entry, Node, Scalar, Value};
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::identity::Identity;
+use super::tree::{Directive, Entry, Node, Value};
+use crate::diagnostic::{Position, Sink, Site};
+use crate::limits::LIST_ITEMS_MAX;
+
+/// One more than the length of the longest host name.
+const HOST_CHARACTERS_MAX: usize = 254;
 
 /// How a field is merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
-    /// The later value replaces the earlier one.
+    /// The later value replaces the earlier one, even if it is null.
     Replace,
-    /// `KEY=value` lists are merged as maps.
-    Pairs(char),
+    /// `KEY=value` lists are merged as maps, whose values are replaced.
+    Pairs,
     /// A scalar is shorthand for a map with a `context` key.
     Context,
     /// A list of names is merged as a map without values.
     Names,
-    /// Lists are appended, and a later item replaces an earlier one with the same identity.
+    /// Like [`Self::Names`], but Compose resets the conditions of the listed services.
+    Dependencies,
+    /// Options are merged only if the driver stays the same.
+    Logging,
+    /// `true` keeps the name of an earlier `external: {name: NAME}`.
+    External,
+    /// The later list replaces the earlier one, whose item of the same subnet is inherited.
+    Subnets,
+    /// An item replaces an earlier one with the same identity, also within one list. A scalar is a list of one.
     Unique(Identity),
-    /// Lists are appended without duplicates. A scalar is a list of one.
-    Values,
-}
-
-/// The key that identifies a list item.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Identity {
-    /// The mount target of a volume or device.
-    MountTarget,
-    /// The target of a config or secret, or its source.
-    DataTarget,
-    /// Target, published port, protocol and address.
-    Port,
-    /// The path of an env file.
-    EnvFile,
 }
 
 const RULES: &[(&str, Rule)] = &[
-    ("services.*.command", Rule::Replace),
-    ("services.*.entrypoint", Rule::Replace),
-    ("services.*.healthcheck.test", Rule::Replace),
+    ("services.*.annotations", Rule::Pairs),
     ("services.*.build", Rule::Context),
-    ("services.*.build.args", Rule::Pairs('=')),
-    ("services.*.build.labels", Rule::Pairs('=')),
-    ("services.*.build.additional_contexts", Rule::Pairs('=')),
-    ("services.*.build.ssh", Rule::Pairs('=')),
-    ("services.*.build.extra_hosts", Rule::Pairs(':')),
-    ("services.*.build.ulimits.*", Rule::Replace),
-    ("services.*.logging", Rule::Replace),
-    ("services.*.extends", Rule::Replace),
-    ("services.*.environment", Rule::Pairs('=')),
-    ("services.*.environment.*", Rule::Replace),
-    ("services.*.labels", Rule::Pairs('=')),
-    ("services.*.annotations", Rule::Pairs('=')),
-    ("services.*.sysctls", Rule::Pairs('=')),
-    ("services.*.deploy.labels", Rule::Pairs('=')),
-    ("services.*.extra_hosts", Rule::Pairs(':')),
-    ("services.*.ulimits.*", Rule::Replace),
-    ("services.*.depends_on", Rule::Names),
-    ("services.*.networks", Rule::Names),
-    ("services.*.networks.*.aliases", Rule::Values),
-    ("services.*.volumes", Rule::Unique(Identity::MountTarget)),
+    ("services.*.build.additional_contexts", Rule::Pairs),
+    ("services.*.build.args", Rule::Pairs),
+    ("services.*.build.extra_hosts", Rule::Unique(Identity::Host)),
+    ("services.*.build.labels", Rule::Pairs),
+    ("services.*.build.ssh", Rule::Pairs),
+    ("services.*.build.tags", Rule::Unique(Identity::Value)),
+    ("services.*.cap_add", Rule::Unique(Identity::Value)),
+    ("services.*.cap_drop", Rule::Unique(Identity::Value)),
+    ("services.*.command", Rule::Replace),
+    ("services.*.configs", Rule::Unique(Identity::DataTarget("/"))),
+    ("services.*.depends_on", Rule::Dependencies),
+    ("services.*.deploy.labels", Rule::Pairs),
     ("services.*.devices", Rule::Unique(Identity::MountTarget)),
-    ("services.*.configs", Rule::Unique(Identity::DataTarget)),
-    ("services.*.secrets", Rule::Unique(Identity::DataTarget)),
-    ("services.*.ports", Rule::Unique(Identity::Port)),
+    ("services.*.dns", Rule::Unique(Identity::Value)),
+    ("services.*.dns_opt", Rule::Unique(Identity::Prefix('='))),
+    ("services.*.dns_search", Rule::Unique(Identity::Value)),
+    ("services.*.entrypoint", Rule::Replace),
     ("services.*.env_file", Rule::Unique(Identity::EnvFile)),
+    ("services.*.environment", Rule::Pairs),
+    ("services.*.expose", Rule::Unique(Identity::Value)),
+    ("services.*.extra_hosts", Rule::Unique(Identity::Host)),
+    ("services.*.healthcheck.test", Rule::Replace),
     ("services.*.label_file", Rule::Unique(Identity::EnvFile)),
-    ("services.*.cap_add", Rule::Values),
-    ("services.*.cap_drop", Rule::Values),
-    ("services.*.dns", Rule::Values),
-    ("services.*.dns_opt", Rule::Values),
-    ("services.*.dns_search", Rule::Values),
-    ("services.*.expose", Rule::Values),
-    ("services.*.links", Rule::Values),
-    ("services.*.profiles", Rule::Values),
-    ("services.*.security_opt", Rule::Values),
-    ("services.*.group_add", Rule::Values),
-    ("services.*.tmpfs", Rule::Values),
-    ("networks.*.labels", Rule::Pairs('=')),
-    ("volumes.*.labels", Rule::Pairs('=')),
-    ("configs.*.labels", Rule::Pairs('=')),
-    ("secrets.*.labels", Rule::Pairs('=')),
+    ("services.*.labels", Rule::Pairs),
+    ("services.*.links", Rule::Unique(Identity::Value)),
+    ("services.*.logging", Rule::Logging),
+    ("services.*.models", Rule::Names),
+    ("services.*.networks", Rule::Names),
+    ("services.*.networks.*.aliases", Rule::Unique(Identity::Value)),
+    ("services.*.networks.*.link_local_ips", Rule::Unique(Identity::Value)),
+    ("services.*.ports", Rule::Unique(Identity::Port)),
+    ("services.*.profiles", Rule::Unique(Identity::Value)),
+    ("services.*.secrets", Rule::Unique(Identity::DataTarget("/run/secrets"))),
+    ("services.*.sysctls", Rule::Pairs),
+    ("services.*.tmpfs", Rule::Unique(Identity::Prefix(':'))),
+    ("services.*.volumes", Rule::Unique(Identity::MountTarget)),
+    ("*.*.external", Rule::External),
+    ("networks.*.ipam.config", Rule::Subnets),
+    ("networks.*.labels", Rule::Pairs),
+    ("volumes.*.labels", Rule::Pairs),
+    ("configs.*.labels", Rule::Pairs),
+    ("secrets.*.labels", Rule::Pairs),
 ];
 
-/// Merges a later file over the earlier ones.
-pub(crate) fn merge(base: Node, over: Node) -> Node {
-    merge_at(base, over, &mut Vec::new())
+/// Merges a later value over an earlier one. `path` is the position of both, and empty for whole documents.
+pub(crate) fn merge(mut base: Node, over: Node, path: &[&str], sink: &Sink) -> Node {
+    apply_tags(&mut base);
+    let path = path.iter().map(ToString::to_string).collect();
+    Merger { path, sink }.merge(base, over)
 }
 
-/// Merges one service over another, for `extends`.
-pub(crate) fn merge_service(base: Node, over: Node) -> Node {
-    merge_at(base, over, &mut vec!["services".to_string(), "*".to_string()])
-}
-
-/// Removes the nodes that are still marked `!reset` after merging.
-pub(crate) fn drop_resets(node: &mut Node) {
+/// Removes the fields marked `!reset` and forgets `!override`, once there is nothing earlier to merge with.
+pub(crate) fn apply_tags(node: &mut Node) {
+    node.directive = Directive::None;
     match &mut node.value {
         Value::Null | Value::Scalar(_) => {}
-        Value::List(items) => {
-            items.retain(|item| item.directive != Directive::Reset);
-            items.iter_mut().for_each(drop_resets);
-        }
+        Value::List(items) => items.iter_mut().for_each(apply_tags),
         Value::Map(entries) => {
             entries.retain(|entry| entry.value.directive != Directive::Reset);
-            entries.iter_mut().for_each(|entry| drop_resets(&mut entry.value));
+            entries.iter_mut().for_each(|entry| apply_tags(&mut entry.value));
         }
     }
 }
 
-fn merge_at(base: Node, over: Node, path: &mut Vec<String>) -> Node {
-    match over.directive {
-        Directive::Override | Directive::Reset => return over,
-        Directive::None => {}
-    }
-    let rule = rule_at(path);
-    let (base, over) = match rule {
-        Some(Rule::Replace) => return over,
-        Some(Rule::Pairs(separator)) => (pairs(base, separator), pairs(over, separator)),
-        Some(Rule::Context) => (context(base), context(over)),
-        Some(Rule::Names) => (names(base), names(over)),
-        Some(Rule::Unique(_) | Rule::Values) => (listed(base), listed(over)),
-        None => (base, over),
-    };
-    let (place, directive) = (over.place, base.directive);
-    let value = match (base.value, over.value) {
-        (base, Value::Null) => base,
-        (Value::Map(base), Value::Map(over)) => Value::Map(merge_maps(base, over, path)),
-        (Value::List(base), Value::List(over)) => Value::List(merge_lists(base, over, rule)),
-        (_, over) => over,
-    };
-    Node {
-        value,
-        place,
-        directive,
-    }
+/// Keeps only the last of the items of a document's lists that have the same identity.
+pub(crate) fn drop_repeated_items(root: &mut Node, sink: &Sink) {
+    let path = Vec::new();
+    Merger { path, sink }.drop_repeated_items(root);
 }
 
-fn merge_maps(mut base: Vec<Entry>, over: Vec<Entry>, path: &mut Vec<String>) -> Vec<Entry> {
-    let positions: std::collections::BTreeMap<String, usize> = base
-        .iter()
-        .enumerate()
-        .map(|(index, entry)| (entry.key.clone(), index))
-        .collect();
-    for entry in over {
-        let Some(position) = positions.get(&entry.key) else {
-            base.push(entry);
-            continue;
-        };
-        path.push(entry.key.clone());
-        let place = base[*position].value.place;
-        let earlier = std::mem::replace(&mut base[*position].value, Node::new(Value::Null, place));
-        base[*position].value = merge_at(earlier, entry.value, path);
-        base[*position].key_place = entry.key_place;
-        path.pop();
-    }
-    base
+struct Merger<'m> {
+    path: Vec<String>,
+    sink: &'m Sink,
 }
 
-fn merge_lists(mut base: Vec<Node>, over: Vec<Node>, rule: Option<Rule>) -> Vec<Node> {
-    let mut identities: Vec<Option<String>> = match rule {
-        Some(Rule::Unique(identity)) => base.iter().map(|item| identity.of(item)).collect(),
-        Some(Rule::Replace | Rule::Pairs(_) | Rule::Context | Rule::Names | Rule::Values) | None => Vec::new(),
-    };
-    for item in over {
-        let same = match rule {
-            Some(Rule::Unique(identity)) => {
-                let requested = identity.of(&item);
-                let same = identities
-                    .iter()
-                    .position(|other| requested.is_some() && *other == requested);
-                if same.is_none() {
-                    identities.push(requested);
-                }
-                same
+impl Merger<'_> {
+    fn merge(&mut self, base: Node, over: Node) -> Node {
+        if over.directive != Directive::None {
+            return over;
+        }
+        let rule = self.rule();
+        let (base, over) = match rule {
+            Some(Rule::Replace) => return over,
+            Some(Rule::Logging) if changes_driver(&base, &over) => return over,
+            Some(Rule::External) if base.get("name").is_some() && over.text() == Some("true") => return base,
+            Some(Rule::Pairs) => {
+                self.warn_of_reset_items(&base, &over);
+                (pairs(base), pairs(over))
             }
-            Some(Rule::Values) => base.iter().position(|other| other.value == item.value),
-            Some(Rule::Replace | Rule::Pairs(_) | Rule::Context | Rule::Names) | None => None,
+            Some(Rule::Context) => (context(base), context(over)),
+            Some(Rule::Names) => (names(base), names(over)),
+            Some(Rule::Dependencies) => {
+                self.warn_of_kept_conditions(&base, &over);
+                (names(base), names(over))
+            }
+            Some(Rule::Unique(Identity::Host)) if over.value != Value::Null => hosts(base, over),
+            Some(Rule::Unique(_)) => (listed(base), listed(over)),
+            Some(Rule::Logging | Rule::External | Rule::Subnets) | None => (base, over),
         };
-        match same {
-            Some(position) => base[position] = item,
-            None => base.push(item),
+        let value = match (base.value, over.value) {
+            (value, Value::Null) => return Node::new(value, base.place),
+            (Value::Map(base), Value::Map(over)) => Value::Map(self.maps(base, over)),
+            (Value::List(base), Value::List(items)) => Value::List(self.lists(base, items, rule, over.place)),
+            (_, over) => over,
+        };
+        Node::new(value, over.place)
+    }
+
+    fn maps(&mut self, mut base: Vec<Entry>, over: Vec<Entry>) -> Vec<Entry> {
+        let keys = base.iter().map(|entry| entry.key.clone());
+        let positions: BTreeMap<String, usize> = keys.zip(0..).collect();
+        for entry in over {
+            let Some(position) = positions.get(&entry.key) else {
+                base.push(entry);
+                continue;
+            };
+            let earlier = &mut base[*position];
+            self.path.push(entry.key);
+            earlier.value = self.merge(earlier.value.take(), entry.value);
+            earlier.key_place = entry.key_place;
+            self.path.pop();
+        }
+        base
+    }
+
+    fn lists(&mut self, mut base: Vec<Node>, over: Vec<Node>, rule: Option<Rule>, place: Position) -> Vec<Node> {
+        if rule == Some(Rule::Subnets) {
+            return self.subnets(base, over);
+        }
+        if let Some(Rule::Unique(identity)) = rule {
+            base.extend(over);
+            base = unique(base, identity, |_, _| {});
+        } else {
+            let known: BTreeSet<String> = base.iter().map(|item| Identity::Value.of(item)).collect();
+            base.extend(
+                over.into_iter()
+                    .filter(|item| !known.contains(&Identity::Value.of(item))),
+            );
+        }
+        if base.len() > LIST_ITEMS_MAX {
+            let message = format!("the merged list has more than {LIST_ITEMS_MAX} items");
+            self.sink.error(&self.site(place), message, None);
+            base.truncate(LIST_ITEMS_MAX);
+        }
+        base
+    }
+
+    fn subnets(&mut self, base: Vec<Node>, over: Vec<Node>) -> Vec<Node> {
+        let subnet = |item: &Node| item.get("subnet").and_then(Node::text).map(str::to_string);
+        let mut earlier: BTreeMap<_, _> = base.into_iter().map(|item| (subnet(&item), item)).collect();
+        let inherit = |item: Node| match earlier.remove(&subnet(&item)) {
+            Some(base) => self.merge(base, item),
+            None => item,
+        };
+        over.into_iter().map(inherit).collect()
+    }
+
+    fn drop_repeated_items(&mut self, node: &mut Node) {
+        match &mut node.value {
+            Value::Null | Value::Scalar(_) => {}
+            Value::List(items) => {
+                let Some(Rule::Unique(identity)) = self.rule() else {
+                    return;
+                };
+                *items = unique(std::mem::take(items), identity, |earlier, later| {
+                    if identity.is_mount() && Identity::Value.of(earlier) != Identity::Value.of(later) {
+                        let line = later.place.span.line;
+                        let message = format!("the entry has no effect: the one on line {line} has the same target");
+                        self.sink.warn(&self.site(earlier.place), message, None);
+                    }
+                });
+            }
+            Value::Map(entries) => {
+                for entry in entries {
+                    self.path.push(entry.key.clone());
+                    self.drop_repeated_items(&mut entry.value);
+                    self.path.pop();
+                }
+            }
         }
     }
-    base
+
+    fn warn_of_reset_items(&self, base: &Node, over: &Node) {
+        let items = base.items().iter().filter_map(Node::text);
+        let listed: BTreeSet<&str> = items.filter_map(|item| item.split('=').next()).collect();
+        for Entry { key, key_place, value } in over.entries() {
+            if value.directive == Directive::Reset && listed.contains(key.as_str()) {
+                let message = format!("'{key}' is removed, but Docker Compose keeps it because it was set in a list");
+                let help = "write the earlier list as a mapping".to_string();
+                self.sink.warn(&self.site(*key_place), message, Some(help));
+            }
+        }
+    }
+
+    fn warn_of_kept_conditions(&self, base: &Node, over: &Node) {
+        let is_default = |entry: &Entry, key, default| {
+            let value = entry.value.get(key).and_then(Node::text);
+            value.is_none_or(|value| value == default)
+        };
+        let special = base.entries().iter().filter(|entry| {
+            !is_default(entry, "condition", "service_started") || !is_default(entry, "required", "true")
+        });
+        let special: BTreeSet<&str> = special.map(|entry| entry.key.as_str()).collect();
+        for item in over.items() {
+            if let Some(name) = item.text().filter(|name| special.contains(name)) {
+                let message = format!(
+                    "the dependency on '{name}' keeps its earlier settings, but Docker Compose resets them to a \
+                     required service_started"
+                );
+                let help = "write this list as a mapping that states the condition".to_string();
+                self.sink.warn(&self.site(item.place), message, Some(help));
+            }
+        }
+    }
+
+    fn rule(&self) -> Option<Rule> {
+        let parent = self.path.split_last().and_then(|(_, parent)| rule_at(parent));
+        if parent == Some(Rule::Pairs) {
+            return Some(Rule::Replace);
+        }
+        rule_at(&self.path)
+    }
+
+    fn site(&self, place: Position) -> Site {
+        Site {
+            place: Some(place),
+            path: self.path.join("."),
+        }
+    }
 }
 
 fn rule_at(path: &[String]) -> Option<Rule> {
@@ -195,127 +280,112 @@ fn rule_at(path: &[String]) -> Option<Rule> {
     RULES.iter().find(|(pattern, _)| fits(pattern)).map(|(_, rule)| *rule)
 }
 
-/// Converts `- KEY=value` to `KEY: value`. The last duplicate wins.
-fn pairs(node: Node, separator: char) -> Node {
-    let Value::List(items) = node.value else { return node };
-    if !items.iter().all(|item| matches!(item.value, Value::Scalar(_))) {
-        return Node {
-            value: Value::List(items),
-            ..node
-        };
-    }
-    let mut entries: Vec<Entry> = Vec::new();
+/// Moves each item to the position of the first with its identity. `replaced` receives the earlier and the later item.
+fn unique(items: Vec<Node>, identity: Identity, replaced: impl Fn(&Node, &Node)) -> Vec<Node> {
+    let mut positions = BTreeMap::new();
+    let mut kept = Vec::new();
     for item in items {
-        let Value::Scalar(Scalar { text, .. }) = item.value else {
-            continue;
+        let position = *positions.entry(identity.of(&item)).or_insert(kept.len());
+        match kept.get_mut(position) {
+            Some(earlier) => {
+                replaced(earlier, &item);
+                *earlier = item;
+            }
+            None => kept.push(item),
+        }
+    }
+    kept
+}
+
+fn changes_driver(base: &Node, over: &Node) -> bool {
+    let [earlier, later] = [base, over].map(|logging| logging.get("driver").and_then(Node::text));
+    earlier.zip(later).is_some_and(|(earlier, later)| earlier != later)
+}
+
+/// Converts `- KEY=value` to `KEY: value`.
+fn pairs(node: Node) -> Node {
+    mapping(node, |text| {
+        text.split_once('=')
+            .map_or((text, None), |(key, value)| (key, Some(value)))
+    })
+}
+
+/// Converts `- NAME` to `NAME:` without a value.
+fn names(node: Node) -> Node {
+    mapping(node, |text| (text, None))
+}
+
+/// Converts a list of strings to a mapping, where the last duplicate wins. Other lists are left to their reader.
+fn mapping(node: Node, split: fn(&str) -> (&str, Option<&str>)) -> Node {
+    let Value::List(items) = &node.value else { return node };
+    let mut entries = BTreeMap::new();
+    for (index, item) in items.iter().enumerate() {
+        let Some((key, value)) = item.text().map(split) else {
+            return node;
         };
-        let split_at = text.find(['=', separator]);
-        let (key, value) = match split_at {
-            Some(position) => (text[..position].to_string(), scalar(&text[position + 1..])),
-            None => (text, Value::Null),
-        };
-        entries.retain(|entry| entry.key != key);
-        entries.push(Entry {
-            key,
+        let entry = Entry {
+            key: key.to_string(),
             key_place: item.place,
-            value: Node::new(value, item.place),
-        });
+            value: Node::new(value.map_or(Value::Null, Value::string), item.place),
+        };
+        entries.insert(key, (index, entry));
     }
-    Node {
-        value: Value::Map(entries),
-        ..node
-    }
+    let mut entries: Vec<_> = entries.into_values().collect();
+    entries.sort_by_key(|(index, _)| *index);
+    let entries = entries.into_iter().map(|(_, entry)| entry).collect();
+    Node::new(Value::Map(entries), node.place)
 }
 
 /// Converts `build: DIR` to `build: {context: DIR}`.
 fn context(node: Node) -> Node {
     let Value::Scalar(_) = node.value else { return node };
-    let (place, directive) = (node.place, node.directive);
+    let place = node.place;
     let entry = Entry {
         key: "context".to_string(),
         key_place: place,
         value: node,
     };
-    Node {
-        value: Value::Map(vec![entry]),
-        place,
-        directive,
-    }
+    Node::new(Value::Map(vec![entry]), place)
 }
 
-/// Converts `- NAME` to `NAME:` without a value.
-fn names(node: Node) -> Node {
-    let Value::List(items) = node.value else { return node };
-    let mut entries: Vec<Entry> = Vec::new();
-    for item in items {
-        let Value::Scalar(Scalar { text, .. }) = item.value else {
+/// Converts both sides to lists of `HOST=ADDRESS`, because a host keeps its earlier addresses unless it has a tag.
+fn hosts(base: Node, over: Node) -> (Node, Node) {
+    let tagged = over
+        .entries()
+        .iter()
+        .filter(|entry| entry.value.directive != Directive::None);
+    let tagged: BTreeSet<&str> = tagged.map(|entry| entry.key.as_str()).collect();
+    let mut base = host_list(base);
+    if let Value::List(items) = &mut base.value {
+        let is_tagged = |text: &str| text.split(['=', ':']).next().is_some_and(|host| tagged.contains(host));
+        items.retain(|item| !item.text().is_some_and(is_tagged));
+    }
+    (base, host_list(over))
+}
+
+fn host_list(node: Node) -> Node {
+    let Value::Map(entries) = node.value else { return node };
+    let mut items = Vec::new();
+    for Entry { key, value, .. } in entries {
+        if value.directive == Directive::Reset {
             continue;
+        }
+        let addresses = match value.value {
+            Value::List(addresses) => addresses,
+            Value::Null | Value::Scalar(_) | Value::Map(_) => vec![value],
         };
-        entries.retain(|entry| entry.key != text);
-        entries.push(Entry {
-            key: text,
-            key_place: item.place,
-            value: Node::new(Value::Null, item.place),
-        });
+        // Each address repeats the name, so an invalid one must not multiply the size.
+        let host: String = key.chars().take(HOST_CHARACTERS_MAX).collect();
+        items.extend(addresses.into_iter().map(|address| match address.text() {
+            Some(text) => Node::new(Value::string(&format!("{host}={text}")), address.place),
+            None => address,
+        }));
     }
-    Node {
-        value: Value::Map(entries),
-        ..node
-    }
+    Node::new(Value::List(items), node.place)
 }
 
 fn listed(node: Node) -> Node {
-    let Node {
-        value,
-        place,
-        directive,
-    } = node;
-    let value = match value {
-        Value::Scalar(scalar) => Value::List(vec![Node::new(Value::Scalar(scalar), place)]),
-        other @ (Value::Null | Value::List(_) | Value::Map(_)) => other,
-    };
-    Node {
-        value,
-        place,
-        directive,
-    }
-}
-
-fn scalar(text: &str) -> Value {
-    Value::Scalar(Scalar {
-        text: text.to_string(),
-        plain: false,
-    })
-}
-
-impl Identity {
-    /// Returns the item's identity, or `None` if it is malformed, which its reader reports later.
-    fn of(self, item: &Node) -> Option<String> {
-        let text = |node: &Node| match &node.value {
-            Value::Scalar(scalar) => Some(scalar.text.clone()),
-            Value::Null | Value::List(_) | Value::Map(_) => None,
-        };
-        let field = |key: &str| item.get(key).and_then(text);
-        let short = text(item);
-        match self {
-            Self::MountTarget => match short {
-                Some(short) => {
-                    let mut parts = short.split(':');
-                    let first = parts.next().map(str::to_string);
-                    parts.next().map(str::to_string).or(first)
-                }
-                None => field("target"),
-            },
-            Self::DataTarget => short.or_else(|| field("target")).or_else(|| field("source")),
-            Self::EnvFile => short.or_else(|| field("path")),
-            Self::Port => short.or_else(|| {
-                let part = |key: &str| field(key).unwrap_or_default();
-                let protocol = field("protocol").filter(|protocol| protocol != "tcp");
-                let protocol = protocol.map(|protocol| format!("/{protocol}")).unwrap_or_default();
-                let parts = [part("host_ip"), part("published"), part("target")];
-                let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
-                Some(parts.join(":") + &protocol)
-            }),
-        }
-    }
+    let Value::Scalar(_) = node.value else { return node };
+    let place = node.place;
+    Node::new(Value::List(vec![node]), place)
 }

@@ -3,14 +3,19 @@
 //! **Invariant:** there is no recursion over input depth, and every copy is charged to the budget first. Nested aliases
 //! ("billion laughs") and deep nesting therefore fail with a located error.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use base64::Engine as _;
 use gantry_diagnostics::Span;
-use saphyr_parser::{Event, Marker, Parser, ScalarStyle, Tag};
+use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, StructureStyle, Tag};
 
 use super::tree::{Budget, Directive, Entry, Node, Scalar, Value};
 use crate::diagnostic::{Position, Sink, Site};
-use crate::limits::{DEPTH_MAX, DOCUMENT_BYTES_MAX, LIST_ITEMS_MAX, VALUES_MAX};
+use crate::limits::{DEPTH_MAX, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, LIST_ITEMS_MAX, VALUES_MAX};
+
+/// The prefix that `!!` stands for.
+const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
 
 /// A fatal parse error.
 #[derive(Debug)]
@@ -20,38 +25,78 @@ struct ParseError {
     help: Option<&'static str>,
 }
 
-/// Parses source number `source`. Reports to the sink and returns `None` if the text is not exactly one YAML document.
-pub(crate) fn parse(text: &str, source: u32, budget: &mut Budget, sink: &Sink) -> Option<Node> {
-    let mut builder = Builder {
-        source,
-        budget,
-        sink,
-        stack: Vec::new(),
-        anchors: BTreeMap::new(),
-        root: None,
-        documents: 0,
-    };
-    match builder.run(text) {
-        Ok(()) => builder.root,
-        Err(parse_error) => {
-            let site = Site {
-                place: Some(parse_error.place),
-                path: String::new(),
-            };
-            sink.error(&site, parse_error.message, parse_error.help.map(str::to_string));
-            None
+/// Parses the documents of source number `source`, skipping empty ones. Reports to the sink and returns `None` if the
+/// text is not valid YAML.
+pub(crate) fn parse(text: &str, source: u32, budget: &mut Budget, sink: &Sink) -> Option<Vec<Node>> {
+    let mut text = Cow::Borrowed(text.strip_prefix('\u{feff}').unwrap_or(text));
+    let mut parsed_bytes = 0;
+    let error = loop {
+        let mut builder = Builder {
+            source,
+            budget: budget.clone(),
+            sink,
+            stack: Vec::new(),
+            anchors: BTreeMap::new(),
+            anchor_ids: BTreeMap::new(),
+            documents: Vec::new(),
+            flow_depth: 0,
+        };
+        let syntax_error = match builder.run(&text) {
+            Ok(None) => {
+                *budget = builder.budget;
+                return Some(builder.documents);
+            }
+            Ok(Some(syntax_error)) => syntax_error,
+            Err(error) => break error,
+        };
+        parsed_bytes += text.len();
+        match repaired(&text, &syntax_error, builder.flow_depth > 0).filter(|_| parsed_bytes <= DOCUMENT_BYTES_MAX) {
+            Some(repaired) => text = Cow::Owned(repaired),
+            None => {
+                let at = *syntax_error.marker();
+                break builder.parse_error(at, at, friendly_message(&syntax_error), None);
+            }
         }
+    };
+    sink.error(&site(error.place), error.message, error.help.map(str::to_string));
+    None
+}
+
+/// Respells a construct that go-yaml accepts although YAML 1.2 does not. Lines keep their numbers.
+fn repaired(text: &str, error: &ScanError, in_flow: bool) -> Option<String> {
+    let (before, after) = text.split_at_checked(error.marker().byte_offset()?)?;
+    if *error.kind() == ErrorKind::PlainScalarStartsWithDashFlowIndicator {
+        return Some(format!("{before}'-'{}", after.strip_prefix('-')?));
+    }
+    let (lines, indentation) = before.split_at(before.trim_end_matches([' ', '\t']).len());
+    let content = after.trim_start_matches([' ', '\t']);
+    let has_tab = indentation.contains('\t') || after.starts_with('\t');
+    if has_tab && (in_flow || lines.trim_end().ends_with(['[', '{'])) {
+        let spaces = " ".repeat(text.len() - lines.len() - content.len());
+        return Some(format!("{lines}{spaces}{content}"));
+    }
+    let is_adjacent_comment = after.starts_with('#') && !before.ends_with(char::is_whitespace);
+    is_adjacent_comment.then(|| format!("{before} {after}"))
+}
+
+fn site(place: Position) -> Site {
+    Site {
+        place: Some(place),
+        path: String::new(),
     }
 }
 
 struct Builder<'b> {
     source: u32,
-    budget: &'b mut Budget,
+    budget: Budget,
     sink: &'b Sink,
     stack: Vec<Frame>,
     anchors: BTreeMap<usize, Anchored>,
-    root: Option<Node>,
-    documents: usize,
+    /// The latest anchor of each name. As in go-yaml, anchors stay defined in later documents.
+    anchor_ids: BTreeMap<String, usize>,
+    documents: Vec<Node>,
+    /// The number of open `[` and `{`.
+    flow_depth: usize,
 }
 
 /// A completed node that an alias may refer to.
@@ -89,7 +134,8 @@ enum Key {
 }
 
 impl Builder<'_> {
-    fn run(&mut self, text: &str) -> Result<(), ParseError> {
+    /// Builds all documents, or returns the first syntax error.
+    fn run(&mut self, text: &str) -> Result<Option<ScanError>, ParseError> {
         let start = Marker::new(0, 1, 0);
         if text.len() > DOCUMENT_BYTES_MAX {
             let message = format!(
@@ -99,54 +145,73 @@ impl Builder<'_> {
             );
             return Err(self.parse_error(start, start, message, Some("move large content into separate files")));
         }
-        for event in Parser::new_from_str(text) {
-            let (event, span) = event.map_err(|error| {
-                self.parse_error(*error.marker(), *error.marker(), friendly_message(error.info()), None)
-            })?;
-            self.event(event, self.place(span.start, span.end))?;
+        let options = granit_parser::options! {
+            block_scalar_eof_without_line_feed: true,
+            emit_anchor_events: true,
+            emit_unresolved_aliases: true,
+        };
+        for event in Parser::new_from_str_with_options(text, options) {
+            match event {
+                Ok((event, span)) => self.event(event, self.place(span.start, span.end))?,
+                Err(error) => return Ok(Some(error)),
+            }
         }
-        if self.root.is_none() {
-            return Err(self.parse_error(start, start, "the file is empty".to_string(), None));
-        }
-        Ok(())
+        Ok(None)
     }
 
     fn event(&mut self, event: Event<'_>, place: Position) -> Result<(), ParseError> {
+        if let Event::SequenceStart { style, .. } | Event::MappingStart { style, .. } = &event {
+            self.flow_depth += usize::from(self.flow_depth > 0 || matches!(style, StructureStyle::Flow));
+        }
         match event {
-            Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => Ok(()),
-            Event::DocumentStart(_) => self.document(place),
-            Event::Alias(id) => self.alias(id, place),
-            Event::Scalar(text, style, anchor, tag) => {
-                let directive = self.directive(tag.as_deref(), place)?;
-                let plain = style == ScalarStyle::Plain && !is_string_tag(tag.as_deref());
-                let value = match &*text {
-                    "" | "~" | "null" | "Null" | "NULL" if plain => Value::Null,
-                    _ => Value::Scalar(Scalar {
-                        text: text.into_owned(),
-                        plain,
-                    }),
-                };
-                let mut node = Node::new(value, place);
-                self.count(node.size(), place)?;
-                node.directive = directive;
-                self.finish(node, anchor)
+            Event::Anchor { anchor_id, name, .. } => {
+                self.anchor_ids.insert(name.into_owned(), anchor_id);
+                Ok(())
             }
-            Event::SequenceStart(anchor, tag) => self.open(Open::List(Vec::new()), anchor, tag.as_deref(), place),
-            Event::MappingStart(anchor, tag) => self.open(Open::Map(OpenMap::default()), anchor, tag.as_deref(), place),
-            Event::SequenceEnd | Event::MappingEnd => self.close(),
+            Event::Alias { anchor_id, .. } => self.alias(anchor_id, place),
+            Event::UnresolvedAlias { name, .. } => match self.anchor_ids.get(&*name) {
+                Some(id) => self.alias(*id, place),
+                None => Err(ParseError {
+                    place,
+                    message: format!("unknown anchor '{name}'"),
+                    help: Some("define it earlier in the same file, or quote the value if it is a string"),
+                }),
+            },
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => {
+                let mut node = Node::new(scalar(value, style, tag.as_deref(), place)?, place);
+                self.count(node.size(), place)?;
+                node.directive = self.directive(tag.as_deref(), place);
+                self.finish(node, anchor_id)
+            }
+            Event::SequenceStart { anchor_id, tag, .. } => {
+                self.open(Open::List(Vec::new()), anchor_id, tag.as_deref(), place)
+            }
+            Event::MappingStart { anchor_id, tag, .. } => {
+                self.open(Open::Map(OpenMap::default()), anchor_id, tag.as_deref(), place)
+            }
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => self.close(),
+            _ => Ok(()),
         }
     }
 
-    fn document(&mut self, place: Position) -> Result<(), ParseError> {
-        self.documents += 1;
-        if self.documents == 1 {
-            return Ok(());
+    fn document(&mut self, root: Node) -> Result<(), ParseError> {
+        if self.documents.len() >= DOCUMENTS_MAX {
+            return Err(ParseError {
+                place: root.place,
+                message: format!("the file has more than {DOCUMENTS_MAX} documents"),
+                help: None,
+            });
         }
-        Err(ParseError {
-            place,
-            message: "a manifest must contain exactly one YAML document".to_string(),
-            help: Some("move this document to its own file and pass both files"),
-        })
+        if root.value != Value::Null {
+            self.documents.push(Node::new(root.value, root.place));
+        }
+        Ok(())
     }
 
     fn open(&mut self, open: Open, anchor: usize, tag: Option<&Tag>, place: Position) -> Result<(), ParseError> {
@@ -154,7 +219,7 @@ impl Builder<'_> {
             return Err(too_deep(place));
         }
         self.count(1, place)?;
-        let directive = self.directive(tag, place)?;
+        let directive = self.directive(tag, place);
         self.stack.push(Frame {
             open,
             place,
@@ -165,6 +230,7 @@ impl Builder<'_> {
     }
 
     fn close(&mut self) -> Result<(), ParseError> {
+        self.flow_depth = self.flow_depth.saturating_sub(1);
         let Some(frame) = self.stack.pop() else {
             return Ok(());
         };
@@ -196,10 +262,8 @@ impl Builder<'_> {
             );
         }
         match self.stack.last_mut().map(|frame| &mut frame.open) {
-            None => {
-                self.root = Some(node);
-                Ok(())
-            }
+            None => self.document(node),
+            Some(Open::List(_)) if node.directive == Directive::Reset => Ok(()),
             Some(Open::List(items)) => {
                 if items.len() >= LIST_ITEMS_MAX {
                     return Err(ParseError {
@@ -242,6 +306,8 @@ impl Builder<'_> {
             merged,
             ..
         } = map;
+        let resets = entries.iter().filter(|entry| entry.value.directive == Directive::Reset);
+        let resets: BTreeMap<String, Position> = resets.map(|entry| (entry.key.clone(), entry.key_place)).collect();
         for node in merged {
             let place = node.place;
             let sources = match node.value {
@@ -256,6 +322,17 @@ impl Builder<'_> {
                     return Err(bad_merge(place));
                 };
                 for entry in inherited {
+                    if let Some(place) = resets
+                        .get(&entry.key)
+                        .filter(|_| entry.value.directive != Directive::Reset)
+                    {
+                        let message = format!(
+                            "'{}' is removed, but Docker Compose keeps the value from '<<'",
+                            entry.key
+                        );
+                        let help = "set an empty value with !override".to_string();
+                        self.sink.warn(&site(*place), message, Some(help));
+                    }
                     if !places.contains_key(&entry.key) {
                         places.insert(entry.key.clone(), entry.key_place);
                         entries.push(entry);
@@ -277,19 +354,20 @@ impl Builder<'_> {
         })
     }
 
-    fn directive(&self, tag: Option<&Tag>, place: Position) -> Result<Directive, ParseError> {
-        let Some(tag) = tag.filter(|tag| !tag.is_yaml_core_schema()) else {
-            return Ok(Directive::None);
+    fn directive(&self, tag: Option<&Tag>, place: Position) -> Directive {
+        let Some(tag) = tag.filter(|tag| !tag.handle().starts_with(STANDARD_TAGS)) else {
+            return Directive::None;
         };
-        match (tag.handle.as_str(), tag.suffix.as_str()) {
-            ("!", "reset") => Ok(Directive::Reset),
-            ("!", "override") => Ok(Directive::Override),
-            ("", "!") => Ok(Directive::None),
-            _ => Err(ParseError {
-                place,
-                message: format!("unknown tag '{tag}'"),
-                help: Some("only the tags !reset and !override are supported"),
-            }),
+        match tag.parts() {
+            ("!", "reset") => Directive::Reset,
+            ("!", "override") => Directive::Override,
+            ("", "!") => Directive::None,
+            _ => {
+                let help = "use !reset or !override, or quote a string that starts with '!'".to_string();
+                self.sink
+                    .warn(&site(place), "the unknown tag has no effect", Some(help));
+                Directive::None
+            }
         }
     }
 
@@ -327,12 +405,8 @@ impl OpenMap {
             Key::Merge => self.merged.push(node),
             Key::Text(key) => {
                 if let Some(first) = self.places.get(&key) {
-                    let site = Site {
-                        place: Some(key_place),
-                        path: String::new(),
-                    };
                     let help = format!("first defined on line {}", first.span.line);
-                    sink.error(&site, format!("duplicate key '{key}'"), Some(help));
+                    sink.error(&site(key_place), format!("duplicate key '{key}'"), Some(help));
                     return Ok(());
                 }
                 self.places.insert(key.clone(), key_place);
@@ -359,10 +433,37 @@ fn read_key(node: &Node) -> Result<Key, ParseError> {
     }
 }
 
-fn is_string_tag(tag: Option<&Tag>) -> bool {
-    tag.is_some_and(|tag| {
-        (tag.is_yaml_core_schema() && tag.suffix == "str") || (tag.handle.is_empty() && tag.suffix == "!")
+/// Builds a scalar. As in go-yaml, a tag other than a type's makes it a string.
+fn scalar(text: Cow<'_, str>, style: ScalarStyle, tag: Option<&Tag>, place: Position) -> Result<Value, ParseError> {
+    let is_implicit = matches!(style, ScalarStyle::Plain { implicit: true, .. });
+    let text = if is_implicit { String::new() } else { text.into_owned() };
+    let plain = match tag.map(|tag| tag.suffix_in_namespace(STANDARD_TAGS)) {
+        None => matches!(style, ScalarStyle::Plain { .. }),
+        Some(kind) => match kind.as_deref() {
+            Some("binary") => return binary(&text, place),
+            Some("null") => return Ok(Value::Null),
+            Some("int" | "float" | "bool") => true,
+            Some(_) => false,
+            // Compose would read `!override null` as a string.
+            None => matches!(style, ScalarStyle::Plain { .. }) && matches!(&*text, "~" | "null"),
+        },
+    };
+    Ok(match &*text {
+        "" | "~" | "null" | "Null" | "NULL" if plain => Value::Null,
+        _ => Value::Scalar(Scalar { text, plain }),
     })
+}
+
+fn binary(encoded: &str, place: Position) -> Result<Value, ParseError> {
+    let bytes = base64::engine::general_purpose::STANDARD.decode(encoded.replace(['\n', '\r'], ""));
+    match bytes.ok().and_then(|bytes| String::from_utf8(bytes).ok()) {
+        Some(text) => Ok(Value::string(&text)),
+        None => Err(ParseError {
+            place,
+            message: "invalid !!binary value: expected UTF-8 text in base64".to_string(),
+            help: Some("put binary content in a file"),
+        }),
+    }
 }
 
 fn too_deep(place: Position) -> ParseError {
@@ -382,16 +483,19 @@ fn bad_merge(place: Position) -> ParseError {
 }
 
 /// Returns the parser's message, adding hints for common mistakes and restating its nesting limit as this crate's.
-fn friendly_message(info: &str) -> String {
-    let lower = info.trim_end_matches('.');
-    if lower == "recursion limit exceeded" {
-        return format!("nested deeper than {DEPTH_MAX} levels");
+fn friendly_message(error: &ScanError) -> String {
+    let info = error.info();
+    let message = info.trim_end_matches('.');
+    match error.kind() {
+        ErrorKind::RecursionLimitExceeded => format!("nested deeper than {DEPTH_MAX} levels"),
+        ErrorKind::TabNotAllowed
+        | ErrorKind::TabInBlockIndentation
+        | ErrorKind::TabAtBlockScalarStart
+        | ErrorKind::TabInIndentation
+        | ErrorKind::TabInPlainScalar => format!("{message} (YAML is indented with spaces)"),
+        ErrorKind::MappingValueNotAllowed => {
+            format!("{message} (check the indentation, and quote strings that contain ': ')")
+        }
+        _ => message.to_string(),
     }
-    if lower.contains("tab") {
-        return format!("{lower} (YAML is indented with spaces)");
-    }
-    if lower.contains("mapping values are not allowed") {
-        return format!("{lower} (check the indentation, and quote strings that contain ': ')");
-    }
-    lower.to_string()
 }

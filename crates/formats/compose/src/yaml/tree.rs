@@ -46,6 +46,16 @@ pub(crate) enum Directive {
     Override,
 }
 
+impl Value {
+    /// Returns a scalar that is never a number.
+    pub fn string(text: &str) -> Self {
+        Self::Scalar(Scalar {
+            text: text.to_string(),
+            plain: false,
+        })
+    }
+}
+
 impl Node {
     pub fn new(value: Value, place: Position) -> Self {
         Self {
@@ -93,6 +103,44 @@ impl Node {
             .map(|entry| &entry.value)
     }
 
+    pub fn get_mut(&mut self, key: &str) -> Option<&mut Self> {
+        let entry = self.entries_mut().iter_mut().find(|entry| entry.key == key)?;
+        Some(&mut entry.value)
+    }
+
+    pub fn entries_mut(&mut self) -> &mut [Entry] {
+        match &mut self.value {
+            Value::Map(entries) => entries,
+            Value::Null | Value::Scalar(_) | Value::List(_) => &mut [],
+        }
+    }
+
+    pub fn items(&self) -> &[Self] {
+        match &self.value {
+            Value::List(items) => items,
+            Value::Null | Value::Scalar(_) | Value::Map(_) => &[],
+        }
+    }
+
+    pub fn text(&self) -> Option<&str> {
+        match &self.value {
+            Value::Scalar(scalar) => Some(&scalar.text),
+            Value::Null | Value::List(_) | Value::Map(_) => None,
+        }
+    }
+
+    /// Removes a key from a mapping.
+    pub fn remove(&mut self, key: &str) {
+        if let Value::Map(entries) = &mut self.value {
+            entries.retain(|entry| entry.key != key);
+        }
+    }
+
+    /// Returns the node and leaves null in its place.
+    pub fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(Value::Null, self.place))
+    }
+
     /// Describes the node's type for diagnostics.
     pub fn kind(&self) -> &'static str {
         match &self.value {
@@ -105,7 +153,7 @@ impl Node {
 }
 
 /// The number of values that may still be created while loading one application.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Budget {
     remaining: usize,
 }

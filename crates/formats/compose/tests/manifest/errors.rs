@@ -23,10 +23,8 @@ fn invalid_yaml_is_rejected() {
     check("- a\n", &["error 1:1: a manifest must be a mapping, found a list"]);
     check("text", &["error 1:1: a manifest must be a mapping, found a scalar"]);
     check(
-        "services: {a: {image: x}}\n---\nb: c\n",
-        &[
-            "error 2:1: a manifest must contain exactly one YAML document (move this document to its own file and pass both files)",
-        ],
+        &"---\n{}\n".repeat(101),
+        &["error 202:1: the file has more than 100 documents"],
     );
     check(
         "services:\n  a:\n    image: x\n    image: y\n  a: {image: z}\n",
@@ -37,7 +35,9 @@ fn invalid_yaml_is_rejected() {
     );
     check(
         "services: {a: *nowhere}",
-        &["error 1:15: while parsing node, found unknown anchor"],
+        &[
+            "error 1:15: unknown anchor 'nowhere' (define it earlier in the same file, or quote the value if it is a string)",
+        ],
     );
     check(
         "services: &s {a: *s}",
@@ -55,7 +55,9 @@ fn invalid_yaml_is_rejected() {
     );
     check(
         "services: {a: !custom {image: x}}",
-        &["error 1:15: unknown tag '!custom' (only the tags !reset and !override are supported)"],
+        &[
+            "warning 1:23: the unknown tag has no effect (use !reset or !override, or quote a string that starts with '!')",
+        ],
     );
 }
 
@@ -63,7 +65,7 @@ fn invalid_yaml_is_rejected() {
 fn malformed_yaml_points_at_the_line() {
     for (text, line) in [
         ("services:\n  a:\n\t  image: x\n", 3),
-        ("services:\n  a: [b\n", 3),
+        ("services:\n  a: [b\n", 2),
         ("services:\n  a: \"open\n", 2),
         ("services:\n  a: b: c\n", 2),
         ("services:\n  a:\n   image: x\n  b: y\n z: 1\n", 5),
@@ -116,14 +118,17 @@ fn wrong_node_types_are_rejected() {
         "services: {a: }",
         &["error 1:12 services.a: expected a mapping, found null"],
     );
-    check("services: {}", &["error 1:1 services: no service is active"]);
+    check(
+        "services: {}",
+        &["warning 1:1 services: no service is active (define a service, or activate a profile with --profile)"],
+    );
     check(
         "services: {a: {image: i, profiles: [off]}}",
-        &["error 1:1 services: no service is active (all services have profiles; activate one of them)"],
+        &["warning 1:1 services: no service is active (define a service, or activate a profile with --profile)"],
     );
     check(
         "version: '3'",
-        &["error 1:1: no services defined (define at least one service under 'services:')"],
+        &["warning 1:1: no services defined (define at least one service under 'services:')"],
     );
     field(
         "ports: 80",
@@ -269,8 +274,8 @@ fn invalid_values_are_rejected() {
             "error 3:25 services.a.command: required variable 'X' is not set: give it",
         ),
         (
-            "command: 'a $ b'",
-            "error 3:25 services.a.command: invalid variable reference '$ b' (use $$ for a literal $)",
+            "command: 'a ${ b'",
+            "error 3:25 services.a.command: invalid variable reference '${ b' (use $$ for a literal $)",
         ),
     ] {
         field(text, expected);
@@ -396,7 +401,7 @@ fn invalid_mounts_are_rejected() {
     }
     field(
         "volumes: [/x, 'data:/x/']",
-        "error 3:30 services.a.volumes[1]: duplicate mount target '/x'",
+        "warning 3:26 services.a.volumes: the entry has no effect: the one on line 3 has the same target",
     );
     field(
         "tmpfs: ['/x:exce']",
@@ -429,7 +434,7 @@ fn undefined_references_are_rejected() {
     );
     field(
         "extends: c",
-        "error 3:25 services.a.extends: cannot extend service 'c': not found",
+        "error 3:25 services.a.extends: cannot extend service 'c': not found (a service of another file needs 'file')",
     );
     field(
         "extends: {service: b, file: x.yaml}",
@@ -599,8 +604,10 @@ fn secret_content_is_never_shown() {
 #[test]
 fn invalid_names_are_rejected() {
     check(
-        "name: My Shop\nservices: {a: {image: i}}\n",
-        &["error 1:7 name: invalid project name 'My Shop' (use 'myshop')"],
+        "name: Ä\nservices: {a: {image: i}}\n",
+        &[
+            "error 1:7 name: invalid project name 'Ä' (use at most 63 characters from a-z, 0-9, '_' and '-', starting with a letter or digit)",
+        ],
     );
     let rule = "expected 1 to 63 characters of a-z, A-Z, 0-9, '_', '.', '-', starting with a letter or digit";
     check(

@@ -75,18 +75,6 @@ fn included_project_uses_its_own_directory_and_variables() {
 }
 
 #[test]
-fn duplicate_declarations_must_be_identical() {
-    let other = [("/srv/shop/o.yaml", "services: {web: {image: o}}\n")];
-    let conflict = loaded("include: [o.yaml]\nservices: {web: {image: w}}\n", &other);
-    assert_eq!(
-        conflict.diagnostics[0].message,
-        "'web' is already declared by an included file"
-    );
-    let agreed = loaded("include: [o.yaml]\nservices: {web: {image: o}}\n", &other);
-    assert_eq!(messages(&agreed), Vec::<String>::new());
-}
-
-#[test]
 fn file_cycles_are_rejected() {
     let including = loaded(
         "include: [a.yaml]\nservices: {web: {image: w}}\n",

@@ -16,4 +16,5 @@ mod networks;
 mod never_panics;
 mod project;
 mod schema;
+mod syntax;
 mod workloads;

@@ -28,7 +28,7 @@ pub async fn locate(global: &Global, node: Option<&str>, container: &str) -> Res
 /// Returns the engine and the name of the replica that a name refers to.
 ///
 /// # Errors
-/// Fails only if the name is ambiguous or denotes a replica, because standalone containers must not depend on the servers.
+/// Fails only if the name is ambiguous or can only be a replica, because standalone containers must not depend on the servers.
 async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, String)>, ApiError> {
     let Ok(client) = Client::open(global).await else {
         return Ok(None);
@@ -36,6 +36,11 @@ async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, Str
     let replica = match names::replica(global, &client, name).await {
         Ok(replica) => replica,
         Err(ambiguous) if ambiguous.code == ErrorCode::Invalid => return Err(ambiguous),
+        // The local agent would match a replica of any namespace.
+        Err(missing) if missing.code == ErrorCode::NotFound => {
+            let (namespace, _) = names::resolve(global, &client, name).await?;
+            return if namespace.is_empty() { Ok(None) } else { Err(missing) };
+        }
         Err(_) => return Ok(None),
     };
     let (engine, qualified) = Engine::of_replica(&client, &replica).await?;

@@ -251,13 +251,13 @@ impl RunArgs {
     }
 
     /// Returns the variables of the files, overridden by `--env`.
-    fn environment(&self) -> Result<BTreeMap<String, Option<String>>, ApiError> {
+    fn environment(&self) -> Result<BTreeMap<String, String>, ApiError> {
         let mut all = BTreeMap::new();
         for path in self.env_from_file.iter().rev() {
             all.extend(read_variables(path)?);
         }
-        all.extend(variables(&[], &self.env)?);
-        all.retain(|_, value| value.is_some());
+        let given = variables(&[], &self.env)?.into_iter();
+        all.extend(given.filter_map(|(name, value)| Some((name, value?))));
         Ok(all)
     }
 
@@ -290,13 +290,13 @@ impl RunArgs {
         (container.tty, container.stdin_open) = (self.terminal.tty(), self.terminal.interactive);
         container.labels.extend(labels(&self.label)?);
         for (name, value) in self.environment()? {
-            container.environment.insert(name, value);
+            container.environment.insert(name, Some(value));
         }
         Ok(job)
     }
 }
 
-fn read_variables(path: &Path) -> Result<BTreeMap<String, Option<String>>, ApiError> {
+fn read_variables(path: &Path) -> Result<BTreeMap<String, String>, ApiError> {
     let text = std::fs::read_to_string(path).map_err(|error| file_error("be read", path, &error))?;
     let known =
         std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));

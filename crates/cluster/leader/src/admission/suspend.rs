@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::Env;
-use gantry_model::object::{Replica, Service, Slot, Suspension};
+use gantry_model::object::{ConditionKind, Replica, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode, Name, ServiceId, Timestamp};
@@ -41,7 +41,10 @@ pub fn start(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> 
             reason: "exited, and started again".into(),
         };
         decision.transaction.ops.extend(exited.iter().map(restart));
-        is_stopped(service) || !exited.is_empty()
+        // A new generation makes clients disregard a failure that this start may resolve, such as that of a dependency.
+        let status = state.status_of(service.id);
+        let has_failed = status.is_some_and(|status| status.condition(ConditionKind::Failed).is_some());
+        is_stopped(service) || has_failed || !exited.is_empty()
     });
     write(state, &mut decision, services, "started", resume);
     Ok(decision)

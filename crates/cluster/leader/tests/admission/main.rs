@@ -7,6 +7,7 @@ mod migrations;
 mod objects;
 mod policy;
 mod pulls;
+mod suspend;
 mod updates;
 mod versions;
 

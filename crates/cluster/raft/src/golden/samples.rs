@@ -264,6 +264,7 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
             "id": SERVICE, "namespace": "shop", "name": "web", "spec": ServiceSpec::default(), "revision": 1,
             "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
             "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT },
+            "suspension": (version > ClusterVersion::BASE).then_some("stopped"),
             "created_at": AT, "updated_at": AT,
         }))),
         revision(1, ServiceSpec::default()),

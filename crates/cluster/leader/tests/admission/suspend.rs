@@ -1,0 +1,76 @@
+//! Stopping and starting services.
+
+use gantry_leader::admission::{self, Action, policy, suspend};
+use gantry_model::object::Suspension;
+use gantry_model::spec::{Dependency, DependencyCondition};
+use gantry_model::version::ClusterVersion;
+use gantry_model::{ErrorCode, Timestamp};
+use gantry_state::{Op, Transaction};
+
+use crate::{Cluster, application, name, spec};
+
+#[test]
+fn stopped_service_keeps_its_spec_until_a_start_or_an_apply() {
+    let mut web = spec();
+    let dependency = Dependency {
+        condition: DependencyCondition::Started,
+        restart: false,
+        required: true,
+    };
+    web.depends_on.insert(name("db"), dependency);
+    let (mut cluster, shop) = (Cluster::new(), application(&[("db", spec()), ("web", web)]));
+    cluster.apply(&shop);
+    let (before, both) = (cluster.service("db"), [name("db"), name("web")]);
+    let stop = |cluster: &Cluster| suspend::stop(&cluster.state, &cluster.env, &shop.namespace, &both).expect("valid");
+    let decision = stop(&cluster);
+    cluster.commit(&decision.transaction);
+    let db = cluster.service("db");
+    assert_eq!((db.suspension, &db.spec), (Some(Suspension::Stopped), &before.spec));
+    assert!(db.generation() > before.generation());
+    assert!(
+        stop(&cluster).transaction.ops.is_empty(),
+        "a repeated request changes nothing"
+    );
+
+    let decision = suspend::start(&cluster.state, &cluster.env, &shop.namespace, &both[..1]).expect("valid");
+    cluster.commit(&decision.transaction);
+    assert_eq!(cluster.service("db").suspension, None);
+
+    let mut decision = admission::apply(&cluster.state, &cluster.env, &shop, false).expect("valid");
+    suspend::start_applied(&cluster.state, &shop, &mut decision);
+    cluster.commit(&decision.transaction);
+    let actions: Vec<Action> = decision.changes.iter().map(|change| change.action).collect();
+    assert_eq!(actions, [Action::Unchanged, Action::Update]);
+    assert_eq!(cluster.service("web").suspension, Some(Suspension::Starting));
+
+    let missing = suspend::stop(
+        &cluster.state,
+        &cluster.env,
+        &shop.namespace,
+        &[name("db"), name("cache")],
+    );
+    assert_eq!(missing.expect_err("cache does not exist").code, ErrorCode::NotFound);
+}
+
+#[test]
+fn stop_requires_cluster_version_2() {
+    let mut cluster = Cluster::new();
+    let mut record = cluster.state.cluster().expect("a cluster").clone();
+    record.config.version = ClusterVersion::BASE;
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(record)]));
+    cluster.apply(&application(&[("web", spec())]));
+    let mut decision = suspend::stop(&cluster.state, &cluster.env, &name("shop"), &[name("web")]).expect("valid");
+    let problem = policy::check_write(&cluster.state, &mut decision.transaction, true).expect_err("version 1 lacks it");
+    assert!(problem.reason.starts_with("a stopped service requires"), "{problem}");
+}
+
+#[test]
+fn apply_of_the_next_restart_generation_replaces_replicas_once() {
+    let (mut cluster, mut web) = (Cluster::new(), spec());
+    cluster.apply(&application(&[("web", web.clone())]));
+    web.restart_generation = 1;
+    let forced = application(&[("web", web)]);
+    assert_eq!(cluster.apply(&forced), ["web"]);
+    assert!(cluster.apply(&forced).is_empty(), "a retried request changes nothing");
+    assert!(cluster.apply(&application(&[("web", spec())])).is_empty());
+}

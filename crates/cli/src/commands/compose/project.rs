@@ -1,5 +1,7 @@
 //! The project that a `gantry compose` command acts on.
 
+use gantry_model::ErrorCode;
+
 use crate::args::Global;
 use crate::commands::manifest::{self, Manifest, ManifestArgs};
 use crate::failure::Failure;
@@ -16,13 +18,19 @@ pub struct Project {
 }
 
 impl Project {
-    /// Selects the project. As in Compose, the manifest is not read if there is a project name and no `--file`.
+    /// Selects the project. As in Compose, the manifest is not read if there is `--project-name` and no `--file`, and is optional
+    /// with `COMPOSE_PROJECT_NAME`.
     ///
     /// # Errors
     /// Fails if the manifest is needed, and is missing or invalid.
     pub fn select(global: &Global, files: &ManifestArgs) -> Result<Self, Failure> {
+        let uses_file = |name: &str| {
+            let is_variable = std::env::var("COMPOSE_PROJECT_NAME").is_ok_and(|value| value == name);
+            let is_missing = || manifest::discover(global, files).is_err_and(|error| error.code == ErrorCode::NotFound);
+            files.has_files() || (is_variable && !is_missing())
+        };
         let (namespace, manifest) = match files.project_name().or(global.namespace.as_deref()) {
-            Some(name) if !name.is_empty() && !files.has_files() => (name.to_string(), None),
+            Some(name) if !name.is_empty() && !uses_file(name) => (name.to_string(), None),
             Some(_) | None => {
                 let manifest = manifest::read(global, files)?;
                 (manifest.application.namespace.to_string(), Some(manifest))

@@ -199,6 +199,10 @@ fn translate_compose(mut words: Vec<OsString>, at: usize) -> Vec<OsString> {
             }
             own
         }
+        "config" => {
+            let own = rewrite_option(&own, "-o", "--output", |path| format!("--output-file={path}"));
+            rewrite_option(&own, "--format", "--format", |format| format!("--output={format}"))
+        }
         "version" => {
             let format = |word: &OsString| text(Some(word)).replace("pretty", "table").into();
             own.iter().map(format).collect()
@@ -246,6 +250,7 @@ fn text(word: Option<&OsString>) -> &str {
 fn rewrite_option(words: &[OsString], short: &str, long: &str, other: impl Fn(&str) -> String) -> Vec<OsString> {
     let is_native = |value: &str| match short {
         "-n" => value.parse::<u32>().is_err(),
+        "--format" => false,
         // Here `-f` is a boolean flag, so the next argument may be unrelated.
         "-f" => value.starts_with('-') || !value.contains('='),
         _ => Format::from_str(value, true).is_ok(),

@@ -1,6 +1,7 @@
 //! Compose projects and commands on real clusters.
 
 mod commands;
+mod config;
 mod examples;
 mod features;
 mod names;

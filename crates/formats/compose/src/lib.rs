@@ -23,7 +23,7 @@ mod suggest;
 mod words;
 mod yaml;
 
-pub use compose::canonical::{Model, ModelOptions};
+pub use compose::canonical::{Model, ModelOptions, Variable};
 pub use compose::{ImageSource, WatchAction, WatchRule};
 pub use diagnostic::Location;
 pub use discover::{DiscoverError, Discovered, Invocation, discover};

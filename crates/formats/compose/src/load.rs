@@ -33,7 +33,7 @@ pub struct Options {
     pub profiles: Vec<String>,
     /// The services named by the command, whose profiles are active too.
     pub services: Vec<String>,
-    /// Whether to leave `${…}` as written.
+    /// Whether to leave `${…}` as written. There is then a [`Model`], but no application and no validation.
     pub no_interpolate: bool,
 }
 
@@ -136,6 +136,9 @@ fn read(
         used: Default::default(),
     };
     inspect(&root, &context);
+    if options.no_interpolate {
+        return None;
+    }
     Some(compose::application(&Cursor::root(&root, sink), context, sink))
 }
 

@@ -1,5 +1,6 @@
 //! `gantry compose`: the commands of Docker Compose, against the cluster. A project is a namespace.
 
+mod config;
 mod cp;
 mod deploy;
 mod display;
@@ -90,6 +91,8 @@ enum Command {
     Top(top::TopArgs),
     /// Copy files into replicas, or rebuild or restart them, when local files change
     Watch(watch::WatchArgs),
+    /// Print the merged project in canonical form
+    Config(config::ConfigArgs),
     /// Show the version
     Version(version::VersionArgs),
 }
@@ -134,6 +137,7 @@ pub async fn run(global: &Global, args: ComposeArgs) -> Outcome {
         Command::Cp(args) => cp::run(global, &options.files, &args).await,
         Command::Top(args) => top::run(global, &options.files, &args).await,
         Command::Watch(args) => watch::run(global, &options.files, &args).await,
+        Command::Config(args) => config::run(global, &options.files, &args),
         Command::Version(args) => version::run(global, &args),
     }
 }

@@ -155,7 +155,7 @@ fn image_mount(at: &Cursor<'_>) -> Option<ImageMount> {
     Some(ImageMount {
         image,
         image_digest: None,
-        target: at.read("target", non_empty_text)?,
+        target: clean(&at.read("target", non_empty_text)?),
         subpath: subpath.filter(|path| !path.is_empty()),
     })
 }

@@ -25,7 +25,14 @@ pub(crate) fn resolver(service: &Cursor<'_>, container: &mut ContainerSpec) {
 }
 
 /// Reads `- NAME:ADDRESS`, `- NAME=ADDRESS` or `NAME: ADDRESS`. Both forms may list several addresses.
+/// They are sorted as in the canonical model, so that reordering them replaces no replica.
 pub(crate) fn extra_hosts(at: &Cursor<'_>) -> Vec<(String, String)> {
+    let mut hosts = host_entries(at);
+    hosts.sort_by_cached_key(|(name, address)| format!("{name}={address}"));
+    hosts
+}
+
+fn host_entries(at: &Cursor<'_>) -> Vec<(String, String)> {
     let mut hosts = Vec::new();
     if at.is_list() {
         for item in non_empty_items(at) {

@@ -181,7 +181,7 @@ struct Expander<'e> {
 
 /// The operator after the name in `${name…}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Operator {
+pub(crate) enum Operator {
     Default,
     Required,
     Replacement,
@@ -239,17 +239,8 @@ impl Expander<'_> {
         if tail.is_empty() {
             return Ok(self.value(name));
         }
-        let (empty_counts_as_unset, tail) = match tail.strip_prefix(':') {
-            Some(tail) => (true, tail),
-            None => (false, tail),
-        };
-        let operator = match tail.bytes().next() {
-            Some(b'-') => Operator::Default,
-            Some(b'?') => Operator::Required,
-            Some(b'+') => Operator::Replacement,
-            Some(_) | None => return Err(malformed(&format!("${{{inside}}}"))),
-        };
-        let argument = &tail[1..];
+        let (operator, empty_counts_as_unset, argument) =
+            operation(tail).ok_or_else(|| malformed(&format!("${{{inside}}}")))?;
         let value = lookup(self.scopes, name);
         let present = value.filter(|value| !(empty_counts_as_unset && value.is_empty()));
         match (operator, present) {
@@ -295,6 +286,42 @@ impl Expander<'_> {
     }
 }
 
+/// Splits the text after a name into the operator, whether it has a colon, and its argument.
+fn operation(tail: &str) -> Option<(Operator, bool, &str)> {
+    let rest = tail.strip_prefix(':').unwrap_or(tail);
+    let operator = match rest.bytes().next()? {
+        b'-' => Operator::Default,
+        b'?' => Operator::Required,
+        b'+' => Operator::Replacement,
+        _ => return None,
+    };
+    Some((operator, rest.len() < tail.len(), &rest[1..]))
+}
+
+/// Returns the name, and the operator and its argument, of each reference in a string, including nested ones.
+pub(crate) fn references(text: &str) -> Vec<(&str, Option<(Operator, &str)>)> {
+    let (mut found, mut pending) = (Vec::new(), vec![(text, 0)]);
+    while let Some((mut rest, depth)) = pending.pop() {
+        while let Some((_, reference)) = rest.split_once('$') {
+            let (inside, consumed) = match reference.bytes().next() {
+                Some(b'$') => ("", 1),
+                Some(b'{') => {
+                    closing_brace(reference).map_or(("", reference.len()), |end| (&reference[1..end], end + 1))
+                }
+                Some(_) | None => (&reference[..name_length(reference)], 0),
+            };
+            let (name, tail) = inside.split_at(name_length(inside));
+            let operation = operation(tail).map(|(operator, _, argument)| (operator, argument));
+            if let Some((_, argument)) = operation.filter(|_| depth < INTERPOLATION_DEPTH_MAX) {
+                pending.push((argument, depth + 1));
+            }
+            found.extend((!name.is_empty()).then_some((name, operation)));
+            rest = &reference[consumed..];
+        }
+    }
+    found
+}
+
 fn malformed(text: &str) -> ExpandError {
     const SHOWN_MAX: usize = 40;
     ExpandError::Format(text.chars().take(SHOWN_MAX).collect())
@@ -331,6 +358,16 @@ mod tests {
         [("V", "value"), ("E", ""), ("_x1", "low"), ("N", "${V}")]
             .map(|(key, value)| (key.to_string(), value.to_string()))
             .into()
+    }
+
+    #[test]
+    fn references_are_listed_with_their_arguments() {
+        let expected = [
+            ("A", None),
+            ("B", Some((Operator::Default, "${C?why}"))),
+            ("C", Some((Operator::Required, "why"))),
+        ];
+        assert_eq!(references("$$X $A $ ${B:-${C?why}} ${"), expected);
     }
 
     #[test]

@@ -21,7 +21,7 @@ fn without_zeros(mut value: Value) -> Value {
 
 /// Makes a path absolute, unless it starts with a variable.
 fn absolute(writer: &Writer<'_>, path: &str) -> String {
-    if !writer.options.interpolate && path.starts_with('$') {
+    if !writer.interpolates() && path.starts_with('$') {
         return path.to_string();
     }
     build::resolve_location(path, &writer.context.options.base_dir)
@@ -40,7 +40,7 @@ pub(super) fn pull_policy(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 }
 
 pub(super) fn health_test(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
-    if at.is_list() || !writer.options.interpolate {
+    if at.is_list() || !writer.interpolates() {
         return Some(writer.value(at, &Shape::List(&TEXT))).filter(|_| at.is_list());
     }
     Some(json!(["CMD-SHELL", text(at)?]))
@@ -54,7 +54,7 @@ pub(super) fn provider(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 
 pub(super) fn ulimit(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
     let limit = writer.value(at, &INTEGER);
-    let is_expanded = limit == 0 && writer.options.interpolate;
+    let is_expanded = limit == 0 && writer.interpolates();
     Some(if is_expanded {
         json!({"soft": 0, "hard": 0})
     } else {
@@ -97,11 +97,11 @@ fn resolved(writer: &Writer<'_>, at: &Cursor<'_>) -> BTreeMap<String, Option<Str
 }
 
 pub(super) fn variables(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
-    writer.options.interpolate.then(|| mapping(resolved(writer, at)))
+    writer.interpolates().then(|| mapping(resolved(writer, at)))
 }
 
 pub(super) fn service_environment(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
-    if writer.options.reads_env_files() {
+    if writer.reads_env_files() {
         return Some(mapping(environment::environment(service, writer.context)));
     }
     Some(writer.value(&service.get("environment")?, &Shape::Converted(variables)))
@@ -109,12 +109,12 @@ pub(super) fn service_environment(writer: &Writer<'_>, service: &Cursor<'_>) -> 
 
 pub(super) fn env_files(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
     const ITEM: Shape = Shape::Short(|writer, at| Some(json!({"path": path(writer, at)?})), tables::ENV_FILE);
-    let files = service.get("env_file").filter(|_| !writer.options.reads_env_files())?;
+    let files = service.get("env_file").filter(|_| !writer.reads_env_files())?;
     Some(writer.value(&files, &Shape::List(&ITEM)))
 }
 
 pub(super) fn labels(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
-    if !writer.options.interpolate {
+    if !writer.interpolates() {
         return Some(as_written(service.get("labels")?.node));
     }
     let mut labels = environment::label_files(service, writer.context);
@@ -155,7 +155,7 @@ pub(super) fn depends_on(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Va
     let donors = listed("volumes_from").into_iter();
     let donors = donors.filter(|name| !name.starts_with("container:"));
     for (reference, restart) in restarting.chain(donors.map(|name| (name, false))) {
-        if writer.options.interpolate || !reference.contains('$') {
+        if writer.interpolates() || !reference.contains('$') {
             let name = reference.split(':').next().unwrap_or_default();
             all.entry(name).or_insert_with(|| started(restart));
         }
@@ -191,7 +191,7 @@ pub(super) fn short_port(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 
 pub(super) fn mount(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
     let (mut fields, mount) = if at.is_map() {
-        let mount = writer.options.interpolate.then(|| mounts::long(at, writer.context));
+        let mount = writer.interpolates().then(|| mounts::long(at, writer.context));
         (writer.fields(at, tables::MOUNT), mount.flatten())
     } else if writer.has_variable(at) {
         return None;
@@ -313,12 +313,12 @@ pub(super) fn dockerfile(_: &Writer<'_>, build: &Cursor<'_>) -> Option<Value> {
 pub(super) fn build_arguments(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
     let arguments = resolved(writer, at).into_iter();
     let set = arguments.filter_map(|(name, value)| Some((name, value?)));
-    writer.options.interpolate.then(|| mapping(set))
+    writer.interpolates().then(|| mapping(set))
 }
 
 pub(super) fn additional_contexts(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
     let contexts = || mapping(build::additional_contexts(at, writer.context));
-    writer.options.interpolate.then(contexts)
+    writer.interpolates().then(contexts)
 }
 
 pub(super) fn ssh(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
@@ -326,10 +326,7 @@ pub(super) fn ssh(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
         Some(path) => format!("{id}={}", absolute(writer, &path)),
         None => id,
     };
-    writer
-        .options
-        .interpolate
-        .then(|| pairs(at).into_iter().map(key).collect())
+    writer.interpolates().then(|| pairs(at).into_iter().map(key).collect())
 }
 
 pub(super) fn external(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {

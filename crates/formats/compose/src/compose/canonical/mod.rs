@@ -20,6 +20,7 @@ use super::scalar::texts;
 use super::{Context, NETWORK_DEFAULT, service};
 use crate::diagnostic::Sink;
 use crate::yaml::cursor::Cursor;
+use crate::yaml::interpolate::{Operator, references};
 use crate::yaml::tree::Node;
 
 /// The top-level mappings that services refer to.
@@ -31,31 +32,24 @@ const RESOURCES: [(&str, &[Field]); 4] = [
 ];
 
 /// Selects the form of a [`Model`].
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ModelOptions {
-    /// Whether variables are substituted. If not, the project is not validated, and all services are included.
-    pub interpolate: bool,
-    /// Whether `env_file` is merged into `environment`.
-    pub resolve_env_files: bool,
+    /// Whether `env_file` is kept instead of merged into `environment`.
+    pub keep_env_files: bool,
     /// Whether the model is written as JSON, which has some empty values and no extension other than `x-gantry` below
     /// the top level.
     pub json: bool,
 }
 
-impl Default for ModelOptions {
-    fn default() -> Self {
-        Self {
-            interpolate: true,
-            resolve_env_files: true,
-            json: false,
-        }
-    }
-}
-
-impl ModelOptions {
-    const fn reads_env_files(&self) -> bool {
-        self.interpolate && self.resolve_env_files
-    }
+/// How a project refers to a variable.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Variable {
+    /// Whether any reference fails if it is unset.
+    pub required: bool,
+    /// A default value, as written.
+    pub default: String,
+    /// A value that replaces it if it is set, as written.
+    pub alternate: String,
 }
 
 /// The canonical model of a project.
@@ -65,6 +59,10 @@ pub struct Model {
     pub document: Value,
     /// The profiles of all services, active or not.
     pub profiles: BTreeSet<String>,
+    /// The variables that are available for interpolation.
+    pub environment: BTreeMap<String, String>,
+    /// The variables that the project refers to. Empty unless [`Options::no_interpolate`](crate::Options) is set.
+    pub variables: BTreeMap<String, Variable>,
 }
 
 impl Model {
@@ -137,19 +135,43 @@ pub(crate) fn model(root: &Node, context: &Context<'_>, options: &ModelOptions) 
         document.sort_keys();
     }
     let mut document = Value::from(document);
-    if options.interpolate {
+    if writer.interpolates() {
         escape_dollars(&mut document);
     }
     let profiles = all.iter().filter_map(|service| service.read("profiles", texts));
     Model {
         document,
         profiles: profiles.flatten().collect(),
+        environment: context.environment.clone(),
+        variables: if writer.interpolates() {
+            BTreeMap::new()
+        } else {
+            variables(&as_written(root.node))
+        },
     }
+}
+
+fn variables(project: &Value) -> BTreeMap<String, Variable> {
+    let mut texts = BTreeSet::new();
+    collect_strings(project, &mut texts);
+    let mut variables: BTreeMap<String, Variable> = BTreeMap::new();
+    for (name, operation) in texts.into_iter().flat_map(references) {
+        let variable = variables.entry(name.to_string()).or_default();
+        match operation {
+            Some((Operator::Required, _)) => variable.required = true,
+            Some((Operator::Default, value)) if variable.default.is_empty() => variable.default = value.to_string(),
+            Some((Operator::Replacement, value)) if variable.alternate.is_empty() => {
+                variable.alternate = value.to_string()
+            }
+            Some((Operator::Default | Operator::Replacement, _)) | None => {}
+        }
+    }
+    variables
 }
 
 /// Converts the services that the command names and their dependencies, or else the active ones.
 fn services(writer: &Writer<'_>, all: &[Cursor<'_>], profiles: &[String]) -> Map<String, Value> {
-    let is_active = |at: &&Cursor<'_>| !writer.options.interpolate || service::is_active(at, profiles);
+    let is_active = |at: &&Cursor<'_>| !writer.interpolates() || service::is_active(at, profiles);
     let active: BTreeMap<_, _> = all.iter().filter(is_active).map(|at| (at.key(), at)).collect();
     let mut pending = writer.context.options.services.clone();
     if pending.is_empty() {
@@ -185,7 +207,7 @@ fn resources(
     }
     let section = root.get(key);
     let mut declared = section.as_ref().map(Cursor::all_entries).unwrap_or_default();
-    declared.retain(|at| !writer.options.interpolate || used.contains(at.key()));
+    declared.retain(|at| !writer.interpolates() || used.contains(at.key()));
     let entry = |at: &Cursor<'_>| (at.key().to_string(), Value::from(writer.fields(at, table)));
     let mut entries: Map<String, Value> = declared.iter().map(entry).collect();
     if key == "networks"
@@ -194,7 +216,7 @@ fn resources(
             .any(|service| service[key].get(NETWORK_DEFAULT).is_some())
     {
         let mut network = json!({"name": format!("{}_{NETWORK_DEFAULT}", writer.context.namespace)});
-        if writer.options.json && writer.options.interpolate {
+        if writer.options.json && writer.interpolates() {
             network["ipam"] = json!({});
         }
         entries.entry(NETWORK_DEFAULT).or_insert(network);

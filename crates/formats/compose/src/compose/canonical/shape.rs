@@ -73,11 +73,19 @@ pub(super) struct Writer<'w> {
 }
 
 impl Writer<'_> {
+    pub const fn interpolates(&self) -> bool {
+        !self.context.options.no_interpolate
+    }
+
+    pub const fn reads_env_files(&self) -> bool {
+        self.interpolates() && !self.options.keep_env_files
+    }
+
     /// Returns the canonical form of a node.
     pub fn value(&self, at: &Cursor<'_>, shape: &Shape) -> Value {
         let value = match shape {
             _ if at.is_null() => None,
-            Shape::Leaf(leaf) => self.options.interpolate.then(|| typed(at, *leaf)).flatten(),
+            Shape::Leaf(leaf) => self.interpolates().then(|| typed(at, *leaf)).flatten(),
             Shape::List(item) if !at.is_map() => Some(self.list(at, item)),
             Shape::Fields(table) | Shape::Short(_, table) if at.is_map() => Some(self.fields(at, table).into()),
             Shape::Named(item) => Some(self.named(at, item).into()),
@@ -93,7 +101,7 @@ impl Writer<'_> {
     /// Returns whether the node is a string whose meaning depends on a variable that was not interpolated.
     pub fn has_variable(&self, at: &Cursor<'_>) -> bool {
         let has_dollar = matches!(&at.node.value, tree::Value::Scalar(scalar) if scalar.text.contains('$'));
-        has_dollar && !self.options.interpolate
+        has_dollar && !self.interpolates()
     }
 
     /// Converts a mapping. A null node counts as an empty one.
@@ -115,7 +123,7 @@ impl Writer<'_> {
         let entries = parent.all_entries();
         let entry = entries.iter().find(|at| at.key() == key && !at.is_null());
         let given = || entry.map(|at| self.value(at, shape));
-        let is_set = |value: &Value| !is_zero(value) || !self.options.interpolate;
+        let is_set = |value: &Value| !is_zero(value) || !self.interpolates();
         match shape {
             Shape::Derived(convert) => convert(self, parent).filter(is_set),
             Shape::Kept(_) => given(),
@@ -123,7 +131,7 @@ impl Writer<'_> {
             Shape::InJson(inner) => self.field(parent, key, inner).or_else(|| {
                 let is_mapping = matches!(inner, Shape::Fields(_));
                 let empty = if is_mapping { Map::new().into() } else { Value::Null };
-                (self.options.json && self.options.interpolate).then_some(empty)
+                (self.options.json && self.interpolates()).then_some(empty)
             }),
             Shape::Leaf(Leaf::Size) => given().filter(|size| size != "0").filter(is_set),
             Shape::Leaf(Leaf::Duration) => given().filter(|duration| duration != "0s").filter(is_set),
@@ -180,9 +188,7 @@ fn typed(at: &Cursor<'_>, leaf: Leaf) -> Option<Value> {
         }
         Leaf::Hosts => {
             let hosts = resolver::extra_hosts(at).into_iter();
-            let mut hosts: Vec<_> = hosts.map(|(name, address)| format!("{name}={address}")).collect();
-            hosts.sort();
-            hosts.into()
+            hosts.map(|(name, address)| format!("{name}={address}")).collect()
         }
     })
 }

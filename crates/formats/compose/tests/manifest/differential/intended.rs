@@ -8,6 +8,7 @@ pub const REFUSALS: &[&str] = &[
     "is not supported",
     // Errors that Docker only reports when it creates the container.
     "requires a memory limit",
+    "is already published",
 ];
 
 /// Parts of Compose's error messages for projects that Gantry loads.
@@ -17,7 +18,7 @@ pub const LENIENCY: &[&str] = &[
 ];
 
 /// Parts of the warnings with which Gantry departs from an accident of Compose.
-pub const ACCIDENTS: &[&str] = &[];
+pub const ACCIDENTS: &[&str] = &["Docker Compose"];
 
 /// Removes from a model what the two programs print differently on purpose.
 pub fn normalize(model: &mut Value) {

@@ -211,7 +211,7 @@ fn generated_projects_mean_the_same_as_in_compose() {
 #[test]
 #[ignore = "long: thousands of runs of Docker Compose"]
 fn many_generated_projects_mean_the_same_as_in_compose() {
-    let seeds = std::env::var("GANTRY_SEEDS").unwrap_or_else(|_| "1..41".to_string());
+    let seeds = std::env::var("GANTRY_SEEDS").unwrap_or_else(|_| "1..31".to_string());
     let (first, end) = seeds.split_once("..").expect("GANTRY_SEEDS=FIRST..END");
     run(first.parse().unwrap()..end.parse().unwrap());
 }

@@ -249,14 +249,17 @@ fn expected_mounts(model: &Value, service: &Value) -> Value {
 }
 
 fn actual_mounts(container: &Container) -> Value {
-    set(container.spec.mounts.iter().map(|mount| {
+    let images = container.spec.image_mounts.iter();
+    let images = images.map(|mount| json!([mount.target, "image", null, true]));
+    let mounts = container.spec.mounts.iter().map(|mount| {
         let source = match &mount.kind {
             MountKind::Bind { source, .. } => Some(source),
             MountKind::Volume { node_name, .. } => node_name.as_ref(),
             _ => None,
         };
         json!([clean(&mount.target), json!(mount)["type"], source, mount.read_only])
-    }))
+    });
+    set(mounts.chain(images))
 }
 
 fn expected_health(check: &Value) -> Value {

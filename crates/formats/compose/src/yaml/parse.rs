@@ -442,7 +442,7 @@ fn scalar(text: Cow<'_, str>, style: ScalarStyle, tag: Option<&Tag>, place: Posi
         Some(kind) => match kind.as_deref() {
             Some("binary") => return binary(&text, place),
             Some("null") => return Ok(Value::Null),
-            Some("int" | "float" | "bool") => true,
+            Some("int" | "float" | "bool" | "merge") => true,
             Some(_) => false,
             // Compose would read `!override null` as a string.
             None => matches!(style, ScalarStyle::Plain { .. }) && matches!(&*text, "~" | "null"),

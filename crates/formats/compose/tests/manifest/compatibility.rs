@@ -35,6 +35,8 @@ fn other_spellings_mean_the_same() {
             "mem_limit: -1, shm_size: 0, cpu_period: 0, blkio_config: {weight: 0}, runtime: runc",
             "",
         ),
+        ("!!merge <<: {tty: true}", "tty: true"),
+        ("mem_limit: 1.5e9", "mem_limit: 1500000000"),
         ("user: '1000:'", "user: '1000'"),
         ("platform: AMD64", "platform: linux/amd64"),
         ("stop_grace_period: 1d2h", "stop_grace_period: 26h"),

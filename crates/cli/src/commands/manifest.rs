@@ -176,6 +176,14 @@ fn names(sources: &[Source]) -> String {
     names.join(", ")
 }
 
+/// Returns the working directory as the shell shows it, so that a project is named after a link, as in Compose.
+fn working_dir() -> io::Result<PathBuf> {
+    let physical = std::env::current_dir()?;
+    let logical = std::env::var_os("PWD").map(PathBuf::from);
+    let is_current = |path: &PathBuf| path.is_absolute() && path.canonicalize().is_ok_and(|real| real == physical);
+    Ok(logical.filter(is_current).unwrap_or(physical))
+}
+
 /// Selects and reads the project's files and variables.
 ///
 /// # Errors
@@ -186,7 +194,7 @@ pub fn discover(global: &Global, args: &ManifestArgs) -> Result<Discovered, ApiE
     let project_name = args.project_name.clone().filter(|name| !name.is_empty());
     let profiles = args.profile.iter().map(|profile| profile.trim().to_string());
     let invocation = Invocation {
-        working_dir: std::env::current_dir().map_err(|error| file_error("be used", Path::new("."), &error))?,
+        working_dir: working_dir().map_err(|error| file_error("be used", Path::new("."), &error))?,
         environment: variables.collect(),
         files: args.files.clone(),
         project_name: project_name.or_else(|| global.namespace.clone()),

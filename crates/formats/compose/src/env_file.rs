@@ -3,8 +3,9 @@
 //! Supports `KEY=value`, `KEY: value`, `export KEY=value`, `# comment`, `'literal'`, multi-line
 //! `"with \n and $VARIABLES"`, and a bare `KEY`, which takes its value from the environment.
 //!
-//! **Invariant:** errors and warnings quote no values, which may be secrets.
+//! **Invariant:** errors and warnings name variables, but quote no values, which may be secrets.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use crate::limits::{ENV_FILE_BYTES_MAX, ENV_VALUES_BYTES_MAX};
@@ -54,7 +55,7 @@ pub(crate) fn add_env_file(
     let mut reader = Reader {
         rest: text.strip_prefix('\u{feff}').unwrap_or(&text),
         line: 1,
-        is_lossy: text.len() != bytes.len(),
+        is_lossy: matches!(text, Cow::Owned(_)),
         bytes: variables.values().map(String::len).sum(),
         scopes,
         variables,

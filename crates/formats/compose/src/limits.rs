@@ -24,7 +24,7 @@ pub const DEPTH_MAX: usize = 64;
 /// Maximum nesting depth of `${A:-${B:-…}}`.
 pub const INTERPOLATION_DEPTH_MAX: usize = 16;
 
-/// Maximum total size of a manifest's interpolated values, in bytes.
+/// Maximum total size of the interpolated values of all manifests, in bytes.
 pub const INTERPOLATED_BYTES_MAX: usize = 4 * DOCUMENT_BYTES_MAX;
 
 /// Maximum length of an `extends` chain.

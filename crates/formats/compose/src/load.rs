@@ -156,7 +156,10 @@ fn merge_all(sources: &[Source], options: &Options, referenced: &mut Sources<'_>
         environment: &environment,
         depth: 0,
     };
-    let root = compose::merge_documents(documents, scope, referenced)?;
+    let mut root = compose::merge_documents(documents, scope, referenced)?;
+    if let Some(home) = environment.get("HOME") {
+        compose::expand_home(&mut root, home);
+    }
     Some((namespace, environment, root))
 }
 

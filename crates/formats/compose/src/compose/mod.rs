@@ -58,6 +58,7 @@ pub use develop::{WatchAction, WatchRule};
 pub use image::ImageSource;
 pub(crate) use include::merge_documents;
 pub(crate) use project::project_name;
+pub(crate) use rebase::expand_home;
 pub(crate) use sources::{Scope, Sources};
 
 use crate::diagnostic::Site;

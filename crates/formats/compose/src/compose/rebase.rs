@@ -1,4 +1,4 @@
-//! Makes the relative paths of a manifest from another directory absolute before it is merged.
+//! Makes the relative paths of a manifest from another directory absolute before it is merged, and expands `~`.
 
 use std::path::Path;
 
@@ -9,11 +9,7 @@ use crate::yaml::tree::{Entry, Node, Value};
 
 /// Makes the paths of a whole manifest absolute.
 pub(crate) fn rebase(root: &mut Node, dir: &Path) {
-    for section in ["configs", "secrets"] {
-        for declared in values(root, section) {
-            field(declared, "file", |at| text(at, |path| absolute(path, dir)));
-        }
-    }
+    data_files(root, &|path| absolute(path, dir));
     for volume in values(root, "volumes") {
         let option = |key| volume.get("driver_opts")?.get(key)?.text();
         if volume.get("driver").and_then(Node::text) == Some("local") && option("o") == Some("bind") {
@@ -26,6 +22,44 @@ pub(crate) fn rebase(root: &mut Node, dir: &Path) {
         field(service, "build", add_default_context);
         rebase_service(service, dir);
     }
+}
+
+/// Replaces a leading `~` in the paths of builds, configs and secrets. Env files and mounts expand it when read.
+pub(crate) fn expand_home(root: &mut Node, home: &str) {
+    let expand = |path: &str| {
+        let rest = path
+            .strip_prefix('~')
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
+        Some(format!("{home}{rest}"))
+    };
+    data_files(root, &expand);
+    values(root, "services").for_each(|service| build_paths(service, &expand));
+}
+
+/// Returns the replacement of a path, if any.
+type Change<'c> = &'c dyn Fn(&str) -> Option<String>;
+
+fn data_files(root: &mut Node, change: Change<'_>) {
+    for section in ["configs", "secrets"] {
+        for declared in values(root, section) {
+            field(declared, "file", |at| text(at, change));
+        }
+    }
+}
+
+fn build_paths(service: &mut Node, change: Change<'_>) {
+    field(service, "build", |build| {
+        text(build, change);
+        field(build, "context", |at| text(at, change));
+        for key in ["additional_contexts", "ssh"] {
+            field(build, key, |at| change_pairs(at, change));
+        }
+    });
+    field(service, "develop", |develop| {
+        field(develop, "watch", |rules| {
+            each(rules, |rule| field(rule, "path", |at| text(at, change)));
+        });
+    });
 }
 
 fn add_default_context(build: &mut Node) {
@@ -48,18 +82,7 @@ fn add_default_context(build: &mut Node) {
 /// Makes the paths of one service absolute. As in Compose, a seccomp profile stays relative to the main project.
 pub(crate) fn rebase_service(service: &mut Node, dir: &Path) {
     let make_absolute = |path: &str| absolute(path, dir);
-    field(service, "build", |build| {
-        text(build, make_absolute);
-        field(build, "context", |at| text(at, make_absolute));
-        for key in ["additional_contexts", "ssh"] {
-            field(build, key, |at| rebase_pairs(at, dir));
-        }
-    });
-    field(service, "develop", |develop| {
-        field(develop, "watch", |rules| {
-            each(rules, |rule| field(rule, "path", |at| text(at, make_absolute)));
-        });
-    });
+    build_paths(service, &make_absolute);
     for key in ["env_file", "label_file"] {
         field(service, key, |files| {
             text(files, make_absolute);
@@ -97,16 +120,16 @@ fn rebase_volume(volume: &str, dir: &Path) -> Option<String> {
     Some(format!("{source}:{rest}"))
 }
 
-/// Rebases the paths of `- NAME=PATH` or `NAME: PATH`.
-fn rebase_pairs(pairs: &mut Node, dir: &Path) {
+/// Changes the paths of `- NAME=PATH` or `NAME: PATH`.
+fn change_pairs(pairs: &mut Node, change: Change<'_>) {
     let is_list = matches!(pairs.value, Value::List(_));
     each(pairs, |item| {
         text(item, |written| {
             if !is_list {
-                return absolute(written, dir);
+                return change(written);
             }
             let (name, path) = written.split_once('=')?;
-            Some(format!("{name}={}", absolute(path, dir)?))
+            Some(format!("{name}={}", change(path)?))
         });
     });
 }

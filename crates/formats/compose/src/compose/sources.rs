@@ -38,6 +38,7 @@ pub(crate) struct Sources<'s> {
     numbers: BTreeMap<PathBuf, u32>,
     opened: usize,
     interpolates: bool,
+    interpolated_bytes: usize,
 }
 
 impl<'s> Sources<'s> {
@@ -50,6 +51,7 @@ impl<'s> Sources<'s> {
             included_variables: BTreeMap::new(),
             numbers: BTreeMap::new(),
             opened: 0,
+            interpolated_bytes: 0,
             interpolates: !options.no_interpolate,
         }
     }
@@ -95,10 +97,10 @@ impl<'s> Sources<'s> {
     }
 
     /// Gives the scalars of a document their final text.
-    pub fn prepare(&self, root: &mut Node, environment: &Variables) {
+    pub fn prepare(&mut self, root: &mut Node, environment: &Variables) {
         resolve_types(root, self.sink);
         if self.interpolates {
-            interpolate(root, environment, self.sink);
+            interpolate(root, environment, &mut self.interpolated_bytes, self.sink);
         }
         drop_repeated_items(root, self.sink);
     }

@@ -63,15 +63,16 @@ pub(crate) fn expand(text: &str, scopes: &[&BTreeMap<String, String>]) -> Result
     })
 }
 
-/// Interpolates all values of a tree.
-pub(crate) fn interpolate(node: &mut Node, environment: &BTreeMap<String, String>, sink: &Sink) {
+/// Interpolates all values of a tree. `bytes` is the total size of the values interpolated so far.
+pub(crate) fn interpolate(node: &mut Node, environment: &BTreeMap<String, String>, bytes: &mut usize, sink: &Sink) {
     let mut rewriter = Rewriter {
         environment,
         sink,
         path: Vec::new(),
-        bytes: 0,
+        bytes: *bytes,
     };
     rewriter.node(node);
+    *bytes = rewriter.bytes;
 }
 
 struct Rewriter<'r> {

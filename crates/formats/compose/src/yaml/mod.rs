@@ -10,5 +10,6 @@ mod identity;
 pub(crate) mod interpolate;
 pub(crate) mod merge;
 pub(crate) mod parse;
+mod repair;
 pub(crate) mod tree;
 pub(crate) mod typed;

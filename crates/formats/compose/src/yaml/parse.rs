@@ -10,12 +10,16 @@ use base64::Engine as _;
 use gantry_diagnostics::Span;
 use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, StructureStyle, Tag};
 
+use super::repair::repaired;
 use super::tree::{Budget, Directive, Entry, Node, Scalar, Value};
 use crate::diagnostic::{Position, Sink, Site};
 use crate::limits::{DEPTH_MAX, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, LIST_ITEMS_MAX, VALUES_MAX};
 
 /// The prefix that `!!` stands for.
 const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
+
+/// The cost of parsing a repaired text again, which bounds the number of repairs.
+const RETRY_BYTES_PER_VALUE: usize = 20;
 
 /// A fatal parse error.
 #[derive(Debug)]
@@ -29,11 +33,10 @@ struct ParseError {
 /// text is not valid YAML.
 pub(crate) fn parse(text: &str, source: u32, budget: &mut Budget, sink: &Sink) -> Option<Vec<Node>> {
     let mut text = Cow::Borrowed(text.strip_prefix('\u{feff}').unwrap_or(text));
-    let mut parsed_bytes = 0;
     let error = loop {
         let mut builder = Builder {
             source,
-            budget: budget.clone(),
+            budget,
             sink,
             stack: Vec::new(),
             anchors: BTreeMap::new(),
@@ -42,15 +45,12 @@ pub(crate) fn parse(text: &str, source: u32, budget: &mut Budget, sink: &Sink) -
             flow_depth: 0,
         };
         let syntax_error = match builder.run(&text) {
-            Ok(None) => {
-                *budget = builder.budget;
-                return Some(builder.documents);
-            }
+            Ok(None) => return Some(builder.documents),
             Ok(Some(syntax_error)) => syntax_error,
             Err(error) => break error,
         };
-        parsed_bytes += text.len();
-        match repaired(&text, &syntax_error, builder.flow_depth > 0).filter(|_| parsed_bytes <= DOCUMENT_BYTES_MAX) {
+        let repaired = repaired(&text, &syntax_error, builder.flow_depth > 0);
+        match repaired.filter(|text| builder.budget.take(text.len() / RETRY_BYTES_PER_VALUE)) {
             Some(repaired) => text = Cow::Owned(repaired),
             None => {
                 let at = *syntax_error.marker();
@@ -62,23 +62,6 @@ pub(crate) fn parse(text: &str, source: u32, budget: &mut Budget, sink: &Sink) -
     None
 }
 
-/// Respells a construct that go-yaml accepts although YAML 1.2 does not. Lines keep their numbers.
-fn repaired(text: &str, error: &ScanError, in_flow: bool) -> Option<String> {
-    let (before, after) = text.split_at_checked(error.marker().byte_offset()?)?;
-    if *error.kind() == ErrorKind::PlainScalarStartsWithDashFlowIndicator {
-        return Some(format!("{before}'-'{}", after.strip_prefix('-')?));
-    }
-    let (lines, indentation) = before.split_at(before.trim_end_matches([' ', '\t']).len());
-    let content = after.trim_start_matches([' ', '\t']);
-    let has_tab = indentation.contains('\t') || after.starts_with('\t');
-    if has_tab && (in_flow || lines.trim_end().ends_with(['[', '{'])) {
-        let spaces = " ".repeat(text.len() - lines.len() - content.len());
-        return Some(format!("{lines}{spaces}{content}"));
-    }
-    let is_adjacent_comment = after.starts_with('#') && !before.ends_with(char::is_whitespace);
-    is_adjacent_comment.then(|| format!("{before} {after}"))
-}
-
 fn site(place: Position) -> Site {
     Site {
         place: Some(place),
@@ -88,7 +71,7 @@ fn site(place: Position) -> Site {
 
 struct Builder<'b> {
     source: u32,
-    budget: Budget,
+    budget: &'b mut Budget,
     sink: &'b Sink,
     stack: Vec<Frame>,
     anchors: BTreeMap<usize, Anchored>,
@@ -152,6 +135,9 @@ impl Builder<'_> {
         };
         for event in Parser::new_from_str_with_options(text, options) {
             match event {
+                Ok((Event::UnresolvedAlias { name, .. }, span)) if name.ends_with(':') => {
+                    return Ok(Some(ScanError::new(span.start, format!("unknown anchor '{name}'"))));
+                }
                 Ok((event, span)) => self.event(event, self.place(span.start, span.end))?,
                 Err(error) => return Ok(Some(error)),
             }

@@ -153,7 +153,7 @@ impl Node {
 }
 
 /// The number of values that may still be created while loading one application.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct Budget {
     remaining: usize,
 }

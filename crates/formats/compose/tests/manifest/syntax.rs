@@ -58,6 +58,11 @@ fn yaml_is_read_as_by_go_yaml() {
         ),
         ("command: \"a\nb\"#c", "command: a b"),
         ("command: 'a\n    b\n    '", "command: a b"),
+        ("user: \"a\\'b\\\\'\"", "user: a'b\\'"),
+        ("command:\n    >\n      a", "command: a"),
+        ("user: &k A\n    labels:\n      *k: b", "user: A\n    labels: [A=b]"),
+        ("ports:\n    - {target: 1,\n\tpublished: 2,\n\t}", "ports: ['2:1']"),
+        ("build: ~/src", "build: /home/ann/src"),
         ("command: |#c\n      a", "command: a"),
         ("command: &a.b a\n    user: *a.b", "command: a\n    user: a"),
         ("user:\ta\t# c\n# d\n\t# e", "user: a"),
@@ -276,4 +281,10 @@ fn env_files_refer_to_earlier_files_and_to_the_service() {
     let text = "env_file: [a.env, b.env]\n    environment: {E: e, N: }\n    label_file: [a.labels, b.labels]";
     let plain = "environment: [A=12, B=12, E=e, F=e, N, R=e1.2]\n    labels: [a=1, b=none, c=1]";
     check(&service(text), &files, &service(plain), None);
+}
+
+#[test]
+fn repairs_of_the_syntax_are_limited() {
+    let text = format!("x-a: [{}]\n{SERVICE}", "-,".repeat(9000));
+    assert!(loaded(&text, &[]).has_errors());
 }

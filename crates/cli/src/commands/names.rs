@@ -8,8 +8,9 @@
 //!
 //! **Invariant:** requests carry only Gantry's spelling, so that authorization and the audit log see one name per object.
 
+use std::collections::BTreeSet;
+
 use gantry_client::Client;
-use gantry_compose::Discovered;
 use gantry_model::object::Replica;
 use gantry_model::{ApiError, ErrorCode, Name};
 
@@ -116,19 +117,10 @@ pub fn or_default_namespace(global: &Global, text: &str) -> (String, String) {
 }
 
 /// Returns the name and the services, of all profiles, of the working directory's project. Prints no diagnostics.
-fn current_project() -> Option<(String, Vec<Name>)> {
-    let mut found = manifest::discover(&Global::default(), &ManifestArgs::default()).ok()?;
-    let load = |found: &Discovered| gantry_compose::load(&found.sources, &found.options, &DiskFiles).application;
-    let active = std::mem::replace(&mut found.options.profiles, vec!["*".to_string()]);
-    // The services of an inactive profile may lack files or variables.
-    let application = load(&found).or_else(|| {
-        found.options.profiles = active;
-        load(&found)
-    })?;
-    Some((
-        application.namespace.to_string(),
-        application.services.into_keys().collect(),
-    ))
+fn current_project() -> Option<(String, BTreeSet<Name>)> {
+    let found = manifest::discover(&Global::default(), &ManifestArgs::default()).ok()?;
+    let (project, services) = gantry_compose::outline(&found.sources, &found.options, &DiskFiles)?;
+    Some((project.to_string(), services))
 }
 
 /// Returns a replica with this name, unless a service has it.

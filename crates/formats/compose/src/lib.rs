@@ -30,4 +30,4 @@ pub use discover::{DiscoverError, Discovered, Invocation, discover};
 pub use env_file::{EnvFileError, env_file};
 pub use files::{Files, MemoryFiles, STDIN, resolve};
 pub use gantry_diagnostics::{Diagnostic, Severity, Source, Span, render};
-pub use load::{LoadResult, Options, load, load_model};
+pub use load::{LoadResult, Options, load, load_model, outline};

@@ -85,6 +85,17 @@ pub fn load_model(
     (loaded, model)
 }
 
+/// Returns the project's name and its services of all profiles. Unlike [`load`], it reads no service's files, and ignores
+/// errors such as a missing variable.
+#[must_use]
+pub fn outline(sources: &[Source], options: &Options, files: &dyn Files) -> Option<(Name, BTreeSet<Name>)> {
+    let sink = Sink::new(sources.iter().map(|source| source.name.clone()).collect());
+    let (namespace, _, root) = merge_all(sources, options, &mut Sources::new(files, &sink, options))?;
+    let root = Cursor::root(&root, &sink);
+    let services = root.get("services").map(|at| compose::service_names(&at));
+    Some((namespace, services.unwrap_or_default()))
+}
+
 /// Receives the merged tree before the application is read from it.
 type Inspect<'i> = &'i mut dyn FnMut(&Node, &Context<'_>);
 

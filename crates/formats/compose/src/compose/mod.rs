@@ -219,7 +219,7 @@ fn declare(root: &Cursor<'_>, context: &mut Context<'_>) {
     }
 }
 
-fn service_names(at: &Cursor<'_>) -> BTreeSet<Name> {
+pub(crate) fn service_names(at: &Cursor<'_>) -> BTreeSet<Name> {
     let entries = at.node.entries().iter();
     entries.filter_map(|entry| scalar::to_name(&entry.key).ok()).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use gantry_compose::{DiscoverError, Discovered, Invocation, MemoryFiles, discover, load};
+use gantry_compose::{DiscoverError, Discovered, Invocation, MemoryFiles, discover, load, outline};
 
 fn files(entries: &[(&str, &str)]) -> MemoryFiles {
     let entries = entries
@@ -24,6 +24,16 @@ fn invocation(dir: &str, variables: &[(&str, &str)]) -> Invocation {
 
 fn names(found: &Discovered) -> Vec<&str> {
     found.sources.iter().map(|source| source.name.as_str()).collect()
+}
+
+#[test]
+fn outline_has_all_services_although_a_variable_is_missing() {
+    let text = "services: {web: {image: '${TAG:?}'}, tool: {profiles: [debug], env_file: missing.env}}";
+    let files = files(&[("/shop/compose.yaml", text)]);
+    let found = discover(&invocation("/shop", &[]), &files).unwrap();
+    let (project, services) = outline(&found.sources, &found.options, &files).unwrap();
+    let services: Vec<&str> = services.iter().map(|name| name.as_str()).collect();
+    assert_eq!((project.as_str(), services), ("shop", vec!["tool", "web"]));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Command};
 use gantry_model::{ApiError, ErrorCode};
-use saphyr_parser::{Event, Parser};
+use granit_parser::{Event, Parser};
 
 use crate::commands::agent::AgentArgs;
 use crate::commands::server::ServerArgs;
@@ -98,11 +98,17 @@ fn parse(path: &Path, text: &str) -> Result<Vec<Setting>, ApiError> {
         let (event, span) = event.map_err(|error| invalid(path, error.marker().line(), error.info()))?;
         let line = span.start.line();
         expect = match (expect, event) {
-            (_, Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::StreamEnd) => expect,
-            (Expect::Mapping, Event::MappingStart(..)) => Expect::Key,
-            (Expect::Mapping, Event::Scalar(text, ..)) if is_null(&text) => Expect::End,
-            (Expect::Key, Event::MappingEnd) => Expect::End,
-            (Expect::Key, Event::Scalar(key, ..)) => {
+            (
+                _,
+                Event::StreamStart { .. }
+                | Event::DocumentStart { .. }
+                | Event::DocumentEnd { .. }
+                | Event::StreamEnd { .. },
+            ) => expect,
+            (Expect::Mapping, Event::MappingStart { .. }) => Expect::Key,
+            (Expect::Mapping, Event::Scalar { value: text, .. }) if is_null(&text) => Expect::End,
+            (Expect::Key, Event::MappingEnd { .. }) => Expect::End,
+            (Expect::Key, Event::Scalar { value: key, .. }) => {
                 let (key, values) = (key.to_string(), Vec::new());
                 if settings.iter().any(|setting| setting.key == key) {
                     return Err(invalid(path, line, format!("duplicate key '{key}'")));
@@ -110,7 +116,7 @@ fn parse(path: &Path, text: &str) -> Result<Vec<Setting>, ApiError> {
                 settings.push(Setting { key, line, values });
                 Expect::Value
             }
-            (Expect::Value | Expect::Item, Event::Scalar(value, ..)) => {
+            (Expect::Value | Expect::Item, Event::Scalar { value, .. }) => {
                 let setting = settings.last_mut().expect("a value follows its key");
                 if is_null(&value) {
                     return Err(invalid(
@@ -126,8 +132,8 @@ fn parse(path: &Path, text: &str) -> Result<Vec<Setting>, ApiError> {
                     Expect::Key
                 }
             }
-            (Expect::Value, Event::SequenceStart(..)) => Expect::Item,
-            (Expect::Item, Event::SequenceEnd) => Expect::Key,
+            (Expect::Value, Event::SequenceStart { .. }) => Expect::Item,
+            (Expect::Item, Event::SequenceEnd { .. }) => Expect::Key,
             _ => return Err(invalid(path, line, "expected `KEY: VALUE` or `KEY: [VALUE, ...]`")),
         };
     }

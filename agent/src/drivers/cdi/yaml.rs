@@ -1,7 +1,7 @@
 //! Converts YAML to JSON. Supports the subset that CDI spec generators emit: the core schema, without tags or merge
 //! keys.
 
-use saphyr_parser::{Event, Parser, ScalarStyle};
+use granit_parser::{Event, Parser, ScalarStyle};
 use serde_json::{Map, Number, Value};
 
 /// Maximum nesting depth. CDI specs have six levels.
@@ -19,25 +19,25 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
         let (event, span) = event.map_err(|error| error.to_string())?;
         let invalid = |what: &str| format!("{what} at line {}", span.start.line());
         let done = match event {
-            Event::Nothing | Event::StreamStart | Event::DocumentStart(_) => None,
-            Event::DocumentEnd | Event::StreamEnd => return Ok(Value::Null),
-            Event::Alias(_) => return Err(invalid("unsupported alias")),
-            Event::Scalar(text, style, _, _) => Some(scalar(&text, style == ScalarStyle::Plain)),
-            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() >= DEPTH_MAX => {
+            Event::DocumentEnd { .. } | Event::StreamEnd { .. } => return Ok(Value::Null),
+            Event::Alias { .. } => return Err(invalid("unsupported alias")),
+            Event::Scalar { value, style, .. } => Some(scalar(&value, matches!(style, ScalarStyle::Plain { .. }))),
+            Event::SequenceStart { .. } | Event::MappingStart { .. } if open.len() >= DEPTH_MAX => {
                 return Err(invalid("nesting too deep"));
             }
-            Event::SequenceStart(..) => {
+            Event::SequenceStart { .. } => {
                 open.push(Open::List(Vec::new()));
                 None
             }
-            Event::MappingStart(..) => {
+            Event::MappingStart { .. } => {
                 open.push(Open::Map(Map::new(), None));
                 None
             }
-            Event::SequenceEnd | Event::MappingEnd => open.pop().map(|ended| match ended {
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => open.pop().map(|ended| match ended {
                 Open::List(items) => Value::Array(items),
                 Open::Map(entries, _) => Value::Object(entries),
             }),
+            _ => None,
         };
         let Some(value) = done else { continue };
         match open.last_mut() {

@@ -6,7 +6,7 @@ use granit_parser::{ErrorKind, ScanError};
 
 const BLANKS: [char; 2] = [' ', '\t'];
 
-/// Returns the text without the cause of the error, if go-yaml accepts that. `in_flow` tells whether the parser has
+/// Returns the text without the cause of the error, if go-yaml accepts that. `in_flow` is whether the parser has
 /// reported an open `[` or `{`.
 pub(super) fn repaired(text: &str, error: &ScanError, in_flow: bool) -> Option<String> {
     let (before, after) = text.split_at_checked(error.marker().byte_offset()?)?;

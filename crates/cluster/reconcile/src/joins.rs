@@ -34,7 +34,7 @@ pub(crate) fn nodes(state: &State, namespace: &Name, spec: &ServiceSpec) -> Opti
         }
         JoinSource::Standalone(name) => {
             // Nodes report only the containers on cluster networks.
-            let has = |node: &&Node| node.facts.attached.iter().any(|one| one.name == *name);
+            let has = |node: &&Node| node.facts.attached.iter().any(|one| one.name.as_str() == name);
             let found: Vec<NodeId> = state.nodes().filter(has).map(|node| node.id).collect();
             (!found.is_empty()).then_some(found)
         }

@@ -1,5 +1,6 @@
 //! `ports` and `expose`, in short and long syntax.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
@@ -27,46 +28,34 @@ pub(crate) fn ports(service: &Cursor<'_>) -> Vec<(PortSpec, Site)> {
         }
         return Vec::new();
     }
-    let mut ports: Vec<(PortSpec, Site)> = Vec::new();
+    let mut ports = Vec::new();
     for item in list.items() {
         let found = if item.is_map() { long(&item) } else { short(&item) };
         let site = item.site();
-        for port in found.unwrap_or_default() {
-            if !ports.iter_mut().any(|(other, _)| absorb(other, &port)) {
-                ports.push((port, site.clone()));
-            }
-            if ports.len() > PORTS_PER_SERVICE_MAX {
-                break;
-            }
-        }
+        ports.extend(found.unwrap_or_default().into_iter().map(|port| (port, site.clone())));
         if ports.len() > PORTS_PER_SERVICE_MAX {
             item.error(format!("the service publishes more than {PORTS_PER_SERVICE_MAX} ports"));
             break;
         }
     }
-    ports
+    merge_equal(ports)
 }
 
-/// Extends `port` to cover `other` if they differ at most in a wildcard address, as `0.0.0.0:80:80` and `[::]:80:80` do.
-fn absorb(port: &mut PortSpec, other: &PortSpec) -> bool {
-    let is_wildcard = |port: &PortSpec| port.host_ip.is_none_or(|address| address.is_unspecified());
-    let mapping = |port: &PortSpec| {
-        (
-            port.target,
-            port.published,
-            port.published_last,
-            port.protocol,
-            port.mode,
-        )
-    };
-    let is_covered = port.published.is_some()
-        && mapping(port) == mapping(other)
-        && port.interface == other.interface
-        && (port.host_ip == other.host_ip || (is_wildcard(port) && is_wildcard(other)));
-    if is_covered && port.host_ip != other.host_ip {
-        port.host_ip = None;
+/// Merges published ports that differ at most in their wildcard address, as `0.0.0.0:80:80` and `[::]:80:80` do.
+fn merge_equal(ports: Vec<(PortSpec, Site)>) -> Vec<(PortSpec, Site)> {
+    let (mut merged, mut indexes) = (Vec::new(), BTreeMap::new());
+    for (port, site) in ports {
+        let address = port.host_ip.filter(|address| !address.is_unspecified());
+        let numbers = (port.target, port.published, port.published_last);
+        let key = (numbers, port.protocol, port.mode, address, port.interface);
+        let index = *indexes.entry(key).or_insert(merged.len());
+        if index == merged.len() || port.published.is_none() {
+            merged.push((port, site));
+        } else if merged[index].0.host_ip != port.host_ip {
+            merged[index].0.host_ip = None;
+        }
     }
-    is_covered
+    merged
 }
 
 /// Reads the informational `expose` list: ports or ranges, with an optional protocol.

@@ -27,10 +27,14 @@ networks: {back: {}}
 fn compose(dir: &Path, arguments: &str) -> Result<String, String> {
     let mut command = Command::new(binary());
     command.arg("compose").args(arguments.split(' ')).current_dir(dir);
-    let output = command.env_clear().env("PASSWORD", "a$b").output().unwrap();
+    let output = command
+        .env_clear()
+        .env("PASSWORD", "a$b")
+        .output()
+        .expect("gantry runs");
     match output.status.success() {
-        true => Ok(String::from_utf8(output.stdout).unwrap()),
-        false => Err(String::from_utf8(output.stderr).unwrap()),
+        true => Ok(String::from_utf8(output.stdout).expect("UTF-8")),
+        false => Err(String::from_utf8(output.stderr).expect("UTF-8")),
     }
 }
 

@@ -3,7 +3,7 @@
 use gantry_model::spec::{ContainerSpec, DeviceSpec, GenericResource};
 
 use super::keys;
-use super::scalar::{integer, non_empty_text, texts};
+use super::scalar::{integer, non_empty_items, non_empty_text, texts};
 use crate::yaml::cursor::Cursor;
 
 /// The CDI kind of GPUs.
@@ -32,7 +32,7 @@ pub(crate) fn devices(service: &Cursor<'_>, container: &mut ContainerSpec) {
         }
     }
     if let Some(list) = service.get("device_cgroup_rules") {
-        *container.device_cgroup_rules = list.items().iter().filter_map(rule).collect();
+        *container.device_cgroup_rules = non_empty_items(&list).iter().filter_map(rule).collect();
     }
     if let Some(gpus) = service.get("gpus") {
         if gpus.is_list() {

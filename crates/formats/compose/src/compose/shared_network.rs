@@ -22,7 +22,7 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
     for service in services.iter_mut() {
         moved.extend(take_dependencies(service, |name| hosts.contains_key(name)));
     }
-    for mut colocated in colocated_services {
+    for mut colocated in in_start_order(colocated_services) {
         let (Some(host), Some((_, site))) = (hosts.get(&colocated.name), colocated.shares_network_of.clone()) else {
             continue;
         };
@@ -66,6 +66,25 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
         add_to_host(&mut services[index], colocated);
     }
     redirect_dependencies(services, moved, &hosts, sink);
+}
+
+/// Sorts services after their dependencies, and otherwise by name, so that their order in the file has no effect.
+fn in_start_order(services: Vec<ParsedService>) -> Vec<ParsedService> {
+    let mut waiting: BTreeMap<_, _> = services
+        .into_iter()
+        .map(|service| (service.name.clone(), service))
+        .collect();
+    let next = || {
+        let is_free = |service: &&ParsedService| !service.spec.depends_on.keys().any(|name| waiting.contains_key(name));
+        let name = waiting
+            .values()
+            .find(is_free)
+            .or_else(|| waiting.values().next())?
+            .name
+            .clone();
+        waiting.remove(&name)
+    };
+    std::iter::from_fn(next).collect()
 }
 
 /// Maps each co-located service to the service that owns the network, which may be several references away.

@@ -24,6 +24,20 @@ fn attachment<'a>(application: &'a Application, service: &str, network: &str) ->
 }
 
 #[test]
+fn services_that_share_a_network_are_ordered_by_dependency_and_name() {
+    let loaded = crate::common::load_texts(&["services:
+  c: {image: x, network_mode: 'service:host'}
+  a: {image: x, network_mode: 'service:host', depends_on: [c]}
+  b: {image: x, network_mode: 'service:host'}
+  host: {image: x}
+"]);
+    let application = loaded.application.unwrap();
+    let containers = application.services["host"].template.containers.iter();
+    let names: Vec<_> = containers.map(|container| container.name.as_str()).collect();
+    assert_eq!(names, ["host", "b", "c", "a"]);
+}
+
+#[test]
 fn network_settings_are_copied_to_each_attachment() {
     let application = application(
         "name: shop

@@ -199,45 +199,51 @@ pub(super) fn mount(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
         let mount = mounts::short(at, writer.context)?;
         (short_mount(&mount, &text(at)?)?, Some(mount))
     };
-    // Compose omits `create_host_path: true`. Here the default depends on the paths, so it is omitted if it follows from them.
+    // Compose omits `create_host_path: true`. Here the default depends on the paths, so it is omitted if they imply it.
+    let source = fields
+        .get("source")
+        .and_then(Value::as_str)
+        .unwrap_or_default()
+        .to_string();
     if let (Some(mount), Some(Value::Object(bind))) = (&mount, fields.get_mut("bind"))
-        && let MountKind::Bind {
-            source,
-            create_host_path,
-            ..
-        } = &mount.kind
+        && let MountKind::Bind { create_host_path, .. } = mount.kind
     {
-        if *create_host_path != bind_source::may_create(source, &&mount.target, mount.read_only) {
-            bind.insert("create_host_path".to_string(), (*create_host_path).into());
-        } else if *create_host_path {
+        if create_host_path != bind_source::may_create(&source, &mount.target, mount.read_only) {
+            bind.insert("create_host_path".to_string(), create_host_path.into());
+        } else if create_host_path {
             bind.shift_remove("create_host_path");
         }
     }
     Some(fields.into())
 }
 
-fn short_mount(mount: &Mount, written: &str) -> Option<Map<String, Value>> {
-    let (kind, source, options) = match &mount.kind {
+fn short_mount(mount: &Mount, text: &str) -> Option<Map<String, Value>> {
+    let written = text.split_once(':').map_or("", |(source, _)| source);
+    let has_option = |word: &&str| mounts::short_options(text).any(|option| option == *word);
+    let mut bind = json!({"selinux": (["z", "Z"].into_iter().find(has_option))});
+    let (kind, source, volume) = match &mount.kind {
         MountKind::Bind {
             source, propagation, ..
         } => {
-            let options = mounts::short_options(written);
-            let selinux = options.clone().rfind(|option| matches!(*option, "z" | "Z"));
-            let is_given = *propagation != Propagation::default() || options.clone().any(|option| option == "rprivate");
-            let propagation = is_given.then_some(propagation);
-            (
-                "bind",
-                json!(source),
-                json!({"selinux": selinux, "propagation": propagation}),
-            )
+            let is_given = *propagation != Propagation::default() || has_option(&"rprivate");
+            bind["propagation"] = json!(is_given.then_some(propagation));
+            ("bind", shown_source(written, source), None)
         }
-        MountKind::Volume { name, no_copy, .. } => ("volume", json!(name), json!({"nocopy": no_copy})),
+        MountKind::Volume { no_copy, .. } => ("volume", written, Some(json!({"nocopy": no_copy}))),
         MountKind::Tmpfs { .. } => return None,
     };
-    let fields = json!({"type": kind, "source": source, "target": &mount.target, "read_only": mount.read_only});
+    let fields = json!({"type": kind, "source": source, "target": mount.target, "read_only": mount.read_only});
     let mut fields = without_zeros(fields).as_object()?.clone();
-    fields.insert(kind.to_string(), without_zeros(options));
+    let bind = Some(without_zeros(bind)).filter(|bind| volume.is_none() || !is_zero(bind));
+    fields.extend(bind.map(|options| ("bind".to_string(), options)));
+    fields.extend(volume.map(|options| ("volume".to_string(), without_zeros(options))));
     Some(fields)
+}
+
+/// As in Compose, an absolute bind source is shown as written.
+fn shown_source<'s>(written: &'s str, resolved: &'s str) -> &'s str {
+    let is_absolute = written.starts_with('/') && !bind_source::is_project_relative(written);
+    if is_absolute { written } else { resolved }
 }
 
 pub(super) fn mount_source(writer: &Writer<'_>, mount: &Cursor<'_>) -> Option<Value> {
@@ -245,7 +251,8 @@ pub(super) fn mount_source(writer: &Writer<'_>, mount: &Cursor<'_>) -> Option<Va
     let source = text(&at)?;
     let is_path = mount.read("type", text)? == "bind" && !writer.has_variable(&at);
     let path = is_path.then(|| mounts::node_path(&at, &source, writer.context));
-    Some(path.flatten().unwrap_or(source).into())
+    let path = path.flatten().unwrap_or_else(|| source.clone());
+    Some(shown_source(&source, &path).into())
 }
 
 pub(super) fn mount_target(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {

@@ -78,6 +78,7 @@ pub(super) const SERVICE: &[Field] = &[
     ("memswap_limit", SIZE),
     ("mem_swappiness", Kept(&SIZE)),
     ("mac_address", TEXT),
+    ("models", Named(&Fields(&[]))),
     ("network_mode", TEXT),
     ("networks", Derived(convert::networks)),
     ("oom_kill_disable", BOOLEAN),

@@ -31,7 +31,9 @@ fn add_service(grammar: &mut Grammar, manifest: &str, head: &str, keys: &[&str],
         let value = match grammar.below(if overrides { 12 } else { 1 }) {
             1 => format!("!override <service.{key}>"),
             2 if *key != "image" => grammar.pick(&["!reset null", "!reset []", "!reset {}"]).to_string(),
-            3 if ["environment", "labels"].contains(key) => "{A: !reset null, a: !reset null}".to_string(),
+            3 if manifest != LAYERS[2] && ["environment", "labels"].contains(key) => {
+                "{A: !reset null, a: !reset null}".to_string()
+            }
             _ => format!("<service.{key}>"),
         };
         service += &grammar.expand(&format!("\n  {key}: {value}"));

@@ -1,4 +1,4 @@
-//! The intended differences from Docker Compose. `docs/reference/compose.md` explains them to users.
+//! The intended differences from Docker Compose. `docs/reference/compose.md` and `docs/compose.md` explain them to users.
 
 use serde_json::{Value, json};
 
@@ -15,56 +15,73 @@ pub const REFUSALS: &[&str] = &[
 pub const LENIENCY: &[&str] = &[
     // Gantry reads a null value as an absent one, and a scalar as the type that its key needs.
     "must be a",
+    "expected type",
+    // A later value of another type replaces an earlier one, and so does a mount whose target is spelled differently.
+    "cannot override",
+    "already mounted as",
+    // A container name is an alias, which several services may share.
+    "is already in use by service",
 ];
 
-/// Parts of the warnings with which Gantry departs from an accident of Compose.
-pub const ACCIDENTS: &[&str] = &["Docker Compose"];
+/// Parts of the warnings with which Gantry departs from Compose. The values of such a project are not compared.
+pub const DEPARTURES: &[&str] = &["Docker Compose", "only TCP and UDP", "'provider' has no effect"];
 
 /// Removes from a model what the two programs print differently on purpose.
 pub fn normalize(model: &mut Value) {
-    let Value::Object(model) = model else { return };
     // Gantry records the bind sources that were relative.
-    model.shift_remove("x-gantry");
-    for service in model["services"]
-        .as_object_mut()
-        .into_iter()
-        .flat_map(|services| services.values_mut())
-    {
-        normalize_service(service);
-    }
+    remove(model, "x-gantry");
+    children(model, "/services").for_each(normalize_service);
 }
 
 fn normalize_service(service: &mut Value) {
     // Compose's output omits it.
     remove(service, "pull_refresh_after");
-    for mount in items(service, "volumes") {
-        // Gantry creates no directory for a source that looks like a file, so it must say when it is asked to.
-        if let Some(bind) = mount.get_mut("bind").filter(|bind| bind["create_host_path"] == true) {
-            remove(bind, "create_host_path");
-        }
-    }
     // Compose's JSON has `Path`, `Rate` and `Weight`, which it cannot load.
     if let Some(limits) = service.get_mut("blkio_config") {
-        *limits = serde_json::from_str(&limits.to_string().to_lowercase()).unwrap();
+        *limits = serde_json::from_str(&limits.to_string().to_lowercase()).expect("still JSON");
     }
-    // Compose takes these zeros for absent values.
-    for (parent, key, zero) in [
-        ("", "cpu_rt_runtime", json!(0)),
-        ("", "mem_swappiness", json!("0")),
-        ("", "oom_score_adj", json!(0)),
-        ("/deploy/update_config", "monitor", json!("0s")),
-        ("/deploy/rollback_config", "monitor", json!("0s")),
+    // Values that only one of the two prints. The application's values are compared before they are removed.
+    for (collection, parent, key, value) in [
+        ("/volumes", "/bind", "create_host_path", json!(true)),
+        ("/ports", "", "published", json!("0")),
+        ("/develop/watch", "", "exec", json!({"command": null})),
+        ("/deploy", "", "monitor", json!("0s")),
+        ("/ulimits", "", "soft", json!(0)),
+        ("/ulimits", "", "hard", json!(0)),
+        ("/build/ulimits", "", "soft", json!(0)),
+        ("/build/ulimits", "", "hard", json!(0)),
     ] {
-        if let Some(parent) = service.pointer_mut(parent).filter(|parent| parent[key] == zero) {
-            remove(parent, key);
+        let parents = children(service, collection).filter_map(|child| child.pointer_mut(parent));
+        parents
+            .filter(|parent| parent[key] == value)
+            .for_each(|parent| remove(parent, key));
+    }
+    for key in ["cpu_rt_runtime", "mem_swappiness", "oom_score_adj"] {
+        if service[key] == 0 || service[key] == "0" {
+            remove(service, key);
+        }
+    }
+    // Compose keeps an entry twice if it is written in two spellings.
+    for list in ["/ports", "/extra_hosts", "/build/extra_hosts"] {
+        if let Some(Value::Array(items)) = service.pointer_mut(list) {
+            items.sort_by_cached_key(Value::to_string);
+            items.dedup();
         }
     }
 }
 
-fn items<'v>(mapping: &'v mut Value, key: &str) -> impl Iterator<Item = &'v mut Value> + use<'v> {
-    mapping.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten()
+/// Returns the items of a list, or the values of a mapping.
+fn children<'v>(parent: &'v mut Value, pointer: &str) -> std::vec::IntoIter<&'v mut Value> {
+    let children: Vec<_> = match parent.pointer_mut(pointer) {
+        Some(Value::Array(items)) => items.iter_mut().collect(),
+        Some(Value::Object(entries)) => entries.values_mut().collect(),
+        _ => Vec::new(),
+    };
+    children.into_iter()
 }
 
 fn remove(mapping: &mut Value, key: &str) {
-    mapping.as_object_mut().map(|entries| entries.shift_remove(key));
+    if let Value::Object(entries) = mapping {
+        entries.shift_remove(key);
+    }
 }

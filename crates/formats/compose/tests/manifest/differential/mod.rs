@@ -137,8 +137,9 @@ fn differences(project: &Project, root: &Path) -> Vec<String> {
             None => found.push(format!("the model does not load: {}", errors(&loaded.reloaded))),
         }
     }
-    if !has_accident(&loaded) {
-        let (left, right) = values::expected_and_actual(&expected, loaded.result.application.as_ref().unwrap());
+    if !departs(&loaded) {
+        let (left, right) =
+            values::expected_and_actual(&expected, loaded.result.application.as_ref().expect("it has a model"));
         diff("application", &left, &right, &mut found);
         let mut actual = loaded.model;
         intended::normalize(&mut expected);
@@ -148,9 +149,9 @@ fn differences(project: &Project, root: &Path) -> Vec<String> {
     found
 }
 
-fn has_accident(loaded: &Loaded) -> bool {
+fn departs(loaded: &Loaded) -> bool {
     let mut warnings = loaded.result.diagnostics.iter().map(line);
-    warnings.any(|warning| mentions(&warning, intended::ACCIDENTS))
+    warnings.any(|warning| mentions(&warning, intended::DEPARTURES))
 }
 
 /// Compares projects in one run. If Compose refuses them or they differ, halves them to find the cause.
@@ -171,7 +172,7 @@ fn compare(projects: &[Project], root: &Path, failures: &mut Vec<String>) {
 fn compare_services(grammar: &mut Grammar, root: &Path, failures: &mut Vec<String>) {
     let keys = grammar.keys("service").repeat(2);
     let projects = keys.into_iter().map(|key| generate::service(grammar, key));
-    let is_regular = |project: &Project| run_gantry(project, root).is_ok_and(|loaded| !has_accident(&loaded));
+    let is_regular = |project: &Project| run_gantry(project, root).is_ok_and(|loaded| !departs(&loaded));
     let (regular, others): (Vec<_>, Vec<_>) = projects.partition(is_regular);
     assert!(regular.len() > others.len(), "Gantry refuses most generated services");
     for projects in regular.chunks(BATCH).chain(others.chunks(1)) {
@@ -186,8 +187,8 @@ fn run(seeds: Range<u64>) {
         eprintln!("SKIP: Docker Compose 5 is not installed");
         return;
     }
-    let directory = tempfile::tempdir().unwrap();
-    let root = directory.path().canonicalize().unwrap();
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let root = directory.path().canonicalize().expect("it exists");
     let mut count = 0;
     for seed in seeds {
         let (mut grammar, mut failures) = (Grammar::new(seed), Vec::new());

@@ -119,10 +119,10 @@ impl Project {
     pub fn run_compose(&self, root: &Path) -> Result<Value, String> {
         let (files, invocation) = self.locate(root);
         for (path, content) in &files.0 {
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, content).unwrap();
+            std::fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+            std::fs::write(path, content).expect("written");
         }
-        std::fs::create_dir_all(&invocation.working_dir).unwrap();
+        std::fs::create_dir_all(&invocation.working_dir).expect("created");
         let output = Command::new("docker-compose")
             .args(self.arguments())
             .current_dir(&invocation.working_dir)
@@ -131,12 +131,12 @@ impl Project {
             .envs(&invocation.environment)
             .stdin(Stdio::null())
             .output()
-            .unwrap();
-        std::fs::remove_dir_all(root.join(self.directory.unwrap_or("shop"))).unwrap();
+            .expect("docker-compose runs");
+        std::fs::remove_dir_all(root.join(self.directory.unwrap_or("shop"))).expect("removed");
         let stderr = String::from_utf8_lossy(&output.stderr);
         let errors: Vec<_> = stderr.lines().filter(|line| !line.contains("level=warning")).collect();
         match output.status.code() {
-            Some(0) => Ok(serde_json::from_slice(&output.stdout).unwrap()),
+            Some(0) => Ok(serde_json::from_slice(&output.stdout).expect("JSON output")),
             Some(1) => Err(errors.join("\n")),
             _ => panic!("docker-compose failed with {}: {stderr}\n{self}", output.status),
         }

@@ -40,7 +40,7 @@ fn milliseconds(duration: &Value) -> Option<u64> {
     let parts = duration.split_inclusive(char::is_alphabetic).map(|part| {
         let (number, unit) = part.split_at(part.len() - 1);
         let units = BTreeMap::from([("h", 3.6e6), ("m", 6e4), ("s", 1e3), ("x", 1.0)]);
-        number.parse::<f64>().unwrap() * units[unit]
+        number.parse::<f64>().expect("a number") * units[unit]
     });
     Some(parts.sum::<f64>().round() as u64)
 }
@@ -82,7 +82,9 @@ fn service_values(
         values.push((key, or(&service[key], json!(false)), stored[key].clone()));
     }
     for key in ["cap_add", "cap_drop"] {
-        let names = items(&service[key]).map(|name| json!(text(name).to_uppercase().trim_start_matches("CAP_")));
+        let names = items(&service[key])
+            .filter(|name| *name != "")
+            .map(|name| json!(text(name).to_uppercase().trim_start_matches("CAP_")));
         values.push((key, set(names), set(items(&stored[key]).cloned())));
     }
     for (key, directory, mounts) in [
@@ -91,7 +93,7 @@ fn service_values(
     ] {
         let expected = items(&service[key]).map(|mount| {
             let target = std::path::Path::new(directory).join(text(&or(&mount["target"], mount["source"].clone())));
-            let mode = u32::from_str_radix(mount["mode"].as_str().unwrap_or("444"), 8).unwrap();
+            let mode = u32::from_str_radix(mount["mode"].as_str().unwrap_or("444"), 8).expect("an octal mode");
             let id = |key: &str| quantity(&[&mount[key]], 1.0).unwrap_or(0);
             json!([mount["source"], target, id("uid"), id("gid"), mode])
         });
@@ -296,7 +298,7 @@ fn actual_health(container: &Container) -> Value {
 
 /// Returns the values that Compose's model gives the application, and those that it has, in the same structure.
 pub fn expected_and_actual(model: &Value, application: &Application) -> (Value, Value) {
-    let model: Value = serde_json::from_str(&model.to_string().replace("$$", "$")).unwrap();
+    let model: Value = serde_json::from_str(&model.to_string().replace("$$", "$")).expect("still JSON");
     let (mut expected, mut actual) = (json!({"name": model["name"]}), json!({"name": application.namespace}));
     for (name, service) in entries(&model["services"]) {
         let mut specs = application.services.values();

@@ -81,7 +81,6 @@ pub fn load_model(
     let loaded = load_inspecting(sources, options, files, &mut |root, context| {
         model = Some(canonical::model(root, context, form));
     });
-    let model = model.filter(|_| !loaded.has_errors());
     (loaded, model)
 }
 
@@ -96,7 +95,7 @@ pub fn outline(sources: &[Source], options: &Options, files: &dyn Files) -> Opti
     Some((namespace, services.unwrap_or_default()))
 }
 
-/// Receives the merged tree before the application is read from it.
+/// Receives the merged tree of a project without errors.
 type Inspect<'i> = &'i mut dyn FnMut(&Node, &Context<'_>);
 
 fn load_inspecting(sources: &[Source], options: &Options, files: &dyn Files, inspect: Inspect<'_>) -> LoadResult {
@@ -146,11 +145,12 @@ fn read(
         service_names: Default::default(),
         used: Default::default(),
     };
-    inspect(&root, &context);
-    if options.no_interpolate {
-        return None;
+    let read = || compose::application(&Cursor::root(&root, sink), context.clone(), sink);
+    let application = (!options.no_interpolate).then(read);
+    if !sink.has_errors() {
+        inspect(&root, &context);
     }
-    Some(compose::application(&Cursor::root(&root, sink), context, sink))
+    application
 }
 
 /// Returns the project name, the variables including that name, and the merged tree.

@@ -107,7 +107,7 @@ fn keys(mapping: &Value) -> impl DoubleEndedIterator<Item = &str> {
 
 /// Computes the model of a merged tree.
 pub(crate) fn model(root: &Node, context: &Context<'_>, options: &ModelOptions) -> Model {
-    // Reading the application reports the same diagnostics.
+    // The diagnostics would repeat those of the application.
     let (sink, project_paths) = (Sink::default(), RefCell::default());
     let root = &Cursor::root(root, &sink);
     let mut context = Context {

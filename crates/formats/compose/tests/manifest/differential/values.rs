@@ -49,7 +49,7 @@ fn clean(path: &str) -> String {
     gantry_compose::resolve(path, "/".as_ref()).display().to_string()
 }
 
-/// Returns what Compose's model says about a service, and what the application says, by key.
+/// Returns the values of a service in Compose's model and in the application, by key.
 fn service_values(
     model: &Value,
     service: &Value,

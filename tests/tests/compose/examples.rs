@@ -37,6 +37,8 @@ struct Example {
     write: Option<(&'static str, &'static str)>,
     /// The variable that is set for the second `up`.
     change: (&'static str, &'static str),
+    /// Whether the change needs new images.
+    builds: bool,
     /// The services that the change replaces.
     replaced: &'static [&'static str],
     /// Each path that the client reads, with a part of the response before and after the change.
@@ -53,6 +55,7 @@ fn php_and_mariadb_behave_as_under_docker_compose() {
         services: &["db", "php", "web"],
         write: Some(("/", "name=Ada")),
         change: ("SITE_TITLE", "Visitors"),
+        builds: false,
         replaced: &["php"],
         reads: &[
             ("/", "Guest book: Ada\n", "Visitors: Ada\n"),
@@ -72,6 +75,7 @@ fn python_worker_behaves_as_under_docker_compose() {
         services: &["db", "redis", "web", "worker"],
         write: Some(("/jobs", "text=hello")),
         change: ("RELEASE", "2"),
+        builds: true,
         replaced: &["web", "worker"],
         reads: &[(
             "/",
@@ -91,6 +95,7 @@ fn reverse_proxy_behaves_as_under_docker_compose() {
         services: &["api", "proxy", "site"],
         write: None,
         change: ("API_VERSION", "2"),
+        builds: false,
         replaced: &["api"],
         reads: &[
             ("/api/version", r#"{"version":1}"#, r#"{"version":2}"#),
@@ -210,7 +215,8 @@ impl Engine<'_> {
         compose(false, &["up", "-d", "--wait"]);
         assert_eq!(containers(false), first, "an unchanged project is left as it is");
 
-        compose(true, &["up", "-d", "--build", "--wait"]);
+        let build = if example.builds { "--build" } else { "--no-build" };
+        compose(true, &["up", "-d", build, "--wait"]);
         seen.extend(self.read(example, true));
         for (service, ids) in containers(true) {
             let kept = ids.intersection(&first[service]).count();

@@ -372,28 +372,36 @@ impl Zone {
 
     /// Resolves a name for the client at `source`. Returns `None` if the name is not visible to the client.
     ///
-    /// A link alias stands for its target. A name in the client's namespace takes precedence on any network, and then the name of a
-    /// service over that of a replica. The first network that has the name is used, and the addresses of its owners there are merged.
+    /// A link alias stands for its target. The client's own services come first, on any network, then its own hostnames, the names of
+    /// slots, and last what other namespaces have chosen. The first network that has the name is used, and the addresses of its owners
+    /// there are merged.
     #[must_use]
     pub fn lookup(&self, source: Ipv4Addr, name: &str) -> Option<Vec<Ipv4Addr>> {
         let client = self.clients.get(&source)?;
         let name = client.target_of(name);
         let entries = self.zone_entries(client, &name);
-        let is_own = entries.iter().flatten().any(|entry| client.owns(entry));
-        let own_host = (!is_own).then(|| self.hostname(client, &name, Some(&client.namespace)));
-        let addresses: BTreeSet<Ipv4Addr> = match (own_host.flatten(), entries) {
-            (Some(addresses), _) => addresses,
+        if !entries.iter().flatten().any(|entry| client.owns(entry)) {
+            let replicas = self
+                .hostname(client, &name, Some(&client.namespace))
+                .or_else(|| self.slot(client, &name))
+                .or_else(|| self.all_tasks(client, &name))
+                .or_else(|| self.compose_name(client, &name));
+            // In `web.2024`, the last label may be a namespace.
+            if let Some(addresses) = replicas.filter(|found| !found.is_empty() || entries.is_none()) {
+                return Some(addresses.into_iter().collect());
+            }
+        }
+        let addresses: BTreeSet<Ipv4Addr> = match entries {
             // Fast path: a single entry is already sorted.
-            (None, Some(entries)) if entries.len() == 1 => return Some(entries[0].addresses.to_vec()),
-            (None, Some(entries)) => entries
+            Some(entries) if entries.len() == 1 => return Some(entries[0].addresses.to_vec()),
+            Some(entries) => entries
                 .iter()
                 .flat_map(|entry| entry.addresses.iter().copied())
                 .collect(),
-            (None, None) => self
-                .slot(client, &name)
-                .or_else(|| self.all_tasks(client, &name))
-                .or_else(|| self.compose_name(client, &name))
-                .or_else(|| self.replica_id(client, &name))
+            // A hostname such as `git.example.org` is also a public name, which it must not take from other namespaces.
+            None if name.contains('.') => return None,
+            None => self
+                .replica_id(client, &name)
                 .or_else(|| self.hostname(client, &name, None))?,
         };
         Some(addresses.into_iter().collect())

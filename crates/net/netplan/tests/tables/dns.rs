@@ -190,6 +190,30 @@ fn replicas_resolve_before_they_are_ready() {
 }
 
 #[test]
+fn another_namespace_takes_neither_a_slot_nor_a_public_name() {
+    let (mut network, client) = with_client(network(), "shop", &["common"]);
+    let mut web = service(7, "shop", "web", &["common"]);
+    web.endpoints = vec![endpoint(REMOTE, 3)];
+    network.add_service(web);
+    let mut other = service(8, "bank", "shop-web-3", &["common"]);
+    other.endpoints = vec![endpoint(REMOTE, 4), endpoint(REMOTE, 5)];
+    for (one, hostname) in other.endpoints.iter().zip(["vault", "git.example.org"]) {
+        other.hosts.push(gantry_model::assignment::ReplicaHost {
+            replica: one.replica,
+            address: one.address,
+            slot: one.slot,
+            hostname: Some(hostname.to_string()),
+        });
+    }
+    network.add_service(other);
+    let zone = network.plan().zone;
+    for (name, expected) in [("shop-web-3", Some(3)), ("vault", Some(4)), ("git.example.org", None)] {
+        let expected = expected.map(|last| vec![Ipv4Addr::new(10, 128, 2, last)]);
+        assert_eq!(zone.lookup(client, name), expected, "{name}");
+    }
+}
+
+#[test]
 fn link_alias_resolves_only_for_its_client() {
     let (mut network, client) = with_client(network(), "shop", &["front"]);
     network.add_service(service(7, "shop", "db", &["front"]));

@@ -6,7 +6,6 @@ use gantry_client::Client;
 use gantry_model::{Name, plural};
 use gantry_proto::Convert;
 use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlanRequest, PlannedPlacement};
-use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use super::apply::binds::Binds;
@@ -40,7 +39,7 @@ pub struct PlanArgs {
 pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     if !args.without.is_empty() && !args.manifest.has_files() && !args.what_if {
         let client = Client::open(global).await?;
-        let reply = request_plan(&client, request(args)).await?;
+        let reply = client.plan(request(args)).await?;
         let json = json!({ "node_removal": impacts_json(&reply.removal_impacts) });
         output::object(global.output, "plan", &json, || impacts_text(&reply.removal_impacts))?;
         return Ok(());
@@ -63,7 +62,7 @@ pub(super) async fn preview(global: &Global, prepared: Prepared, mut request: Pl
     }
     request.application = Some(application.to_proto());
     let removes_nodes = !request.without_nodes.is_empty();
-    let reply = request_plan(&client, request).await?;
+    let reply = client.plan(request).await?;
     let namespace = application.namespace.to_string();
     let placements: Vec<Value> = reply.placements.iter().map(placement_json).collect();
     let json = json!({
@@ -104,7 +103,7 @@ pub(super) async fn volume_loss_warnings(
         without_nodes: nodes.to_vec(),
         ..PlanRequest::default()
     };
-    let impacts = request_plan(client, request).await?.removal_impacts;
+    let impacts = client.plan(request).await?.removal_impacts;
     let affected = impacts.iter().filter(|impact| impact.losing_volumes > 0);
     Ok(affected.map(volume_loss_text).collect())
 }
@@ -121,15 +120,6 @@ fn volume_loss_text(impact: &NodeRemovalImpact) -> String {
         "{namespace}/{service}: {count} will be rescheduled without the volume data, which stays on this node; \
          'x-gantry: {{placement: {{volumes: stay}}}}' keeps replicas on the node that has their data"
     )
-}
-
-async fn request_plan(client: &Client, request: PlanRequest) -> Result<PlanReply, gantry_model::ApiError> {
-    client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.plan(request).await }
-        })
-        .await
 }
 
 /// Prints only the image steps, because the cluster cannot plan with images that it does not have yet.

@@ -22,6 +22,13 @@ pub struct ProjectDirectory {
     pub mount: ProjectMount,
 }
 
+/// Removes `keep_replicas` if the server does not know that field, which almost every manifest sets. Returns whether to try again.
+fn adapt_to_version_1<T>(reply: &Result<T, ApiError>, application: Option<&mut api::Application>) -> bool {
+    let is_unknown = |problem: &ApiError| problem.object == "application" && problem.reason == "unknown field number 7";
+    let rejected = application.filter(|_| reply.as_ref().is_err_and(is_unknown));
+    rejected.is_some_and(|application| !std::mem::take(&mut application.keep_replicas).is_empty())
+}
+
 impl Client {
     /// Sends a request that may be repeated. Each attempt gets a copy of it.
     pub(super) async fn query<R: Clone, T, F, Fut>(&self, request: &R, call: F) -> Result<T, ApiError>
@@ -51,11 +58,35 @@ impl Client {
             prune,
             ..api::ApplyRequest::default()
         };
-        let reply = self.query(
-            &request,
-            |mut cluster, request| async move { cluster.apply(request).await },
-        );
-        reply.await
+        self.apply_request(request).await
+    }
+
+    /// As [`Self::apply`], with all the options of a request.
+    pub async fn apply_request(&self, mut request: api::ApplyRequest) -> Result<api::ApplyReply, ApiError> {
+        loop {
+            let reply = self.query(
+                &request,
+                |mut cluster, request| async move { cluster.apply(request).await },
+            );
+            let reply = reply.await;
+            if !adapt_to_version_1(&reply, request.application.as_mut()) {
+                return reply;
+            }
+        }
+    }
+
+    /// Returns what an apply or the removal of nodes would change.
+    pub async fn plan(&self, mut request: api::PlanRequest) -> Result<api::PlanReply, ApiError> {
+        loop {
+            let reply = self.query(
+                &request,
+                |mut cluster, request| async move { cluster.plan(request).await },
+            );
+            let reply = reply.await;
+            if !adapt_to_version_1(&reply, request.application.as_mut()) {
+                return reply;
+            }
+        }
     }
 
     /// Returns where the writable project directories of a namespace are stored.

@@ -227,11 +227,7 @@ impl Plan {
             no_start: args.no_start,
             ..ApplyRequest::default()
         };
-        let reply = client.call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.apply(request).await }
-        });
-        let reply = reply.await?;
+        let reply = client.apply_request(request).await?;
         print_warnings(&namespace, &reply);
         let mut tracker = Tracker::new(&client, &namespace, reply.revision, progress);
         let is_changed = |name: &Name| {

@@ -8,7 +8,7 @@
 //! | `servers.json` | last known server addresses |
 //! | `set.json` | the last assignment set, without replicas and secrets |
 //! | `replicas/ID/record.json` | spec, lifecycle state and image metadata of a replica |
-//! | `replicas/ID/boot.json` | for an init container, the boot in which it was last started |
+//! | `replicas/ID/boot.json` | for a container that may complete, the boot in which it was last started |
 //! | `replicas/ID/…` | bundle, log and anonymous volumes (owned by the drivers) |
 //! | `retained-logs/` | logs of removed replicas (see `retained_logs`) |
 //! | `volumes/`, `images/`, `shim/` | owned by the drivers |
@@ -199,10 +199,11 @@ impl Disk {
     }
 
     /// Records that a container is started in this boot.
-    pub(crate) fn save_boot(&self, container: ReplicaId) -> Result<(), ApiError> {
+    pub(crate) fn save_boot(&self, container: ReplicaId, options: WriteOptions) -> Result<(), ApiError> {
         let dir = self.replica(container);
         create_private_dir(&dir).map_err(|error| io_error("create", &dir, &error))?;
-        write(&dir.join("boot.json"), &boot_id())
+        let (path, text) = (dir.join("boot.json"), serde_json::json!(boot_id()).to_string());
+        write_atomic(&path, text.as_bytes(), options).map_err(|error| io_error("write", &path, &error))
     }
 
     /// Returns whether the host is known to have rebooted since [`Self::save_boot`].

@@ -415,6 +415,11 @@ impl Worker {
             ));
         };
         let (shared, reruns) = (Arc::clone(&self.shared), self.reruns_after_reboot(index));
+        // A server is asked to exit only by an orderly shutdown, which syncs the disks, so its start need not wait for them.
+        let options = match self.record.machine.policy().members[index].policy.role {
+            Role::Service => gantry_env::WriteOptions::PRIVATE.unsynced(),
+            _ => gantry_env::WriteOptions::PRIVATE,
+        };
         let handover = self.handover_of(index);
         let container = self.record.container(index).0;
         let joining = (!container.joins.is_empty()).then(|| (self.record.item.clone(), container.clone()));
@@ -432,7 +437,7 @@ impl Worker {
             };
             if reruns {
                 let (shared, id) = (Arc::clone(&shared), launch.id);
-                if let Err(problem) = blocking(move || shared.disk.save_boot(id)).await {
+                if let Err(problem) = blocking(move || shared.disk.save_boot(id, options)).await {
                     tracing::warn!(%problem, container = %id, "failed to save the boot ID");
                 }
             }

@@ -75,6 +75,7 @@ fn set() -> Vec<Assignment> {
             "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
             "ports": [{ "published": 8080, "protocol": "tcp", "target": 80, "mode": "ingress" }],
             "endpoints": [{ "replica": 1, "node": 1, "address": "10.128.0.2", "slot": { "index": 1 } }],
+            "hosts": [{ "replica": 1, "address": "10.128.0.2", "slot": { "index": 1 }, "hostname": "web-1" }],
         },
         {
             "item": "data", "id": 3, "kind": "config", "namespace": "shop", "name": "site", "version": 1,
@@ -82,7 +83,11 @@ fn set() -> Vec<Assignment> {
         },
     ]);
     let others: Vec<Assignment> = serde_json::from_value(others).unwrap();
-    [vec![Assignment::Node(node()), item(1)], others].concat()
+    let mut node = node();
+    node.static_addresses.insert([172, 28, 0, 10].into());
+    node.refused_addresses
+        .insert([172, 28, 0, 11].into(), "already used".to_string());
+    [vec![Assignment::Node(node), item(1)], others].concat()
 }
 
 fn standalone() -> engine::record::Record {

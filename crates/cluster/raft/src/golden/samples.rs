@@ -123,6 +123,8 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         service: name("web"),
         attached: true,
     });
+    let linked = record(json!({ "network": "shop_default", "links": { "database": "db" } }));
+    spec.networks.insert(name("default"), linked);
     specs.push(spec);
     specs
 }
@@ -246,7 +248,7 @@ fn cluster(version: ClusterVersion) -> ClusterRecord {
 
 /// Returns an object of each table, and a resource of each kind that the version has.
 pub fn objects(version: ClusterVersion) -> Vec<Object> {
-    let facts = NodeFacts {
+    let mut facts = NodeFacts {
         cluster_versions: VersionRange::up_to(version),
         conditions: [NodeCondition::MemoryPressure, NodeCondition::PidPressure]
             .into_iter()
@@ -254,6 +256,12 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
             .collect(),
         ..NodeFacts::default()
     };
+    if version > ClusterVersion::BASE {
+        facts.attached = record(json!([
+            { "name": "box", "network": "static", "address": "10.128.0.250", "static_address": "172.28.0.10" },
+        ]));
+        facts.refused_addresses = record(json!({ "172.28.0.11": "already used" }));
+    }
     let mut objects = vec![
         Object::from(cluster(version)),
         Object::from(record::<Node>(json!({
@@ -318,6 +326,10 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
             .is_none_or(|feature| version.supports(feature))
     };
     objects.extend(resources().into_iter().filter(is_stored).map(Object::from));
+    if version > ClusterVersion::BASE {
+        let network = Spec::Network(record(json!({ "subnet": "172.28.0.0/24" })));
+        objects.push(Object::from(Resource::new(None, name("static"), network)));
+    }
     objects
 }
 

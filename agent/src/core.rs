@@ -332,7 +332,7 @@ impl Core {
                 // The worker reads only the latest command, and so cannot know whether a drain preceded it.
                 let was_drained = matches!(&*worker.borrow(), Some(Command::Put(last)) if last.desired > Desired::Run);
                 worker.send_replace(Some(match item.desired {
-                    Desired::Remove if !was_drained => Command::Delete,
+                    Desired::Remove if !was_drained => Command::Delete(Arc::new(item)),
                     Desired::Run | Desired::Drain | Desired::Stop | Desired::Remove => Command::Put(Arc::new(item)),
                 }));
             }

@@ -42,7 +42,7 @@ pub(crate) enum Command {
     /// A new assignment from the leader.
     Put(Arc<ReplicaAssignment>),
     /// The replica is to be removed without having been drained, as when its service is deleted.
-    Delete,
+    Delete(Arc<ReplicaAssignment>),
     /// The replica is no longer in the assignment set.
     Unassigned,
     /// The replica must stop although it is still assigned: it is exclusive and the lease has expired, or the cluster was recovered.
@@ -218,16 +218,12 @@ impl Worker {
     fn apply(&mut self, wake: Wake) {
         match wake {
             // A replica's node, address and spec never change.
-            Wake::Command(Some(Command::Put(item))) => {
-                (self.unassigned, self.record.item.desired) = (false, item.desired);
-                self.step(Event::Desired(item.desired));
-            }
-            Wake::Command(Some(Command::Delete)) => {
-                let item = &mut self.record.item;
+            Wake::Command(Some(Command::Put(item))) => self.on_assignment(&item),
+            Wake::Command(Some(Command::Delete(item))) => {
                 // Another service may be taking over the hosts and paths of its ingress rules.
-                self.expects_late_connections = item.desired > Desired::Run || !item.spec.ingress.is_empty();
-                (self.unassigned, item.desired) = (false, Desired::Remove);
-                self.step(Event::Desired(Desired::Remove));
+                self.expects_late_connections =
+                    self.record.item.desired > Desired::Run || !item.spec.ingress.is_empty();
+                self.on_assignment(&item);
             }
             Wake::Command(Some(Command::Unassigned)) => {
                 (self.unassigned, self.record.item.desired) = (true, Desired::Remove);
@@ -259,6 +255,14 @@ impl Worker {
             Wake::Command(None) | Wake::Task(Ok(Outcome::Event(None)) | Err(_)) | Wake::Shutdown => {}
         }
         self.run_queued();
+    }
+
+    fn on_assignment(&mut self, item: &ReplicaAssignment) {
+        (self.unassigned, self.record.item.desired) = (false, item.desired);
+        if let Some(grace) = item.stop_timeout {
+            self.step(Event::StopTimeout(grace));
+        }
+        self.step(Event::Desired(item.desired));
     }
 
     fn on_prepared(&mut self, index: usize, launch: Result<Arc<LaunchSpec>, Failure>) {

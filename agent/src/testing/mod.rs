@@ -70,6 +70,7 @@ pub(crate) fn replica(slot: u32) -> ReplicaAssignment {
         desired: Desired::Run,
         spec: Arc::new(spec()),
         required_version: Default::default(),
+        stop_timeout: None,
     }
 }
 

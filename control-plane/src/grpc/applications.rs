@@ -52,6 +52,8 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
                 true => admission::suspend::stop_created(state, &mut decision),
                 false => admission::suspend::start_applied(state, &application, &mut decision),
             }
+            let timeout = request.stop_timeout_seconds;
+            admission::suspend::set_stop_timeout(state, &mut decision, &application.namespace, &[], timeout);
             Ok::<Decision, ApiError>(decision)
         };
         let outcome = context.commit_at_cost(cost, request.dry_run, decide).await;

@@ -22,16 +22,16 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
     let names = request.services.iter().map(|name| find::name(name, "service"));
     let names = names.collect::<Result<Vec<Name>, ApiError>>()?;
     let scope = match (request.of_manifest, names.is_empty()) {
-        (true, _) => DeleteScope::OfManifest(names),
+        (true, _) => DeleteScope::OfManifest(names.clone()),
         (false, true) => DeleteScope::All,
-        (false, false) => DeleteScope::Named(names),
+        (false, false) => DeleteScope::Named(names.clone()),
     };
     let inventories = match request.volumes {
         true => Some(inventories(context).await),
         false => None,
     };
     let (env, mut reply) = (context.env.as_ref(), DeleteServicesReply::default());
-    let decide = |state: &State| -> Result<Decision, ApiError> {
+    let mut admit = |state: &State| -> Result<Decision, ApiError> {
         let named: &[String] = if request.volumes {
             &request.manifest_volumes
         } else {
@@ -48,6 +48,11 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
             .into_iter()
             .map(|(place, disposition)| encode(state, place, disposition))
             .collect();
+        Ok(decision)
+    };
+    let decide = |state: &State| -> Result<Decision, ApiError> {
+        let mut decision = admit(state)?;
+        admission::suspend::set_stop_timeout(state, &mut decision, &namespace, &names, request.stop_timeout_seconds);
         Ok(decision)
     };
     let committed = context.commit(decide).await?;

@@ -287,7 +287,10 @@ impl Cluster for ClusterService {
             ..ServiceEdit::default()
         };
         self.change_service(&request.namespace, &request.service, |state, service| {
-            admission::edit_service(state, env.as_ref(), service, &edit)
+            let mut decision = admission::edit_service(state, env.as_ref(), service, &edit)?;
+            let timeout = request.stop_timeout_seconds;
+            admission::suspend::set_stop_timeout(state, &mut decision, &service.namespace, &[], timeout);
+            Ok(decision)
         })
         .await
     }

@@ -2,6 +2,7 @@
 
 use gantry_env::Env;
 use gantry_leader::admission::Decision;
+use gantry_leader::admission::suspend::set_stop_timeout;
 use gantry_model::{ApiError, Name};
 use gantry_proto::api::{ApplyReply, ServicesRequest};
 use gantry_state::State;
@@ -18,7 +19,11 @@ pub async fn change(context: &Context, request: ServicesRequest, admit: Admit) -
     let namespace = find::name(&request.namespace, "namespace")?;
     let names = request.services.iter().map(|name| find::name(name, "service"));
     let names = names.collect::<Result<Vec<Name>, ApiError>>()?;
-    let decide = |state: &State| admit(state, context.env.as_ref(), &namespace, &names);
+    let decide = |state: &State| -> Result<Decision, ApiError> {
+        let mut decision = admit(state, context.env.as_ref(), &namespace, &names)?;
+        set_stop_timeout(state, &mut decision, &namespace, &names, request.stop_timeout_seconds);
+        Ok(decision)
+    };
     let committed = context.commit(decide).await?;
     Ok(ApplyReply {
         changes: wire::changes(&committed.decision.changes),

@@ -184,8 +184,8 @@ fn translate_compose(mut words: Vec<OsString>, at: usize) -> Vec<OsString> {
     let own = words.split_off(at.min(words.len()));
     words.extend(match text(own.first()) {
         // Unsupported options have no short form, and `-V` is `--version` here.
-        "up" | "down" | "stop" | "restart" => {
-            let mut own = rewrite_option(&own, "-t", "", |seconds| format!("--timeout={seconds}"));
+        "up" => {
+            let mut own = own;
             for word in own.iter_mut().filter(|word| **word == "-V") {
                 *word = "--renew-anon-volumes".into();
             }
@@ -317,8 +317,8 @@ mod tests {
             ("container ls -n 3", "container ls --last=3"),
             ("ps -n 3", "ps --last=3"),
             ("ps -n shop", "ps -n shop"),
-            ("compose -f up down -t 1", "compose -f up down --timeout=1"),
-            ("up -V -t0", "up --renew-anon-volumes --timeout=0"),
+            ("compose -f build up -V", "compose -f build up --renew-anon-volumes"),
+            ("up -V -t0", "up --renew-anon-volumes -t0"),
             ("info", "cluster status"),
             ("logs -n shop web", "logs -n shop web"),
             ("top web -o pid,comm", "top web -- -o pid,comm"),

@@ -142,7 +142,17 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     assert_eq!(project.in_db("ls /data"), "");
 
     assert!(project.compose("up -d cache").fails_with(1).contains("no such service"));
-    assert!(project.compose("down -t 1").fails_with(1).contains("stop_grace_period"));
+
+    // Without --timeout, each of these commands would wait for an hour.
+    project.write("services:\n  db: { <<: *base, command: [sleep, '1000'], stop_grace_period: 1h, volumes: ['data:/data'] }\nvolumes: { data: {} }\n");
+    project.run("up -d");
+    project.run("up -d --force-recreate -t 0");
+    project.run("restart --timeout=0");
+    project.run("stop -t 1");
+    assert!(project.compose("ps -a").ok().contains("Exited (137)"));
+    project.run("start");
+    project.run("down -t0");
+    assert!(project.cluster.all_containers().is_empty());
 }
 
 #[test]

@@ -11,7 +11,7 @@ use gantry_model::object::NodeFacts;
 use gantry_model::phase::Observed;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::version::ClusterVersion;
-use gantry_model::{Name, ReplicaId, ServiceId};
+use gantry_model::{DurationMs, Name, ReplicaId, ServiceId};
 use prost::Message;
 
 use crate::convert::field;
@@ -113,6 +113,7 @@ impl AssignedReplica {
             address: replica.address.to_bits(),
             slot: Convert::to_proto(&replica.slot),
             desired: Convert::to_proto(&replica.desired),
+            stop_timeout_ms: replica.stop_timeout.map(|timeout| timeout.0),
         }
     }
 }
@@ -147,6 +148,7 @@ impl ReplicaGroup {
                 revision: revision.number,
                 address: replica.address.into(),
                 desired: field("desired", replica.desired)?,
+                stop_timeout: replica.stop_timeout_ms.map(DurationMs),
                 spec: spec.clone(),
                 required_version: ClusterVersion(revision.required_version),
             };

@@ -421,7 +421,11 @@ async fn restart(global: &Global, client: &Client, args: &RestartArgs) -> Outcom
     let mut changed = Vec::new();
     for text in &args.services.services {
         let (namespace, service) = names::service(global, client, text).await?;
-        let request = ServiceRequest { namespace, service };
+        let request = ServiceRequest {
+            namespace,
+            service,
+            stop_timeout_seconds: None,
+        };
         let reply = client
             .call(Idempotency::NonIdempotent, |mut cluster| {
                 let request = request.clone();

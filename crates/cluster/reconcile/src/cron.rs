@@ -165,6 +165,7 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
         owner: Some(service.id),
         job: Default::default(),
         suspension: None,
+        stop_timeout: None,
         certificates: Default::default(),
         pull: Default::default(),
         quarantine: Default::default(),
@@ -234,5 +235,6 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>, run: &Service) {
     });
     let mut run = run.clone();
     run.deleting = true;
+    run.stop_timeout = builder.service.stop_timeout.filter(|_| builder.service.deleting);
     builder.push(Op::put(run));
 }

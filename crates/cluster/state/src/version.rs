@@ -170,7 +170,8 @@ impl Object {
         match self {
             Self::Service(service) => {
                 let stopped = service.suspension.map(|_| Feature::StoppedServices);
-                service.spec.features().chain(stopped).collect()
+                let timeout = service.stop_timeout.map(|_| Feature::StopTimeout);
+                service.spec.features().chain(stopped).chain(timeout).collect()
             }
             Self::Node(node) => {
                 let facts = &node.facts;

@@ -15,7 +15,7 @@ use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, ServiceSpec};
 use crate::version::ClusterVersion;
-use crate::{DataId, Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, SmallMap, TunnelKey};
+use crate::{DataId, DurationMs, Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, SmallMap, TunnelKey};
 
 /// One entry of an agent's assignment set. The tag is not `kind`, because configs and secrets have a field of that
 /// name.
@@ -125,6 +125,9 @@ pub struct ReplicaAssignment {
     pub address: Ipv4Addr,
     /// Desired state.
     pub desired: Desired,
+    /// Replaces the grace period of its containers. Set only if `desired` is at least `Stop`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_timeout: Option<DurationMs>,
     /// The spec of the replica's revision.
     pub spec: Arc<ServiceSpec>,
     /// The version that the agent must support. The leader computes it, because an older agent does not see newer fields of `spec`.

@@ -65,6 +65,8 @@ pub enum Feature {
     Timing,
     /// Services that are stopped without being deleted.
     StoppedServices,
+    /// A grace period that a request sets for the replicas that it stops.
+    StopTimeout,
     /// Startup, readiness and liveness probes.
     Probes,
     /// Post-start and pre-stop hooks, including the user and the privileges that they run with.
@@ -110,6 +112,7 @@ impl Feature {
             Self::CaRotation => (2, "a CA rotation"),
             Self::Timing => (2, "a change of timing"),
             Self::StoppedServices => (2, "a stopped service"),
+            Self::StopTimeout => (2, "a stop timeout"),
             Self::Probes => (2, "a probe"),
             Self::Hooks => (2, "a lifecycle hook"),
             Self::SharedVolumes => (2, "a shared volume"),

@@ -214,6 +214,7 @@ impl Machine {
                 return self.begin_drain(desired, now);
             }
             Event::Desired(desired) => self.desire(desired),
+            Event::StopTimeout(grace) => return self.on_stop_timeout(grace, now),
             Event::Unassigned => self.end_drain(Desired::Remove),
             Event::LeaseLost => {
                 self.is_fenced |= self.desired < Desired::Stop;
@@ -250,6 +251,32 @@ impl Machine {
         if self.state == State::Assigned {
             self.state = State::Active;
         }
+    }
+
+    fn on_stop_timeout(&mut self, grace: DurationMs, now: Timestamp) -> Vec<Action> {
+        self.policy.drain_timeout = grace;
+        for member in self
+            .policy
+            .members
+            .iter_mut()
+            .filter(|one| one.policy.role != Role::Init)
+        {
+            member.policy.stop_grace = grace;
+        }
+        if grace > DurationMs::ZERO {
+            return vec![];
+        }
+        if self.drain.is_some() {
+            self.end_drain(Desired::Stop);
+        }
+        if !matches!(self.state, State::Stopping { .. }) {
+            return vec![];
+        }
+        let kill = ContainerEvent::Stop(StopOptions {
+            grace: Some(grace),
+            signal: None,
+        });
+        self.step_all(|_| true, &kill, now)
     }
 
     fn on_released(&mut self) {

@@ -15,6 +15,7 @@ use gantry_rpc::Idempotency;
 
 use super::down;
 use super::lifecycle::{preview, request_start};
+use super::options::StopTimeout;
 use super::selection::{self, Names, Services, strings};
 use super::tracker::Tracker;
 use super::view::Goal;
@@ -59,6 +60,8 @@ pub struct DeployArgs {
     pub quiet_build: bool,
     #[command(flatten)]
     pub images: ImageArgs,
+    #[command(flatten)]
+    pub timeout: StopTimeout,
 }
 
 /// What `up` is about to write.
@@ -80,6 +83,7 @@ pub struct Deployment {
     pub namespace: String,
     pub selected: Names,
     pub tracker: Tracker,
+    pub timeout: StopTimeout,
     orphans: Names,
 }
 
@@ -225,6 +229,7 @@ impl Plan {
             application: Some(application.to_proto()),
             prune: self.prune,
             no_start: args.no_start,
+            stop_timeout_seconds: args.timeout.seconds,
             ..ApplyRequest::default()
         };
         let reply = client.apply_request(request).await?;
@@ -243,6 +248,7 @@ impl Plan {
             namespace,
             selected: self.selected,
             tracker,
+            timeout: args.timeout,
             orphans: self.orphans,
         })
     }
@@ -254,7 +260,8 @@ impl Deployment {
         if self.orphans.is_empty() {
             return Ok(());
         }
-        let reply = request_deletion(&self.client, &down::deletion(&self.namespace, &self.orphans)).await?;
+        let request = down::deletion(&self.namespace, &self.orphans, self.timeout);
+        let reply = request_deletion(&self.client, &request).await?;
         let mut tracker = Tracker::new(&self.client, &self.namespace, reply.revision, progress);
         tracker.wait(&self.orphans, Goal::Removed).await
     }

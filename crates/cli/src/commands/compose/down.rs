@@ -12,7 +12,7 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, Name};
 use gantry_proto::api::{DeleteServicesRequest, Kind};
 
 use super::lifecycle::preview;
-use super::options::{ProjectOptions, Stopping};
+use super::options::{ProjectOptions, StopTimeout};
 use super::project::Project;
 use super::selection::{self, Names, Services, strings};
 use super::tracker::Tracker;
@@ -25,7 +25,6 @@ use crate::commands::manifest::Manifest;
 use crate::commands::{image, volume};
 use crate::failure::Outcome;
 use crate::output::{self, style};
-use crate::unsupported_flags::UnsupportedFlags;
 
 /// How long to wait for a node to remove a volume.
 const VOLUME_TIMEOUT: DurationMs = DurationMs::secs(600);
@@ -46,7 +45,7 @@ pub struct DownArgs {
     #[arg(short, long)]
     volumes: bool,
     #[command(flatten)]
-    unsupported: UnsupportedFlags<Stopping>,
+    timeout: StopTimeout,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -59,7 +58,6 @@ enum Images {
 
 /// Removes the services of a project.
 pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> Outcome {
-    args.unsupported.check()?;
     let project = Project::select(global, &options.files_for(&args.services))?;
     let (namespace, manifest) = (project.namespace.as_str(), project.manifest.as_ref());
     let client = Client::open(&project.global).await?;
@@ -82,7 +80,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     if options.dry_run {
         return preview("remove", namespace, &strings(&removed));
     }
-    let mut request = deletion(namespace, &names);
+    let mut request = deletion(namespace, &names, args.timeout);
     if args.volumes {
         add_volumes(&mut request, manifest, &deployed);
     }
@@ -105,11 +103,12 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
 }
 
 /// Returns the request that deletes these services of a manifest, if they exist.
-pub fn deletion(namespace: &str, names: &Names) -> DeleteServicesRequest {
+pub fn deletion(namespace: &str, names: &Names, timeout: StopTimeout) -> DeleteServicesRequest {
     DeleteServicesRequest {
         namespace: namespace.to_string(),
         services: strings(names),
         of_manifest: true,
+        stop_timeout_seconds: timeout.seconds,
         ..DeleteServicesRequest::default()
     }
 }

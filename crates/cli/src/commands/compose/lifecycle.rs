@@ -9,7 +9,7 @@ use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::api::{ServiceRequest, ServicesRequest};
 use gantry_rpc::Idempotency;
 
-use super::options::{ProjectOptions, Stopping};
+use super::options::{ProjectOptions, StopTimeout};
 use super::project::Project;
 use super::selection::{self, Names, Services, strings};
 use super::tracker::Tracker;
@@ -18,7 +18,6 @@ use crate::args::Global;
 use crate::commands::build::Mode;
 use crate::failure::{Failure, Outcome};
 use crate::output::{self, style};
-use crate::unsupported_flags::UnsupportedFlags;
 
 // Options that wait for readiness.
 #[derive(Debug, Args)]
@@ -65,7 +64,7 @@ pub struct StopArgs {
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
-    unsupported: UnsupportedFlags<Stopping>,
+    timeout: StopTimeout,
 }
 
 // Arguments of `gantry compose restart`.
@@ -78,7 +77,7 @@ pub struct RestartArgs {
     #[arg(long)]
     no_deps: bool,
     #[command(flatten)]
-    unsupported: UnsupportedFlags<Stopping>,
+    timeout: StopTimeout,
 }
 
 /// A project with its services in the cluster.
@@ -142,19 +141,24 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
 
 /// Stops services.
 pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) -> Outcome {
-    args.unsupported.check()?;
     let target = Target::open(global, options, &args.services).await?;
     let mut names = target.services().named(&args.services)?;
     names.retain(|name| target.is_deployed(name));
     if options.dry_run {
         return preview("stop", &target.project.namespace, &strings(&names));
     }
-    stop_services(&target.client, &target.project.namespace, &names, options.progress()).await
+    stop_services(
+        &target.client,
+        &target.project.namespace,
+        &names,
+        args.timeout,
+        options.progress(),
+    )
+    .await
 }
 
 /// Replaces the replicas of services.
 pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartArgs) -> Outcome {
-    args.unsupported.check()?;
     let target = Target::open(global, options, &args.services).await?;
     let (services, namespace) = (target.services(), &target.project.namespace);
     let selected = services.with_dependants(services.named(&args.services)?, |how| how.restart && !args.no_deps);
@@ -164,16 +168,23 @@ pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartAr
     if options.dry_run {
         return preview("restart", namespace, &strings(&names));
     }
-    restart_services(&target.client, namespace, &names, options.progress()).await
+    restart_services(&target.client, namespace, &names, args.timeout, options.progress()).await
 }
 
 /// Replaces the replicas of services, which must be in the order of their dependencies, and waits for the new ones. Stopped services
 /// are started.
-pub async fn restart_services(client: &Client, namespace: &str, names: &[Name], progress: Mode) -> Outcome {
+pub async fn restart_services(
+    client: &Client,
+    namespace: &str,
+    names: &[Name],
+    timeout: StopTimeout,
+    progress: Mode,
+) -> Outcome {
     for name in names {
         let request = ServiceRequest {
             namespace: namespace.to_string(),
             service: name.to_string(),
+            stop_timeout_seconds: timeout.seconds,
         };
         let restarted = client.call(Idempotency::NonIdempotent, |mut cluster| {
             let request = request.clone();
@@ -189,7 +200,11 @@ pub async fn restart_services(client: &Client, namespace: &str, names: &[Name], 
 /// Starts services, and returns the version of that write.
 pub async fn request_start(client: &Client, namespace: &str, services: Vec<String>) -> Result<u64, ApiError> {
     let namespace = namespace.to_string();
-    let request = ServicesRequest { namespace, services };
+    let request = ServicesRequest {
+        namespace,
+        services,
+        stop_timeout_seconds: None,
+    };
     let reply = client.call(Idempotency::Idempotent, |mut cluster| {
         let request = request.clone();
         async move { cluster.start_services(request).await }
@@ -198,10 +213,17 @@ pub async fn request_start(client: &Client, namespace: &str, services: Vec<Strin
 }
 
 /// Stops services and waits until their containers have exited.
-pub async fn stop_services(client: &Client, namespace: &str, names: &Names, progress: Mode) -> Outcome {
+pub async fn stop_services(
+    client: &Client,
+    namespace: &str,
+    names: &Names,
+    timeout: StopTimeout,
+    progress: Mode,
+) -> Outcome {
     let request = ServicesRequest {
         namespace: namespace.to_string(),
         services: strings(names),
+        stop_timeout_seconds: timeout.seconds,
     };
     let reply = client.call(Idempotency::Idempotent, |mut cluster| {
         let request = request.clone();

@@ -93,18 +93,10 @@ impl UnsupportedSet for Group {
     ];
 }
 
-/// The name, the reason and the hint of `--timeout`.
-pub const TIMEOUT: (&str, &str, &str) = (
-    "timeout",
-    "is not supported: a replica's grace period is fixed when it starts",
-    "set `stop_grace_period` on the service",
-);
-
-/// The unsupported options of the commands that stop replicas.
-#[derive(Debug, Clone)]
-pub struct Stopping;
-
-impl UnsupportedSet for Stopping {
-    const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[TIMEOUT];
-    const FLAGS: &'static [&'static str] = &[];
+// The option of the commands that stop replicas.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct StopTimeout {
+    /// Time that containers get to stop before they are killed, instead of their `stop_grace_period`
+    #[arg(short = 't', long = "timeout", value_name = "SECONDS")]
+    pub seconds: Option<u32>,
 }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::deploy::{DeployArgs, Deployment, Plan};
 use super::lifecycle::{ReadinessArgs, stop_services};
-use super::options::{ProjectOptions, TIMEOUT};
+use super::options::{ProjectOptions, StopTimeout};
 use super::selection::{Names, Services, strings};
 use super::view::has_started;
 use super::{logs, watch};
@@ -88,7 +88,6 @@ struct Unsupported;
 
 impl UnsupportedSet for Unsupported {
     const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[
-        TIMEOUT,
         (
             "menu",
             "is not supported: there is no navigation menu",
@@ -316,11 +315,12 @@ impl Session<'_> {
             namespace,
             selected,
             tracker,
+            timeout,
             ..
         } = &self.deployment;
         if ending != Ending::Finished {
             output::note(match ending {
-                Ending::Interrupted => "Gracefully stopping... press Ctrl+C again to stop waiting",
+                Ending::Interrupted => "Gracefully stopping... press Ctrl+C again to force",
                 Ending::Aborted(_) | Ending::Finished => "Aborting on container exit...",
             });
             let exists = |name: &&Name| {
@@ -337,9 +337,16 @@ impl Session<'_> {
                 Mode::Plain | Mode::Rawjson | Mode::Quiet => self.progress,
             };
             let signals = &mut self.signals;
-            tokio::select! {
-                outcome = stop_services(client, namespace, &names, progress) => outcome?,
-                () = signals.next() => return Err(Failure::Exit(EXIT_INTERRUPTED)),
+            let is_forced = tokio::select! {
+                outcome = stop_services(client, namespace, &names, *timeout, progress) => outcome.map(|()| false)?,
+                () = signals.next() => true,
+            };
+            if is_forced {
+                tokio::select! {
+                    outcome = stop_services(client, namespace, &names, StopTimeout { seconds: Some(0) }, progress) => outcome?,
+                    () = signals.next() => {}
+                }
+                return Err(Failure::Exit(EXIT_INTERRUPTED));
             }
         }
         let code = match (ending, &self.roles.code_from) {

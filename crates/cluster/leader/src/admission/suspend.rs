@@ -6,7 +6,7 @@ use gantry_env::Env;
 use gantry_model::object::{ConditionKind, Replica, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::Application;
-use gantry_model::{ApiError, ErrorCode, Name, ServiceId, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
 use gantry_reconcile::is_migration;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
@@ -62,6 +62,34 @@ pub fn start_applied(state: &State, application: &Application, decision: &mut De
 pub fn stop_created(state: &State, decision: &mut Decision) {
     for service in written(&mut decision.transaction).filter(|one| state.service(one.id).is_none()) {
         service.suspension = Some(Suspension::Stopped);
+    }
+}
+
+/// Sets the grace period of the replicas that a decision ends, and of the services among `names` that are already stopped or being
+/// deleted. Only zero affects a replica whose stop has begun.
+pub fn set_stop_timeout(
+    state: &State,
+    decision: &mut Decision,
+    namespace: &Name,
+    names: &[Name],
+    seconds: Option<u32>,
+) {
+    let Some(seconds) = seconds else { return };
+    let (timeout, transaction) = (Some(DurationMs::secs(u64::from(seconds))), &mut decision.transaction);
+    let mut done = BTreeSet::new();
+    for service in written(transaction).filter(|one| state.service(one.id).is_some()) {
+        service.stop_timeout = timeout;
+        done.insert(service.id);
+    }
+    for stored in names.iter().filter_map(|name| state.service_named(namespace, name)) {
+        let is_ending = stored.deleting || is_stopped(stored);
+        if is_ending && stored.stop_timeout != timeout && done.insert(stored.id) {
+            transaction.require.push(unchanged(state, Key::Service(stored.id)));
+            transaction.ops.push(Op::put(Service {
+                stop_timeout: timeout,
+                ..stored.clone()
+            }));
+        }
     }
 }
 

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, AssignmentKey, NodeAssignment, PeerAssignment, ReplicaAssignment};
-use gantry_model::object::{LABEL_INGRESS, Node, Replica};
+use gantry_model::object::{LABEL_INGRESS, Node, Replica, StopCause, Suspension};
+use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{Name, NodeId, ReplicaId};
+use gantry_model::{DurationMs, Name, NodeId, ReplicaId};
 use gantry_state::{Change, Object, State};
 
 use super::members::Networks;
@@ -188,9 +189,25 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         revision: replica.revision,
         address: replica.address?,
         desired: replica.desired,
+        stop_timeout: stop_timeout(state, replica),
         spec: revision.spec.clone(),
         required_version: revision.spec.required_version(),
     })
+}
+
+/// Returns the grace period that a request has set for the stop of this replica.
+pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationMs> {
+    if replica.desired < Desired::Stop {
+        return None;
+    }
+    let (service, reason) = (state.service(replica.service)?, &replica.desired_reason);
+    let is_ending = service.deleting || service.suspension == Some(Suspension::Stopped);
+    let is_requested = is_ending || reason.is(StopCause::Replaced) || reason.is(StopCause::ScaledIn);
+    let timeout = service.stop_timeout.filter(|_| is_requested)?;
+    // Fencing relies on the grace periods of the spec.
+    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+    let fenced = spec.template.long_running().filter(|_| spec.is_leased());
+    Some(fenced.map(|one| one.spec.stop_grace()).fold(timeout, DurationMs::min))
 }
 
 fn peer_assignment(node: &Node) -> Option<PeerAssignment> {

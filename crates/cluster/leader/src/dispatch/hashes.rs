@@ -9,7 +9,7 @@ use gantry_model::assignment::AssignmentKey;
 use gantry_model::object::Replica;
 use gantry_state::State;
 
-use super::assignments::{assignment, ingress_keys};
+use super::assignments::{assignment, ingress_keys, stop_timeout};
 use super::ingress;
 use super::members::Networks;
 use super::sent::replica_mark;
@@ -36,7 +36,7 @@ pub fn assignment_hashes(
         };
         data.extend(revision.data.iter().copied().map(AssignmentKey::Data));
         if replica.node == Some(node) && replica.address.is_some() {
-            let mark = replica_mark(replica.desired, revision.needs_metrics);
+            let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.needs_metrics);
             hashes.push((AssignmentKey::Replica(replica.id), mark.into()));
         }
     }

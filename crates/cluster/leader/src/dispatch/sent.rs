@@ -10,7 +10,7 @@ use std::sync::Arc;
 use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, FrontendAssignment, ReplicaAssignment};
 use gantry_model::id_map::{IdHasher, mix};
 use gantry_model::phase::Desired;
-use gantry_model::{ServiceId, SmallMap};
+use gantry_model::{DurationMs, ServiceId, SmallMap};
 
 /// An assignment with its content hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,12 +36,17 @@ impl HashedAssignment {
 }
 
 fn mark(replica: &ReplicaAssignment) -> u8 {
-    replica_mark(replica.desired, replica.spec.needs_replica_metrics())
+    replica_mark(
+        replica.desired,
+        replica.stop_timeout,
+        replica.spec.needs_replica_metrics(),
+    )
 }
 
-/// Encodes all mutable fields of a replica's assignment that matter to its agent.
-pub fn replica_mark(desired: Desired, needs_metrics: bool) -> u8 {
-    desired as u8 | u8::from(needs_metrics) << 7
+/// Encodes all mutable fields of a replica's assignment that matter to its agent. A stop timeout arrives with the stop, and only zero
+/// changes a stop that has begun.
+pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_metrics: bool) -> u8 {
+    desired as u8 | u8::from(stop_timeout == Some(DurationMs::ZERO)) << 6 | u8::from(needs_metrics) << 7
 }
 
 /// Computes a 64-bit hash. Missing an update through a collision is less likely than losing it to a disk failure.

@@ -250,7 +250,7 @@ impl Subscriptions {
         match objects {
             (Some(Object::Replica(_)), _) | (_, Some(Object::Replica(_))) => self.note_replica(state, change, fanout),
             (Some(Object::Service(one)), _) | (_, Some(Object::Service(one))) => {
-                note_metrics(state, one.id, change, fanout);
+                note_replica_settings(state, one.id, change, fanout);
                 self.note_claimant(state, change, fanout);
             }
             (Some(Object::Resource(_)), _) | (_, Some(Object::Resource(_))) => {
@@ -391,11 +391,14 @@ impl Subscriptions {
     }
 }
 
-/// Resends the replicas of a service whose agents must start or stop measuring them.
-fn note_metrics(state: &State, id: ServiceId, change: &Change, fanout: &mut ChangeFanout) {
+/// Resends the replicas of a service whose agents must start or stop measuring them, or get a new stop timeout.
+fn note_replica_settings(state: &State, id: ServiceId, change: &Change, fanout: &mut ChangeFanout) {
     if service_in(&change.before)
         .zip(service_in(&change.after))
-        .is_some_and(|(before, after)| before.spec.needs_replica_metrics() != after.spec.needs_replica_metrics())
+        .is_some_and(|(before, after)| {
+            before.spec.needs_replica_metrics() != after.spec.needs_replica_metrics()
+                || (after.stop_timeout.is_some() && before.stop_timeout != after.stop_timeout)
+        })
     {
         for (replica, node) in state.replicas_of(id).filter_map(|one| Some((one.id, one.node?))) {
             fanout.of(node).keys.insert(AssignmentKey::Replica(replica));

@@ -149,6 +149,7 @@ pub fn service(id: u64, title: &str, spec: &ServiceSpec) -> Object {
         owner: None,
         job: Default::default(),
         suspension: None,
+        stop_timeout: None,
         certificates: Default::default(),
         pull: Default::default(),
         quarantine: Default::default(),

@@ -53,6 +53,7 @@ impl Service {
     /// Replaces the spec and starts a new generation.
     pub fn set_spec(&mut self, spec: Arc<ServiceSpec>) {
         self.spec = spec;
+        self.stop_timeout = None;
         self.metadata.spec_changes += 1;
     }
 

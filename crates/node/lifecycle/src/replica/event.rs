@@ -1,7 +1,7 @@
 //! Input events and output actions of a replica's state machine.
 
-use gantry_model::Timestamp;
 use gantry_model::phase::{Desired, Observed};
+use gantry_model::{DurationMs, Timestamp};
 
 use crate::container::{Attempt, ContainerAction, ContainerEvent, RecoveredContainer};
 
@@ -11,6 +11,8 @@ pub enum Event {
     /// The leader's desired state for the replica. Only the first value and higher ones have an effect. A stop waits for
     /// active connections.
     Desired(Desired),
+    /// Replaces the grace period for the stop that follows. Zero also cuts short a stop in progress.
+    StopTimeout(DurationMs),
     /// The replica is no longer assigned to the node. It is removed without draining.
     Unassigned,
     /// The node lost the lease that the replica runs under. The replica stops without draining and is replaced.

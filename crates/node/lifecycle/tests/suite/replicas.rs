@@ -363,6 +363,23 @@ fn stop_waits_for_connections_unless_the_lease_is_lost() {
 }
 
 #[test]
+fn a_stop_timeout_replaces_the_grace_period_and_zero_ends_a_stop_in_progress() {
+    let kill = Event::StopTimeout(DurationMs::ZERO);
+    for is_drained in [false, true] {
+        let mut fixture = Fixture::new(replica(vec![policy_for(Role::Service)]));
+        fixture.start(0);
+        assert_eq!(fixture.step(Event::StopTimeout(DurationMs::secs(60))), "");
+        assert_eq!(fixture.step(STOP), "D");
+        if is_drained {
+            let until = fixture.machine.drains_until();
+            assert_eq!(fixture.step(Event::Drained), "G0");
+            assert_eq!(fixture.machine.wake_at(), until);
+        }
+        assert_eq!(fixture.step(kill.clone()), "K0");
+    }
+}
+
+#[test]
 fn ports_decide_readiness_without_a_readiness_check() {
     let with_ports = |policy: ContainerPolicy| Policy {
         ports: BTreeSet::from([80]),

@@ -63,11 +63,20 @@ impl Client {
 
     /// As [`Self::apply`], with all the options of a request.
     pub async fn apply_request(&self, mut request: api::ApplyRequest) -> Result<api::ApplyReply, ApiError> {
+        // A one-off command may have finished and been deleted before a retry, which would run it again.
+        let specs = request.application.iter().flat_map(|one| one.services.values());
+        let has_one_off = specs
+            .filter_map(|spec| spec.job.as_ref())
+            .any(|job| job.one_off.is_some());
+        let repeat = match has_one_off {
+            true => Idempotency::NonIdempotent,
+            false => Idempotency::Idempotent,
+        };
         loop {
-            let reply = self.query(
-                &request,
-                |mut cluster, request| async move { cluster.apply(request).await },
-            );
+            let reply = self.call(repeat, |mut cluster| {
+                let request = request.clone();
+                async move { cluster.apply(request).await }
+            });
             let reply = reply.await;
             if !adapt_to_version_1(&reply, request.application.as_mut()) {
                 return reply;

@@ -60,6 +60,8 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         validate::acyclic(state, namespace, application.services.keys(), written)?;
     }
     external::check(state, application)?;
+    // A one-off command gets the new content at once, and running services when they are next applied.
+    builder.defers_rotation = application.services.values().any(ServiceSpec::is_one_off);
     let data = data::resolve(&mut builder, application)?;
     let decided = |service: &&Service| prune || application.services.contains_key(&service.name);
     let decided = state.services_in(&application.namespace).filter(decided);
@@ -379,6 +381,9 @@ pub(super) fn update_service(
         keep_scaled(existing, &mut spec);
     }
     let pulls = resolve_images(builder, existing, &mut spec, cause)?;
+    if builder.defers_rotation {
+        data::keep_versions(&existing.spec, &mut spec);
+    }
     reject_mode_change(existing, &spec)?;
     validate::service(&existing.object(), &spec)?;
     validate::grow(builder, &existing.object(), Some(existing.spec.mode), spec.mode)?;

@@ -291,7 +291,7 @@ pub(super) fn rotate(
 ) -> Result<(), ApiError> {
     let named = |(id, resource): (DataId, &Resource)| Some(((resource.data()?.0, resource.metadata.name.clone()), id));
     let newest: BTreeMap<(DataKind, Name), DataId> = stored_now(builder).into_iter().filter_map(named).collect();
-    if newest.is_empty() {
+    if newest.is_empty() || builder.defers_rotation {
         return Ok(());
     }
     let state = builder.state;
@@ -307,6 +307,20 @@ pub(super) fn rotate(
         }
     }
     Ok(())
+}
+
+/// Points a spec at the versions that `stored` mounts, unless its replicas would be replaced anyway.
+pub(super) fn keep_versions(stored: &ServiceSpec, spec: &mut ServiceSpec) {
+    let mut kept = spec.clone();
+    for (container, before) in kept.containers_mut().zip(stored.containers()) {
+        let mounts = container.configs.iter_mut().chain(&mut container.secrets);
+        for (mount, earlier) in mounts.zip(before.configs.iter().chain(&before.secrets)) {
+            mount.id = earlier.id;
+        }
+    }
+    if !stored.replaces_replicas(&kept) {
+        *spec = kept;
+    }
 }
 
 /// Points a spec at newer versions of its configs and secrets. Returns whether any changed.

@@ -137,6 +137,8 @@ pub(crate) struct TransactionBuilder<'a> {
     pub(crate) replicas_added: u64,
     /// The write records only the cluster's own progress, so it starts no generation and conflicts with no user's update.
     pub(crate) is_progress: bool,
+    /// New versions of configs and secrets are no reason to replace replicas.
+    pub(crate) defers_rotation: bool,
 }
 
 impl<'a> TransactionBuilder<'a> {
@@ -151,6 +153,7 @@ impl<'a> TransactionBuilder<'a> {
             ingress: RouteAllocator::of(state),
             replicas_added: 0,
             is_progress: false,
+            defers_rotation: false,
         }
     }
 

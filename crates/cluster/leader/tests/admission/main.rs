@@ -21,8 +21,8 @@ use gantry_model::object::{
 };
 use gantry_model::spec::{
     Acme, Application, CanaryStep, ContainerSpec, CronSpec, DataKind, DataMount, DataSpec, HostPattern, IngressRule,
-    IngressTls, Mode, Mount, MountKind, NetworkAttachment, NetworkSpec, PathPattern, RolloutStrategy, SecretRef,
-    ServiceSpec, StartOrder, Stateful, VolumeSpec,
+    IngressTls, JobSpec, Mode, Mount, MountKind, NetworkAttachment, NetworkSpec, OneOff, PathPattern, RestartCondition,
+    RolloutStrategy, SecretRef, ServiceSpec, StartOrder, Stateful, VolumeSpec,
 };
 use gantry_model::{ApiError, Bytes64, DurationMs, ErrorCode, Name, NodeId, ReplicaId, Timestamp};
 use gantry_state::{Key, Object, Op, Outcome, State, Transaction};
@@ -135,6 +135,24 @@ fn spec() -> ServiceSpec {
         .into(),
         ..ServiceSpec::default()
     }
+}
+
+fn one_off(service: &str, mut spec: ServiceSpec) -> ServiceSpec {
+    spec.mode = Mode::ReplicatedJob {
+        completions: 1,
+        parallelism: 1,
+    };
+    spec.restart.condition = RestartCondition::None;
+    let one_off = Some(OneOff {
+        service: name(service),
+        attached: false,
+    });
+    let job = JobSpec {
+        one_off,
+        ..JobSpec::default()
+    };
+    spec.job = job.into();
+    spec
 }
 
 fn application(services: &[(&str, ServiceSpec)]) -> Application {
@@ -604,6 +622,23 @@ fn unreferenced_secret_version_is_deleted() {
     let forget = Op::Delete(Key::Revision(cluster.service("web").id, 1));
     cluster.commit(&Transaction::new(Timestamp(1), vec![forget]));
     assert_eq!(rotate(&mut cluster, &[], "five", 60), [3, 4, 5]);
+}
+
+#[test]
+fn a_one_off_command_gets_a_new_secret_version_that_rolls_out_only_with_the_next_apply() {
+    let mut cluster = Cluster::new();
+    let with = |services: &[(&str, ServiceSpec)], text: &str| {
+        let mut shop = application(services);
+        shop.secrets.insert(name("token"), secret(text));
+        shop
+    };
+    let both = [("db", token_user()), ("web", token_user())];
+    cluster.apply(&with(&both, "one"));
+    let run = [("db", token_user()), ("once", one_off("web", token_user()))];
+    assert_eq!(cluster.apply(&with(&run, "two")), [] as [String; 0]);
+    let version = |service: &str| cluster.service(service).spec.mounted_data().next();
+    assert!(version("db") == version("web") && version("web") != version("once"));
+    assert_eq!(cluster.apply(&with(&both, "two")), ["db", "web"]);
 }
 
 #[test]

@@ -392,6 +392,7 @@ fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        one_off_of: None,
         hosts: Vec::new(),
     }))
 }

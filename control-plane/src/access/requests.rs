@@ -471,6 +471,11 @@ fn write_resource(verb: &str, message: Bytes) -> Derived {
 fn write_service(verb: &str, metadata: &api::ObjectMeta, service: api::Service) -> Derived {
     let spec = ServiceSpec::from_proto(service.spec).map_err(|error| error.within("service.spec"))?;
     let mut requirement = on_service(verb, SERVICES, (&metadata.namespace, &metadata.name));
+    // Network policies admit a one-off command as its service.
+    if let Some(origin) = spec.one_off_of() {
+        let on_origin = on_service(UPDATE, SERVICES, (&metadata.namespace, origin.as_str()));
+        requirement.permissions.extend(on_origin.permissions);
+    }
     for (kind, _, _) in data_references(&spec) {
         requirement.add(GET, Kind::from(kind).plural(), Scope::of(&metadata.namespace));
     }

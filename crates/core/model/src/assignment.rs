@@ -187,6 +187,9 @@ pub struct FrontendAssignment {
     /// services, and `members` only specifies which endpoints are on which network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_selector: bool,
+    /// For a one-off command, its service. A policy that admits that service also admits the command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub one_off_of: Option<Name>,
 }
 
 /// A delta for a frontend whose only change is in its replicas. Replicas change one at a time, and a service may have
@@ -308,11 +311,12 @@ impl FrontendAssignment {
             ingress,
             vip_ports,
             has_selector,
+            one_off_of,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
             && (&self.ports, &self.policy, &self.ingress) == (ports, policy, ingress)
-            && (&self.vip_ports, &self.has_selector) == (vip_ports, has_selector)
+            && (&self.vip_ports, &self.has_selector, &self.one_off_of) == (vip_ports, has_selector, one_off_of)
     }
 
     /// Applies a delta.

@@ -407,6 +407,7 @@ mod tests {
             ingress: None,
             vip_ports: Vec::new(),
             has_selector: false,
+            one_off_of: None,
             hosts: Vec::new(),
         }
     }

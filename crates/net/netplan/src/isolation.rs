@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule};
-use gantry_model::{Name, QualifiedName, ServiceId};
+use gantry_model::{Name, ServiceId};
 
 use crate::network::LocalReplica;
 use crate::{Command, Key, NodeNetwork, Plan, SetKind, render_commands, tunnel};
@@ -74,7 +74,8 @@ struct Isolation<'a, T> {
     table: &'a mut T,
     /// The properties of each network, as declared by its attached services.
     facts: BTreeMap<&'a str, NetworkProperties<'a>>,
-    ids: BTreeMap<QualifiedName, ServiceId>,
+    /// The services by namespace and name. A one-off command is also listed under the name of its service.
+    named: BTreeMap<(&'a Name, &'a Name), Vec<&'a FrontendAssignment>>,
 }
 
 #[derive(Default)]
@@ -95,9 +96,7 @@ pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) {
     let mut isolation = Isolation {
         network,
         facts: facts(network),
-        ids: workloads(network)
-            .map(|service| (name_of(service), service.id))
-            .collect(),
+        named: by_name(network),
         table,
     };
     for (map, chain) in [(DROPPING, "vanish"), (REFUSING, "refuse")] {
@@ -165,9 +164,14 @@ fn workloads(network: &NodeNetwork) -> impl Iterator<Item = &FrontendAssignment>
     all.filter(|service| !service.has_selector)
 }
 
-fn name_of(service: &FrontendAssignment) -> QualifiedName {
-    let (namespace, name) = (service.namespace.clone(), service.name.clone());
-    QualifiedName { namespace, name }
+fn by_name(network: &NodeNetwork) -> BTreeMap<(&Name, &Name), Vec<&FrontendAssignment>> {
+    let mut named: BTreeMap<(&Name, &Name), Vec<&FrontendAssignment>> = BTreeMap::new();
+    for service in workloads(network) {
+        for name in service.one_off_of.iter().chain([&service.name]) {
+            named.entry((&service.namespace, name)).or_default().push(service);
+        }
+    }
+    named
 }
 
 fn facts(network: &NodeNetwork) -> BTreeMap<&str, NetworkProperties<'_>> {
@@ -330,7 +334,7 @@ impl<'a, T: Table> Isolation<'a, T> {
         for rule in policy {
             let peers: Vec<String> = match rule.from.as_slice() {
                 [] => vec![String::new()],
-                from => from.iter().filter_map(|peer| self.peer(peer)).collect(),
+                from => from.iter().flat_map(|peer| self.peer(peer)).collect(),
             };
             let port = |ports: &PolicyPorts| {
                 let (protocol, first, last) = (ports.protocol, ports.first, ports.last);
@@ -352,27 +356,37 @@ impl<'a, T: Table> Isolation<'a, T> {
         expressions
     }
 
-    /// Returns an expression that matches a peer's packets, or `None` for a service that this node does not know.
-    fn peer(&mut self, peer: &PolicyPeer) -> Option<String> {
+    /// Returns the expressions that match a peer's packets; none for a service that this node does not know.
+    fn peer(&mut self, peer: &PolicyPeer) -> Vec<String> {
         let network = self.network;
-        let (set, services): (String, Vec<&FrontendAssignment>) = match peer {
-            PolicyPeer::Net(net) => return Some(format!("ip saddr {net} ")),
+        match peer {
+            PolicyPeer::Net(net) => vec![format!("ip saddr {net} ")],
             PolicyPeer::Service(name) => {
-                let id = self.ids.get(name)?;
-                let service = network.services.get(id).map(Arc::as_ref);
-                (peer_set(*id), service.into_iter().collect())
+                let mut matches = Vec::new();
+                for service in self.named.get(&(&name.namespace, &name.name)).into_iter().flatten() {
+                    matches.push(add_peers(self.table, &peer_set(service.id), [*service]));
+                }
+                matches
             }
             PolicyPeer::Namespace(namespace) => {
                 let in_namespace = workloads(network).filter(|service| service.namespace == *namespace);
-                (peers_set(namespace), in_namespace.collect())
+                vec![add_peers(self.table, &peers_set(namespace), in_namespace)]
             }
-        };
-        self.table.set(&set, ADDRESSES);
-        for address in services.into_iter().flat_map(all_members) {
-            self.table.element(&set, Key::Address(address), None);
         }
-        Some(format!("ip saddr @{set} "))
     }
+}
+
+/// Adds a set with the addresses of the services, and returns an expression that matches their packets.
+fn add_peers<'a>(
+    table: &mut impl Table,
+    set: &str,
+    services: impl IntoIterator<Item = &'a FrontendAssignment>,
+) -> String {
+    table.set(set, ADDRESSES);
+    for address in services.into_iter().flat_map(all_members) {
+        table.element(set, Key::Address(address), None);
+    }
+    format!("ip saddr @{set} ")
 }
 
 /// Returns whether a set is an allow list, so that adding addresses only accepts more traffic.

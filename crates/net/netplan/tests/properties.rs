@@ -122,6 +122,7 @@ prop_compose! {
             ingress: None,
 vip_ports: Vec::new(),
 has_selector: false,
+one_off_of: None,
 hosts: Vec::new(),
         }
     }

@@ -30,7 +30,7 @@ oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(inde
 
 message! { assignment::FrontendAssignment => internal::FrontendAssignment {
     id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, policy, ingress, vip_ports,
-    has_selector, hosts,
+    has_selector, hosts, one_off_of,
 } }
 
 message! { assignment::ReplicaHost => internal::ReplicaHost { replica, address, slot, hostname } }

@@ -61,6 +61,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
         ingress: ingress::of(state, frontend),
         vip_ports: frontend.vip_ports.to_vec(),
         has_selector: owner.is_none(),
+        one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
     }
 }
 

@@ -83,8 +83,9 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         ingress,
         vip_ports,
         has_selector,
+        one_off_of,
     } = service;
-    (id, namespace, name, members, hosts).hash(hasher);
+    (id, namespace, name, members, hosts, one_off_of).hash(hasher);
     // Cluster-assigned IDs need no collision-resistant hash.
     let mut all = 0;
     for Endpoint {

@@ -202,6 +202,17 @@ fn editor_can_only_delete_a_protected_service_without_volumes() {
     delete("agent", ADMIN).expect("admins are exempt");
 }
 
+#[test]
+fn editor_cannot_run_a_one_off_command_as_a_protected_service() {
+    let mut cluster = Cluster::new();
+    cluster.write("agent", privileged(), ADMIN).expect("admins are exempt");
+    cluster.write("web", spec(), EDITOR).expect("it is not privileged");
+    let denied = cluster.write("once", one_off("agent", spec()), EDITOR);
+    assert_fails(denied, ErrorCode::Denied, "is protected");
+    let allowed = cluster.write("once", one_off("web", spec()), EDITOR);
+    allowed.expect("its service is not protected");
+}
+
 fn joining(service: &str, kind: JoinKind) -> ServiceSpec {
     let source = JoinSource::Service {
         service: name(service),

@@ -72,6 +72,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        one_off_of: None,
         hosts: Vec::new(),
     }
 }

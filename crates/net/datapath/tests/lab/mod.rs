@@ -709,6 +709,7 @@ pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> FrontendAssignmen
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        one_off_of: None,
         hosts: Vec::new(),
     }
 }

@@ -10,7 +10,7 @@ use gantry_model::assignment::{Endpoint, FrontendAssignment, NodeAssignment};
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::LinkName;
 use gantry_model::object::{ServiceNetwork, Slot};
-use gantry_model::spec::{EndpointMode, PortMode, PortSpec, Protocol};
+use gantry_model::spec::{EndpointMode, PolicyPeer, PolicyRule, PortMode, PortSpec, Protocol};
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 use gantry_netplan::{
     Command, Key, LocalReplica, NodeNetwork, Peer, TunnelLinks, Warning, diff, render_allow_lists, render_commands,
@@ -79,6 +79,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        one_off_of: None,
         hosts: Vec::new(),
     }
 }
@@ -141,6 +142,26 @@ fn selector_maps_ports_and_adds_no_members() {
     assert_eq!(changed, after.plan());
     assert_eq!(changed.ruleset.sets, plan.ruleset.sets);
     assert!(changed.zone.owners.get(endpoint(REMOTE, 9).address).is_none());
+}
+
+#[test]
+fn a_policy_admits_the_one_off_commands_of_its_peers() {
+    let mut db = service(7, "shop", "db", &["back"]);
+    let from = vec![PolicyPeer::parse("app", &name("shop")).expect("a peer")];
+    db.policy = Some(vec![PolicyRule {
+        from,
+        ports: Vec::new(),
+    }]);
+    let mut network = network();
+    network.add_service(db);
+    for (id, namespace, of) in [(8, "shop", "app"), (9, "shop", "web"), (10, "blog", "app")] {
+        let mut job = service(id, namespace, &format!("{of}-run"), &["back"]);
+        job.one_off_of = Some(name(of));
+        network.add_service(job);
+    }
+    let rules = rules_of(&network, "t");
+    let is_admitted = |id| rules.contains(&format!("ip saddr @peer_{} return", ServiceId(id)));
+    assert_eq!([8, 9, 10].map(is_admitted), [true, false, false], "{rules}");
 }
 
 #[test]

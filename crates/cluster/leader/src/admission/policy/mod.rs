@@ -192,6 +192,12 @@ fn check_service(
             let known = violations(state, &service.namespace, &existing.spec, level);
             found.retain(|violation| !known.contains(violation));
         }
+    } else if !has_host_access
+        && let Some(name) = service.spec.one_off_of()
+        && let Some(origin) = state.service_named(&service.namespace, name)
+    {
+        // Network policies admit a one-off command as its service.
+        protected::check(state, origin, level, None)?;
     }
     if !found.is_empty() {
         return Err(denied(service.object(), level, &found));

@@ -44,6 +44,9 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
     let committed = loop {
         let mut missing_volume = None;
         let decide = |state: &State| {
+            if request.create_only {
+                require_absent(state, &application)?;
+            }
             admission::require_project_files(state, &application)?;
             let mut decision = admit(context, state, &application, request.prune).inspect_err(|problem| {
                 missing_volume = admission::lacks_volume(state, &application, problem).then(|| problem.clone());
@@ -67,6 +70,19 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
         changes: wire::changes(&committed.decision.changes),
         revision: committed.revision,
     })
+}
+
+/// The transaction requires the names of new services to be free, so a concurrent creation repeats this check.
+fn require_absent(state: &State, application: &Application) -> Result<(), ApiError> {
+    let mut names = application.services.keys();
+    match names.find_map(|name| state.service_named(&application.namespace, name)) {
+        // Admission explains a deletion that has not finished.
+        Some(service) if !service.deleting => {
+            let problem = ApiError::new(ErrorCode::AlreadyExists, service.object(), "already exists");
+            Err(problem.hint("change it with `gantry service update`, or choose another name"))
+        }
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Estimates the cost of admitting an application from a request of `bytes`.

@@ -472,3 +472,22 @@ async fn scale_up_is_scheduled_in_the_same_raft_entry() {
     }
     assert!(was_scheduled_inline);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_one_of_several_concurrent_creations_succeeds() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let create = async |replicas: u32| {
+        let request = ApplyRequest {
+            create_only: true,
+            ..request(&application(replicas, IMAGE))
+        };
+        let reply = cluster.pool.call(Idempotency::NonIdempotent, |channel| {
+            let request = request.clone();
+            async move { ClusterClient::new(channel).with_limits().apply(request).await }
+        });
+        reply.await.err().map(|problem| problem.code)
+    };
+    let (first, second, third) = tokio::join!(create(1), create(2), create(3));
+    let refusals: Vec<ErrorCode> = [first, second, third].into_iter().flatten().collect();
+    assert_eq!(refusals, [ErrorCode::AlreadyExists; 2]);
+}

@@ -6,7 +6,10 @@ use clap::Args;
 use gantry_client::Client;
 use gantry_compose::{Options, Source};
 use gantry_env::{FreshIds, System};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
+use gantry_proto::Convert;
+use gantry_proto::api::ApplyRequest;
+use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use super::options::ServiceOptions;
@@ -69,22 +72,22 @@ pub async fn run(global: &Global, client: &Client, args: &CreateArgs) -> Outcome
     let (namespace, name) = names::or_default_namespace(global, &args.name.clone().unwrap_or_else(random));
     let (source, options) = document(&namespace, &name, args)?;
     let manifest = manifest::load_sources(global, &[source], options)?;
-    match client.service(&namespace, &name).await {
-        Err(problem) if problem.code == ErrorCode::NotFound => {}
-        Err(problem) => return Err(problem.into()),
-        Ok(service) => {
-            let problem = ApiError::new(ErrorCode::AlreadyExists, service.object(), "already exists");
-            let hint = "change it with `gantry service update`, or choose another --name";
-            return Err(problem.hint(hint).into());
-        }
-    }
     let images = ImageArgs {
         with_registry_auth: args.with_registry_auth,
         ..ImageArgs::default()
     };
     let prepared = apply::prepare(global, manifest, images).await?;
     let (_, application) = prepared.upload(global, Mode::Auto).await?;
-    let reply = client.apply(&application, false).await?;
+    let request = ApplyRequest {
+        application: Some(application.to_proto()),
+        create_only: true,
+        ..ApplyRequest::default()
+    };
+    let reply = client.call(Idempotency::NonIdempotent, |mut cluster| {
+        let request = request.clone();
+        async move { cluster.apply(request).await }
+    });
+    let reply = reply.await?;
     output::emit(&format!("{}\n", client.service(&namespace, &name).await?.id))?;
     let wait = WaitArgs::unless_detached(args.detach).quiet(args.quiet);
     follow::wait_for_apply(client, &wait, &namespace, &[name], reply.revision).await

@@ -31,7 +31,7 @@ volumes: { data: {} }
 const CHECKS: &str = r"
 services:
   db: { <<: *base, environment: { NAME: db } }
-  migrate: { <<: *base, command: [echo, migrated], depends_on: [db] }
+  migrate: { <<: *base, command: [echo, migrated], attach: false, depends_on: [db] }
   test:
     <<: *base
     command: [sh, -c, 'echo last words; exit 3']
@@ -137,6 +137,9 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     assert!(project.cluster.all_containers().is_empty());
     let _ = project.cluster.gantry(&["up", "-d", "-f", &project.file]).ok();
     assert_eq!(project.in_db("cat /data/file"), "named\n");
+    project.run("down");
+    let kept = project.cluster.gantry(&["down", "-v", "-p", "shop"]);
+    assert!(kept.code == 0 && kept.err.contains("shop_data; "), "{}", kept.err);
     project.run("down -v");
     project.run("up -d");
     assert_eq!(project.in_db("ls /data"), "");
@@ -162,6 +165,7 @@ fn attached_up_follows_logs_and_stops_the_project() {
         let output = project.compose("up --exit-code-from test");
         assert_eq!(output.code, 3, "{}{}", output.out, output.err);
         assert!(output.out.contains("last words"), "{}", output.out);
+        assert!(!output.out.contains("migrated"), "{}", output.out);
         assert_eq!(project.running(), "");
     }
 

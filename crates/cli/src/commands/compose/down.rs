@@ -7,6 +7,7 @@ use clap::{Args, ValueEnum};
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_model::object::Service;
+use gantry_model::resource::{self as resources, Spec};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name};
 use gantry_proto::api::{DeleteServicesRequest, Kind};
@@ -90,6 +91,9 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     let mut tracker = Tracker::new(&client, namespace, reply.revision, options.progress());
     tracker.wait(&removed, Goal::Removed).await?;
     volume::follow_removal(&client, &reply.volumes, VOLUME_TIMEOUT).await?;
+    if args.volumes && manifest.is_none() && args.services.is_empty() {
+        warn_about_unknown_volumes(&client, namespace).await?;
+    }
     let Some(which) = args.rmi else { return Ok(()) };
     let declared = manifest.into_iter().flat_map(|one| &one.application.services);
     let declared = declared.filter(|(name, _)| names.contains(*name));
@@ -136,6 +140,28 @@ fn add_volumes(request: &mut DeleteServicesRequest, manifest: Option<&Manifest>,
                 .extend(spec.own_volumes(&application.namespace));
         }
     }
+}
+
+/// After an earlier `down`, only the manifest tells the project's volumes from external ones, which must not be removed.
+async fn warn_about_unknown_volumes(client: &Client, namespace: &str) -> Result<(), ApiError> {
+    let (prefix, mut names) = (format!("{namespace}_"), BTreeSet::new());
+    for one in client.list_resources(resources::Kind::Volume, namespace).await? {
+        if let Spec::Volume(volume) = &one.spec
+            && let Some(key) = volume.name_on_node.strip_prefix(&prefix)
+            && !is_directory_volume(key)
+            && one.metadata.deleted_at.is_none()
+        {
+            names.insert(volume.name_on_node.clone());
+        }
+    }
+    if !names.is_empty() {
+        output::note(&format!(
+            "{} kept volumes that may be external or in use: {}; to remove them, name the Compose file with -f",
+            style::warning("warning:", style::on_stderr()),
+            Vec::from_iter(names).join(", ")
+        ));
+    }
+    Ok(())
 }
 
 fn images(namespace: &str, service: &Name, spec: &ServiceSpec, which: Images) -> Vec<String> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use gantry_env::{Env, System};
-use gantry_model::spec::{Application, DependencyCondition};
+use gantry_model::spec::DependencyCondition;
 use gantry_model::{ApiError, ErrorCode, Name, Timestamp};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -17,7 +17,7 @@ use super::view::has_started;
 use super::{logs, watch};
 use crate::args::Global;
 use crate::commands::build::Mode;
-use crate::commands::manifest;
+use crate::commands::manifest::{self, Manifest};
 use crate::failure::{Failure, Outcome};
 use crate::output;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
@@ -109,7 +109,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     args.unsupported.check()?;
     let files = options.files_for(&args.deploy.services);
     let manifest = manifest::read(global, &files)?;
-    let roles = Roles::new(&manifest.application, args)?;
+    let roles = Roles::new(&manifest, args)?;
     let plan = Plan::new(global, manifest, &args.deploy).await?;
     if let Some(name) = roles.code_from.as_ref().filter(|name| !plan.selected.contains(*name)) {
         let reason = format!("service {name} is not among those that are started");
@@ -160,12 +160,16 @@ struct Roles {
 }
 
 impl Roles {
-    fn new(application: &Application, args: &UpArgs) -> Result<Self, ApiError> {
+    fn new(manifest: &Manifest, args: &UpArgs) -> Result<Self, ApiError> {
+        let application = &manifest.application;
         let (services, attachment) = (Services::declared(application), &args.attachment);
         let mut followed = match (attachment.attach.as_slice(), attachment.attach_dependencies) {
             ([], false) => services.named(&args.deploy.services)?,
             (attach, _) => services.named(attach)?,
         };
+        if attachment.attach.is_empty() {
+            followed.retain(|name| manifest.images.get(name).is_none_or(|source| !source.is_detached));
+        }
         for name in &attachment.no_attach {
             followed.remove(&services.find(name)?);
         }

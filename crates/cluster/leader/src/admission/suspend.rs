@@ -105,6 +105,8 @@ fn resume(service: &mut Service, now: Timestamp) {
     service.updated_at = now;
     if let Some(rollout) = service.rollout.as_deref_mut().filter(|one| one.is_running()) {
         rollout.resumed_at = Some(now);
+        // Time without replicas does not count towards the hold of a canary or blue-green stage.
+        rollout.stage_reached_at = rollout.stage_reached_at.and(Some(now));
     }
 }
 

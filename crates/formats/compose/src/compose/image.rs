@@ -7,7 +7,7 @@ use gantry_model::container::PullPolicy;
 use gantry_model::spec::BuildSpec;
 use gantry_model::{DurationMs, Name};
 
-use super::scalar::{non_empty_text, parse_duration};
+use super::scalar::{boolean, non_empty_text, parse_duration};
 use super::{Context, build, deploy, develop};
 use crate::yaml::cursor::Cursor;
 
@@ -22,6 +22,8 @@ pub struct ImageSource {
     pub platform: Option<String>,
     /// When to rebuild the image or copy files over it during development.
     pub watch: Vec<develop::WatchRule>,
+    /// Whether `up` leaves out the service's logs (`attach: false`).
+    pub is_detached: bool,
 }
 
 /// Returns the image name. As in Compose, a built image defaults to `PROJECT-SERVICE`.
@@ -79,6 +81,7 @@ pub(crate) fn source(service: &Cursor<'_>, context: &Context<'_>) -> ImageSource
         policy: policy.unwrap_or_default(),
         platform,
         watch: develop::rules(service, context),
+        is_detached: service.read("attach", boolean) == Some(false),
     }
 }
 

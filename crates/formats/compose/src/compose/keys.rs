@@ -62,7 +62,7 @@ pub(crate) const SERVICE: &[Key] = &[
     ("hostname", Supported),
     ("domainname", Supported),
     ("container_name", Supported),
-    ("attach", Silent),
+    ("attach", Supported),
     // Environment and metadata
     ("environment", Supported),
     ("env_file", Supported),

@@ -68,6 +68,9 @@ pub struct Record {
     pub machine: Machine,
     /// The image metadata of the containers that have been prepared, by their index in the machine.
     pub images: BTreeMap<usize, ImageMetadata>,
+    /// The names of the volumes of each container that has joins, by its index. Its spec does not name the inherited ones.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub joined_volumes: BTreeMap<usize, Vec<String>>,
 }
 
 impl Record {

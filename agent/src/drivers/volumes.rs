@@ -369,6 +369,15 @@ pub(crate) fn name_on_node(namespace: Option<&Name>, name: Option<&Name>, node_n
     })
 }
 
+/// Returns the name of the volume whose data directory is mounted.
+pub(crate) fn name_of(mount: &ReadyMount) -> Option<String> {
+    let ReadySource::Volume { path, .. } = &mount.source else {
+        return None;
+    };
+    let dir = path.parent().filter(|_| path.ends_with("_data"))?;
+    Some(dir.file_name()?.to_str()?.to_string())
+}
+
 /// Sets [`LABEL_SEEDED`] on the volume with this data directory, unless it already has labels.
 pub(crate) fn label_seeded(data: &Path, namespace: &Name) -> Result<(), Failure> {
     let path = data.with_file_name(LABELS);

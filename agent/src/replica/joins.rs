@@ -61,7 +61,8 @@ pub(super) fn failure_of(join: &Join, failure: Failure) -> Failure {
     }
 }
 
-fn retry(reason: impl ToString) -> Failure {
+/// Returns a failure that a later attempt may overcome.
+pub(super) fn retry(reason: impl ToString) -> Failure {
     Failure {
         reason: reason.to_string(),
         retryable: true,

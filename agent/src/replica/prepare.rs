@@ -288,7 +288,19 @@ async fn inherit(
                 )
             });
             let owner = volume_owner(&item, other);
-            volumes.ensure(&owner, &spec.mounts, &config).await
+            let mut mounts = volumes.ensure(&owner, &spec.mounts, &config).await?;
+            if owner.slot.is_some() {
+                return Ok(mounts);
+            }
+            // Those of a job are deleted with its replica, unless they have a name.
+            for mount in &mut mounts {
+                let named = volumes.share(owner.id, mount.target.clone()).await;
+                named.map_err(joins::retry)?;
+                if let ReadySource::Volume { path, .. } = &mut mount.source {
+                    *path = path.canonicalize().map_err(joins::retry)?;
+                }
+            }
+            Ok(mounts)
         }
         JoinSource::Standalone(name) => {
             let engine = joins::standalone(shared)?;

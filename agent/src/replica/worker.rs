@@ -29,7 +29,7 @@ use super::joins;
 use super::prepare::prepare_container;
 use super::traffic::{self, DrainStatus};
 use crate::disk::{ImageMetadata, Record};
-use crate::drivers::{LaunchSpec, blocking};
+use crate::drivers::{LaunchSpec, blocking, volumes};
 use crate::limits::{SHUTDOWN_GRACE, WORKER_RECOVERY_WAIT};
 use crate::one_off::Handover;
 use crate::probe;
@@ -122,6 +122,7 @@ impl Worker {
             item,
             machine,
             images: BTreeMap::new(),
+            joined_volumes: BTreeMap::new(),
         };
         let mut worker = Self::of(shared, record, inbox, shutdown);
         worker.step(Event::Desired(desired));
@@ -271,6 +272,10 @@ impl Worker {
                 let image = ImageMetadata::from(&launch.image.config);
                 let image_health = image.health_check.clone();
                 self.record.images.insert(index, image);
+                if !self.record.container(index).0.joins.is_empty() {
+                    let names = launch.mounts.iter().filter_map(volumes::name_of);
+                    self.record.joined_volumes.insert(index, names.collect());
+                }
                 self.launches.insert(index, launch);
                 ContainerEvent::Prepared { image_health }
             }

@@ -63,6 +63,7 @@ fn record(version: ClusterVersion) -> Record {
     Record {
         machine: Machine::new(Policy::of(&item.spec, BTreeSet::from([80]))),
         images: BTreeMap::from([(0, ImageMetadata::default())]),
+        joined_volumes: BTreeMap::new(),
         item,
     }
 }

@@ -71,7 +71,7 @@ fn users(
     for record in service.engine.records() {
         add_user(None, &record.spec.container.mounts, &record.name);
     }
-    let mut slots = Vec::new();
+    let (mut slots, mut joined) = (Vec::new(), Vec::new());
     let counts = |record: &Record| include_terminated || !record.machine.observed().phase.is_terminal();
     for record in service.shared.disk.records()?.into_iter().filter(counts) {
         let (namespace, item) = (&record.item.namespace, &record.item);
@@ -79,6 +79,8 @@ fn users(
             anonymous_prefix(item.service, item.slot),
             format!("{namespace}/{}", item.name()),
         ));
+        let names = record.joined_volumes.values().flatten();
+        joined.extend(names.map(|volume| (volume.clone(), format!("{namespace}/{}", item.name()))));
         for container in containers(&service.shared, item) {
             add_user(
                 Some(namespace),
@@ -91,6 +93,12 @@ fn users(
         let user = slots.iter().find(|(prefix, _)| volume.starts_with(prefix));
         if let Some((_, user)) = user {
             users.entry((*volume).to_string()).or_default().push(user.clone());
+        }
+    }
+    for (volume, user) in joined {
+        let users = users.entry(volume).or_default();
+        if !users.contains(&user) {
+            users.push(user);
         }
     }
     Ok(users)

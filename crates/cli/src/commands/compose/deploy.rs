@@ -149,8 +149,10 @@ impl Plan {
         selection::narrow(application, &applied);
         // With --no-deps, a service does not wait for the others.
         for spec in application.services.values_mut().filter(|_| args.no_deps) {
+            // The control plane finds the users of a service's volumes and namespaces among its dependents.
+            let joined: Names = spec.joined_services().cloned().collect();
             spec.depends_on
-                .retain(|name, _| selected.contains(name) || up.contains(name));
+                .retain(|name, _| selected.contains(name) || up.contains(name) || joined.contains(name));
         }
         ensure_images::retain_needed(&mut prepared.steps, application);
 

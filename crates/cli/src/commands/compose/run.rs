@@ -270,7 +270,8 @@ impl RunArgs {
         let mut job = one_off_of(spec, one_off);
         job.job.ttl = self.rm.then_some(TTL);
         if self.no_deps {
-            job.depends_on.clear();
+            job.depends_on
+                .retain(|name, _| spec.joined_services().any(|joined| joined == name));
         }
         if self.service_ports || !self.publish.is_empty() {
             job.ports.clone_from(&spec.ports);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::container::{LABEL_SEEDED, Volume};
 use gantry_model::object::{NodeStatus, Service, VolumeRecord};
 use gantry_model::resource::{Resource, ResourceKey};
-use gantry_model::spec::{LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
+use gantry_model::spec::{Join, JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId, QualifiedName, ServiceId, Timestamp};
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
 
@@ -227,7 +227,7 @@ fn mark(state: &State, mut record: VolumeRecord, transaction: &mut Transaction) 
 /// Returns the next step for a record of [`State::deleted_volumes`].
 #[must_use]
 pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
-    if !users(state, &record.name).is_empty() {
+    if !users(state, name_or_prefix(record)).is_empty() {
         return Step::Cancel;
     }
     let Some(node) = state.node(record.node).filter(|_| record.lost.is_none()) else {
@@ -303,14 +303,30 @@ fn name_or_prefix(record: &VolumeRecord) -> &str {
     }
 }
 
-/// Returns the remaining services of all namespaces that mount a volume, as itself or as the volume of one slot.
+/// Returns the remaining services of all namespaces that mount a volume: as itself, as the volume of one slot, or through a join.
 fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
     let template = volume.rsplit_once('.').map(|(base, _)| format!("{base}.{VOLUME_SLOT}"));
     let of_slots = template.filter(|template| matches_pattern(volume, template));
     let mut users: Vec<&Service> = state.volume_users(volume).collect();
     users.extend(of_slots.iter().flat_map(|template| state.volume_users(template)));
+    if let Some(owner) = anonymous_owner(state, volume) {
+        let inherits = |join: &Join| {
+            join.kind.is_volumes()
+                && matches!(&join.source, JoinSource::Service { service, .. } if *service == owner.name)
+        };
+        let dependents = state.dependents_of(&owner.namespace, &owner.name);
+        users.extend(dependents.filter(|other| other.spec.external_joins().any(inherits)));
+    }
     users.retain(|service| !is_leaving(state, service));
     users
+}
+
+/// Returns the service that an anonymous volume, or a prefix of such volumes, belongs to.
+fn anonymous_owner<'a>(state: &'a State, volume: &str) -> Option<&'a Service> {
+    let id: ServiceId = volume.split('.').nth(1)?.parse().ok()?;
+    state
+        .service(id)
+        .filter(|_| volume.starts_with(&anonymous_service_prefix(id)))
 }
 
 /// The runs of a cron job are deleted some time after it.

@@ -264,6 +264,26 @@ fn with_volumes(keys: &[&str]) -> ServiceSpec {
 }
 
 #[test]
+fn anonymous_volumes_are_kept_while_another_service_inherits_them() {
+    use gantry_model::spec::{JoinKind, anonymous_service_prefix};
+
+    let mut cluster = Cluster::new();
+    let mut app = with_volumes(&["www"]);
+    if let MountKind::Volume { name, node_name, .. } = &mut app.template.containers[0].spec.mounts[0].kind {
+        (*name, *node_name) = (None, None);
+    }
+    let web = super::policy::joining("app", JoinKind::ReadOnlyVolumes);
+    cluster.apply(&application(&[("app", app), ("web", web)]));
+    let unused = |services: &[&str]| {
+        let scope = DeleteScope::Named(services.iter().copied().map(name).collect());
+        Selection::new(&cluster.state, &name("shop"), &scope, (&[][..], &[][..])).unused(&cluster.state)
+    };
+    assert!(unused(&["app"]).is_empty());
+    let prefix = anonymous_service_prefix(cluster.service("app").id);
+    assert_eq!(unused(&["app", "web"]), [format!("{prefix}*")]);
+}
+
+#[test]
 fn a_deleted_volume_waits_for_its_node_and_is_kept_if_it_is_mounted_again() {
     let mut cluster = Cluster::new();
     let volumes = ["shop_own", "shop_lent", "shop_gold", "shop_other"].map(|name| (name.to_string(), Timestamp(1)));

@@ -213,7 +213,7 @@ fn editor_cannot_run_a_one_off_command_as_a_protected_service() {
     allowed.expect("its service is not protected");
 }
 
-fn joining(service: &str, kind: JoinKind) -> ServiceSpec {
+pub(super) fn joining(service: &str, kind: JoinKind) -> ServiceSpec {
     let source = JoinSource::Service {
         service: name(service),
         container: name("main"),

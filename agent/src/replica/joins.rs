@@ -18,6 +18,9 @@ use crate::shared::Shared;
 /// Interval between lookups of a container that is not running yet.
 const POLL_INTERVAL: DurationMs = DurationMs(100);
 
+/// Interval between lookups of the successor of a joined container that has exited.
+const SUCCESSOR_POLL_INTERVAL: DurationMs = DurationMs(1000);
+
 /// Number of lookups before the start fails, and is retried with a backoff.
 const POLLS_MAX: u32 = 30;
 
@@ -98,35 +101,19 @@ async fn add_namespace(
     join: &Join,
     launch: &mut LaunchSpec,
 ) -> Result<(), Failure> {
-    let (name, pid) = match &join.source {
-        JoinSource::Standalone(name) if join.kind == JoinKind::Network => {
-            let (engine, name) = (standalone(shared)?, name.clone());
-            let joined = blocking(move || engine.joined_network(&name))
-                .await
-                .map_err(standalone_failure)?;
-            (launch.network, launch.hostname) = (joined.network, joined.hostname);
-            if let Some(files) = joined.files {
-                launch.files.retain(|file| file.kind != FileKind::NameResolution);
-                launch.files.extend(files);
-            }
-            return Ok(());
+    if let (JoinSource::Standalone(name), JoinKind::Network) = (&join.source, join.kind) {
+        let (engine, name) = (standalone(shared)?, name.clone());
+        let joined = blocking(move || engine.joined_network(&name))
+            .await
+            .map_err(standalone_failure)?;
+        (launch.network, launch.hostname) = (joined.network, joined.hostname);
+        if let Some(files) = joined.files {
+            launch.files.retain(|file| file.kind != FileKind::NameResolution);
+            launch.files.extend(files);
         }
-        JoinSource::Standalone(name) => {
-            let (engine, own) = (standalone(shared)?, name.clone());
-            let pid = blocking(move || engine.init_process(&own)).await;
-            (name.clone(), pid.map_err(standalone_failure)?)
-        }
-        JoinSource::Container(name) => {
-            let (own, id) = (Arc::clone(shared), item.id);
-            let record = blocking(move || own.disk.record(id)).await.map_err(retry)?;
-            let record = record.ok_or_else(|| retry("it is not running"))?;
-            (name.to_string(), init_process(shared, &record, name).await?)
-        }
-        JoinSource::Service { service, container } => {
-            let record = first_replica(shared, &item.namespace, service).await?;
-            (record.item.name(), init_process(shared, &record, container).await?)
-        }
-    };
+        return Ok(());
+    }
+    let (name, pid) = source_process(shared, item, &join.source).await?;
     let (spec, peers) = (&mut launch.container, &mut launch.options.peers);
     match join.kind {
         JoinKind::Pid => (*spec.pid, peers.pid) = (NamespaceMode::Container(name), Some(pid)),
@@ -134,6 +121,68 @@ async fn add_namespace(
         JoinKind::Volumes | JoinKind::ReadOnlyVolumes | JoinKind::Network => {}
     }
     Ok(())
+}
+
+/// Returns whether the source of a join runs again in another namespace than the process `pid`, or `false` once that has exited. With
+/// `is_fresh`, the process has just joined the source.
+pub(super) async fn is_left_behind(
+    shared: &Arc<Shared>,
+    item: &ReplicaAssignment,
+    join: &Join,
+    pid: u32,
+    mut is_fresh: bool,
+) -> bool {
+    let kind = match join.kind {
+        JoinKind::Ipc => "ipc",
+        JoinKind::Network => "net",
+        // The kernel ends a PID namespace with its first process.
+        JoinKind::Pid | JoinKind::Volumes | JoinKind::ReadOnlyVolumes => return false,
+    };
+    let namespace = |pid: u32| std::fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok();
+    let runtime = &shared.drivers.runtime;
+    let replaced = async {
+        loop {
+            if let Ok((_, source)) = source_process(shared, item, &join.source).await {
+                let both = namespace(pid).zip(namespace(source));
+                if !is_fresh && both.is_some_and(|(own, other)| own != other) {
+                    return;
+                }
+                let _ = runtime.wait_process(source).await;
+            }
+            is_fresh = false;
+            tokio::time::sleep(SUCCESSOR_POLL_INTERVAL.to_std()).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = runtime.wait_process(pid) => false,
+        () = replaced => true,
+    }
+}
+
+/// Returns the name and the init process of a running container.
+async fn source_process(
+    shared: &Arc<Shared>,
+    item: &ReplicaAssignment,
+    source: &JoinSource,
+) -> Result<(String, u32), Failure> {
+    match source {
+        JoinSource::Standalone(name) => {
+            let (engine, own) = (standalone(shared)?, name.clone());
+            let pid = blocking(move || engine.init_process(&own)).await;
+            Ok((name.clone(), pid.map_err(standalone_failure)?))
+        }
+        JoinSource::Container(name) => {
+            let (own, id) = (Arc::clone(shared), item.id);
+            let record = blocking(move || own.disk.record(id)).await.map_err(retry)?;
+            let record = record.ok_or_else(|| retry("it is not running"))?;
+            Ok((name.to_string(), init_process(shared, &record, name).await?))
+        }
+        JoinSource::Service { service, container } => {
+            let record = first_replica(shared, &item.namespace, service).await?;
+            Ok((record.item.name(), init_process(shared, &record, container).await?))
+        }
+    }
 }
 
 /// Asks the runtime, because after a reboot the PID in the record may belong to any process.

@@ -497,6 +497,7 @@ impl Worker {
             }
             Operation::Wait => {
                 self.watch_process(index);
+                self.watch_joins(index);
                 self.spawn(event);
             }
             Operation::Check(_) => drop(self.spawn(event)),
@@ -527,6 +528,30 @@ impl Worker {
             }
             Some(Event::Container(index, ContainerEvent::Exiting { attempt }))
         });
+    }
+
+    /// Restarts a container that is left behind in the namespace of a container that was restarted or replaced.
+    fn watch_joins(&mut self, index: usize) {
+        let runs_once = matches!(
+            self.record.machine.policy().members[index].policy.role,
+            Role::Init | Role::Job
+        );
+        let Some(pid) = self.record.machine.containers()[index].pid().filter(|_| !runs_once) else {
+            return;
+        };
+        // A container of the previous agent has no launch.
+        let is_fresh = self.launches.contains_key(&index);
+        let used = self.record.container(index).0.joins.clone();
+        for join in used.into_inner() {
+            let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
+            self.spawn(async move {
+                if !joins::is_left_behind(&shared, &item, &join, pid, is_fresh).await {
+                    return None;
+                }
+                shared.outbox.warn(item.id, format!("restarts to use the new {join}"));
+                Some(Event::Container(index, ContainerEvent::Restart))
+            });
+        }
     }
 
     fn watch_ports(&mut self, attempt: Attempt, phase: ListenPhase) {

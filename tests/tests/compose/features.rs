@@ -48,6 +48,9 @@ const SHARING: &str = r#"
     <<: *base
     pid: service:app
     ipc: container:the-app
+  listener:
+    <<: *base
+    ipc: service:app
   once:
     <<: *base
     command: [sh, -c, "echo left > /kept/file"]
@@ -116,6 +119,25 @@ fn containers_share_volumes_and_namespaces_and_mount_images() {
     assert_eq!(shell(cluster, "mounter", mounted), "/part/sh\n/whole/bin/sh");
     let refused = cluster.gantry(&["image", "rm", "assets:v1"]).fails_with(1);
     assert!(refused.contains("mounter"), "{refused}");
+
+    // Both users follow the replica that replaces their source.
+    let _ = cluster.gantry(&["service", "restart", "app"]).ok();
+    let _ = shell(cluster, "app", "echo new > /dev/shm/file");
+    for service in ["debugger", "listener"] {
+        until("the namespace of the new replica", || {
+            let output = cluster.gantry(&["exec", service, "--", "cat", "/dev/shm/file"]);
+            if output.out.trim() == "new" {
+                Ok(())
+            } else {
+                Err(output.out + &output.err)
+            }
+        });
+    }
+
+    let home = cluster.host_of(&cluster.until_ready("heir", 1)[0]);
+    let _ = cluster.gantry(&["delete", "-n", "shop", "--volumes", "once"]).ok();
+    let _ = cluster.gantry_on(&home, &["volume", "prune", "-f"]).ok();
+    assert_eq!(shell(cluster, "heir", "cat /kept/file"), "left");
 }
 
 #[test]

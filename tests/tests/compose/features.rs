@@ -121,8 +121,10 @@ fn containers_share_volumes_and_namespaces_and_mount_images() {
     assert!(refused.contains("mounter"), "{refused}");
 
     // Both users follow the replica that replaces their source.
-    let _ = cluster.gantry(&["service", "restart", "app"]).ok();
-    let _ = shell(cluster, "app", "echo new > /dev/shm/file");
+    let update = ["service", "update", "app", "--wait", "--env=A=new", "--env=B=new"];
+    let _ = cluster.gantry(&update).ok();
+    let first = shell(cluster, "app", "echo new > /dev/shm/file; cat /www/first");
+    assert_eq!(first, "new hook");
     for service in ["debugger", "listener"] {
         until("the namespace of the new replica", || {
             let output = cluster.gantry(&["exec", service, "--", "cat", "/dev/shm/file"]);
@@ -133,6 +135,9 @@ fn containers_share_volumes_and_namespaces_and_mount_images() {
             }
         });
     }
+
+    let scaled = cluster.gantry(&["service", "scale", "app=2"]);
+    assert!(scaled.err.contains("run in each new replica"), "{}", scaled.err);
 
     let home = cluster.host_of(&cluster.until_ready("heir", 1)[0]);
     let _ = cluster.gantry(&["delete", "-n", "shop", "--volumes", "once"]).ok();

@@ -277,6 +277,15 @@ fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Re
             let problem = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
             return Err(problem.hint("remove --scale, and change the Compose file instead"));
         }
+        // The loader has warned of a file with several replicas.
+        let hooks = &spec.template.init_containers;
+        let has_hooks = |main: &spec::Container| hooks.iter().any(|one| one.has_volumes_of(&main.name));
+        if replicas > 1 && spec.mode.slots() <= Some(1) && spec.template.containers.iter().any(has_hooks) {
+            let label = style::warning("warning:", style::on_stderr());
+            output::note(&format!(
+                "{label} {name}: its pre_start hooks run in each new replica, possibly at the same time"
+            ));
+        }
         spec.mode = spec::Mode::Replicated { replicas };
         application.keep_replicas.remove(name);
     }

@@ -335,8 +335,11 @@ fn one_off_of(spec: &ServiceSpec, one_off: OneOff) -> ServiceSpec {
     // The other containers are services of their own, which must not run a second time.
     job.template.containers.truncate(1);
     // As in Compose, `pre_start` does not run.
-    let main = &spec.template.first().name;
-    job.template.init_containers.retain(|one| !one.has_volumes_of(main));
+    for main in &spec.template.containers {
+        job.template
+            .init_containers
+            .retain(|one| !one.has_volumes_of(&main.name));
+    }
     let images: Vec<String> = job.images().map(|(image, _)| image.clone()).collect();
     job.image_pull.images.retain(|image, _| images.contains(image));
     // The checks are those of the service's program, and a failed one would stop the command.

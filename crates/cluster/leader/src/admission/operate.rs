@@ -3,7 +3,7 @@
 use gantry_env::Env;
 use gantry_model::container::PullPolicy;
 use gantry_model::object::Service;
-use gantry_model::spec::{Constraint, Mode, ServiceSpec, UpdateConfig};
+use gantry_model::spec::{Constraint, Container, Mode, ServiceSpec, UpdateConfig};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::{Key, Op, Precondition, State};
 
@@ -69,6 +69,20 @@ pub fn scale(state: &State, env: &dyn Env, service: &Service, replicas: u32) -> 
     if let Some(warning) = volumes::second_writer_warning(service, replicas) {
         decision.warn(service, &warning);
     }
+    let template = &service.spec.template;
+    let has_hooks = |main: &Container| {
+        template
+            .init_containers
+            .iter()
+            .any(|one| one.has_volumes_of(&main.name))
+    };
+    let before = service.spec.mode.slots().unwrap_or_default();
+    if replicas > before.max(1) && template.containers.iter().any(has_hooks) {
+        decision.warn(
+            service,
+            "its pre_start hooks run in each new replica, possibly at the same time",
+        );
+    }
     Ok(decision)
 }
 
@@ -91,11 +105,7 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
             return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason)
                 .hint("use NAME=VALUE, or NAME to remove the variable"));
         }
-        spec.template
-            .first_mut()
-            .spec
-            .environment
-            .insert(name.to_string(), value);
+        set_variable(&mut spec, name, value);
     }
     if let Some(update) = &edit.update {
         spec.update = update.clone().into();
@@ -129,7 +139,24 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
     Ok(builder.finish())
 }
 
-/// Sets the image of the first container, and of its `pre_start` containers that have the same one. It is pulled if it is missing, for the same platform as the earlier one.
+/// Sets a variable of the first container, and of its `pre_start` containers that do not override it.
+fn set_variable(spec: &mut ServiceSpec, name: &str, value: Option<String>) {
+    let first = spec.template.first().name.clone();
+    let earlier = spec.template.first().spec.environment.get(name).cloned();
+    for hook in &mut spec.template.init_containers {
+        if hook.has_volumes_of(&first) && hook.spec.environment.get(name) == earlier.as_ref() {
+            hook.spec.environment.insert(name.to_string(), value.clone());
+        }
+    }
+    spec.template
+        .first_mut()
+        .spec
+        .environment
+        .insert(name.to_string(), value);
+}
+
+/// Sets the image of the first container, and of its `pre_start` containers that have the same one. It is pulled if it is missing, for
+/// the same platform as the earlier one.
 fn set_image(spec: &mut ServiceSpec, image: &str) {
     let earlier = std::mem::replace(&mut spec.template.first_mut().spec.image, image.to_string());
     let first = spec.template.first().name.clone();

@@ -61,7 +61,7 @@ pub(crate) fn warn_if_repeated(service: &Cursor<'_>, spec: &ServiceSpec) {
         if !hook.read("per_replica", boolean).unwrap_or(false) && has_several {
             hook.warn_with(
                 "the hook runs in each replica, possibly at the same time, while Docker Compose runs it once",
-                "set per_replica: true, or make it a service and depend on it with service_completed_successfully",
+                "make a migration a service, and depend on it with service_completed_successfully; if this is safe, set per_replica: true",
             );
         }
     }

@@ -61,6 +61,10 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
         if colocated.has_restart && colocated.spec.restart.condition != RestartCondition::Any {
             message.push_str(", and is restarted whenever it exits");
         }
+        let hooks = &colocated.spec.template.init_containers;
+        if hooks.iter().any(|one| one.has_volumes_of(&colocated.name)) {
+            message.push_str("; its pre_start hooks run in each of them, before any container starts");
+        }
         sink.warn(&site, message, Some(help));
         moved.extend(take_dependencies(&mut colocated, |_| true));
         add_to_host(&mut services[index], colocated);

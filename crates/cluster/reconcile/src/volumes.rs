@@ -209,11 +209,12 @@ pub(crate) fn is_pinned(state: &State, service: &Service, spec: &ServiceSpec, sl
 
 /// Why a replica that is not pinned must follow a shared volume to another node.
 pub(crate) fn moved_away(state: &State, replica: &Replica, spec: &ServiceSpec) -> Option<String> {
-    if spec.is_pinned() || spec.mode.is_job() {
+    let has_data = spec.has_local_data();
+    if (has_data && spec.is_pinned()) || spec.mode.is_job() {
         return None;
     }
     let joined = joins::moved_away(state, replica, spec);
-    if joined.is_some() || !spec.has_local_data() {
+    if joined.is_some() || !has_data {
         return joined;
     }
     let mut shared = state.claims_of(replica).into_iter().filter(VolumeClaim::is_shared);
@@ -340,7 +341,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
 /// [`ErrorCode::Conflict`] if placement rules or the rollout strategy contradict the volumes.
 pub fn check_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
     let spec = &*service.spec;
-    if !(spec.has_local_data() || has_modified_files(state, service)) {
+    if !(spec.has_local_data() || has_modified_files(state, service) || spec.joined_services().next().is_some()) {
         return Ok(());
     }
     let group = Group::of(state, service, spec);
@@ -509,9 +510,12 @@ fn constraint_conflict(group: &Group<'_>) -> Option<Conflict> {
         .map(Service::object)
         .collect();
     let volumes: BTreeSet<String> = spec.local_volumes(&service.namespace).collect();
+    let shared = match volumes.is_empty() {
+        true => "volumes or namespaces".to_string(),
+        false => format!("the node-local volume {}", Vec::from_iter(volumes).join(", ")),
+    };
     let reason = format!(
-        "shares the node-local volume {} with {}, but no node satisfies the constraints of all of them",
-        Vec::from_iter(volumes).join(", "),
+        "shares {shared} with {}, but no node satisfies the constraints of all of them",
         others.join(", ")
     );
     let hint = "change the constraints or node labels so that one node suits all, or use a network file system";

@@ -93,5 +93,7 @@ fn has_bind_mount(service: &&Service) -> bool {
 }
 
 fn has_data(service: &&Service) -> bool {
-    !service.deleting && (service.spec.has_local_data() || service.spec.has_writable_copies())
+    let spec = &service.spec;
+    !service.deleting
+        && (spec.has_local_data() || spec.has_writable_copies() || spec.joined_services().next().is_some())
 }

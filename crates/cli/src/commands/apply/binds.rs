@@ -19,7 +19,7 @@ use gantry_model::spec::{
     Application, Constraint, ContainerSpec, DOCKER_SOCKET, DOCKER_SOCKET_HINT, Delivery, Mount, MountKind,
     ProjectMount, ServiceSpec, VolumeSpec,
 };
-use gantry_model::{Name, NodeId};
+use gantry_model::{ErrorCode, Name, NodeId};
 use gantry_proto::api::ImportImageStart;
 use gantry_proto::api::import_image_start::Format;
 
@@ -78,8 +78,12 @@ pub async fn resolve(
     project: &Project,
 ) -> Result<Binds, Failure> {
     if application.services.values().any(ServiceSpec::mounts_docker_socket) {
-        let nodes = client.nodes().await?;
-        if nodes.iter().all(|node| node.lacks_device(DOCKER_SOCKET)) {
+        let is_missing = match client.nodes().await {
+            // For a user who may not list the nodes, admission and placement decide.
+            Err(problem) if problem.code == ErrorCode::Denied => false,
+            nodes => nodes?.iter().all(|node| node.lacks_device(DOCKER_SOCKET)),
+        };
+        if is_missing {
             let errors = project.at_docker_sockets(Severity::Error, "no node has a Docker socket");
             project.print(&errors);
             emit_diagnostics(global, &errors)?;

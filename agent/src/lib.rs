@@ -414,6 +414,7 @@ impl Agent {
             registries: self.registries,
             readers: grpc::TransferLimiter::default(),
             forwarded: Default::default(),
+            copies: Default::default(),
             builder: self.builder,
             diagnostics: grpc::Diagnostics {
                 node: self.id,

@@ -13,6 +13,7 @@ mod images;
 pub(crate) mod local;
 mod logs;
 pub(crate) mod names;
+mod permits;
 mod port_forward;
 pub(crate) mod registry;
 mod streams;
@@ -70,7 +71,9 @@ pub(crate) struct NodeService {
     /// Limits concurrent blob transfers.
     pub(crate) readers: TransferLimiter,
     /// Limits the forwarded connections.
-    pub(crate) forwarded: port_forward::Connections,
+    pub(crate) forwarded: permits::Permits,
+    /// Limits the copies into and out of replicas.
+    pub(crate) copies: permits::Permits,
     /// The image builder.
     pub(crate) builder: Arc<gantry_build::Builder>,
     pub(crate) diagnostics: Diagnostics,

@@ -2,22 +2,20 @@
 //!
 //! **Invariant:** the replica sees the end of its input only if the client has closed it; any other end resets the connection.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use gantry_model::assignment::ReplicaAssignment;
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::port_forward_input::Input;
 use gantry_proto::api::port_forward_output::Output;
 use gantry_proto::api::{PortForwardInput, PortForwardOutput};
 use gantry_rpc::status::{from_error, to_error};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -33,20 +31,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 32 * 1024;
 
 type Sender = mpsc::Sender<Result<PortForwardOutput, Status>>;
-
-/// The open connections by namespace.
-#[derive(Clone, Default)]
-pub(crate) struct Connections(Arc<Mutex<BTreeMap<Name, Arc<Semaphore>>>>);
-
-impl Connections {
-    fn admit(&self, namespace: &Name) -> Option<OwnedSemaphorePermit> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, permits| permits.available_permits() < CONNECTIONS_MAX);
-        let permits = all.entry(namespace.clone());
-        let permits = permits.or_insert_with(|| Arc::new(Semaphore::new(CONNECTIONS_MAX)));
-        Arc::clone(permits).try_acquire_owned().ok()
-    }
-}
 
 /// Connects to the port given in the first message.
 pub(super) async fn open(
@@ -66,7 +50,8 @@ pub(super) async fn open(
     if record.machine.observed().pid.is_none() {
         return Err(ApiError::new(ErrorCode::Conflict, object, "the replica is not running"));
     }
-    let permit = service.forwarded.admit(&item.namespace).ok_or_else(|| {
+    let permit = service.forwarded.admit(item.namespace.as_str(), CONNECTIONS_MAX);
+    let permit = permit.ok_or_else(|| {
         let reason = format!("its namespace already has {CONNECTIONS_MAX} forwarded connections on this node");
         ApiError::new(ErrorCode::Exhausted, object.as_str(), reason).hint("close some, or publish the port")
     })?;
@@ -159,21 +144,5 @@ async fn copy(socket: &mut TcpStream, mut input: Streaming<PortForwardInput>, se
         Ok(())
     } else {
         Err(io::ErrorKind::BrokenPipe.into())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_namespace_has_its_own_limit() {
-        let [shop, blog] = ["shop", "blog"].map(|name| Name::new(name).expect("a valid name"));
-        let connections = Connections::default();
-        let mut open: Vec<_> = std::iter::from_fn(|| connections.admit(&shop)).collect();
-        assert_eq!(open.len(), CONNECTIONS_MAX);
-        assert!(connections.admit(&blog).is_some());
-        open.pop();
-        assert!(connections.admit(&shop).is_some());
     }
 }

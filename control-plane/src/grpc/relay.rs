@@ -32,6 +32,10 @@ const NODE_HEADER: &str = "gantry-node";
 /// Calls that any node can serve, because their results are visible cluster-wide.
 const ANY_NODE: [&str; 3] = ["PullImage", "PushImage", "Build"];
 
+/// Calls of a namespace's users that get a connection of their own. A few stalled ones would exhaust the flow control window of the
+/// shared connection, and so block everyone's logs and commands on that node.
+const BULK_STREAMS: [&str; 3] = ["Attach", "CopyFrom", "CopyTo"];
+
 /// Relays `gantry.api.v1.Engine` calls to an agent.
 #[derive(Clone)]
 pub struct EngineRelay {
@@ -66,7 +70,11 @@ impl EngineRelay {
             None => select_node(&state, &requested, &method),
         };
         let node = node.map_err(|problem| from_error(&problem))?;
-        let channel = self.context.channels.channel(&node.address, Remote::Agent(node.id));
+        let (channels, agent) = (&self.context.channels, Remote::Agent(node.id));
+        let channel = match call.replica.is_some() && BULK_STREAMS.contains(&method.as_str()) {
+            true => channels.uncached(&node.address, agent),
+            false => channels.channel(&node.address, agent),
+        };
         let name = node.name.clone();
         drop(state);
         channel.oneshot(request).await.map_err(|error| {

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 
 use super::super::images::send_bytes;
+use super::super::permits::Permit;
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target};
 use crate::drivers::blocking;
 use crate::drivers::containers::problem;
@@ -22,6 +23,20 @@ use crate::drivers::images::ChunkReader;
 
 /// Maximum symlinks followed before a path is considered a loop. Same as the kernel's `MAXSYMLINKS`.
 const LINKS_MAX: u32 = 40;
+
+/// Concurrent copies of one namespace. Each occupies a thread of the agent's blocking pool for as long as its client stalls.
+const COPIES_MAX: usize = 16;
+
+/// Counts a copy of a replica that is named with its namespace, as it is by every caller who lacks access to the node.
+fn admit(service: &NodeService, container: &str) -> Result<Option<Permit>, ApiError> {
+    let Some((namespace, _)) = container.split_once('/').filter(|(namespace, _)| !namespace.is_empty()) else {
+        return Ok(None);
+    };
+    service.copies.admit(namespace, COPIES_MAX).map(Some).ok_or_else(|| {
+        let reason = format!("its namespace already has {COPIES_MAX} copies in progress on this node");
+        ApiError::new(ErrorCode::Exhausted, format!("replica {container}"), reason).hint("try again when one has ended")
+    })
+}
 
 /// Returns the container's handle. If the container has never started, creates its rootfs first: it has the image's
 /// files, and anything copied in is present at the first start.
@@ -70,6 +85,7 @@ pub(super) async fn copy_from(
     service: &NodeService,
     request: CopyFromRequest,
 ) -> Result<ResponseStream<Chunk>, ApiError> {
+    let permit = admit(service, &request.container)?;
     let target = service.target(&request.container).await?;
     let handle = handle(service, &target).await?;
     let name = target.name;
@@ -86,6 +102,7 @@ pub(super) async fn copy_from(
     });
     let path = path.await?;
     Ok(send_bytes(move |sink| {
+        let _permit = permit;
         handle
             .copy_out(&path, sink)
             .map_err(|error| copy_problem(&name, &error))
@@ -110,10 +127,14 @@ pub(super) async fn copy_to(service: &NodeService, mut input: Streaming<CopyToIn
             "expected a start message first",
         ));
     };
+    let permit = admit(service, &start.container)?;
     let target = service.target(&start.container).await?;
     let handle = handle(service, &target).await?;
     let (chunks, source) = mpsc::channel(STREAM_BUFFER);
-    let written = blocking(move || extract(&handle, &target.name, &start, ChunkReader::new(source)));
+    let written = blocking(move || {
+        let _permit = permit;
+        extract(&handle, &target.name, &start, ChunkReader::new(source))
+    });
     let (received, written) = tokio::join!(receive(input, chunks), written);
     // If the writer aborted, its error is more specific than the stream's.
     written?;

@@ -66,6 +66,15 @@ impl Handle {
         self.with_view(open_running_bare, |record| assemble(record, false), operation)
     }
 
+    fn init_pid(&self) -> Result<Option<u32>, HandleError> {
+        match self.state() {
+            Ok(State::Created { pid } | State::Running { pid, .. }) => Ok(Some(pid)),
+            // Prepared, but never started.
+            Ok(State::Exited(_)) | Err(HandleError::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Uses a dedicated thread, because the mount namespace and file system IDs are per thread.
     fn with_view<T: Send>(
         &self,
@@ -76,18 +85,17 @@ impl Handle {
         let record: RootRecord = read_record(&self.bundle, ROOT_FILE)?.ok_or_else(|| HandleError::NotFound {
             path: self.bundle.clone(),
         })?;
-        let pid = match self.state() {
-            Ok(State::Created { pid } | State::Running { pid, .. }) => Some(pid),
-            // Prepared, but never started.
-            Ok(State::Exited(_)) | Err(HandleError::NotFound { .. }) => None,
-            Err(error) => return Err(error.into()),
-        };
+        let pid = self.init_pid()?;
         let result = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 let view = match pid {
                     Some(pid) => open_running(pid, &record)?,
                     None => assemble(&record)?,
                 };
+                // Otherwise the PID may have been reused, and this may be the root of the host or of another container.
+                if pid.is_some() && self.init_pid()? != pid {
+                    return Err(CopyError::from_errno("open", Path::new("/"), Errno::ESRCH));
+                }
                 operation(&view)
             });
             thread.join()

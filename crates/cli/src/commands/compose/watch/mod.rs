@@ -4,6 +4,8 @@
 
 mod files;
 
+use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -192,8 +194,16 @@ impl Watcher {
         let running = Running::read(&self.global, &self.client).await?;
         let replicas = running.select(&self.client, name, None).await?.first_containers()?;
         let container = running.service(name).map(|service| &service.spec.template.first().spec);
-        let binds = container.map(|container| bind_targets(container, pass));
-        let Batch { copied, removed } = watched.batch(&binds.unwrap_or_default());
+        let mounts = container.map(|container| untouched_mounts(container, pass));
+        let Batch {
+            copied,
+            removed,
+            skipped,
+        } = watched.batch(&mounts.unwrap_or_default());
+        for (reason, count) in skipped {
+            let changes = plural(count, "change");
+            output::note(&format!("warning: service \"{name}\" does not get {changes}: {reason}"));
+        }
         if copied.is_empty() && removed.is_empty() {
             return Ok(replicas);
         }
@@ -296,6 +306,12 @@ fn watched(manifest: &Manifest, named: &[String]) -> Result<Vec<Watched>, ApiErr
                     "the watch action 'sync+exec' requires 'exec.command'",
                 ));
             }
+            if !rule.path.exists() {
+                let path = rule.path.display();
+                output::note(&format!(
+                    "warning: service \"{name}\" watches {path}, which does not exist yet"
+                ));
+            }
             rules.push((rule.clone(), Files::new(rule, context)?));
         }
         let name = name.clone();
@@ -316,19 +332,36 @@ enum Pass {
     Change,
 }
 
-/// Returns the mounts that a sync leaves alone. A project directory that has become a volume may be newer than its local
-/// files, so it gets only those that the user changes.
-fn bind_targets(container: &ContainerSpec, pass: Pass) -> Vec<&Path> {
+/// Returns the targets of the mounts that a sync leaves alone, each with what it is. A project directory that has become a volume may
+/// be newer than its local files, so it gets only those that the user changes.
+fn untouched_mounts(container: &ContainerSpec, pass: Pass) -> Vec<(&Path, &'static str)> {
     let is_seeded = |name: &Name| {
         let mut deliveries = container.project_mounts.iter().map(|mount| &mount.delivery);
         deliveries.any(|delivery| matches!(delivery, Delivery::Seed { volume, .. } if volume == name))
     };
-    let binds = container.mounts.iter().filter(|mount| match &mount.kind {
-        MountKind::Bind { .. } => true,
-        MountKind::Volume { name, .. } => pass == Pass::Initial && name.as_ref().is_some_and(is_seeded),
-        MountKind::Tmpfs { .. } => false,
-    });
-    binds.map(|mount| Path::new(&mount.target)).collect()
+    let mut untouched = Vec::new();
+    for mount in &container.mounts {
+        let kind = match &mount.kind {
+            MountKind::Bind { .. } => "a bind mount",
+            _ if mount.read_only => "read-only",
+            MountKind::Volume { name, .. } if pass == Pass::Initial && name.as_ref().is_some_and(is_seeded) => {
+                "a volume, which may have newer files than its project directory"
+            }
+            MountKind::Volume { .. } | MountKind::Tmpfs { .. } => continue,
+        };
+        untouched.push((Path::new(&mount.target), kind));
+    }
+    for mount in &container.project_mounts {
+        if let Delivery::Copy {
+            target,
+            read_only: true,
+            ..
+        } = &mount.delivery
+        {
+            untouched.push((Path::new(target), "a read-only copy, which `gantry compose up` updates"));
+        }
+    }
+    untouched
 }
 
 /// What a sync changes in a container.
@@ -337,6 +370,8 @@ struct Batch {
     /// Local files with their absolute paths in the container.
     copied: Vec<(PathBuf, PathBuf)>,
     removed: Vec<String>,
+    /// The number of changes that are left out, by reason.
+    skipped: BTreeMap<String, usize>,
 }
 
 impl Watched {
@@ -348,29 +383,29 @@ impl Watched {
         self.rules.iter_mut().for_each(|(_, files)| files.changed.clear());
     }
 
-    /// `binds` are the targets of the container's bind mounts.
-    fn batch(&self, binds: &[&Path]) -> Batch {
+    /// `untouched` is the result of [`untouched_mounts`].
+    fn batch(&self, untouched: &[(&Path, &str)]) -> Batch {
         let mut batch = Batch::default();
         for (rule, files) in self.changed().filter(|(rule, _)| rule.action.syncs()) {
             let base = gantry_compose::resolve(&rule.target, Path::new("/"));
             for relative in &files.changed {
-                let target: PathBuf = base.iter().chain(relative).collect();
-                if binds
-                    .iter()
-                    .any(|bind| target.starts_with(bind) || bind.starts_with(&target))
-                {
-                    continue;
-                }
-                let path = files.path(relative);
-                match files.metadata(relative) {
-                    Ok(metadata) if metadata.is_dir() => {}
-                    Ok(metadata) if metadata.is_symlink() => batch.copied.push((path, target)),
-                    Ok(_) => batch.copied.push((path.canonicalize().unwrap_or(path), target)),
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let (path, target) = (files.path(relative), base.iter().chain(relative).collect::<PathBuf>());
+                let mut mounts = untouched.iter();
+                let mount = mounts.find(|(mount, _)| target.starts_with(mount) || mount.starts_with(&target));
+                let mut skip = |reason: String| *batch.skipped.entry(reason).or_default() += 1;
+                match (files.metadata(relative), mount) {
+                    (Ok(metadata), _) if metadata.is_dir() => {}
+                    (_, Some((mount, kind))) => skip(format!("{} is {kind}", mount.display())),
+                    (Ok(metadata), None) if metadata.is_symlink() => batch.copied.push((path, target)),
+                    (Ok(_), None) => match File::open(&path).map_err(|error| error.kind()) {
+                        Err(io::ErrorKind::PermissionDenied) => skip(format!("{} is not readable", path.display())),
+                        Ok(_) | Err(_) => batch.copied.push((path.canonicalize().unwrap_or(path), target)),
+                    },
+                    (Err(error), None) if error.kind() == io::ErrorKind::NotFound => {
                         batch.removed.push(target.to_string_lossy().into_owned());
                     }
                     // A file that cannot be read has not been removed.
-                    Err(_) => {}
+                    (Err(error), None) => skip(format!("{}: {}", path.display(), error.kind())),
                 }
             }
         }

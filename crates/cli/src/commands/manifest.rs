@@ -111,7 +111,18 @@ pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
         options,
         warnings,
     } = discover(global, args)?;
-    sources.extend(args.overrides.clone().map(|text| Source {
+    // Overriding a mistyped service would define it, and hide the mistake behind other errors.
+    let is_defined = |_: &String| {
+        let (_, defined) = gantry_compose::outline(&sources, &options, &DiskFiles).unzip();
+        let is_missing = |name: &String| {
+            defined
+                .as_ref()
+                .is_some_and(|all| all.iter().all(|one| one.as_str() != name))
+        };
+        !args.services.iter().any(is_missing)
+    };
+    let overrides = args.overrides.clone().filter(is_defined);
+    sources.extend(overrides.map(|text| Source {
         name: "command line".to_string(),
         text,
     }));

@@ -16,6 +16,7 @@ services:
   db:
     <<: *base
     command: [sh, -c, 'echo db is up; echo rows > /tmp/index.html; exec httpd -f -h /tmp']
+    x-gantry: { policy: [{ from: [app] }] }
   app:
     <<: *base
     command: [sh, -c, 'echo "app has $$GREETING" >&2; exec sleep 1000']
@@ -162,6 +163,8 @@ fn a_one_off_command_runs_once_with_the_settings_of_its_service() {
     assert_eq!(terminal.ok(), "/dev/pts/0\r\n/data\r\n");
     let missing = shop.sh("gantry compose run --rm app no-such-program").fails_with(127);
     assert!(missing.contains("no-such-program"), "{missing}");
+    let mistyped = shop.sh("gantry compose run -w /tmp ap true").fails_with(1);
+    assert!(mistyped.contains("no such service"), "{mistyped}");
 
     // Pruning leaves a running command alone, and it gets neither the name of its service nor its health check.
     let waiting = "sh -c 'trap \"echo term; exit 3\" TERM; echo ready; tail -f /dev/null & wait'";
@@ -251,4 +254,13 @@ fn an_editor_reaches_the_logs_files_processes_and_ports_of_a_project() {
     fs::remove_file(shop.dir.join("src/first")).expect("the file is removed");
     shop.until_prints(files, "2\n");
     shop.until_prints("gantry compose exec web cat /tmp/starts /tmp/done", "new\njob\n");
+
+    shop.cluster.process("server", "h1").kill();
+    shop.cluster.start_server("h1");
+    shop.until_prints(
+        "gantry compose exec db sh -c 'echo again > /proc/1/fd/1; echo sent'",
+        "sent\n",
+    );
+    let followed = following.until_prints("| again\n");
+    assert_eq!(followed.matches("db is up").count(), 1, "{followed}");
 }

@@ -8,7 +8,6 @@ use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ReplicaId, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
-use gantry_rpc::Idempotency;
 use serde_json::json;
 use tonic::{Response, Streaming};
 
@@ -120,12 +119,7 @@ async fn open(
             .map(Response::into_inner)
             .map_err(|status| stream_problem(&status));
     }
-    let client = Client::open(global).await?;
-    let logs = client.call(Idempotency::Idempotent, |mut cluster| {
-        let request = request.clone();
-        async move { cluster.logs(request).await }
-    });
-    logs.await
+    Client::open(global).await?.logs(&request).await
 }
 
 /// Returns whether the argument names a single replica, which makes a prefix redundant.

@@ -7,9 +7,9 @@ use gantry_proto::Convert;
 use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::{self, Empty};
 use gantry_rpc::{BearerChannel, Idempotency};
-use tonic::{Response, Status};
+use tonic::{Response, Status, Streaming};
 
-use super::Client;
+use super::{Client, RECONNECT, RECONNECT_DELAY, is_transient};
 
 /// A host path that a replica has used for a directory of its project.
 #[derive(Debug, Clone)]
@@ -96,6 +96,21 @@ impl Client {
                 return reply;
             }
         }
+    }
+
+    /// Opens a stream of log records.
+    pub async fn logs(&self, request: &api::LogsRequest) -> Result<Streaming<api::LogRecord>, ApiError> {
+        let records = self.query(
+            request,
+            |mut cluster, request| async move { cluster.logs(request).await },
+        );
+        records.await
+    }
+
+    /// As [`Self::logs`], after a stream has broken. Like a watch, it waits for a server that restarts.
+    pub async fn reopen_logs(&self, request: &api::LogsRequest) -> Result<Streaming<api::LogRecord>, ApiError> {
+        tokio::time::sleep(RECONNECT_DELAY).await;
+        RECONNECT.retry(is_transient, || self.logs(request)).await
     }
 
     /// Returns where the writable project directories of a namespace are stored.

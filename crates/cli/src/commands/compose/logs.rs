@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use gantry_client::{Client, stream_problem};
+use gantry_env::{Env, System};
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
-use gantry_rpc::Idempotency;
+use tonic::Streaming;
 
 use super::project::Project;
 use crate::args::Global;
 use crate::commands::logs::{Printer, parse_time, tail};
 use crate::commands::manifest::ManifestArgs;
 use crate::commands::names;
-use crate::failure::Outcome;
-use crate::output::{Format, style};
+use crate::failure::{Failure, Outcome};
+use crate::output::{self, Format, style};
 
 const STDOUT: u32 = 1;
 
@@ -179,13 +180,29 @@ impl Lines {
         Ok(lines)
     }
 
-    /// Prints the records that an earlier call has not printed.
+    /// Prints the logs. If a followed stream breaks, continues on a new one without losing or repeating lines.
     async fn stream(&mut self, client: &Client, request: &LogsRequest) -> Outcome {
-        let open = client.call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.logs(request).await }
-        });
-        let (mut records, mut earlier) = (open.await?, self.printed.clone());
+        let mut resumed = request.clone();
+        resumed.tail = -1;
+        // Otherwise, each log that had lines has a position.
+        if request.tail == 0 {
+            resumed.since_ms = request.since_ms.max(System.now().0);
+        }
+        let mut records = client.logs(request).await?;
+        loop {
+            match self.print(&mut records).await {
+                Err(Failure::Problem(problem)) if request.follow && problem.code == ErrorCode::Unavailable => {
+                    output::note(&format!("warning: reconnecting to the logs: {}", problem.reason));
+                }
+                outcome => return outcome,
+            }
+            records = client.reopen_logs(&resumed).await?;
+        }
+    }
+
+    /// Prints the records that no earlier stream has delivered.
+    async fn print(&mut self, records: &mut Streaming<LogRecord>) -> Outcome {
+        let mut earlier = self.printed.clone();
         while let Some(mut record) = records.message().await.map_err(|status| stream_problem(&status))? {
             let log = (record.replica.clone(), record.node.clone());
             if earlier

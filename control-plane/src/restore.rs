@@ -47,14 +47,7 @@ pub async fn restore(
     env: &dyn Env,
 ) -> Result<Identity, ApiError> {
     let (raft_dir, marker) = (data_dir.join("raft"), data_dir.join(RESTORING_FILE));
-    if Identity::exists(&identity_dir(data_dir)) || (raft_dir.exists() && !marker.exists()) {
-        let object = data_dir.display().to_string();
-        return Err(
-            ApiError::new(ErrorCode::Conflict, object, "already contains a server").hint(
-                "specify an empty --data-dir, or keep this server's state with `gantry server --force-new-cluster`",
-            ),
-        );
-    }
+    check_unused(data_dir)?;
     let (cluster, now, id) = (cluster_of(&backup.state, versions)?, env.now(), env.server_id());
     let issue = |role, id: String, hosts: &[String], lifetime| -> Result<Identity, ApiError> {
         let ca = CertificateAuthority::signer(cluster, role)?;
@@ -104,6 +97,22 @@ pub async fn restore(
     crate::keys::save_identity(&keys, data_dir, &server)?;
     fs::remove_file(&marker).map_err(|error| failed(&marker, &error))?;
     Ok(admin)
+}
+
+/// Fails if a restore would replace anything but the files of an interrupted one.
+fn check_unused(data_dir: &Path) -> Result<(), ApiError> {
+    let is_foreign = |name: &str| data_dir.join(name).exists() && !data_dir.join(RESTORING_FILE).exists();
+    let conflict = |reason: &str| ApiError::new(ErrorCode::Conflict, data_dir.display().to_string(), reason);
+    if Identity::exists(&identity_dir(data_dir)) || is_foreign("raft") {
+        return Err(conflict("already contains a server").hint(
+            "specify an empty --data-dir, or keep this server's state with `gantry server --force-new-cluster`",
+        ));
+    }
+    if is_foreign("keys") {
+        return Err(conflict("contains the file `keys`, which a restore would replace")
+            .hint("specify an empty --data-dir, or move that file away"));
+    }
+    Ok(())
 }
 
 /// Makes this server the only member of its cluster if `--force-new-cluster` is given, but only once while it is.
@@ -275,4 +284,19 @@ fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
 fn failed(path: &Path, error: &io::Error) -> ApiError {
     ApiError::new(ErrorCode::Internal, path.display().to_string(), error.to_string())
         .hint("check the directory's owner and free space")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_keys_of_an_interrupted_restore_are_replaced() {
+        let dir = tempfile::tempdir().expect("a directory");
+        check_unused(dir.path()).expect("empty");
+        fs::write(dir.path().join("keys"), "other").expect("written");
+        assert_eq!(check_unused(dir.path()).expect_err("in use").code, ErrorCode::Conflict);
+        fs::write(dir.path().join(RESTORING_FILE), "").expect("written");
+        check_unused(dir.path()).expect("interrupted");
+    }
 }

@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 
 pub use age::x25519::Recipient;
 use age::{DecryptError, Decryptor, Encryptor, scrypt, x25519};
+use gantry_model::object::UnlockKey;
 use gantry_model::{ApiError, ErrorCode};
 
 /// The base-2 logarithm of scrypt's cost for a passphrase, as in `age`. It takes 256 MiB of memory.
@@ -56,11 +57,21 @@ pub fn encrypt(plain: &[u8], encryption: Encryption<'_>) -> Result<Vec<u8>, ApiE
     file.map_err(|error| failed(error.to_string()))
 }
 
-/// Decrypts an age file. `secret` is its passphrase, or the text of an identity file.
+/// Decrypts an age file. `secret` is its passphrase, the text of an identity file, or unlock keys, one per line.
 ///
 /// # Errors
 /// Fails if the secret does not fit, or the file was changed.
 pub fn decrypt(file: &[u8], secret: &str) -> Result<Vec<u8>, ApiError> {
+    let mut outcome = decrypt_with(file, secret);
+    for key in secret.lines().filter_map(|line| line.parse::<UnlockKey>().ok()) {
+        if outcome.as_ref().is_err_and(|problem| problem.code == ErrorCode::Denied) {
+            outcome = decrypt_with(file, key.as_str());
+        }
+    }
+    outcome
+}
+
+fn decrypt_with(file: &[u8], secret: &str) -> Result<Vec<u8>, ApiError> {
     let corrupt = || ApiError::new(ErrorCode::Invalid, "backup", "is corrupt or truncated");
     let decryptor = Decryptor::new_buffered(file).map_err(|_| corrupt())?;
     let (opened, hint) = if decryptor.is_scrypt() {
@@ -92,6 +103,15 @@ mod tests {
 
     const RECIPIENT: &str = "age1zhjl5s5g0x3r9dkwkrsrlwunmkz0ts0z999wqg8w6ptds7ku59fsmhd9dj";
     const IDENTITY: &str = "# a test key\nAGE-SECRET-KEY-1J3JXHVUP0GJELJ8DSAFHLL6M9QVR62S3JJTMGEZ3UTTRZU8K2E8SQKNNVP\n";
+
+    #[test]
+    fn any_line_may_hold_the_unlock_key() {
+        let keys = [1, 2, 3].map(|byte| UnlockKey::from_bytes([byte; 32]).as_str().to_string());
+        let file = encrypt(b"state", Encryption::RandomKey(&keys[1])).expect("encrypted");
+        assert_eq!(decrypt(&file, &keys.join("\n")).expect("decrypted"), b"state");
+        let others = format!("{}\n{}", keys[0], keys[2]);
+        assert_eq!(decrypt(&file, &others).expect_err("wrong keys").code, ErrorCode::Denied);
+    }
 
     #[test]
     fn only_the_right_secret_decrypts_an_intact_file() {

@@ -68,10 +68,7 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
         Some(passphrase) => Some(Encryption::Passphrase(passphrase)),
         None => (!args.recipient.is_empty()).then_some(Encryption::Recipients(&args.recipient)),
     };
-    if fs::metadata(&args.file).is_ok_and(|found| !found.is_file()) {
-        let object = args.file.display().to_string();
-        return Err(ApiError::new(ErrorCode::Invalid, object, "is not a regular file").into());
-    }
+    check_target(&args.file, args.passphrase_file.as_deref())?;
     let mut backups = connect(&Client::open(global).await?).await?;
     let (mut file, summary) = download(&mut backups, encryption.is_some()).await?;
     if let Some(encryption) = encryption {
@@ -109,6 +106,22 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
             file.len()
         )
     })?;
+    Ok(())
+}
+
+/// Fails unless the backup can be written to `file` and read again.
+fn check_target(file: &Path, passphrase_file: Option<&Path>) -> Result<(), ApiError> {
+    let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, file.display().to_string(), reason);
+    if file == Path::new("-") {
+        return Err(invalid("a backup cannot be written to standard output").hint("name a file"));
+    }
+    if fs::metadata(file).is_ok_and(|found| !found.is_file()) {
+        return Err(invalid("is not a regular file"));
+    }
+    let passphrase_file = passphrase_file.and_then(|path| fs::canonicalize(path).ok());
+    if passphrase_file.is_some() && passphrase_file == fs::canonicalize(file).ok() {
+        return Err(invalid("is the passphrase file, which the backup would replace").hint("name another file"));
+    }
     Ok(())
 }
 
@@ -195,7 +208,9 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
         cluster: name.clone(),
         servers: vec![advertise.clone()],
     };
-    let dir = context.save(&config, &admin)?;
+    let saved = context.save(&config, &admin);
+    let dir = saved
+        .map_err(|problem| problem.hint("empty the data directory, and restore again with a writable --context"))?;
     (json["advertise"], json["context"]) = (json!(advertise), json!(dir));
     output::object(global.output, &name, &json, || {
         format!(
@@ -257,5 +272,26 @@ pub async fn resume(global: &Global) -> Outcome {
             shown = hold;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_needs_a_file_of_its_own() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (phrase, file) = (dir.path().join("phrase"), dir.path().join("backup"));
+        fs::write(&phrase, "secret").expect("written");
+        check_target(&file, Some(phrase.as_path())).expect("another file");
+        check_target(&file, Some(Path::new("-"))).expect("a passphrase from stdin");
+        for target in [phrase.as_path(), dir.path(), Path::new("-")] {
+            assert!(
+                check_target(target, Some(phrase.as_path())).is_err(),
+                "{}",
+                target.display()
+            );
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_pki::Identity;
+use gantry_pki::{Identity, TOKEN_PREFIX};
 use gantry_telemetry::TraceExporter;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -76,7 +76,13 @@ pub fn read_token(file: Option<&Path>) -> Result<String, ApiError> {
         Ok(text) if !text.trim().is_empty() => Ok(text.trim().to_string()),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("be read", source, &error)),
         Ok(_) | Err(_) => {
-            let reason = format!("a token is required, but {} is missing or empty", source.display());
+            let name = source.display().to_string();
+            // A daemon's error ends up in the journal.
+            let reason = if name.starts_with(&format!("{TOKEN_PREFIX}-")) {
+                "--token-file takes the name of a file, not the token".to_string()
+            } else {
+                format!("a token is required, but {name} is missing or empty")
+            };
             Err(ApiError::new(ErrorCode::NotFound, "join", reason)
                 .hint("save a token from `gantry cluster token create` in a file, and name it with --token-file"))
         }
@@ -275,6 +281,12 @@ mod tests {
             "openraft=error,h2=info,hyper_util=info,rustls=info,info"
         );
         assert!(!directives("openraft=debug").contains("openraft=error"));
+    }
+
+    #[test]
+    fn token_in_place_of_its_file_is_not_printed() {
+        let problem = read_token(Some(Path::new("GNTRY-1-agent-hunter2"))).expect_err("no such file");
+        assert!(!problem.to_string().contains("hunter2"), "{problem}");
     }
 
     #[test]

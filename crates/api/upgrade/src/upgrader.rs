@@ -14,7 +14,7 @@ use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
 use gantry_proto::api::{StartUpgradeRequest, UpgradeOptions, UpgradeStatus};
 use sha2::{Digest as _, Sha256};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
@@ -26,6 +26,8 @@ use crate::guard::{Description, Plan, Step, TRIAL_VARIABLE, failure_file, same_c
 const BINARY_BYTES_MAX: usize = 1 << 30;
 /// How long the next part of a binary, or its description, may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much is read from each output of a step.
+const OUTPUT_BYTES_MAX: u64 = 64 * 1024;
 /// A daemon passes its trial after this many successful checks in a row, which take two seconds.
 const READY_CHECKS: u32 = 20;
 const READY_INTERVAL: Duration = Duration::from_millis(100);
@@ -266,11 +268,34 @@ impl Upgrader {
 async fn run(mut command: Command, step: &Step) -> Result<Output, String> {
     step.select(&mut command);
     let mut command = tokio::process::Command::from(command);
-    let running = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    let running = async {
+        let mut child = command.spawn()?;
+        let (stdout, stderr) = tokio::try_join!(read_limited(child.stdout.take()), read_limited(child.stderr.take()))?;
+        let status = child.wait().await?;
+        Ok::<Output, io::Error>(Output { status, stdout, stderr })
+    };
     match tokio::time::timeout(STEP_TIMEOUT, running).await {
         Ok(output) => output.map_err(|error| error.to_string()),
         Err(_) => Err("timed out".to_string()),
     }
+}
+
+/// Reads a pipe to its end, unless the program, which can be any file, writes too much.
+async fn read_limited(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    if let Some(pipe) = pipe {
+        let mut limited = pipe.take(OUTPUT_BYTES_MAX);
+        limited.read_to_end(&mut content).await?;
+        if limited.limit() == 0 {
+            return Err(io::Error::other("it wrote too much output"));
+        }
+    }
+    Ok(content)
 }
 
 /// Returns the first line of standard error, or else the exit status.
@@ -335,4 +360,25 @@ pub fn restart_if_upgrading() -> io::Result<()> {
     let mut command = same_command(RUNNING_BINARY);
     Step::Guard(plan.clone()).select(&mut command);
     Err(command.exec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_output_of_a_step_is_limited() {
+        let shell = |script: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            command
+        };
+        let output = run(shell("echo out; echo err >&2"), &Step::Describe).await.unwrap();
+        assert_eq!(output.stdout, b"out\n");
+        assert_eq!(first_error(&output), "err");
+        let reason = run(shell("head -c 1000000 /dev/zero"), &Step::Describe)
+            .await
+            .unwrap_err();
+        assert!(reason.contains("too much output"), "{reason}");
+    }
 }

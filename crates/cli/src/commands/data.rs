@@ -12,7 +12,7 @@ use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, Bytes64, ErrorCode, Name};
 use serde_json::{Value, json};
 
-use super::apply::shared_data::ANNOTATION_SHARED;
+use super::apply::shared_data::{ANNOTATION_SHARED, LABEL_COPIED};
 use super::container::{inspect_each, labels};
 use super::filter::Filters;
 use super::names;
@@ -220,12 +220,17 @@ fn edit(resource: &mut Resource, kind: DataKind, args: &UpdateArgs) -> Result<()
         }
     }
     data.extend(read_keys(&args.from_file, kind)?);
+    // A changed copy of a shared object is the project's own, which the next apply must not overwrite.
+    let is_changed = data != *stored.data;
     let object = DataObject {
         data_type: stored.data_type.clone(),
         data: Arc::new(data),
         version: None,
     };
     resource.spec = Spec::of_data(kind, object);
+    if is_changed {
+        resource.metadata.labels.remove(LABEL_COPIED);
+    }
     resource.metadata.labels.extend(labels(&args.label)?);
     Ok(())
 }
@@ -271,8 +276,9 @@ async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> 
         }
         let (keys, created) = (keys(&resource).join(","), age::ago(now, resource.metadata.created_at));
         names.push_str(&format!("{namespace}/{name}\n"));
+        // A bare name would denote the object of the default namespace.
         table.push(
-            name,
+            format!("{namespace}/{name}"),
             [name, namespace, keys.as_str(), created.as_str()],
             to_json(&resource),
         );

@@ -14,7 +14,7 @@ use crate::commands::names::DEFAULT_NAMESPACE;
 pub const ANNOTATION_SHARED: &str = "gantry.shared";
 
 /// The label of a copy, which every apply refreshes.
-const LABEL_COPIED: &str = "gantry.copied-from";
+pub const LABEL_COPIED: &str = "gantry.copied-from";
 
 /// Gives each external config and secret that the namespace lacks the content of the shared one. Returns a note for each.
 ///
@@ -31,14 +31,17 @@ pub async fn copy(client: &Client, application: &mut Application) -> Result<Vec<
     ] {
         for (key, spec) in specs.iter_mut().filter(|(_, spec)| spec.content.is_none()) {
             let name = spec.shared_name.clone().unwrap_or_else(|| key.clone());
-            let is_missing_or_copy = match client.get_resource(kind.into(), namespace, name.as_str()).await {
-                Err(problem) if problem.code == ErrorCode::Denied => false,
-                own => own?.is_none_or(|(own, _)| own.metadata.labels.contains_key(LABEL_COPIED)),
+            let own = match client.get_resource(kind.into(), namespace, name.as_str()).await {
+                Err(problem) if problem.code == ErrorCode::Denied => continue,
+                own => own?.map(|(own, _)| own),
             };
-            if is_missing_or_copy
+            let is_copy = |own: &Resource| own.metadata.labels.contains_key(LABEL_COPIED);
+            let copied = own.as_ref().and_then(Resource::data);
+            if own.as_ref().is_none_or(is_copy)
                 && let Some(source) = shared(client, kind, &name).await?
                 && let Some((_, object)) = source.data()
                 && object.data.len() == 1
+                && copied.is_none_or(|(_, copy)| copy.data.values().ne(object.data.values()))
             {
                 spec.content = object.data.values().next().cloned();
                 spec.labels

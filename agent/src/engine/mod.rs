@@ -506,7 +506,7 @@ fn not_found(text: &str, node: &str) -> ApiError {
         format!("container {text}"),
         format!("not found on node {node}"),
     )
-    .hint("list containers with `gantry container ls --all`; stop, restart or remove replicas with `gantry service`")
+    .hint("list containers with `gantry container ls --all`")
 }
 
 /// Returns the effective command. The image's default command only applies with the image's entrypoint.

@@ -25,6 +25,21 @@ secrets:
   password: {external: true}
 ";
 
+/// Another project, with a service that is named as Swarm names one of the stack's.
+const BLOG: &str = "
+name: blog
+services:
+  db:
+    image: busybox:v1
+    command: [sleep, '1000']
+    stop_signal: SIGKILL
+    container_name: blog_database
+  my-shop_web:
+    image: busybox:v1
+    command: [sh, -c, 'exit 3']
+    restart: 'no'
+";
+
 /// Runs a command line whose words are separated by spaces.
 fn gantry(cluster: &Cluster, line: &str) -> CommandOutput {
     cluster.gantry(&line.split(' ').collect::<Vec<_>>())
@@ -94,6 +109,10 @@ fn stack_and_service_are_created_found_by_every_name_and_removed() {
             .contains("PROJECT=$none\n")
     );
 
+    container_commands_recognize_replicas(cluster);
+    changes_do_not_reach_another_project(cluster);
+    a_changed_copy_of_a_secret_is_kept(cluster, &deploy);
+
     let removed = gantry(cluster, "stack rm --detach=false my-shop").ok();
     assert!(removed.contains("Removing service my-shop_web\n"), "{removed}");
     assert_eq!(gantry(cluster, "secret ls -q").ok(), "default/password\n");
@@ -140,5 +159,55 @@ fn every_command_accepts_the_printed_names(cluster: &Cluster) {
     assert!(
         events.contains("my-shop/web") && !events.contains("default/web"),
         "{events}"
+    );
+}
+
+fn container_commands_recognize_replicas(cluster: &Cluster) {
+    for (command, advice) in [
+        ("stop", "`gantry compose -p my-shop stop web`"),
+        ("start", "`gantry compose -p my-shop start web`"),
+        ("kill", "`gantry compose -p my-shop stop -t 0 web`"),
+        ("rm -f", "`gantry service rm my-shop/web`"),
+        ("commit", "`gantry export my-shop-web-1 |"),
+    ] {
+        let refusal = gantry(cluster, &format!("{command} my-shop-web-1")).fails_with(1);
+        assert!(refusal.contains(advice), "{refusal}");
+    }
+    let whole = gantry(cluster, "restart my-shop/web").fails_with(1);
+    assert!(whole.contains("`gantry service restart my-shop/web`"), "{whole}");
+    let started = || gantry(cluster, "inspect -f {{.State.StartedAt}} my-shop/web.1").ok();
+    let before = started();
+    assert_eq!(gantry(cluster, "restart my-shop-web-1").ok(), "my-shop-web-1\n");
+    assert_ne!(started(), before);
+}
+
+fn changes_do_not_reach_another_project(cluster: &Cluster) {
+    let file = cluster.manifest("blog.yaml", BLOG);
+    let _ = gantry(cluster, &format!("stack deploy -c {file} blog")).ok();
+    let _ = cluster.until_ready("db", 1);
+    let _ = gantry(cluster, "exec blog_database true").ok();
+    assert_eq!(gantry(cluster, "wait blog/my-shop_web.1").ok(), "3\n");
+    for (refused, advice) in [
+        (in_project(cluster, "service rm db"), "write blog/db"),
+        (in_project(cluster, "restart db.1"), "write blog/db.1"),
+        (gantry(cluster, "service rm blog_database"), "name its service, blog/db"),
+        (
+            gantry(cluster, "service rm my-shop_web"),
+            "my-shop/web, blog/my-shop_web",
+        ),
+    ] {
+        let refusal = refused.fails_with(1);
+        assert!(refusal.contains(advice), "{refusal}");
+    }
+    let _ = in_project(cluster, "service rm --wait blog_db blog/my-shop_web").ok();
+}
+
+fn a_changed_copy_of_a_secret_is_kept(cluster: &Cluster, deploy: &str) {
+    let own = cluster.manifest("own", "own");
+    let _ = gantry(cluster, &format!("secret update my-shop/password {own}")).ok();
+    let _ = gantry(cluster, deploy).ok();
+    assert_eq!(
+        gantry(cluster, "exec my-shop_web.1 cat /run/secrets/password").ok(),
+        "own"
     );
 }

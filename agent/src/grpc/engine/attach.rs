@@ -192,6 +192,9 @@ async fn existing(
         handover: None,
     };
     let attached = session.runtime.attach(target.id, start.stdin).await?;
+    let container = service.engine.inspect(&target.id.to_string())?.to_proto();
+    let message = output(attach_output::Output::Container(container));
+    drop(sender.send(Ok(message)).await);
     Ok((session, Some(attached)))
 }
 

@@ -1,17 +1,18 @@
 //! Resolves the names of services and replicas that commands take as arguments.
 //!
 //! A name is `SERVICE`, `SERVICE.SLOT` or an ID, optionally after `NAMESPACE/`, or one of Docker's spellings:
-//! `NAMESPACE_SERVICE[.SLOT]` as in Swarm, and `NAMESPACE-SERVICE-SLOT` as in Compose.
+//! `NAMESPACE_SERVICE[.SLOT]` as in Swarm, and `NAMESPACE-SERVICE-SLOT` as in Compose. The last resort is a network alias, which
+//! includes `container_name`.
 //!
 //! **Invariant:** inside a project directory, the name of one of its services never denotes another project's, even while
-//! the project is not deployed.
+//! the project is not deployed. A command that makes a change accepts no bare name of another project there.
 //!
 //! **Invariant:** requests carry only Gantry's spelling, so that authorization and the audit log see one name per object.
 
 use std::collections::BTreeSet;
 
 use gantry_client::Client;
-use gantry_model::object::Replica;
+use gantry_model::object::{Replica, Service};
 use gantry_model::{ApiError, ErrorCode, Name};
 
 use super::manifest::{self, DiskFiles, ManifestArgs};
@@ -20,36 +21,55 @@ use crate::args::Global;
 /// The namespace of a config, a secret or a new service whose command names none.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
+/// A service, or one of its replicas.
+pub struct Target {
+    pub namespace: Name,
+    pub service: Name,
+    /// `None` if the name denotes the whole service.
+    pub replica: Option<Replica>,
+}
+
 /// Returns the namespace and the name to send for an argument. The namespace is empty if the server must search all of them.
 /// A name that matches nothing is returned as it is, for the request to report.
 ///
 /// # Errors
-/// Fails if no server is reachable, or one of Docker's spellings matches several objects.
+/// Fails if no server is reachable, or the name can be read in several ways.
 pub async fn resolve(global: &Global, client: &Client, text: &str) -> Result<(String, String), ApiError> {
     let (namespace, name) = global.qualified(text);
     if text.contains('/') {
         return Ok((namespace, name));
     }
+    let mut alias_scopes = Vec::new();
     if namespace.is_empty()
-        && let Some((project, services)) = current_project()
+        && let Ok(Some((project, services))) = current_project()
     {
         let is_declared = services.iter().any(|service| belongs_to(text, service.as_str()));
-        if is_declared || exists(client, &project, text).await? {
-            return Ok((project, name));
+        if is_declared || namespace_of(client, project.as_str(), text).await?.is_some() {
+            return Ok((project.to_string(), name));
         }
+        alias_scopes.push(project.to_string());
     }
-    let splits = docker_splits(&namespace, text);
-    if splits.is_empty() || exists(client, &namespace, text).await? {
-        return Ok((namespace, name));
-    }
-    let mut found = Vec::new();
-    for (namespace, separator, rest) in splits {
-        for service in visible(client.services(namespace).await)?.unwrap_or_default() {
-            if let Some(name) = native_name(service.name.as_str(), separator, rest)
-                && exists(client, namespace, &name).await?
-            {
-                found.push((namespace.to_string(), name));
+    alias_scopes.push(namespace.clone());
+    // Anyone can name a service `shop_web`, so the literal reading has no precedence over Docker's.
+    let mut found = docker_readings(client, &namespace, text).await?;
+    match namespace_of(client, &namespace, text).await? {
+        Some(_) if found.is_empty() => return Ok((namespace, name)),
+        Some(own) => found.push((own, name.clone())),
+        // A user without cluster-wide roles cannot search all namespaces.
+        None if namespace.is_empty() && found.is_empty() => {
+            let caller = visible(client.who_am_i().await)?;
+            for own in caller.map(|caller| caller.namespaces).unwrap_or_default() {
+                if namespace_of(client, &own, text).await?.is_some() {
+                    found.push((own.clone(), name.clone()));
+                }
+                alias_scopes.push(own);
             }
+        }
+        None => {}
+    }
+    for scope in &alias_scopes {
+        if found.is_empty() {
+            found = aliased(client, scope, text).await?;
         }
     }
     if found.len() > 1 {
@@ -66,19 +86,45 @@ pub async fn resolve(global: &Global, client: &Client, text: &str) -> Result<(St
 /// Like [`resolve`], for a command that changes a whole service.
 ///
 /// # Errors
-/// Also fails for the name of a replica, because the change would affect the other replicas too.
+/// Also fails for the name of a replica, because the change would affect the other replicas too, for an alias, and as
+/// [`require_intended`].
 pub async fn service(global: &Global, client: &Client, text: &str) -> Result<(String, String), ApiError> {
     let (namespace, name) = resolve(global, client, text).await?;
-    let Some(replica) = only_a_replica(client, &namespace, &name).await? else {
+    let Some(found) = target(client, &namespace, &name).await? else {
         return Ok((namespace, name));
     };
-    let service = format!("{}/{}", replica.namespace, replica.service_name);
-    let problem = ApiError::new(
-        ErrorCode::Invalid,
-        text,
-        "is a replica, and this command changes a whole service",
-    );
-    Err(problem.hint(format!("name its service, {service}")))
+    let is_literal = name == global.qualified(text).1;
+    let reason = if found.replica.is_some() {
+        "is a replica, and this command changes a whole service"
+    } else if !is_literal && text != format!("{namespace}_{name}") {
+        "is a container name or an alias, and this command changes a whole service"
+    } else if name != found.service.as_str() {
+        return Ok((found.namespace.to_string(), found.service.to_string()));
+    } else {
+        return require_intended(global, text, &found).map(|()| (namespace, name));
+    };
+    let hint = format!("name its service, {}/{}", found.namespace, found.service);
+    Err(ApiError::new(ErrorCode::Invalid, text, reason).hint(hint))
+}
+
+/// Checks that a command may change what a name has matched.
+///
+/// # Errors
+/// Fails in a project directory for a bare name of another project, which is more often a mistake than not.
+pub fn require_intended(global: &Global, text: &str, found: &Target) -> Result<(), ApiError> {
+    let namespace = &found.namespace;
+    if !global.namespace().is_empty() || !belongs_to(text, found.service.as_str()) {
+        return Ok(());
+    }
+    let reason = match current_project() {
+        Ok(None) => return Ok(()),
+        // `service create` uses the default namespace in every directory.
+        Ok(Some((project, _))) if project == *namespace || namespace.as_str() == DEFAULT_NAMESPACE => return Ok(()),
+        Ok(Some((project, _))) => format!("belongs to {namespace}, but the project of this directory is {project}"),
+        Err(Unreadable) => format!("belongs to {namespace}, and the project of this directory cannot be read"),
+    };
+    let hint = format!("if you mean that one, write {namespace}/{text}");
+    Err(ApiError::new(ErrorCode::Invalid, text, reason).hint(hint))
 }
 
 /// Like [`resolve`], for a command that shows a service. The name of a replica denotes its service.
@@ -87,8 +133,8 @@ pub async fn service(global: &Global, client: &Client, text: &str) -> Result<(St
 /// See [`resolve`].
 pub async fn service_of(global: &Global, client: &Client, text: &str) -> Result<(String, String), ApiError> {
     let (namespace, name) = resolve(global, client, text).await?;
-    Ok(match only_a_replica(client, &namespace, &name).await? {
-        Some(replica) => (replica.namespace.to_string(), replica.service_name.to_string()),
+    Ok(match target(client, &namespace, &name).await? {
+        Some(found) => (found.namespace.to_string(), found.service.to_string()),
         None => (namespace, name),
     })
 }
@@ -99,13 +145,54 @@ pub async fn service_of(global: &Global, client: &Client, text: &str) -> Result<
 /// Fails if the name is ambiguous, or denotes no replica that has a node.
 pub async fn replica(global: &Global, client: &Client, text: &str) -> Result<Replica, ApiError> {
     let (namespace, name) = resolve(global, client, text).await?;
-    let replicas = client.replicas(&namespace, &name).await?;
-    let placed = replicas.into_iter().filter(|replica| replica.node.is_some());
-    let current = placed.max_by_key(|one| (one.is_endpoint(), one.is_active(), one.created_at, one.id));
-    current.ok_or_else(|| {
+    let mut replicas = client.replicas(&namespace, &name).await?;
+    replicas.retain(|replica| replica.node.is_some());
+    current(replicas).ok_or_else(|| {
         let problem = ApiError::new(ErrorCode::NotFound, text, "has no replica on a node");
         problem.hint(format!("run `gantry explain {text}` to see why"))
     })
+}
+
+/// Returns what a result of [`resolve`] denotes, if it exists and the caller may see it.
+///
+/// # Errors
+/// Fails if no server is reachable, or the name is ambiguous.
+pub async fn target(client: &Client, namespace: &str, name: &str) -> Result<Option<Target>, ApiError> {
+    // A service is tried first, because it may have very many replicas.
+    let found = match client.service(namespace, name).await {
+        Err(problem) if problem.code == ErrorCode::NotFound && !name.is_empty() => {
+            let replica = client.replicas(namespace, name).await.map(current);
+            replica.map(|replica| replica.map(Target::of_replica))
+        }
+        service => service.map(|service| Some(Target::of_service(&service))),
+    };
+    match found {
+        Err(ambiguous) if ambiguous.code == ErrorCode::Invalid => Err(ambiguous),
+        found => Ok(visible(found)?.flatten()),
+    }
+}
+
+impl Target {
+    fn of_service(service: &Service) -> Self {
+        Self {
+            namespace: service.namespace.clone(),
+            service: service.name.clone(),
+            replica: None,
+        }
+    }
+
+    fn of_replica(replica: Replica) -> Self {
+        Self {
+            namespace: replica.namespace.clone(),
+            service: replica.service_name.clone(),
+            replica: Some(replica),
+        }
+    }
+}
+
+fn current(replicas: Vec<Replica>) -> Option<Replica> {
+    let rank = |one: &Replica| (one.is_endpoint(), one.is_active(), one.created_at, one.id);
+    replicas.into_iter().max_by_key(rank)
 }
 
 /// Returns the namespace and name of a config, a secret or a new service. Docker has no namespaces, so none is required.
@@ -116,48 +203,60 @@ pub fn or_default_namespace(global: &Global, text: &str) -> (String, String) {
     }
 }
 
+/// The working directory has a manifest whose project is unknown.
+struct Unreadable;
+
 /// Returns the name and the services, of all profiles, of the working directory's project. Prints no diagnostics.
-fn current_project() -> Option<(String, BTreeSet<Name>)> {
-    let found = manifest::discover(&Global::default(), &ManifestArgs::default()).ok()?;
-    let (project, services) = gantry_compose::outline(&found.sources, &found.options, &DiskFiles)?;
-    Some((project.to_string(), services))
-}
-
-/// Returns a replica with this name, unless a service has it.
-async fn only_a_replica(client: &Client, namespace: &str, name: &str) -> Result<Option<Replica>, ApiError> {
-    match client.service(namespace, name).await {
-        Err(problem) if problem.code == ErrorCode::NotFound && !name.is_empty() => {
-            let replicas = visible(client.replicas(namespace, name).await)?;
-            Ok(replicas.and_then(|mut replicas| replicas.pop()))
-        }
-        Err(problem) if is_unreachable(&problem) => Err(problem),
-        Ok(_) | Err(_) => Ok(None),
-    }
-}
-
-/// Returns whether the name matches at least one service or replica that the caller may see.
-async fn exists(client: &Client, namespace: &str, name: &str) -> Result<bool, ApiError> {
-    // A service is tried first, because it may have very many replicas.
-    let found = match client.service(namespace, name).await {
-        Err(problem) if problem.code == ErrorCode::NotFound => client.replicas(namespace, name).await.map(drop),
-        found => found.map(drop),
+fn current_project() -> Result<Option<(Name, BTreeSet<Name>)>, Unreadable> {
+    let found = match manifest::discover(&Global::default(), &ManifestArgs::default()) {
+        Ok(found) => found,
+        Err(problem) if problem.code == ErrorCode::NotFound => return Ok(None),
+        Err(_) => return Err(Unreadable),
     };
-    match found {
-        Err(ambiguous) if ambiguous.code == ErrorCode::Invalid => Ok(true),
-        found => Ok(visible(found)?.is_some()),
+    let outline = gantry_compose::outline(&found.sources, &found.options, &DiskFiles);
+    outline.map(Some).ok_or(Unreadable)
+}
+
+/// Returns the namespace of the service or replica with this name, or `*` if there are several.
+async fn namespace_of(client: &Client, namespace: &str, name: &str) -> Result<Option<String>, ApiError> {
+    match target(client, namespace, name).await {
+        Err(ambiguous) if ambiguous.code == ErrorCode::Invalid => Ok(Some("*".to_string())),
+        found => Ok(found?.map(|found| found.namespace.to_string())),
     }
+}
+
+/// Returns the namespace and name of everything that Swarm or Compose would call so. `only` is the required namespace, or empty.
+async fn docker_readings(client: &Client, only: &str, text: &str) -> Result<Vec<(String, String)>, ApiError> {
+    let mut found = Vec::new();
+    for (namespace, separator, rest) in docker_splits(only, text) {
+        for service in visible(client.services(namespace).await)?.unwrap_or_default() {
+            if let Some(name) = native_name(service.name.as_str(), separator, rest)
+                && namespace_of(client, namespace, &name).await?.is_some()
+            {
+                found.push((namespace.to_string(), name));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the namespace and name of each service that has this alias on a network.
+async fn aliased(client: &Client, namespace: &str, alias: &str) -> Result<Vec<(String, String)>, ApiError> {
+    let has_alias = |service: &&Service| {
+        let mut aliases = service.spec.networks.values().flat_map(|network| &network.aliases);
+        !service.spec.is_one_off() && aliases.any(|one| one == alias)
+    };
+    let services = visible(client.services(namespace).await)?.unwrap_or_default();
+    let names = |service: &Service| (service.namespace.to_string(), service.name.to_string());
+    Ok(services.iter().filter(has_alias).map(names).collect())
 }
 
 /// Turns a refusal into `None`. An unreachable cluster remains an error, so that a command waits for it only once.
 fn visible<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
     match result {
-        Err(problem) if is_unreachable(&problem) => Err(problem),
+        Err(problem) if matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) => Err(problem),
         result => Ok(result.ok()),
     }
-}
-
-const fn is_unreachable(problem: &ApiError) -> bool {
-    matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout)
 }
 
 /// Returns whether `name` is the service or one of its slots.

@@ -7,6 +7,7 @@ mod inspect;
 mod list;
 mod locate;
 mod options;
+mod replicas;
 mod run;
 mod stats;
 mod transfer;
@@ -109,18 +110,9 @@ pub enum Verb {
 }
 
 impl Verb {
-    /// Returns whether the verb also works on the replicas of a service.
+    /// Returns whether the verb recognizes the names of replicas.
     pub const fn accepts_replicas(&self) -> bool {
-        matches!(
-            self,
-            Self::Inspect(_)
-                | Self::Top(_)
-                | Self::Stats(_)
-                | Self::Diff(_)
-                | Self::Port(_)
-                | Self::Cp(_)
-                | Self::Export(_)
-        )
+        !matches!(self, Self::Run(_) | Self::Create(_))
     }
 }
 

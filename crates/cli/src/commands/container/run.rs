@@ -8,7 +8,10 @@ use gantry_proto::Convert;
 use gantry_proto::api::{AttachStart, ContainerRequest, CreateContainerRequest};
 
 use super::attach::{AttachOptions, AttachOutcome, attach};
+use super::locate::locate;
 use super::options::{ContainerOptions, Program};
+use super::replicas::{Action, for_each};
+use super::verbs::name_line;
 use super::{NodeArgs, registry_auth};
 use crate::args::Global;
 use crate::commands::image::publish::publish_pulled;
@@ -232,31 +235,23 @@ pub async fn start(global: &Global, args: &StartArgs) -> Outcome {
         };
         return attach_existing(&engine, container, attach_options, &args.detach_keys).await;
     }
-    let mut failed = false;
-    for container in &args.containers {
-        let request = ContainerRequest {
-            container: container.clone(),
-        };
-        match engine.client().start_container(engine.request(request)).await {
-            Ok(_) => output::emit(&format!("{container}\n"))?,
-            Err(status) => {
-                let _ = Failure::Problem(stream_problem(&status)).report();
-                failed = true;
-            }
-        }
-    }
-    if failed { Err(Failure::REPORTED) } else { Ok(()) }
+    let call = |container| {
+        let request = engine.request(ContainerRequest { container });
+        let mut client = engine.client();
+        async move { client.start_container(request).await }
+    };
+    for_each((global, &engine), Action::Start, &args.containers, call, name_line).await
 }
 
 /// Attaches to a running container.
 pub async fn attach_running(global: &Global, args: &AttachArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
+    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     let attach_options = ExistingAttach {
         start: false,
         input: !args.no_stdin,
         pass_signals: !args.no_sig_proxy,
     };
-    attach_existing(&engine, &args.container, attach_options, &args.detach_keys).await
+    attach_existing(&engine, &container, attach_options, &args.detach_keys).await
 }
 
 /// Options for attaching to an existing container.

@@ -11,7 +11,7 @@ use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
 use gantry_proto::api::{
     CommitContainerRequest, ContainerRequest, KillContainerRequest, RemoveContainerRequest, RenameContainerRequest,
-    StopContainerRequest, TopContainerRequest, UpdateContainerRequest, WaitContainerRequest,
+    StopContainerRequest, TopContainerRequest, UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
 };
 use serde_json::Value;
 use tonic::Status;
@@ -19,6 +19,7 @@ use tonic::Status;
 use super::NodeArgs;
 use super::locate::locate;
 use super::options::{ResourceOptions, restart as restart_policy};
+use super::replicas::{Action, for_each, instead};
 use crate::args::Global;
 use crate::commands::image::publish::publish;
 use crate::failure::{Failure, Outcome};
@@ -220,7 +221,7 @@ pub async fn stop(global: &Global, args: &StopArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.stop_container(request).await }
     };
-    for_each_container(&args.containers, call, name_line).await
+    for_each((global, &engine), Action::Stop, &args.containers, call, name_line).await
 }
 
 /// Restarts containers.
@@ -231,7 +232,8 @@ pub async fn restart(global: &Global, args: &StopArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.restart_container(request).await }
     };
-    for_each_container(&args.containers, call, name_line).await
+    let action = Action::Restart(stop_request(args, String::new()));
+    for_each((global, &engine), action, &args.containers, call, name_line).await
 }
 
 fn stop_request(args: &StopArgs, container: String) -> StopContainerRequest {
@@ -251,7 +253,7 @@ pub async fn kill(global: &Global, args: &KillArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.kill_container(request).await }
     };
-    for_each_container(&args.containers, call, name_line).await
+    for_each((global, &engine), Action::Kill, &args.containers, call, name_line).await
 }
 
 /// Pauses containers.
@@ -262,7 +264,7 @@ pub async fn pause(global: &Global, args: &NamesArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.pause_container(request).await }
     };
-    for_each_container(&args.containers, call, name_line).await
+    for_each((global, &engine), Action::Stop, &args.containers, call, name_line).await
 }
 
 /// Unpauses containers.
@@ -273,7 +275,7 @@ pub async fn unpause(global: &Global, args: &NamesArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.unpause_container(request).await }
     };
-    for_each_container(&args.containers, call, name_line).await
+    for_each((global, &engine), Action::Start, &args.containers, call, name_line).await
 }
 
 /// Waits for containers and prints their exit codes.
@@ -285,7 +287,15 @@ pub async fn wait(global: &Global, args: &WaitArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.wait_container(request).await }
     };
-    for_each_container(&args.containers, call, |_, reply| format!("{}\n", reply.exit_code)).await
+    let show = |_: &str, reply: WaitContainerReply| format!("{}\n", reply.exit_code);
+    for_each(
+        (global, &engine),
+        Action::Wait(args.until),
+        &args.containers,
+        call,
+        show,
+    )
+    .await
 }
 
 /// Removes containers.
@@ -298,31 +308,23 @@ pub async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
             volumes: args.volumes,
         });
         let mut client = engine.client();
-        async move {
-            match client.remove_container(request).await {
-                // With --force, a missing container is not an error.
-                Err(status) if args.force && status.code() == tonic::Code::NotFound => {
-                    output::note(&format!("note: {}", stream_problem(&status)));
-                    Ok(tonic::Response::new(None))
-                }
-                removed => removed.map(|response| response.map(Some)),
-            }
-        }
+        async move { client.remove_container(request).await }
     };
-    let show = |container: &str, removed: Option<_>| removed.map(|_| format!("{container}\n")).unwrap_or_default();
-    for_each_container(&args.containers, call, show).await
+    let action = Action::Remove { force: args.force };
+    for_each((global, &engine), action, &args.containers, call, name_line).await
 }
 
 /// Renames a container.
 pub async fn rename(global: &Global, args: &RenameArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let request = RenameContainerRequest {
-        container: args.container.clone(),
-        name: args.name.clone(),
+    let call = |container| {
+        let name = args.name.clone();
+        let request = engine.request(RenameContainerRequest { container, name });
+        let mut client = engine.client();
+        async move { client.rename_container(request).await }
     };
-    let response = engine.client().rename_container(engine.request(request)).await;
-    response.map_err(|status| stream_problem(&status))?;
-    Ok(())
+    let containers = std::slice::from_ref(&args.container);
+    for_each((global, &engine), Action::Edit, containers, call, |_, _| String::new()).await
 }
 
 /// Updates resource limits and restart policies.
@@ -349,7 +351,7 @@ pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.update_container(request).await }
     };
-    for_each_container(&args.containers, call, name_line).await
+    for_each((global, &engine), Action::Edit, &args.containers, call, name_line).await
 }
 
 /// Lists a container's processes.
@@ -460,7 +462,14 @@ pub async fn commit(global: &Global, args: &CommitArgs) -> Outcome {
         pause: args.pause.unwrap_or(!args.no_pause),
     };
     let response = engine.client().commit_container(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = match response {
+        Ok(response) => response.into_inner(),
+        Err(status) => {
+            let problem = stream_problem(&status);
+            let text = instead((global, &engine), &Action::Commit, &args.container, problem).await?;
+            return Ok(output::emit(&text)?);
+        }
+    };
     if !args.reference.is_empty() {
         publish(global, &engine, std::slice::from_ref(&args.reference)).await?;
     }

@@ -1,0 +1,193 @@
+//! What the commands for standalone containers do with the name of a service or replica.
+//!
+//! `restart` and `wait` work on a replica. The cluster would undo or cannot make the other changes, so those commands fail with the
+//! command to use instead.
+//!
+//! **Invariant:** the servers are asked only after the node has refused the name, so standalone containers do not depend on them.
+
+use std::time::Duration;
+
+use gantry_client::{Client, Engine, stream_problem};
+use gantry_model::container::Container;
+use gantry_model::object::Replica;
+use gantry_model::phase::Phase;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
+use gantry_proto::api::wait_container_request::Until;
+use gantry_proto::api::{ContainerRequest, StopContainerRequest};
+use tonic::{Response, Status};
+
+use crate::args::Global;
+use crate::commands::names::{self, Target};
+use crate::failure::{Failure, Outcome};
+use crate::output;
+
+/// After this time without an answer from the servers, the node's error is reported.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The interval at which `wait` reads a replica.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A command that changes or awaits a container.
+pub enum Action {
+    Start,
+    Stop,
+    Restart(StopContainerRequest),
+    Kill,
+    Wait(i32),
+    /// With `force`, a missing container is not an error.
+    Remove {
+        force: bool,
+    },
+    /// Changes the name or the settings.
+    Edit,
+    Commit,
+}
+
+/// Makes the call for each container and prints its result or error. Fails if any call failed.
+pub async fn for_each<T, F, Fut>(
+    (global, engine): (&Global, &Engine),
+    action: Action,
+    containers: &[String],
+    call: F,
+    show: impl Fn(&str, T) -> String,
+) -> Outcome
+where
+    F: Fn(String) -> Fut,
+    Fut: Future<Output = Result<Response<T>, Status>>,
+{
+    let mut failed = false;
+    for container in containers {
+        // A node could match `shop/web.1` with an earlier replica of that slot.
+        let response = if container.find('/').is_some_and(|at| at > 0) {
+            Err(ApiError::new(ErrorCode::NotFound, container.as_str(), "not found"))
+        } else {
+            call(container.clone()).await.map_err(|status| stream_problem(&status))
+        };
+        let shown = match response {
+            Ok(response) => Ok(show(container, response.into_inner())),
+            Err(problem) => instead((global, engine), &action, container, problem).await,
+        };
+        match shown {
+            Ok(text) => output::emit(&text)?,
+            Err(problem) if matches!(action, Action::Remove { force: true }) && problem.code == ErrorCode::NotFound => {
+                output::note(&format!("note: {problem}"));
+            }
+            Err(problem) => {
+                let _ = Failure::Problem(problem).report();
+                failed = true;
+            }
+        }
+    }
+    if failed { Err(Failure::REPORTED) } else { Ok(()) }
+}
+
+/// Continues a command that the node has refused with `problem`. Returns the text to print.
+///
+/// # Errors
+/// Returns `problem` unless the name is that of a service or replica.
+pub async fn instead(
+    (global, engine): (&Global, &Engine),
+    action: &Action,
+    text: &str,
+    problem: ApiError,
+) -> Result<String, ApiError> {
+    // A user may have no access to nodes, or may have to name one.
+    let may_be_unknown = matches!(problem.code, ErrorCode::Denied | ErrorCode::Invalid);
+    if problem.code != ErrorCode::NotFound && (!may_be_unknown || is_standalone(engine, text).await) {
+        return Err(problem);
+    }
+    let (client, found) = match tokio::time::timeout(LOOKUP_TIMEOUT, lookup(global, text)).await {
+        Ok(Ok((client, Some(found)))) => (client, found),
+        Ok(Err(ambiguous)) if ambiguous.code == ErrorCode::Invalid && !matches!(action, Action::Remove { .. }) => {
+            return Err(ambiguous);
+        }
+        Ok(_) | Err(_) => return Err(problem),
+    };
+    match (action, &found.replica) {
+        (Action::Restart(request), Some(replica))
+            if replica.is_active() && replica.observed.phase == Phase::Running =>
+        {
+            names::require_intended(global, text, &found)?;
+            let (engine, container) = Engine::of_replica(&client, replica).await?;
+            let request = StopContainerRequest {
+                container,
+                ..request.clone()
+            };
+            let response = engine.client().restart_container(engine.request(request)).await;
+            response.map_err(|status| stream_problem(&status))?;
+            Ok(format!("{text}\n"))
+        }
+        (Action::Wait(until), Some(replica)) if *until == i32::from(Until::NotRunning) => {
+            Ok(format!("{}\n", exit_code(&client, replica).await?))
+        }
+        _ => Err(refusal(action, text, &found, problem.code)),
+    }
+}
+
+async fn is_standalone(engine: &Engine, text: &str) -> bool {
+    let container = text.to_string();
+    let request = engine.request(ContainerRequest { container });
+    let response = engine.client().inspect_container(request).await;
+    response.is_ok_and(|response| Container::from_proto(response.into_inner()).is_ok_and(|one| one.service.is_none()))
+}
+
+async fn lookup(global: &Global, text: &str) -> Result<(Client, Option<Target>), ApiError> {
+    let unavailable = |problem: ApiError| ApiError::new(ErrorCode::Unavailable, problem.object, problem.reason);
+    let client = Client::open(global).await.map_err(unavailable)?;
+    let (namespace, name) = names::resolve(global, &client, text).await?;
+    let found = names::target(&client, &namespace, &name).await?;
+    Ok((client, found))
+}
+
+/// Waits until a replica has ended, or its container has exited and is restarted.
+async fn exit_code(client: &Client, replica: &Replica) -> Result<i32, ApiError> {
+    let before = *replica.observed.last_exit;
+    let unknown = |reason: &str| ApiError::new(ErrorCode::Conflict, replica.object(), reason);
+    loop {
+        let slot = client.replicas(replica.namespace.as_str(), &replica.name()).await?;
+        let now = slot.iter().find(|one| one.id == replica.id);
+        let observed = &now.ok_or_else(|| unknown("was removed"))?.observed;
+        let exit = *observed.last_exit;
+        if observed.phase.is_terminal() || exit != before {
+            let reason = format!("is {} and has no exit code", observed.phase);
+            return exit.map(|exit| exit.code).ok_or_else(|| unknown(&reason));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the error that names the command to use. `code` is that of the node's error.
+fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiError {
+    let service = format!("{}/{}", found.namespace, found.service);
+    let compose = |command: &str| format!("`gantry compose -p {} {command} {}`", found.namespace, found.service);
+    let hint = match action {
+        Action::Start => format!("start the service with {}", compose("start")),
+        Action::Stop => format!("stop all replicas of the service with {}", compose("stop")),
+        Action::Restart(_) => format!("replace all replicas of the service with `gantry service restart {service}`"),
+        Action::Kill => format!(
+            "kill all replicas of the service with {}, or send a signal with `gantry exec {text} kill -HUP 1`",
+            compose("stop -t 0")
+        ),
+        Action::Wait(_) => format!(
+            "wait for an exit with `gantry wait {service}.SLOT`, or for readiness with {}",
+            compose("start --wait")
+        ),
+        Action::Remove { .. } => format!("remove the service with all its replicas with `gantry service rm {service}`"),
+        Action::Edit => format!("change the manifest of {service}, and apply it"),
+        Action::Commit => format!("use `gantry export {text} | gantry image import - IMAGE`"),
+    };
+    let problem = match found.replica {
+        Some(_) => {
+            let reason = format!("is a replica of the service {service}, not a standalone container");
+            ApiError::new(ErrorCode::Invalid, text, reason)
+        }
+        // `rm -f web` before `run --name web` must not fail because of a service.
+        None => ApiError::new(
+            code,
+            text,
+            format!("is the service {service}, not a standalone container"),
+        ),
+    };
+    problem.hint(hint)
+}

@@ -430,10 +430,18 @@ impl Worker {
             _ => gantry_env::WriteOptions::PRIVATE,
         };
         let handover = self.handover_of(index);
+        let runs_once = self.record.item.spec.is_one_off() && !reruns;
         let container = self.record.container(index).0;
         let joining = (!container.joins.is_empty()).then(|| (self.record.item.clone(), container.clone()));
         self.starts.spawn(async move {
+            // The host may have lost power after the start of a one-off command and before that was recorded.
+            let (node, id) = (Arc::clone(&shared), launch.id);
+            let may_have_run = runs_once && blocking(move || node.disk.has_rebooted_since_start(id)).await;
             let joined = match &joining {
+                _ if may_have_run => Err(Failure {
+                    reason: "its host rebooted while it was starting, so it may have run".to_string(),
+                    retryable: false,
+                }),
                 Some((item, container)) => joins::with_namespaces(&shared, item, container, launch).await,
                 None => Ok(launch),
             };
@@ -444,7 +452,7 @@ impl Worker {
                     return Outcome::Event(Some(Event::Container(index, event)));
                 }
             };
-            if reruns {
+            if reruns || runs_once {
                 let (shared, id) = (Arc::clone(&shared), launch.id);
                 if let Err(problem) = blocking(move || shared.disk.save_boot(id, options)).await {
                     tracing::warn!(%problem, container = %id, "failed to save the boot ID");

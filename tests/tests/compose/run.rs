@@ -88,7 +88,7 @@ impl Shop {
         let (binary, dir) = (binary(), self.dir.display());
         let prelude = format!("cd {dir}; export GANTRY_CONTEXT={dir}/context; gantry() {{ {binary} \"$@\"; }}");
         let mut command = self.cluster.lab.command("h1");
-        command.args(["timeout", "-k", "1", "120", "sh", "-c", &format!("{prelude}\n{script}")]);
+        command.args(["timeout", "-k", "1", "300", "sh", "-c", &format!("{prelude}\n{script}")]);
         command.stdin(Stdio::null());
         command
     }

@@ -24,9 +24,10 @@ const ATTACHED_PENDING_MAX: DurationMs = DurationMs::secs(1_800);
 /// Updates the job's status. Returns whether the job is still running.
 pub(crate) fn update_status(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) -> bool {
     let mut status = current_status(builder);
+    let may_reopen = !wanted.slots.is_empty() && !builder.service.spec.is_one_off();
     if is_complete(builder, wanted) {
         end(builder, &mut status, None);
-    } else if status.ended.as_ref().is_some_and(|end| end.failure.is_none()) && !wanted.slots.is_empty() {
+    } else if may_reopen && status.ended.as_ref().is_some_and(|end| end.failure.is_none()) {
         // The job gained a node or more completions. Reopen it with a new deadline.
         (status.ended, status.started_at) = (None, Some(builder.view.now));
     }

@@ -89,6 +89,19 @@ fn a_one_off_command_fails_instead_of_moving_to_another_node() {
 }
 
 #[test]
+fn a_completed_one_off_command_does_not_run_again_without_its_replica() {
+    let (mut world, _) = World::with_nodes(1);
+    let id = world.apply_spec("web-run", one_off());
+    world.rounds(10);
+    let replica = world.state.replicas_of(id).next().expect("it has run");
+    assert_eq!(replica.observed.phase, Phase::Completed);
+    let forget = Op::Delete(gantry_state::Key::Replica(replica.id));
+    world.write(vec![forget]);
+    world.rounds(10);
+    assert_eq!(world.state.replicas_of(id).count(), 0);
+}
+
+#[test]
 fn a_one_off_command_does_not_wait_for_a_node_forever() {
     let (mut world, _) = World::with_nodes(0);
     let id = world.apply_spec("web-run", one_off());

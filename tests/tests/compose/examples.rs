@@ -218,14 +218,19 @@ impl Engine<'_> {
         let build = if example.builds { "--build" } else { "--no-build" };
         compose(true, &["up", "-d", build, "--wait"]);
         seen.extend(self.read(example, true));
-        for (service, ids) in containers(true) {
-            let kept = ids.intersection(&first[service]).count();
-            let expected = if example.replaced.contains(&service) {
-                0
-            } else {
-                ids.len()
-            };
-            assert_eq!(kept, expected, "containers of {service} that the change has kept");
+        // Gantry stops a replica after its successor serves, which can be after `up` has returned.
+        let second = until("the replaced containers have stopped", || {
+            let now = containers(true);
+            let mut replaced = example.replaced.iter();
+            match replaced.all(|service| now[service].is_disjoint(&first[service])) {
+                true => Ok(now),
+                false => Err(format!("{now:?}")),
+            }
+        });
+        for (service, ids) in second {
+            if !example.replaced.contains(&service) {
+                assert_eq!(ids, first[service], "the change keeps the containers of {service}");
+            }
             seen.push(format!("{service}: {} containers", ids.len()));
         }
 

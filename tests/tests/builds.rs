@@ -569,7 +569,11 @@ fn a_build_on_a_node_that_the_server_chooses_sets_the_cluster_tag() {
     user.write("remote/Dockerfile", "FROM busybox:v1\nCOPY Dockerfile /\n");
     let context = text(&user.path("remote"));
     // The first host runs no agent.
-    let _ = user.cluster.gantry(&["build", "-t", "remote:v1", &context]).ok();
+    let build = || user.cluster.gantry(&["build", "-q", "-t", "remote:v1", &context]).ok();
+    let first = build();
+    for _ in 0..2 {
+        assert_eq!(build(), first, "every build uses the same cache");
+    }
     let images = user.cluster.gantry(&["image", "ls"]).ok();
     assert!(images.contains("remote:v1"), "{images}");
 }

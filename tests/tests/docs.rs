@@ -159,7 +159,10 @@ fn manifests_are_valid() {
         let page = fs::read_to_string(&path).expect("the page is readable");
         for (_, code) in code_blocks(&page).filter(|(tag, _)| *tag == "yaml") {
             fs::write(&manifest, code).expect("the manifest can be written");
-            let output = Command::new(binary()).args(["check", "-f"]).arg(&manifest).output();
+            let output = Command::new(binary())
+                .args(["check", "--strict", "-f"])
+                .arg(&manifest)
+                .output();
             let output = CommandOutput::of(&output.expect("gantry runs"));
             assert_eq!(output.code, 0, "{}:\n{code}\n{}", path.display(), output.err);
         }

@@ -97,6 +97,30 @@ fn invalid_manifest_exits_1_with_a_location() {
 }
 
 #[test]
+fn a_problem_that_only_prevents_deployment_is_a_warning_until_then() {
+    let dir = project("name: shop\nservices:\n  web:\n    image: web:${TAG}\n");
+    let output = gantry(dir.path(), &["check"]);
+    assert_eq!(
+        stdout(&output),
+        "shop is valid Compose, but cannot be deployed: 1 service, 1 network\n"
+    );
+    let output = gantry(dir.path(), &["check", "-o", "json"]);
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(json["deployable"], false);
+    assert_eq!(json["services"]["web"]["container"]["image"], "web:");
+    assert_eq!(gantry(dir.path(), &["compose", "config"]).status.code(), Some(0));
+    for arguments in [&["check", "--strict"] as &[&str], &["plan"], &["apply"], &["up"]] {
+        let output = gantry(dir.path(), arguments);
+        let text = stderr(&output);
+        assert_eq!(output.status.code(), Some(1), "{arguments:?}: {text}");
+        assert!(
+            text.contains("error: invalid image reference 'web:'"),
+            "{arguments:?}: {text}"
+        );
+    }
+}
+
+#[test]
 fn missing_manifest_exits_1_with_a_hint() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let output = gantry(dir.path(), &["check"]);

@@ -133,7 +133,7 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
 pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
     let of_manifest = args.services.is_empty() && !args.all;
     let loaded = if of_manifest {
-        Some(manifest::read(global, &args.manifest)?)
+        Some(manifest::inspect(global, &args.manifest)?)
     } else {
         None
     };

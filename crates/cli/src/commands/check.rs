@@ -17,31 +17,40 @@ use crate::output;
 pub struct CheckArgs {
     #[command(flatten)]
     manifest: ManifestArgs,
+    /// Also fail on problems that only prevent deployment, such as an empty image tag or a missing secret
+    #[arg(long)]
+    strict: bool,
 }
 
 /// Validates the manifest and prints its errors or the resulting application.
 pub fn run(global: &Global, args: &CheckArgs) -> Outcome {
+    let read = if args.strict { manifest::read } else { manifest::inspect };
     let Manifest {
         application,
+        is_deployable,
         images,
         project,
         ..
-    } = manifest::read(global, &args.manifest)?;
+    } = read(global, &args.manifest)?;
     project.warn_about_missing(&application);
     let builds: BTreeMap<_, _> = images
         .iter()
         .filter_map(|(name, source)| Some((name, source.build.as_ref()?)))
         .collect();
     let mut json = redacted(&application);
+    add_containers(&mut json);
+    json["deployable"] = json!(is_deployable);
     if !builds.is_empty() {
         json["builds"] = json!(builds);
     }
     let name = application.namespace.to_string();
-    output::object(global.output, &name, &json, || summary(&application, builds.len()))?;
+    output::object(global.output, &name, &json, || {
+        summary(&application, builds.len(), is_deployable)
+    })?;
     Ok(())
 }
 
-fn summary(application: &Application, builds: usize) -> String {
+fn summary(application: &Application, builds: usize, is_deployable: bool) -> String {
     let mut parts = Vec::new();
     let mut count = |number: usize, word: &str| {
         if number > 0 {
@@ -57,7 +66,34 @@ fn summary(application: &Application, builds: usize) -> String {
     if parts.is_empty() {
         parts.push("empty".to_string());
     }
-    format!("{} is valid: {}\n", application.namespace, parts.join(", "))
+    let verdict = if is_deployable {
+        "is valid"
+    } else {
+        "is valid Compose, but cannot be deployed"
+    };
+    format!("{} {verdict}: {}\n", application.namespace, parts.join(", "))
+}
+
+/// Repeats the containers of each service as Compose has them: its own as `container` and `resources`, and those of the services
+/// that share its network as `companions`.
+fn add_containers(application: &mut Value) {
+    let services = application.get_mut("services").and_then(Value::as_object_mut);
+    for (_, service) in services.into_iter().flatten() {
+        let containers = service["template"]["containers"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        let Some((own, others)) = containers.split_first() else {
+            continue;
+        };
+        service["container"] = own["spec"].clone();
+        service["resources"] = own["resources"].clone();
+        if !others.is_empty() {
+            let companion =
+                |one: &Value| json!({"name": one["name"], "container": one["spec"], "resources": one["resources"]});
+            service["companions"] = others.iter().map(companion).collect();
+        }
+    }
 }
 
 /// Returns the application as JSON, with secret contents redacted.

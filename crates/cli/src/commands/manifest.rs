@@ -93,6 +93,8 @@ impl Files for DiskFiles {
 pub struct Manifest {
     /// The application to send to the cluster.
     pub application: Application,
+    /// Whether the application is complete. Only [`inspect`] returns one that is not.
+    pub is_deployable: bool,
     /// The image source of each service, which is handled by the client.
     pub images: BTreeMap<Name, ImageSource>,
     /// The services whose profiles are inactive.
@@ -106,11 +108,24 @@ pub struct Manifest {
 /// # Errors
 /// Fails if a file cannot be read or the manifest is invalid. All diagnostics have already been printed.
 pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
+    read_with(global, args, false)
+}
+
+/// Like [`read`], for commands that do not deploy the manifest: problems that only prevent deployment are warnings.
+///
+/// # Errors
+/// See [`read`].
+pub fn inspect(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
+    read_with(global, args, true)
+}
+
+fn read_with(global: &Global, args: &ManifestArgs, lenient: bool) -> Result<Manifest, Failure> {
     let Discovered {
         mut sources,
-        options,
+        mut options,
         warnings,
     } = discover(global, args)?;
+    options.lenient = lenient;
     // Overriding a mistyped service would define it, and hide the mistake behind other errors.
     let is_defined = |_: &String| {
         let (_, defined) = gantry_compose::outline(&sources, &options, &DiskFiles).unzip();
@@ -157,6 +172,7 @@ pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Re
         };
         return Ok(Manifest {
             application,
+            is_deployable: loaded.is_deployable,
             images,
             disabled: loaded.disabled,
             project,

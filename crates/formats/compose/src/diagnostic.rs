@@ -52,6 +52,8 @@ pub(crate) struct Sink {
     names: RefCell<Vec<String>>,
     found: RefCell<Vec<(Option<Position>, Diagnostic)>>,
     errors: Cell<usize>,
+    is_lenient: bool,
+    has_deferred: Cell<bool>,
 }
 
 impl Sink {
@@ -60,6 +62,11 @@ impl Sink {
             names: RefCell::new(names),
             ..Self::default()
         }
+    }
+
+    /// Sets whether [`Self::defer`] reports warnings.
+    pub fn lenient(self, is_lenient: bool) -> Self {
+        Self { is_lenient, ..self }
     }
 
     /// Registers another source file and returns its number.
@@ -72,6 +79,22 @@ impl Sink {
     pub fn error(&self, site: &Site, message: impl Into<String>, help: Option<String>) {
         self.errors.set(self.errors.get() + 1);
         self.add(Severity::Error, site, message.into(), help);
+    }
+
+    /// Reports a problem that `docker compose config` accepts, and that only prevents deployment. It is an error unless the sink is
+    /// lenient.
+    pub fn defer(&self, site: &Site, message: impl Into<String>, help: Option<String>) {
+        if !self.is_lenient {
+            return self.error(site, message, help);
+        }
+        self.has_deferred.set(true);
+        let message: String = message.into();
+        self.warn(site, format!("cannot be deployed: {message}"), help);
+    }
+
+    /// Returns whether [`Self::defer`] has reported a warning.
+    pub fn has_deferred(&self) -> bool {
+        self.has_deferred.get()
     }
 
     pub fn warn(&self, site: &Site, message: impl Into<String>, help: Option<String>) {

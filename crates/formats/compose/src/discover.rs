@@ -120,6 +120,7 @@ pub fn discover(invocation: &Invocation, files: &dyn Files) -> Result<Discovered
             services: invocation.services.clone(),
             environment: search.environment,
             no_interpolate: false,
+            lenient: false,
         },
         warnings: search.warnings,
     })

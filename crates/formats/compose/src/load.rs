@@ -35,6 +35,8 @@ pub struct Options {
     pub services: Vec<String>,
     /// Whether to leave `${…}` as written. There is then a [`Model`], but no application and no validation.
     pub no_interpolate: bool,
+    /// Whether problems that only prevent deployment, such as an empty image tag, are warnings. See [`LoadResult::is_deployable`].
+    pub lenient: bool,
 }
 
 /// The result of [`load`].
@@ -42,6 +44,8 @@ pub struct Options {
 pub struct LoadResult {
     /// The application, or `None` if any diagnostic is an error.
     pub application: Option<Application>,
+    /// False after an error, or one that [`Options::lenient`] made a warning. The application then lacks the invalid settings.
+    pub is_deployable: bool,
     /// The image source of each service. Empty if there is no application.
     pub images: BTreeMap<Name, ImageSource>,
     /// The services whose profiles are inactive. Empty if there is no application.
@@ -100,6 +104,7 @@ type Inspect<'i> = &'i mut dyn FnMut(&Node, &Context<'_>);
 
 fn load_inspecting(sources: &[Source], options: &Options, files: &dyn Files, inspect: Inspect<'_>) -> LoadResult {
     let sink = Sink::new(sources.iter().map(|source| source.name.clone()).collect());
+    let sink = sink.lenient(options.lenient);
     let mut referenced = Sources::new(files, &sink, options);
     let project_paths = RefCell::default();
     let read = read(sources, options, &mut referenced, &project_paths, inspect);
@@ -110,6 +115,7 @@ fn load_inspecting(sources: &[Source], options: &Options, files: &dyn Files, ins
         None => Default::default(),
     };
     LoadResult {
+        is_deployable: application.is_some() && !sink.has_deferred(),
         application,
         images,
         disabled,

@@ -131,6 +131,7 @@ pub fn run(global: &Global, files: &ManifestArgs, args: &ConfigArgs) -> Outcome 
     let mut files = files.clone();
     files.services.clone_from(&args.selected);
     let mut found = manifest::discover(global, &files)?;
+    found.options.lenient = true;
     found.options.no_interpolate = args.no_interpolate || args.listing.variables;
     let form = ModelOptions {
         keep_env_files: args.no_env_resolution,

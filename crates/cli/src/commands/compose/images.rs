@@ -144,7 +144,7 @@ impl Images {
         named: &[String],
         with_dependencies: bool,
     ) -> Result<Self, Failure> {
-        let manifest = manifest::read(global, &options.files_for(named))?;
+        let manifest = manifest::inspect(global, &options.files_for(named))?;
         let (mut application, mut sources) = (manifest.application, manifest.images);
         let services = Services::declared(&application);
         let mut names = services.named(named)?;

@@ -32,7 +32,7 @@ impl Project {
         let (namespace, manifest) = match files.project_name().or(global.namespace.as_deref()) {
             Some(name) if !name.is_empty() && !uses_file(name) => (name.to_string(), None),
             Some(_) | None => {
-                let manifest = manifest::read(global, files)?;
+                let manifest = manifest::inspect(global, files)?;
                 (manifest.application.namespace.to_string(), Some(manifest))
             }
         };

@@ -155,7 +155,7 @@ pub(super) fn additional_contexts(at: &Cursor<'_>, context: &Context<'_>) -> BTr
 fn network(at: &Cursor<'_>) -> Option<String> {
     let word = non_empty_text(at)?;
     if !["default", "host", "none"].contains(&word.as_str()) {
-        at.error_with(
+        at.deferring().error_with(
             format!("builds cannot join the network '{word}'"),
             "use default, host or none; cluster networks are only available to services",
         );

@@ -41,7 +41,7 @@ fn check_dependencies(services: &mut [ParsedService], inactive: &BTreeSet<Name>,
         for (name, dependency) in &service.spec.depends_on {
             if dependency.condition == DependencyCondition::Healthy && unchecked.contains(name) {
                 let site = service.depends_on.get(name).cloned().unwrap_or_default();
-                sink.error(
+                sink.defer(
                     &site,
                     format!("service '{name}' cannot become healthy because its health check is disabled"),
                     None,

@@ -49,11 +49,12 @@ pub(crate) fn container(service: &Cursor<'_>, name: &Name, context: &Context<'_>
         .labels
         .extend(service.read("labels", labels).unwrap_or_default());
     process(service, &mut container);
+    let deferring = &service.deferring();
     security(service, &mut container, context);
-    devices::devices(service, &mut container);
-    namespaces::namespaces(service, &mut container);
-    kernel(service, &mut container);
-    resolver::resolver(service, &mut container);
+    devices::devices(deferring, &mut container);
+    namespaces::namespaces(deferring, &mut container);
+    kernel(deferring, &mut container);
+    resolver::resolver(deferring, &mut container);
     container
 }
 
@@ -105,7 +106,7 @@ pub(crate) fn user(at: &Cursor<'_>) -> Option<User> {
     let text = non_empty_text(at)?;
     let (user, group) = text.split_once(':').unwrap_or((&text, ""));
     if group.contains(':') {
-        at.error_with(
+        at.deferring().error_with(
             format!("invalid user '{text}'"),
             "use USER or USER:GROUP, as names or numeric IDs",
         );
@@ -137,6 +138,7 @@ fn signal(at: &Cursor<'_>) -> Option<String> {
 fn security(service: &Cursor<'_>, container: &mut ContainerSpec, context: &Context<'_>) {
     container.privileged = flag(service, "privileged");
     container.read_only = flag(service, "read_only");
+    let service = &service.deferring();
     container.cap_add = service.read("cap_add", capabilities).unwrap_or_default();
     container.cap_drop = service.read("cap_drop", capabilities).unwrap_or_default();
     if let Some(options) = service.get("security_opt") {

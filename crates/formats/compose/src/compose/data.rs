@@ -72,8 +72,8 @@ pub(crate) fn contents(root: &Cursor<'_>, kind: Kind, context: &Context<'_>) -> 
     declared.all_entries().iter().filter_map(read).collect()
 }
 
-/// Reads the content from its single source. `None` is an error. `Some(None)` means that the content is external or not
-/// needed.
+/// Reads the content from its single source. `None` is an error. `Some(None)` means that the content is external, not
+/// needed, or reported as unavailable.
 fn content(at: &Cursor<'_>, kind: Kind, external: bool, context: Option<&Context<'_>>) -> Option<Option<Bytes64>> {
     let sources: Vec<&str> = ["file", "content", "environment"]
         .into_iter()
@@ -103,11 +103,12 @@ fn content(at: &Cursor<'_>, kind: Kind, external: bool, context: Option<&Context
     }
     let Some(context) = context else { return Some(None) };
     let bytes = match sources.as_slice() {
-        ["file"] => at.read("file", |at| file(at, context))?,
-        ["environment"] => at.read("environment", |name| variable(name, at.key(), context))?,
-        ["content"] => at.read("content", text)?.into_bytes(),
+        ["file"] => at.read("file", |at| file(&at.deferring(), context)),
+        ["environment"] => at.read("environment", |name| variable(name, at.key(), context)),
+        ["content"] => at.read("content", text).map(String::into_bytes),
         _ => return Some(None),
     };
+    let Some(bytes) = bytes else { return Some(None) };
     if bytes.len() > kind.size_max() {
         let message = format!(
             "the {} is {} bytes, which exceeds the limit of {}",
@@ -115,8 +116,9 @@ fn content(at: &Cursor<'_>, kind: Kind, external: bool, context: Option<&Context
             bytes.len(),
             kind.size_max()
         );
-        at.error_key(message, Some("put large files into the image or a volume".to_string()));
-        return None;
+        let help = "put large files into the image or a volume".to_string();
+        at.deferring().error_key(message, Some(help));
+        return Some(None);
     }
     Some(Some(Bytes64(bytes)))
 }
@@ -137,7 +139,7 @@ fn variable(at: &Cursor<'_>, owner: &str, context: &Context<'_>) -> Option<Vec<u
     let included = context.included_variables.get(&(owner.to_string(), name.clone()));
     let value = context.environment.get(&name).or(included);
     if value.is_none() {
-        at.error(format!("variable '{name}' is not set"));
+        at.deferring().error(format!("variable '{name}' is not set"));
     }
     value.map(|value| value.clone().into_bytes())
 }

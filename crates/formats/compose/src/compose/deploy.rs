@@ -44,7 +44,7 @@ pub(crate) fn mode(service: &Cursor<'_>) -> Mode {
     let deploy = service.get("deploy");
     let word = deploy
         .as_ref()
-        .and_then(|deploy| deploy.read("mode", |at| choice(at, MODES)));
+        .and_then(|deploy| deploy.read("mode", |at| choice(&at.deferring(), MODES)));
     let replicas_at = deploy.as_ref().and_then(|deploy| deploy.get("replicas"));
     let scale_at = service.get("scale");
     let requested = replicas_at.as_ref().and_then(count);
@@ -86,7 +86,7 @@ pub(crate) fn has_count(service: &Cursor<'_>, mode: Mode) -> bool {
 /// `deploy.endpoint_mode`.
 pub(crate) fn endpoint_mode(deploy: &Cursor<'_>) -> EndpointMode {
     deploy
-        .read("endpoint_mode", |at| choice(at, ENDPOINT_MODES))
+        .read("endpoint_mode", |at| choice(&at.deferring(), ENDPOINT_MODES))
         .unwrap_or_default()
 }
 
@@ -97,10 +97,10 @@ pub(crate) fn placement(service: &Cursor<'_>, mode: Mode) -> Placement {
         && let Some(at) = deploy.get("placement")
     {
         at.check_keys(keys::PLACEMENT);
-        if let Some(list) = at.get("constraints") {
+        if let Some(list) = at.get("constraints").map(Cursor::deferring) {
             placement.constraints = list.items().iter().filter_map(parsed).collect();
         }
-        if let Some(list) = at.get("preferences") {
+        if let Some(list) = at.get("preferences").map(Cursor::deferring) {
             placement.preferences = list.items().iter().filter_map(preference).collect();
         }
         if let Some(limit) = at.get("max_replicas_per_node") {
@@ -193,7 +193,7 @@ fn rollout(at: &Cursor<'_>) -> UpdateConfig {
         parallelism: at.read("parallelism", count).unwrap_or(default.parallelism),
         delay: at.read("delay", duration).unwrap_or(default.delay),
         failure_action: at
-            .read("failure_action", |at| choice(at, FAILURE_ACTIONS))
+            .read("failure_action", |at| choice(&at.deferring(), FAILURE_ACTIONS))
             .unwrap_or(default.failure_action),
         monitor: at.read("monitor", duration).unwrap_or(default.monitor),
         max_failure_permille: at

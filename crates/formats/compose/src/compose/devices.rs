@@ -96,7 +96,7 @@ fn with_reserved(service: &Cursor<'_>, read: impl FnOnce(&Cursor<'_>)) -> Option
 fn reserved(list: &Cursor<'_>, container: &mut ContainerSpec) {
     for item in list.items() {
         if !item.check_keys(keys::DEVICE_REQUEST) {
-            item.error(format!("expected a mapping, found {}", item.node.kind()));
+            item.error_type("a mapping");
             continue;
         }
         let capabilities = item.read("capabilities", texts).unwrap_or_default();

@@ -18,8 +18,7 @@ pub(crate) fn environment(service: &Cursor<'_>, context: &Context<'_>) -> BTreeM
     if let Some(at) = service.get("environment") {
         for (name, value) in pairs(&at) {
             if name.is_empty() || name.contains(['=', '\0']) {
-                at.error(format!("invalid variable name '{name}'"));
-                continue;
+                at.deferring().error(format!("invalid variable name '{name}'"));
             }
             let value = value.or_else(|| context.environment.get(&name).cloned());
             own.insert(name, value);

@@ -11,7 +11,7 @@ use crate::yaml::cursor::Cursor;
 /// with these timings.
 pub(crate) fn healthcheck(at: &Cursor<'_>) -> Option<HealthCheck> {
     if !at.check_keys(keys::HEALTHCHECK) {
-        at.error(format!("expected a mapping, found {}", at.node.kind()));
+        at.error_type("a mapping");
         return None;
     }
     if at.read("disable", boolean) == Some(true) {
@@ -56,7 +56,9 @@ fn test(at: &Cursor<'_>) -> Option<HealthTest> {
             let shell = ["/bin/sh", "-c"].map(String::from);
             Some(HealthTest::Exec([&shell[..], arguments].concat()))
         }
-        Some(_) | None => {
+        other => {
+            let lacks_command = matches!(other, Some(("CMD" | "CMD-SHELL", _)));
+            let at = if lacks_command { at.deferring() } else { *at };
             at.error_with(
                 "invalid health check test",
                 "use [CMD, program, argument…], [CMD-SHELL, line] or [NONE]",

@@ -35,6 +35,7 @@ pub(crate) fn name(service: &Cursor<'_>, service_name: &Name, context: &Context<
         service.error_key("'image' is missing", None);
         return String::new();
     };
+    let at = at.deferring();
     let image = non_empty_text(&at).unwrap_or_default();
     if image.contains(char::is_whitespace) || image.contains(['\'', '"', '\\']) {
         at.error(format!("invalid image reference '{image}'"));

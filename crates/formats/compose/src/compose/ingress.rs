@@ -52,7 +52,7 @@ fn rules(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Con
 
 fn rule(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Context<'_>) -> Option<IngressRule> {
     if !at.check_keys(keys::INGRESS) {
-        at.error(format!("expected a mapping, found {}", at.node.kind()));
+        at.error_type("a mapping");
         return None;
     }
     let Some(host) = at.get("host") else {

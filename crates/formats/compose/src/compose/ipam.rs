@@ -107,7 +107,7 @@ fn subnet(at: &Cursor<'_>) -> Option<Subnet> {
 pub(crate) fn addresses(at: &Cursor<'_>, network: &Name, attachment: &mut NetworkAttachment, context: &Context<'_>) {
     let subnets = context.subnets.get(network).map_or(&[][..], Vec::as_slice);
     if let Some(given) = at.get("ipv4_address")
-        && let Some(address) = parsed::<Ipv4Addr>(&given)
+        && let Some(address) = parsed::<Ipv4Addr>(&given.deferring())
     {
         let mut nets = subnets.iter().filter_map(|subnet| subnet.ipv4());
         attachment.subnet = nets.find(|net| net.contains(address) && net.base() != address);
@@ -117,7 +117,7 @@ pub(crate) fn addresses(at: &Cursor<'_>, network: &Name, attachment: &mut Networ
         }
     }
     if let Some(given) = at.get("ipv6_address")
-        && let Some(address) = parsed::<Ipv6Addr>(&given)
+        && let Some(address) = parsed::<Ipv6Addr>(&given.deferring())
     {
         if !attachment.ipv6 {
             given.warn_with(

@@ -94,7 +94,8 @@ fn service_target(at: &Cursor<'_>, name: &str) -> Option<Target> {
 
 fn container_target(at: &Cursor<'_>, name: &str) -> Option<Target> {
     if name.is_empty() {
-        at.error_with("the container's name is empty", "check for an unset variable");
+        at.deferring()
+            .error_with("the container's name is empty", "check for an unset variable");
         return None;
     }
     Some(Target::Container(name.to_string()))
@@ -159,7 +160,7 @@ fn join_standalone(service: &mut ParsedService, name: String, (kind, site): (Joi
             "service '{}' cannot have ports because it uses the {join}",
             service.name
         );
-        sink.error(site, message, Some("publish the ports on that container".to_string()));
+        sink.defer(site, message, Some("publish the ports on that container".to_string()));
     }
     spec.networks = Default::default();
     spec.template.all_mut().for_each(|one| one.joins.push(join.clone()));

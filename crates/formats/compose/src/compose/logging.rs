@@ -11,6 +11,7 @@ const FILE_DRIVERS: &[&str] = &["json-file", "local"];
 
 /// Reads the driver and its options. With any driver, logs are also stored on the node.
 pub(crate) fn logging(at: &Cursor<'_>) -> Option<LogLimits> {
+    let at = &at.deferring();
     at.check_keys(keys::LOGGING);
     let driver = at.get("driver");
     let other_driver = driver

@@ -66,6 +66,7 @@ pub(crate) fn check_storage(root: &Cursor<'_>, services: &BTreeMap<Name, Service
         if !to_name(entry.key()).is_ok_and(|key| used.contains(&key)) {
             continue;
         }
+        let entry = entry.deferring();
         if let Some(driver) = entry.get("driver")
             && let Some(text) = non_empty_text(&driver).filter(|text| text != "local")
         {
@@ -110,10 +111,10 @@ pub(crate) fn mounts(service: &Cursor<'_>, context: &Context<'_>) -> Vec<Mount> 
     let mut targets = MountTargets::default();
     let mut add = |item: &Cursor<'_>, mount: Option<Mount>| {
         let Some(mount) = mount else { return };
-        match targets.add(&mount.target) {
-            Ok(()) => mounts.push(mount),
-            Err(violations) => item.error(violations.to_string()),
+        if let Err(violations) = targets.add(&mount.target) {
+            item.deferring().error(violations.to_string());
         }
+        mounts.push(mount);
     };
     if let Some(list) = service.get("volumes") {
         for item in list.items() {
@@ -127,7 +128,7 @@ pub(crate) fn mounts(service: &Cursor<'_>, context: &Context<'_>) -> Vec<Mount> 
     }
     if let Some(list) = service.get("tmpfs") {
         for item in non_empty_items(&list) {
-            add(&item, tmpfs(&item));
+            add(&item, tmpfs(&item.deferring()));
         }
     }
     mounts
@@ -144,7 +145,7 @@ pub(crate) fn image_mounts(service: &Cursor<'_>) -> Vec<ImageMount> {
 
 fn image_mount(at: &Cursor<'_>) -> Option<ImageMount> {
     let Some(image) = at.read("source", non_empty_text) else {
-        at.error("'source' is required for an image mount");
+        at.deferring().error("'source' is required for an image mount");
         return None;
     };
     let subpath = at.read("image", |options| {
@@ -357,14 +358,14 @@ pub(super) fn long(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
         (Type::Volume, Some(source)) => with_volume_options(at, named(&source, &non_empty_text(&source)?, context)?),
         (Type::Volume, None) => with_volume_options(at, volume(None, None)),
         (Type::Tmpfs, Some(source)) => {
-            source.error("a tmpfs mount cannot have a source");
-            return None;
+            source.deferring().error("a tmpfs mount cannot have a source");
+            tmpfs_options(at)
         }
         (Type::Tmpfs, None) => tmpfs_options(at),
         // See `image_mounts`.
         (Type::Image, _) => return None,
         (Type::Unsupported(word), _) => {
-            type_at.error_with(
+            type_at.deferring().error_with(
                 format!("mounts of type '{word}' are not supported yet"),
                 "use bind, volume, tmpfs or image",
             );
@@ -412,7 +413,7 @@ fn recursive(at: &Cursor<'_>) -> Option<()> {
     )?;
     match word {
         "writable" => at.warn_ignored("the submounts of a read-only mount are read-only"),
-        "disabled" => at.error_with(
+        "disabled" => at.deferring().error_with(
             "'disabled' is not supported: the container would see the submounts",
             "remove it, or mount a directory without submounts",
         ),
@@ -428,7 +429,7 @@ fn with_volume_options(at: &Cursor<'_>, mut kind: MountKind) -> MountKind {
         *subpath = options.read("subpath", |at| {
             let path = non_empty_text(at)?;
             if let Err(violations) = volume_subpath(&path) {
-                at.error(violations.to_string());
+                at.deferring().error(violations.to_string());
             }
             Some(path)
         });

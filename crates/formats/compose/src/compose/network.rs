@@ -55,7 +55,7 @@ fn check_driver(at: &Cursor<'_>) {
         for option in options.all_entries() {
             let is_off = matches!(&option.node.value, Value::Scalar(scalar) if scalar.text == "false");
             if option.key() == "encrypted" && !is_off {
-                option.error_key(
+                option.deferring().error_key(
                     "encryption is configured per cluster, not per network",
                     Some(
                         "remove it; `gantry cluster init --encryption always` encrypts all traffic between nodes"
@@ -81,6 +81,7 @@ pub(crate) fn is_external(at: &Cursor<'_>) -> bool {
 
 /// Reads `external` and `name`: whether the object already exists, and its name in the cluster.
 pub(crate) fn shared(at: &Cursor<'_>, key: &Name, namespace: &Name) -> (bool, Option<Name>) {
+    let name = |at: &Cursor<'_>| name(&at.deferring());
     let Some(external) = at.get("external").filter(|_| is_external(at)) else {
         // The canonical model spells out the default name.
         let is_default = at.read("name", non_empty_text) == Some(format!("{namespace}_{key}"));
@@ -181,7 +182,7 @@ fn aliases(at: &Cursor<'_>) -> Vec<String> {
         return Vec::new();
     }
     if !at.check_keys(keys::ATTACHMENT) {
-        at.error(format!("expected a mapping, found {}", at.node.kind()));
+        at.error_type("a mapping");
     }
     let Some(list) = at.get("aliases") else {
         return Vec::new();
@@ -246,7 +247,7 @@ pub(crate) fn check(service: &Cursor<'_>, spec: &ServiceSpec) {
     let is_static = |item: &NetworkAttachment| item.ipv4_address.is_some() || item.ipv6_address.is_some();
     if spec.endpoint_mode == EndpointMode::Dnsrr && spec.networks.values().any(is_static) {
         service.read("networks", |networks| {
-            networks.error_key(
+            networks.deferring().error_key(
                 "a static address is a virtual IP, which 'endpoint_mode: dnsrr' disables",
                 Some("remove the address or the mode".to_string()),
             );
@@ -282,7 +283,7 @@ fn joins_default(mode: &Cursor<'_>) -> bool {
             true
         }
         _ => {
-            mode.error_with(
+            mode.deferring().error_with(
                 format!("network_mode '{word}' is not supported yet"),
                 "remove it: services reach each other by name; to bind a port on the node, use ports with mode: host",
             );

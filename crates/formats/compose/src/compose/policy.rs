@@ -21,7 +21,7 @@ pub(crate) fn policy(at: &Cursor<'_>, namespace: &Name) -> Option<Vec<PolicyRule
 
 fn rule(at: &Cursor<'_>, namespace: &Name) -> Option<PolicyRule> {
     if !at.check_keys(keys::POLICY_RULE) {
-        at.error(format!("expected a mapping, found {}", at.node.kind()));
+        at.error_type("a mapping");
         return None;
     }
     let mut rule = PolicyRule::default();

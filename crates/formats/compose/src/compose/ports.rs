@@ -34,7 +34,8 @@ pub(crate) fn ports(service: &Cursor<'_>) -> Vec<(PortSpec, Site)> {
         let site = item.site();
         ports.extend(found.unwrap_or_default().into_iter().map(|port| (port, site.clone())));
         if ports.len() > PORTS_PER_SERVICE_MAX {
-            item.error(format!("the service publishes more than {PORTS_PER_SERVICE_MAX} ports"));
+            item.deferring()
+                .error(format!("the service publishes more than {PORTS_PER_SERVICE_MAX} ports"));
             break;
         }
     }
@@ -220,14 +221,17 @@ fn long(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
         );
     }
     let published = match at.get("published") {
-        Some(published) if scalar(&published)?.text != "0" => Some(port_range(&published)?),
+        Some(published) if scalar(&published)?.text != "0" => Some(port_range(&published.deferring())?),
         Some(_) | None => None,
     };
     paired(at, target, published, &template)
 }
 
 fn mode(at: &Cursor<'_>) -> Option<PortMode> {
-    choice(at, &[("ingress", PortMode::Ingress), ("host", PortMode::Host)])
+    choice(
+        &at.deferring(),
+        &[("ingress", PortMode::Ingress), ("host", PortMode::Host)],
+    )
 }
 
 fn port_range(at: &Cursor<'_>) -> Option<PortRange> {

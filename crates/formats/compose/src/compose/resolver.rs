@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use gantry_model::spec::ContainerSpec;
 
-use super::scalar::{non_empty_items, non_empty_text, parsed, texts};
+use super::scalar::{non_empty_items, non_empty_text, parsed, text, texts};
 use crate::yaml::cursor::Cursor;
 
 /// The `extra_hosts` placeholder for the node's address.
@@ -14,8 +14,8 @@ const HOST_GATEWAY: &str = "host-gateway";
 pub(crate) fn resolver(service: &Cursor<'_>, container: &mut ContainerSpec) {
     if let Some(servers) = service.get("dns") {
         let addresses = non_empty_items(&servers);
-        let addresses = addresses.iter().filter_map(parsed::<IpAddr>);
-        container.dns = addresses.map(|address| address.to_string()).collect();
+        let address = |at: &Cursor<'_>| parsed::<IpAddr>(at).map(|ip| ip.to_string()).or_else(|| text(at));
+        container.dns = addresses.iter().filter_map(address).collect();
     }
     container.dns_search = service.read("dns_search", texts).unwrap_or_default();
     container.dns_opt = service.read("dns_opt", texts).unwrap_or_default();
@@ -73,7 +73,6 @@ fn host(at: &Cursor<'_>, name: &str, address: &str) -> Option<(String, String)> 
         at.error(format!(
             "invalid address '{address}': expected an IP address or '{HOST_GATEWAY}'"
         ));
-        return None;
     }
     Some((name.to_string(), bare.to_string()))
 }

@@ -22,7 +22,7 @@ const CONDITIONS: &[(&str, RestartCondition)] = &[
 
 /// Returns the configured policy, if any. `deploy.restart_policy` takes precedence over `restart`.
 pub(crate) fn restart(service: &Cursor<'_>, mode: Mode) -> Option<RestartPolicy> {
-    let mut policy = service.read("restart", engine_policy);
+    let mut policy = service.read("restart", |at| engine_policy(&at.deferring()));
     if let Some(deploy) = service.get("deploy")
         && let Some(at) = deploy.get("restart_policy")
     {
@@ -35,7 +35,7 @@ pub(crate) fn restart(service: &Cursor<'_>, mode: Mode) -> Option<RestartPolicy>
         .as_ref()
         .is_some_and(|policy| policy.condition == RestartCondition::Any)
     {
-        service.error_key(
+        service.deferring().error_key(
             "a job cannot be restarted after it succeeds",
             Some("use restart_policy.condition on-failure or none".to_string()),
         );
@@ -102,7 +102,9 @@ fn swarm_policy(at: &Cursor<'_>, mode: Mode) -> RestartPolicy {
         RestartCondition::Any
     };
     RestartPolicy {
-        condition: at.read("condition", |at| choice(at, CONDITIONS)).unwrap_or(condition),
+        condition: at
+            .read("condition", |at| choice(&at.deferring(), CONDITIONS))
+            .unwrap_or(condition),
         delay,
         delay_max: delay,
         max_attempts: at.read("max_attempts", count).filter(|attempts| *attempts > 0),

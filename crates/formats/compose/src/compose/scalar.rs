@@ -16,7 +16,7 @@ pub(crate) fn scalar<'n>(at: &Cursor<'n>) -> Option<&'n Scalar> {
     match &at.node.value {
         Value::Scalar(scalar) => Some(scalar),
         Value::Null | Value::List(_) | Value::Map(_) => {
-            at.error(format!("expected a scalar, found {}", at.node.kind()));
+            at.error_type("a scalar");
             None
         }
     }
@@ -222,10 +222,7 @@ pub(crate) fn pairs(at: &Cursor<'_>) -> Vec<(String, Option<String>)> {
         return items.iter().filter_map(split).collect();
     }
     if !at.is_map() {
-        at.error(format!(
-            "expected a mapping or a list of KEY=value, found {}",
-            at.node.kind()
-        ));
+        at.error_type("a mapping or a list of KEY=value");
         return Vec::new();
     }
     let entry = |entry: &Cursor<'_>| {

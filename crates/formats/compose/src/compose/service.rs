@@ -225,7 +225,7 @@ fn dependency(at: &Cursor<'_>) -> Option<Dependency> {
         return Some(started());
     }
     if !at.check_keys(keys::DEPENDENCY) {
-        at.error(format!("expected a mapping, found {}", at.node.kind()));
+        at.error_type("a mapping");
         return None;
     }
     Some(Dependency {

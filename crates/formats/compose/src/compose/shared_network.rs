@@ -26,12 +26,13 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
         let (Some(host), Some((_, site))) = (hosts.get(&colocated.name), colocated.shares_network_of.clone()) else {
             continue;
         };
-        let reject = |message: String, help: &str| sink.error(&site, message, Some(help.to_string()));
+        let reject = |message: String, help: &str| sink.defer(&site, message, Some(help.to_string()));
         let index = services.iter().position(|service| service.name == *host);
         let Some(index) = index else {
-            reject(
+            sink.error(
+                &site,
                 format!("no active service '{host}' with its own network"),
-                "refer to the service that owns the network",
+                Some("refer to the service that owns the network".to_string()),
             );
             continue;
         };

@@ -94,15 +94,37 @@ impl Sites {
     }
 }
 
-/// Reports every violation of the application as an error.
+/// Reports every violation of the application.
 pub(super) fn report(application: &Application, root: &Cursor<'_>, sites: &Sites, sink: &Sink) {
     let Err(violations) = application.validate() else {
         return;
     };
+    // A value that a reader has deferred is often a violation too.
+    let may_repeat = sink.has_deferred();
     for violation in violations.all() {
         let (site, message) = locate(violation, application, root, sites);
-        sink.error(&site, message, violation.hint.map(str::to_string));
+        let help = violation.hint.map(str::to_string);
+        if !is_deferred(&violation.path.0) {
+            sink.error(&site, message, help);
+        } else if !may_repeat {
+            sink.defer(&site, message, help);
+        }
     }
+}
+
+/// Returns whether the path is that of a service, or of a setting that Docker only checks when it creates the container.
+fn is_deferred(path: &[Segment]) -> bool {
+    let keys = path.iter().filter_map(|segment| match segment {
+        Segment::Key(key) => Some(key.as_str()),
+        Segment::Index(_) => None,
+    });
+    matches!(
+        keys.collect::<Vec<_>>()[..],
+        ["services", _]
+            | ["services", _, "ports" | "networks", ..]
+            | ["services", _, "template", "labels", ..]
+            | ["services", _, "template", _, "spec" | "resources", ..]
+    )
 }
 
 /// Returns the position of a violation and its message, which names the field if only the service was found.

@@ -17,6 +17,7 @@ pub(crate) struct Cursor<'a> {
     step: Step<'a>,
     parent: Option<&'a Cursor<'a>>,
     sink: &'a Sink,
+    defers: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -33,7 +34,13 @@ impl<'a> Cursor<'a> {
             step: Step::Root,
             parent: None,
             sink,
+            defers: false,
         }
+    }
+
+    /// Returns a cursor that [defers](Sink::defer) the errors of this value and its children, except wrong types and unknown keys.
+    pub fn deferring(self) -> Self {
+        Self { defers: true, ..self }
     }
 
     /// Returns the value of a key, unless it is absent or unset. Compose treats both the same.
@@ -65,7 +72,7 @@ impl<'a> Cursor<'a> {
                 .collect(),
             Value::Null => Vec::new(),
             Value::Scalar(_) | Value::List(_) => {
-                self.error(format!("expected a mapping, found {}", self.node.kind()));
+                self.error_type("a mapping");
                 Vec::new()
             }
         }
@@ -82,7 +89,7 @@ impl<'a> Cursor<'a> {
             }
             Value::Null => Vec::new(),
             Value::Scalar(_) | Value::Map(_) => {
-                self.error(format!("expected a list, found {}", self.node.kind()));
+                self.error_type("a list");
                 Vec::new()
             }
         }
@@ -163,7 +170,8 @@ impl<'a> Cursor<'a> {
             None if table.len() <= LISTED_MAX => format!("valid keys: {}", known.collect::<Vec<_>>().join(", ")),
             None => "custom fields must start with 'x-'".to_string(),
         };
-        self.error_key(format!("unknown key '{}'", self.key()), Some(help));
+        let message = format!("unknown key '{}'", self.key());
+        self.sink.error(&self.key_site(), message, Some(help));
     }
 
     /// Returns the nearest known word, unless the diagnostic limit has been reached.
@@ -175,17 +183,31 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    pub fn error(&self, message: impl Into<String>) {
+    fn report(&self, site: &Site, message: String, help: Option<String>) {
+        if self.defers {
+            self.sink.defer(site, message, help);
+        } else {
+            self.sink.error(site, message, help);
+        }
+    }
+
+    /// Reports a value of the wrong type.
+    pub fn error_type(&self, expected: &str) {
+        let message = format!("expected {expected}, found {}", self.node.kind());
         self.sink.error(&self.site(), message, None);
     }
 
+    pub fn error(&self, message: impl Into<String>) {
+        self.report(&self.site(), message.into(), None);
+    }
+
     pub fn error_with(&self, message: impl Into<String>, help: impl Into<String>) {
-        self.sink.error(&self.site(), message, Some(help.into()));
+        self.report(&self.site(), message.into(), Some(help.into()));
     }
 
     /// Reports an error at the key, for problems with the whole field or with a value that must not be shown.
     pub fn error_key(&self, message: impl Into<String>, help: Option<String>) {
-        self.sink.error(&self.key_site(), message, help);
+        self.report(&self.key_site(), message.into(), help);
     }
 
     pub fn warn(&self, message: impl Into<String>) {
@@ -233,6 +255,7 @@ impl<'a> Cursor<'a> {
             step,
             parent: Some(self),
             sink: self.sink,
+            defers: self.defers,
         }
     }
 }

@@ -20,6 +20,7 @@ pub fn options() -> Options {
         project_name: None,
         services: Vec::new(),
         no_interpolate: false,
+        lenient: false,
         base_dir: PathBuf::from(BASE_DIR),
         environment: environment
             .map(|(key, value)| (key.to_string(), value.to_string()))

@@ -1,9 +1,9 @@
 //! Unusual input that Docker Compose accepts: it either equals a usual spelling, or loads with a warning.
 
-use gantry_compose::Severity;
+use gantry_compose::{MemoryFiles, Options, Severity, Source};
 use gantry_model::spec::Application;
 
-use super::common::{line, load_texts};
+use super::common::{line, load_texts, options};
 
 /// Loads service `a` with `fields`. Returns the application and its warnings, which must all have a position.
 fn load(fields: &str) -> (Application, Vec<String>) {
@@ -18,6 +18,64 @@ fn load(fields: &str) -> (Application, Vec<String>) {
         "{fields}: {lines:?}"
     );
     (loaded.application.expect("there are no errors"), lines)
+}
+
+#[test]
+fn problems_that_only_prevent_deployment_are_warnings_if_lenient() {
+    const DECLARED: &str =
+        "networks: {n: }\nvolumes: {nfs: {driver: x}}\nsecrets: {unset: {environment: U}, lost: {file: a}}";
+    let load = |fields: &str, lenient: bool| {
+        let source = Source {
+            name: "compose.yaml".to_string(),
+            text: format!("services:\n  a: {{build: ., {fields}}}\n  b: {{image: i}}\n{DECLARED}\n"),
+        };
+        let options = Options { lenient, ..options() };
+        gantry_compose::load(&[source], &options, &MemoryFiles::default())
+    };
+    for fields in [
+        "image: 'i:'",
+        "image: 'a b'",
+        "secrets: [unset]",
+        "secrets: [lost]",
+        "volumes: ['nfs:/a']",
+        "volumes: [relative]",
+        "volumes: [{type: image, source: '', target: /a}]",
+        "tmpfs: ['/a:odd=1']",
+        "ipc: 'container:'",
+        "security_opt: ['seccomp:lost.json']",
+        "runtime: runsc",
+        "dns: [ns.example], extra_hosts: ['a:']",
+        "gpus: [{driver: amd}]",
+        "logging: {options: {max-size: ''}}",
+        "restart: sometimes",
+        "deploy: {placement: {constraints: [a]}}",
+        "network_mode: 'service:b', ports: [80]",
+        "networks: {n: {ipv4_address: '.0.5'}}",
+        "hostname: .a, working_dir: a, memswap_limit: 1g",
+        "ports: ['80:80', '80:81']",
+    ] {
+        assert!(load(fields, false).application.is_none(), "{fields}");
+        let loaded = load(fields, true);
+        let lines: Vec<String> = loaded.diagnostics.iter().map(line).collect();
+        assert!(
+            loaded.application.is_some() && !loaded.is_deployable,
+            "{fields}: {lines:?}"
+        );
+        let mut found = loaded.diagnostics.iter();
+        assert!(
+            found.any(|one| one.span.is_some() && one.message.starts_with("cannot be deployed: ")),
+            "{fields}: {lines:?}"
+        );
+    }
+    for fields in [
+        "logging: {a: b}",
+        "dns: [[a]]",
+        "secrets: [other]",
+        "secrets: [unset], scale: 4000000000",
+    ] {
+        assert!(load(fields, true).application.is_none(), "{fields}");
+    }
+    assert!(load("tty: true", true).is_deployable);
 }
 
 #[test]

@@ -28,7 +28,11 @@ pub(crate) fn volumes(at: &Cursor<'_>, namespace: &Name) -> BTreeMap<Name, Volum
     let volume = |entry: &Cursor<'_>| {
         let key = key_name(entry)?;
         entry.check_keys(keys::VOLUME);
-        let (external, shared_name) = network::shared(entry, &key, namespace);
+        let (external, mut shared_name) = network::shared(entry, &key, namespace);
+        if lacks_name(entry) {
+            // Of all names that it may have, `down --volumes` could remove only this one.
+            shared_name = Name::new(format!("{namespace}_{key}")).ok();
+        }
         let spec = VolumeSpec {
             shared_name,
             external,
@@ -39,6 +43,11 @@ pub(crate) fn volumes(at: &Cursor<'_>, namespace: &Name) -> BTreeMap<Name, Volum
         Some((key, spec))
     };
     at.all_entries().iter().filter_map(volume).collect()
+}
+
+/// Returns whether an external volume has an empty `name`. Its key may be the name of another volume.
+fn lacks_name(volume: &Cursor<'_>) -> bool {
+    network::is_external(volume) && volume.node.get("name").is_some_and(|name| name.text() == Some(""))
 }
 
 /// Reads a filesystem to mount as the volume, as with Docker's `local` driver. Fails with a reason and a hint.
@@ -67,6 +76,9 @@ pub(crate) fn check_storage(root: &Cursor<'_>, services: &BTreeMap<Name, Service
             continue;
         }
         let entry = entry.deferring();
+        if lacks_name(&entry) {
+            entry.error_with("the external volume's name is empty", "check for an unset variable");
+        }
         if let Some(driver) = entry.get("driver")
             && let Some(text) = non_empty_text(&driver).filter(|text| text != "local")
         {

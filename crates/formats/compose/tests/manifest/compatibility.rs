@@ -22,8 +22,8 @@ fn load(fields: &str) -> (Application, Vec<String>) {
 
 #[test]
 fn problems_that_only_prevent_deployment_are_warnings_if_lenient() {
-    const DECLARED: &str =
-        "networks: {n: }\nvolumes: {nfs: {driver: x}}\nsecrets: {unset: {environment: U}, lost: {file: a}}";
+    const DECLARED: &str = "networks: {n: }\nvolumes: {nfs: {driver: x}, old: {external: true, name: ''}}\n\
+        secrets: {unset: {environment: U}, lost: {file: a}}";
     let load = |fields: &str, lenient: bool| {
         let source = Source {
             name: "compose.yaml".to_string(),
@@ -38,6 +38,7 @@ fn problems_that_only_prevent_deployment_are_warnings_if_lenient() {
         "secrets: [unset]",
         "secrets: [lost]",
         "volumes: ['nfs:/a']",
+        "volumes: ['old:/a']",
         "volumes: [relative]",
         "volumes: [{type: image, source: '', target: /a}]",
         "tmpfs: ['/a:odd=1']",
@@ -76,6 +77,8 @@ fn problems_that_only_prevent_deployment_are_warnings_if_lenient() {
         assert!(load(fields, true).application.is_none(), "{fields}");
     }
     assert!(load("tty: true", true).is_deployable);
+    let application = load("volumes: ['old:/a']", true).application.expect("it loads");
+    assert_eq!(Vec::from_iter(application.external_volumes()), ["shop_old"]);
 }
 
 #[test]

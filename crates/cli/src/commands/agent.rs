@@ -32,7 +32,7 @@ pub struct AgentArgs {
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([0, 0, 0, 0], AGENT_PORT)))]
     listen: SocketAddr,
     /// Address advertised to servers and other nodes [default: the local address used to reach a server]
-    #[arg(long, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = daemon::parse_advertised)]
     advertise: Option<String>,
     /// Node name [default: the hostname]
     #[arg(long)]

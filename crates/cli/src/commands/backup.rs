@@ -48,7 +48,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "DIR", default_value = daemon::SERVER_DIR)]
     data_dir: PathBuf,
     /// Address advertised to other machines [default: this machine's address, port 7600]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = daemon::parse_advertised)]
     advertise: Option<String>,
     /// File with the backup's passphrase, age identity or unlock key, or - for stdin
     #[arg(long, value_name = "FILE")]

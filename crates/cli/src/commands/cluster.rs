@@ -79,7 +79,7 @@ pub struct InitArgs {
     #[arg(long, value_name = "DIR", default_value = daemon::SERVER_DIR)]
     data_dir: PathBuf,
     /// Address advertised to other machines [default: this machine's address, port 7600]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = daemon::parse_advertised)]
     advertise: Option<String>,
     /// Human-readable cluster name
     #[arg(long, default_value = "gantry")]

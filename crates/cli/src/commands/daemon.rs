@@ -218,6 +218,16 @@ pub fn with_port(address: &str, port: u16) -> String {
     }
 }
 
+/// Parses the value of `--advertise`, which other machines connect to.
+pub fn parse_advertised(address: &str) -> Result<String, &'static str> {
+    match with_port(address, 1).parse::<SocketAddr>() {
+        Ok(parsed) if parsed.ip().is_unspecified() => {
+            Err("other machines cannot connect to it; specify an address or name of this machine")
+        }
+        Ok(_) | Err(_) => Ok(address.to_string()),
+    }
+}
+
 /// Returns the default advertised address: the listen address if it is specific, otherwise the local address used to
 /// reach `servers`.
 pub fn advertised(listen: SocketAddr, servers: &[String]) -> String {
@@ -263,6 +273,14 @@ mod tests {
         ] {
             assert_eq!(with_port(text, 7600), address);
         }
+    }
+
+    #[test]
+    fn the_wildcard_address_cannot_be_advertised() {
+        for address in ["0.0.0.0", "0.0.0.0:7600", "::", "[::]:7600"] {
+            assert!(parse_advertised(address).is_err(), "{address}");
+        }
+        assert_eq!(parse_advertised("alpha").as_deref(), Ok("alpha"));
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub struct ServerArgs {
     listen: SocketAddr,
     /// Address advertised to other machines [default: the previous value, or this machine's address and the listen
     /// port]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = daemon::parse_advertised)]
     advertise: Option<String>,
     /// Additional name or IP address for the registry's TLS certificate, such as a load balancer's
     #[arg(long = "tls-name", value_name = "HOST")]

@@ -368,10 +368,14 @@ pub(super) fn update_service(
     cause: UpdateCause,
 ) -> Result<(), ApiError> {
     if existing.spec.is_one_off() || spec.is_one_off() {
-        let reason = "already exists, and a one-off command can neither be changed nor replace a service";
-        return Err(
-            ApiError::new(ErrorCode::Conflict, existing.object(), reason).hint("delete it, or use another name")
-        );
+        let (reason, hint) = match spec.is_one_off() && cause == UpdateCause::Apply {
+            true => ("already exists", "give the one-off command another name"),
+            false => (
+                "is a one-off command, which cannot be changed or restarted",
+                "remove it with `gantry service rm`",
+            ),
+        };
+        return Err(ApiError::new(ErrorCode::Conflict, existing.object(), reason).hint(hint));
     }
     if cause == UpdateCause::Apply {
         // A manifest does not carry the restart generation. A client requests new replicas by naming the next one.

@@ -121,14 +121,16 @@ fn containers_share_volumes_and_namespaces_and_mount_images() {
     assert!(refused.contains("mounter"), "{refused}");
 
     // Both users follow the replica that replaces their source.
-    let update = ["service", "update", "app", "--wait", "--env=A=new", "--env=B=new"];
+    let update = ["service", "update", "app", "--env=A=new", "--env=B=new"];
     let _ = cluster.gantry(&update).ok();
-    let first = shell(cluster, "app", "echo new > /dev/shm/file; cat /www/first");
-    assert_eq!(first, "new hook");
-    for service in ["debugger", "listener"] {
-        until("the namespace of the new replica", || {
-            let output = cluster.gantry(&["exec", service, "--", "cat", "/dev/shm/file"]);
-            if output.out.trim() == "new" {
+    for (service, line, expected) in [
+        ("app", "cat /www/first && echo new > /dev/shm/file", "new hook"),
+        ("debugger", "cat /dev/shm/file", "new"),
+        ("listener", "cat /dev/shm/file", "new"),
+    ] {
+        until(&format!("{service} prints '{expected}'"), || {
+            let output = cluster.gantry(&["exec", service, "--", "sh", "-c", line]);
+            if output.code == 0 && output.out.trim() == expected {
                 Ok(())
             } else {
                 Err(output.out + &output.err)

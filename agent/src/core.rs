@@ -329,12 +329,7 @@ impl Core {
         self.orphans.remove(&item.id);
         match self.workers.get(&item.id) {
             Some(worker) => {
-                // The worker reads only the latest command, and so cannot know whether a drain preceded it.
-                let was_drained = matches!(&*worker.borrow(), Some(Command::Put(last)) if last.desired > Desired::Run);
-                worker.send_replace(Some(match item.desired {
-                    Desired::Remove if !was_drained => Command::Delete(Arc::new(item)),
-                    Desired::Run | Desired::Drain | Desired::Stop | Desired::Remove => Command::Put(Arc::new(item)),
-                }));
+                worker.send_replace(Some(Command::Put(Arc::new(item))));
             }
             None => self.spawn(item),
         }

@@ -12,7 +12,7 @@ use crate::limits::{
     CONNECTIONS_POLL_INTERVAL, CONNECTIONS_QUIET_PERIOD, DRAIN_REPORT_DELAY, EVICTION_QUIET_PERIOD, LINGER_MAX,
     LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW,
 };
-use crate::shared::Shared;
+use crate::shared::{ClusterView, Shared};
 
 /// The progress of draining a replica's connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,6 +129,16 @@ pub(super) async fn wait_drained(
         }
         tokio::time::sleep(CONNECTIONS_POLL_INTERVAL.to_std()).await;
     }
+}
+
+/// Returns whether no other replica takes over the traffic, so that new connections are refused whether or not a late one is served.
+/// Another service may take over an ingress rule, or be selected by the same frontend.
+pub(super) fn has_no_successor(view: &ClusterView, item: &ReplicaAssignment) -> bool {
+    let own = view.services.get(&item.service);
+    let mut frontends = view.services.values();
+    own.is_some_and(|own| own.endpoints.is_empty() && own.ingress.is_none())
+        && item.spec.ingress.is_empty()
+        && !frontends.any(|one| one.has_selector && one.namespace == item.namespace)
 }
 
 /// Returns whether the replica has no connection at all, not even an idle one.

@@ -41,8 +41,6 @@ use crate::shared::Shared;
 pub(crate) enum Command {
     /// A new assignment from the leader.
     Put(Arc<ReplicaAssignment>),
-    /// The replica is to be removed without having been drained, as when its service is deleted.
-    Delete(Arc<ReplicaAssignment>),
     /// The replica is no longer in the assignment set.
     Unassigned,
     /// The replica must stop although it is still assigned: it is exclusive and the lease has expired, or the cluster was recovered.
@@ -85,8 +83,6 @@ pub(crate) struct Worker {
     listen_task: Option<AbortHandle>,
     /// The leader no longer tracks the replica, so its removal need not be reported.
     unassigned: bool,
-    /// Whether a connection that arrives after the stop request must still be served, because other replicas take over.
-    expects_late_connections: bool,
     /// Set for a one-off command that starts with a client attached.
     handover: Option<Arc<Handover>>,
 }
@@ -155,7 +151,6 @@ impl Worker {
             hook_tasks: BTreeMap::new(),
             listen_task: None,
             unassigned: false,
-            expects_late_connections: true,
         }
     }
 
@@ -220,12 +215,6 @@ impl Worker {
         match wake {
             // A replica's node, address and spec never change.
             Wake::Command(Some(Command::Put(item))) => self.on_assignment(&item),
-            Wake::Command(Some(Command::Delete(item))) => {
-                // Another service may be taking over the hosts and paths of its ingress rules.
-                self.expects_late_connections =
-                    self.record.item.desired > Desired::Run || !item.spec.ingress.is_empty();
-                self.on_assignment(&item);
-            }
             Wake::Command(Some(Command::Unassigned)) => {
                 (self.unassigned, self.record.item.desired) = (true, Desired::Remove);
                 self.step(Event::Unassigned);
@@ -576,7 +565,7 @@ impl Worker {
 
     fn watch_connections(&mut self, reported: Option<Connections>, until: Timestamp) {
         let (shared, id) = (Arc::clone(&self.shared), self.id());
-        let may_skip = !self.expects_late_connections && reported.is_none();
+        let may_skip = reported.is_none() && traffic::has_no_successor(&shared.cluster_view.load(), &self.record.item);
         self.tasks.spawn(async move {
             if may_skip && traffic::is_unused(&shared, id).await {
                 return Outcome::Drain(DrainStatus::Drained);

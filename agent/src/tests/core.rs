@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use gantry_datapath::{Connections, ListeningPorts};
-use gantry_model::ReplicaId;
 use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{HealthCheck, HealthTest, PortMode, PortSpec, Protocol, RestartPolicy};
-use gantry_model::{DurationMs, Timestamp};
+use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
+use serde_json::json;
 
 use super::harness::{Fixture, item, wanted};
 use crate::outbox::StatusUpdate;
@@ -289,8 +289,8 @@ async fn drain_waits_for_a_late_connection() {
 }
 
 #[tokio::test]
-async fn only_a_replica_that_was_drained_waits_for_a_late_connection_before_its_removal() {
-    for is_drained in [false, true] {
+async fn a_late_connection_is_awaited_only_if_another_replica_takes_over() {
+    for (has_successor, has_selector) in [(false, false), (true, false), (false, true)] {
         let fixture = Fixture::new();
         let mut agent = fixture.start();
         agent.begin_session().await;
@@ -306,17 +306,25 @@ async fn only_a_replica_that_was_drained_waits_for_a_late_connection_before_its_
             machine.connection_polls = VecDeque::from([Connections::default()]);
             machine.connections.insert(ReplicaId(1), busy);
         }
-        if is_drained {
-            agent.send_delta(vec![wanted(1, Desired::Drain)], vec![]).await;
-            agent.until_acknowledged().await;
-        }
-        agent.send_delta(vec![wanted(1, Desired::Remove)], vec![]).await;
+        let frontend = |id: u64, has_endpoint: bool, has_selector: bool| {
+            let endpoint =
+                json!({ "replica": ReplicaId(2), "node": NodeId(2), "slot": { "index": 2 }, "address": "10.128.9.2" });
+            let frontend = json!({
+                "id": ServiceId(id), "namespace": "shop", "name": format!("web{id}"), "endpoint_mode": "vip",
+                "endpoints": Vec::from_iter(has_endpoint.then_some(endpoint)), "has_selector": has_selector,
+            });
+            Assignment::Frontend(Arc::new(serde_json::from_value(frontend).expect("a frontend")))
+        };
+        let (own, other) = (frontend(1, has_successor, false), frontend(2, true, has_selector));
+        agent
+            .send_delta(vec![own, other, wanted(1, Desired::Stop)], vec![])
+            .await;
         let is_signalled = || fixture.machine.container(1).is_none_or(|one| !one.signals.is_empty());
         until("it stops or waits", || {
             is_signalled() || agent.observed(1).message.contains("in use")
         })
         .await;
-        assert_eq!(is_signalled(), !is_drained);
+        assert_eq!(is_signalled(), !has_successor && !has_selector);
         agent.stop().await;
     }
 }

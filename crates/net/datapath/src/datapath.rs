@@ -469,8 +469,8 @@ impl NodeDatapath {
     /// Fails before the first [`apply`](Self::apply), or if the kernel rejects a change. A retry resumes where this
     /// call stopped.
     pub async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, NetworkError> {
-        let link_settings = self.link_settings.load_full().ok_or(NetworkError::NotApplied)?;
         let planned = timeout(PLAN_WAIT_TIMEOUT, self.wait_until_planned(replica, address)).await;
+        let link_settings = self.link_settings.load_full().ok_or(NetworkError::NotApplied)?;
         let ipv6 = planned.unwrap_or_else(|_| {
             tracing::warn!(%replica, "attaching replica before the rules that allow its traffic are applied");
             false

@@ -49,7 +49,7 @@ fn describe_exit(exit: Exit, restarts: u32) -> String {
     };
     match (exit.oom_killed, exit.code) {
         (true, code) => format!("OOM-killed (exit code {code}){again}"),
-        (false, code) if code > 128 => format!("terminated by signal {}{again}", code - 128),
+        (false, code @ 129..=192) => format!("terminated by signal {}{again}", code - 128),
         (false, code) => format!("exited with code {code}{again}"),
     }
 }

@@ -124,7 +124,7 @@ fn containers_share_volumes_and_namespaces_and_mount_images() {
     let update = ["service", "update", "app", "--env=A=new", "--env=B=new"];
     let _ = cluster.gantry(&update).ok();
     for (service, line, expected) in [
-        ("app", "cat /www/first && echo new > /dev/shm/file", "new hook"),
+        ("app", "cat /www/first && echo $A > /dev/shm/file", "new hook"),
         ("debugger", "cat /dev/shm/file", "new"),
         ("listener", "cat /dev/shm/file", "new"),
     ] {

@@ -15,7 +15,7 @@ name: my-shop
 services:
   web:
     image: busybox:v1
-    command: [sleep, '1000']
+    command: [httpd, -f]
     stop_signal: SIGKILL
     environment: [PROJECT=shop]
     secrets: [password]

@@ -126,14 +126,15 @@ impl Assessor<'_> {
     fn summary(&self, verdict: &Verdict) -> String {
         let (state, service) = (self.state, self.service);
         let mut text = self.tally.describe(service);
-        if let Some(rollout) = service.rollout.as_deref().filter(|one| one.is_running()) {
+        let is_active = service.suspension.is_none();
+        if let Some(rollout) = service.rollout.as_deref().filter(|one| is_active && one.is_running()) {
             let word = match rollout.kind {
                 RolloutKind::Update => "rolling out",
                 RolloutKind::Rollback => "rolling back to",
             };
             text.push_str(&format!(", {word} revision {}", rollout.to));
         }
-        if strategy::awaiting_promotion(service).is_some() {
+        if is_active && strategy::awaiting_promotion(service).is_some() {
             let name = &service.name;
             text.push_str(&format!(
                 ", waiting for 'gantry service promote {name}' or 'gantry service abort {name}'"

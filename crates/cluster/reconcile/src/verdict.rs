@@ -121,7 +121,21 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         let reason = not_serving_reason(one)?;
         Some(format!("{}: {reason}", replica_name(state, one)))
     });
-    reason.unwrap_or_default()
+    // The slot of an exclusive replica that was stopped on an unreachable node stays empty.
+    let unfenced = || {
+        let mut stopped = state.replicas_of(service.id).filter(|one| one.desired > Desired::Run);
+        stopped.find_map(|one| {
+            Some(format!(
+                "{}: {}",
+                replica_name(state, one),
+                crate::fence::explain(state, one)?.0
+            ))
+        })
+    };
+    match reason {
+        None if service.spec.is_exclusive() => unfenced().unwrap_or_default(),
+        reason => reason.unwrap_or_default(),
+    }
 }
 
 /// Describes the slots that will not recover: their restart policy is exhausted, or nodes keep rejecting their replicas.

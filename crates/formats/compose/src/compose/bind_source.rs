@@ -5,6 +5,9 @@ use std::path::Path;
 /// Separates the directory of an included manifest from a source that is relative to it.
 const RELATIVE_MARK: &str = "/./";
 
+/// Follows the value of `$PWD`. It contains [`RELATIVE_MARK`].
+const WORKING_DIRECTORY_MARK: &str = "//./";
+
 /// Common file names that have no extension.
 const FILE_NAMES: &[&str] = &[
     ".env",
@@ -40,7 +43,13 @@ pub(crate) fn is_project_relative(source: &str) -> bool {
 pub(crate) fn mark_working_directory(text: &str) -> Option<String> {
     let rest = text.strip_prefix("${PWD}").or_else(|| text.strip_prefix("$PWD"))?;
     let is_whole = rest.is_empty() || rest.starts_with(['/', ':']);
-    is_whole.then(|| format!("$PWD{RELATIVE_MARK}{}", rest.trim_start_matches('/')))
+    is_whole.then(|| format!("$PWD{WORKING_DIRECTORY_MARK}{rest}"))
+}
+
+/// Returns a source as the manifest has it, if it is absolute there.
+pub(crate) fn written_absolute(source: &str) -> Option<String> {
+    let written = source.replacen(WORKING_DIRECTORY_MARK, "", 1);
+    (written.starts_with('/') && !is_project_relative(&written)).then_some(written)
 }
 
 /// Returns whether the short syntax may create a missing source as a directory, which requires a writable mount whose
@@ -93,9 +102,9 @@ mod tests {
     #[test]
     fn only_a_leading_working_directory_is_marked() {
         for (text, expected) in [
-            ("${PWD}/site:/site:ro", Some("$PWD/./site:/site:ro")),
-            ("$PWD:/app", Some("$PWD/./:/app")),
-            ("$PWD", Some("$PWD/./")),
+            ("${PWD}/site:/site:ro", Some("$PWD//.//site:/site:ro")),
+            ("$PWD:/app", Some("$PWD//./:/app")),
+            ("$PWD", Some("$PWD//./")),
             ("$PWD_DATA/db:/db", None),
             ("${PWD}-old/db:/db", None),
             ("/srv/shop/site:$PWD", None),
@@ -108,6 +117,7 @@ mod tests {
     fn a_source_of_an_included_manifest_stays_project_relative() {
         let source = rebased("../site", Path::new("/srv/shop/web")).expect("it is relative");
         assert!(is_project_relative(&source));
+        assert_eq!(written_absolute(&source), None);
         assert_eq!(rebased(&source, Path::new("/srv/shop")), None);
         assert!(!is_project_relative("/srv/shop/site") && !is_project_relative("~/site"));
     }

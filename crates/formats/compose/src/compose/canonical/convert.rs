@@ -219,6 +219,8 @@ pub(super) fn mount(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 
 fn short_mount(mount: &Mount, text: &str) -> Option<Map<String, Value>> {
     let written = text.split_once(':').map_or("", |(source, _)| source);
+    // As in Compose, an absolute bind source is shown as written.
+    let absolute = bind_source::written_absolute(written);
     let has_option = |word: &&str| mounts::short_options(text).any(|option| option == *word);
     let mut bind = json!({"selinux": (["z", "Z"].into_iter().find(has_option))});
     let (kind, source, volume) = match &mount.kind {
@@ -227,7 +229,7 @@ fn short_mount(mount: &Mount, text: &str) -> Option<Map<String, Value>> {
         } => {
             let is_given = *propagation != Propagation::default() || has_option(&"rprivate");
             bind["propagation"] = json!(is_given.then_some(propagation));
-            ("bind", shown_source(written, source), None)
+            ("bind", absolute.as_deref().unwrap_or(source.as_str()), None)
         }
         MountKind::Volume { no_copy, .. } => ("volume", written, Some(json!({"nocopy": no_copy}))),
         MountKind::Tmpfs { .. } => return None,
@@ -240,19 +242,13 @@ fn short_mount(mount: &Mount, text: &str) -> Option<Map<String, Value>> {
     Some(fields)
 }
 
-/// As in Compose, an absolute bind source is shown as written.
-fn shown_source<'s>(written: &'s str, resolved: &'s str) -> &'s str {
-    let is_absolute = written.starts_with('/') && !bind_source::is_project_relative(written);
-    if is_absolute { written } else { resolved }
-}
-
 pub(super) fn mount_source(writer: &Writer<'_>, mount: &Cursor<'_>) -> Option<Value> {
     let at = mount.get("source")?;
     let source = text(&at)?;
     let is_path = mount.read("type", text)? == "bind" && !writer.has_variable(&at);
     let path = is_path.then(|| mounts::node_path(&at, &source, writer.context));
-    let path = path.flatten().unwrap_or_else(|| source.clone());
-    Some(shown_source(&source, &path).into())
+    let path = bind_source::written_absolute(&source).or(path.flatten());
+    Some(path.unwrap_or(source).into())
 }
 
 pub(super) fn mount_target(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {

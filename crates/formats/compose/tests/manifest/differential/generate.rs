@@ -90,15 +90,14 @@ pub fn service(grammar: &mut Grammar, key: &'static str) -> Project {
 /// Generates a service with an empty, invalid or unsupported value.
 pub fn doubtful(grammar: &mut Grammar) -> Project {
     let entry = grammar.expand("<doubtful>");
-    let other = if entry.starts_with("image:") {
-        "build: ."
-    } else {
-        "image: app"
-    };
-    grammar
-        .project
-        .add(LAYERS[0], "services", &format!("web:\n  {other}\n  {entry}"));
-    with_fixtures(grammar)
+    let (key, value) = entry.split_once(": ").expect("a key and its value");
+    let other = if key == "image" { "build: ." } else { "image: app" };
+    let mut project = with_fixtures(grammar);
+    let mut absent = project.clone();
+    project.add(LAYERS[0], "services", &format!("web:\n  {other}\n  {entry}"));
+    absent.add(LAYERS[0], "services", &format!("web:\n  {other}"));
+    project.without_blank = grammar.is_form("blank", value).then(|| Box::new(absent));
+    project
 }
 
 /// Generates manifests and env files in several places, and options and variables that select among them.

@@ -62,6 +62,11 @@ impl Grammar {
         self.rules.keys().filter_map(key).collect()
     }
 
+    /// Returns whether a text is one of the forms of a rule.
+    pub fn is_form(&self, name: &str, text: &str) -> bool {
+        self.rules[name].contains(&text)
+    }
+
     /// Replaces the placeholders of a text.
     pub fn expand(&mut self, mut text: &str) -> String {
         let mut expanded = String::new();

@@ -23,8 +23,26 @@ pub const LENIENCY: &[&str] = &[
     "is already in use by service",
 ];
 
-/// Parts of the warnings with which Gantry departs from Compose. The values of such a project are not compared.
-pub const DEPARTURES: &[&str] = &["Docker Compose", "only TCP and UDP", "'provider' has no effect"];
+/// Parts of the warnings with which Gantry departs from Compose, each with the keys whose values may then differ.
+const DEPARTURES: &[(&str, &str)] = &[
+    (
+        "Docker Compose miscounts",
+        "annotations args command content entrypoint environment healthcheck labels",
+    ),
+    (
+        "Docker Compose keeps it because it was set in a list",
+        "environment labels",
+    ),
+    ("Docker Compose resets them to a required service_started", "depends_on"),
+    ("only TCP and UDP", "ports"),
+    ("'provider' has no effect", "exists"),
+];
+
+/// Returns the keys whose values may differ after a warning.
+pub fn departures(warning: &str) -> Vec<&'static str> {
+    let matching = DEPARTURES.iter().filter(|(part, _)| warning.contains(part));
+    matching.flat_map(|(_, keys)| keys.split(' ')).collect()
+}
 
 /// Removes from a model what the two programs print differently on purpose.
 pub fn normalize(model: &mut Value) {

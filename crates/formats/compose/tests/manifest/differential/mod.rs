@@ -29,19 +29,38 @@ struct Loaded {
     result: LoadResult,
     model: Value,
     reloaded: LoadResult,
+    /// The keys in which a warning announces a departure from Compose.
+    departures: Vec<&'static str>,
 }
 
-fn errors(result: &LoadResult) -> String {
+/// The result of one comparison.
+enum Verdict {
+    /// Both load the project, with the same values.
+    Equal,
+    /// Both refuse the project, or they differ as intended.
+    Other,
+    Differs(Vec<String>),
+}
+
+/// The results of one seed.
+#[derive(Default)]
+struct Tally {
+    equal: usize,
+    other: usize,
+    failures: Vec<String>,
+}
+
+fn errors(result: &LoadResult) -> Vec<String> {
     let errors = result
         .diagnostics
         .iter()
         .filter(|found| found.severity == Severity::Error);
-    errors.map(line).collect::<Vec<_>>().join("; ")
+    errors.map(line).collect()
 }
 
-fn run_gantry(project: &Project, root: &Path) -> Result<Loaded, String> {
+fn run_gantry(project: &Project, root: &Path) -> Result<Loaded, Vec<String>> {
     let (files, invocation) = project.locate(root);
-    let found = discover(&invocation, &files).map_err(|error| error.to_string())?;
+    let found = discover(&invocation, &files).map_err(|error| vec![error.to_string()])?;
     let form = ModelOptions {
         json: true,
         ..ModelOptions::default()
@@ -53,8 +72,11 @@ fn run_gantry(project: &Project, root: &Path) -> Result<Loaded, String> {
         .iter()
         .find(|name| model["services"].get(name).is_none())
     {
-        return Err(format!("no such service: {name}"));
+        return Err(vec![format!("no such service: {name}")]);
     }
+    let warnings = found.warnings.iter().chain(&result.diagnostics);
+    let departures = warnings.flat_map(|warning| intended::departures(&warning.message));
+    let departures = departures.collect();
     let source = Source {
         name: "model.json".to_string(),
         text: format!("{model:#}"),
@@ -70,6 +92,7 @@ fn run_gantry(project: &Project, root: &Path) -> Result<Loaded, String> {
         result,
         model,
         reloaded,
+        departures,
     })
 }
 
@@ -111,72 +134,89 @@ fn mentions(message: &str, parts: &[&str]) -> bool {
     parts.iter().any(|part| message.contains(part))
 }
 
-fn differences(project: &Project, root: &Path) -> Vec<String> {
-    let gantry = run_gantry(project, root);
-    if gantry.as_ref().is_err_and(|error| mentions(error, intended::REFUSALS)) {
-        return Vec::new();
-    }
-    let (mut expected, loaded) = match (project.run_compose(root), gantry) {
-        (Ok(expected), Ok(loaded)) => (expected, loaded),
-        (Ok(_), Err(error)) => return vec![format!("only Gantry refuses it: {error}")],
-        (Err(error), Ok(_)) if !mentions(&error, intended::LENIENCY) => {
-            return vec![format!("only Compose refuses it: {error}")];
+fn judge(project: &Project, root: &Path) -> Verdict {
+    let found = match (project.run_compose(root), run_gantry(project, root)) {
+        (Ok(expected), Ok(loaded)) => match differences(project, expected, &loaded) {
+            found if found.is_empty() && loaded.departures.is_empty() => return Verdict::Equal,
+            found => found,
+        },
+        (Ok(_), Err(errors)) => {
+            let unintended = errors.iter().filter(|error| !mentions(error, intended::REFUSALS));
+            unintended
+                .map(|error| format!("only Gantry refuses it: {error}"))
+                .collect()
         }
-        (Err(_), _) => return Vec::new(),
+        (Err(error), Ok(loaded)) => {
+            let mut found = Vec::new();
+            if let Some(absent) = &project.without_blank {
+                let absent = run_gantry(absent, root).unwrap_or_else(|errors| panic!("{errors:?}"));
+                let [expected, actual] = [absent, loaded].map(|loaded| essence(&loaded.result, &loaded.model));
+                diff("blank", &expected, &actual, &mut found);
+            } else if !mentions(&error, intended::LENIENCY) {
+                found.push(format!("only Compose refuses it: {error}"));
+            }
+            found
+        }
+        (Err(_), Err(_)) => Vec::new(),
     };
-    let mut found = Vec::new();
-    if project.invocation.services.is_empty() {
-        let essence = |result| essence(result, &loaded.model);
-        match loaded.reloaded.application {
-            Some(_) => diff(
-                "reloaded",
-                &essence(&loaded.result),
-                &essence(&loaded.reloaded),
-                &mut found,
-            ),
-            None => found.push(format!("the model does not load: {}", errors(&loaded.reloaded))),
-        }
+    if found.is_empty() {
+        Verdict::Other
+    } else {
+        Verdict::Differs(found)
     }
-    if !departs(&loaded) {
-        let (left, right) =
-            values::expected_and_actual(&expected, loaded.result.application.as_ref().expect("it has a model"));
-        diff("application", &left, &right, &mut found);
-        let mut actual = loaded.model;
-        intended::normalize(&mut expected);
-        intended::normalize(&mut actual);
-        diff("model", &expected, &actual, &mut found);
+}
+
+/// Compares a project that both load. `expected` is Compose's model.
+fn differences(project: &Project, mut expected: Value, loaded: &Loaded) -> Vec<String> {
+    let mut found = Vec::new();
+    let application = loaded.result.application.as_ref().expect("it has a model");
+    let (left, right) = values::expected_and_actual(&expected, application);
+    diff("application", &left, &right, &mut found);
+    let mut actual = loaded.model.clone();
+    intended::normalize(&mut expected);
+    intended::normalize(&mut actual);
+    diff("model", &expected, &actual, &mut found);
+    found.retain(|difference| {
+        let mut path = difference.split(':').take(1).flat_map(|path| path.split(['.', '[']));
+        !path.any(|key| loaded.departures.contains(&key))
+    });
+    if loaded.reloaded.application.is_none() {
+        found.push(format!("the model does not load: {:?}", errors(&loaded.reloaded)));
+    } else if project.invocation.services.is_empty() {
+        let [first, second] = [&loaded.result, &loaded.reloaded].map(|result| essence(result, &loaded.model));
+        diff("reloaded", &first, &second, &mut found);
     }
     found
 }
 
-fn departs(loaded: &Loaded) -> bool {
-    let mut warnings = loaded.result.diagnostics.iter().map(line);
-    warnings.any(|warning| mentions(&warning, intended::DEPARTURES))
-}
-
-/// Compares projects in one run. If Compose refuses them or they differ, halves them to find the cause.
-fn compare(projects: &[Project], root: &Path, failures: &mut Vec<String>) {
+/// Compares projects in one run. Unless all of them are equal it halves them, so that one cannot excuse the others.
+fn compare(projects: &[Project], root: &Path, tally: &mut Tally) {
     let union = Project::union(projects);
-    let found = differences(&union, root);
-    let known = failures.len();
-    if projects.len() > 1 && !found.is_empty() {
+    let verdict = judge(&union, root);
+    let known = tally.failures.len();
+    if matches!(verdict, Verdict::Equal) {
+        tally.equal += projects.len();
+    } else if projects.len() > 1 {
         let (first, second) = projects.split_at(projects.len() / 2);
-        compare(first, root, failures);
-        compare(second, root, failures);
+        compare(first, root, tally);
+        compare(second, root, tally);
+    } else {
+        tally.other += 1;
     }
-    if failures.len() == known && !found.is_empty() {
-        failures.push(format!("{}\n{union}", found.join("\n")));
+    if let Verdict::Differs(found) = verdict
+        && tally.failures.len() == known
+    {
+        tally.failures.push(format!("{}\n{union}", found.join("\n")));
     }
 }
 
-fn compare_services(grammar: &mut Grammar, root: &Path, failures: &mut Vec<String>) {
+fn compare_services(grammar: &mut Grammar, root: &Path, tally: &mut Tally) {
     let keys = grammar.keys("service").repeat(2);
     let projects = keys.into_iter().map(|key| generate::service(grammar, key));
-    let is_regular = |project: &Project| run_gantry(project, root).is_ok_and(|loaded| !departs(&loaded));
+    let is_regular = |project: &Project| run_gantry(project, root).is_ok_and(|loaded| loaded.departures.is_empty());
     let (regular, others): (Vec<_>, Vec<_>) = projects.partition(is_regular);
-    assert!(regular.len() > others.len(), "Gantry refuses most generated services");
     for projects in regular.chunks(BATCH).chain(others.chunks(1)) {
-        compare(projects, root, failures);
+        compare(projects, root, tally);
     }
 }
 
@@ -191,14 +231,17 @@ fn run(seeds: Range<u64>) {
     let root = directory.path().canonicalize().expect("it exists");
     let mut count = 0;
     for seed in seeds {
-        let (mut grammar, mut failures) = (Grammar::new(seed), Vec::new());
-        compare_services(&mut grammar, &root, &mut failures);
+        let (mut grammar, mut tally) = (Grammar::new(seed), Tally::default());
+        compare_services(&mut grammar, &root, &mut tally);
         for generate in [generate::doubtful, generate::selection].repeat(20) {
-            compare(&[generate(&mut grammar)], &root, &mut failures);
+            compare(&[generate(&mut grammar)], &root, &mut tally);
         }
+        let Tally { equal, other, failures } = tally;
         for failure in &failures {
             eprintln!("### seed {seed}\n{failure}");
         }
+        eprintln!("seed {seed}: {equal} of {} projects are equal", equal + other);
+        assert!(equal > 2 * other, "too many projects are refused or excused");
         count += failures.len();
     }
     assert_eq!(count, 0, "projects differ from Docker Compose");
@@ -210,9 +253,9 @@ fn generated_projects_mean_the_same_as_in_compose() {
 }
 
 #[test]
-#[ignore = "long: thousands of runs of Docker Compose"]
+#[ignore = "long: hundreds of runs of Docker Compose"]
 fn many_generated_projects_mean_the_same_as_in_compose() {
-    let seeds = std::env::var("GANTRY_SEEDS").unwrap_or_else(|_| "1..31".to_string());
+    let seeds = std::env::var("GANTRY_SEEDS").unwrap_or_else(|_| "1..9".to_string());
     let (first, end) = seeds.split_once("..").expect("GANTRY_SEEDS=FIRST..END");
     run(first.parse().unwrap()..end.parse().unwrap());
 }

@@ -18,6 +18,8 @@ pub struct Project {
     pub directory: Option<&'static str>,
     /// Its working directory is relative too.
     pub invocation: Invocation,
+    /// The project without its null or empty value. If only Gantry loads that value, the two must mean the same.
+    pub without_blank: Option<Box<Self>>,
 }
 
 impl Project {

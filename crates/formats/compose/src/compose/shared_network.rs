@@ -62,6 +62,12 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
         if colocated.has_restart && colocated.spec.restart.condition != RestartCondition::Any {
             message.push_str(", and is restarted whenever it exits");
         }
+        let own = &colocated.spec.template.first().spec;
+        let mut without_resolver = own.clone();
+        inherit_shared(&Default::default(), &mut without_resolver);
+        if without_resolver != *own {
+            message.push_str("; its own host name, DNS settings and extra_hosts have no effect");
+        }
         let hooks = &colocated.spec.template.init_containers;
         if hooks.iter().any(|one| one.has_volumes_of(&colocated.name)) {
             message.push_str("; its pre_start hooks run in each of them, before any container starts");

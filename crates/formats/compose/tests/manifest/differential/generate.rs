@@ -34,9 +34,15 @@ fn add_service(grammar: &mut Grammar, manifest: &str, head: &str, keys: &[&str],
             3 if manifest != LAYERS[2] && ["environment", "labels"].contains(key) => {
                 "{A: !reset null, a: !reset null}".to_string()
             }
+            // Compose cannot merge `all` with a list, or adds to it.
+            _ if overrides && *key == "gpus" => "!override <service.gpus>".to_string(),
             _ => format!("<service.{key}>"),
         };
-        service += &grammar.expand(&format!("\n  {key}: {value}"));
+        // Compose reads a tagged null as a string.
+        let entry = grammar.expand(&format!("\n  {key}: {value}"));
+        service += &entry
+            .replace("!override null", "!reset null")
+            .replace("!override ~", "!reset ~");
     }
     grammar.project.add(manifest, "services", &service);
 }

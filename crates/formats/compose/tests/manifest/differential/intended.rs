@@ -2,26 +2,41 @@
 
 use serde_json::{Value, json};
 
-/// Parts of Gantry's error messages for projects that Compose loads.
-pub const REFUSALS: &[&str] = &[
-    // Features that Gantry does not have.
-    "is not supported",
-    // Errors that Docker only reports when it creates the container.
+use super::project::Project;
+
+/// Parts of Gantry's error messages for projects that Compose loads. Docker reports them when it creates the container.
+const REFUSALS: &[&str] = &[
     "requires a memory limit",
     "is already published",
+    "devices[0]: must not be empty",
 ];
 
-/// Parts of Compose's error messages for projects that Gantry loads.
-pub const LENIENCY: &[&str] = &[
-    // Gantry reads a null value as an absent one, and a scalar as the type that its key needs.
-    "must be a",
-    "expected type",
+/// The parts of each of Compose's error messages for projects that Gantry loads.
+const LENIENCY: &[&[&str]] = &[
     // A later value of another type replaces an earlier one, and so does a mount whose target is spelled differently.
-    "cannot override",
-    "already mounted as",
-    // A container name is an alias, which several services may share.
-    "is already in use by service",
+    &["cannot override", ".x-custom"],
+    &["target /data already mounted as"],
+    // Compose cannot merge two empty mappings of hosts.
+    &["services.web", ".extra_hosts must be a mapping"],
+    // Gantry does not read a value that a later file replaces.
+    &["invalid boolean: part"],
+    // A container name is an alias, which may be shared. Gantry warns if it is not a valid name.
+    &["container name", "is already in use by service"],
+    &["container_name '-' does not match pattern"],
 ];
+
+/// Returns whether Gantry may report this error for a project that Compose loads.
+pub fn is_refusal(error: &str) -> bool {
+    REFUSALS.iter().any(|part| error.contains(part))
+}
+
+/// Returns whether Gantry may load a project for which Compose reports this error.
+pub fn is_leniency(project: &Project, error: &str) -> bool {
+    // Compose checks the dependencies before it activates the profiles of the services that the command names.
+    let is_activated = !project.invocation.services.is_empty() && error.contains("undefined service \"tool\"");
+    let matches = |parts: &&[&str]| parts.iter().all(|part| error.contains(part));
+    is_activated || LENIENCY.iter().any(matches)
+}
 
 /// Parts of the warnings with which Gantry departs from Compose, each with the keys whose values may then differ.
 const DEPARTURES: &[(&str, &str)] = &[
@@ -42,6 +57,14 @@ const DEPARTURES: &[(&str, &str)] = &[
 pub fn departures(warning: &str) -> Vec<&'static str> {
     let matching = DEPARTURES.iter().filter(|(part, _)| warning.contains(part));
     matching.flat_map(|(_, keys)| keys.split(' ')).collect()
+}
+
+/// Removes what a list with only an empty string, such as an unset variable, leaves in a model. Gantry skips that item.
+pub fn drop_empty_items(model: &mut Value) {
+    let empty = [json!([""]), json!({"": ""}), json!({"": null})];
+    for service in children(model, "/services").filter_map(Value::as_object_mut) {
+        service.retain(|key, value| key == "command" || key == "entrypoint" || !empty.contains(value));
+    }
 }
 
 /// Removes from a model what the two programs print differently on purpose.

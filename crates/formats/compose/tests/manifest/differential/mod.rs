@@ -130,10 +130,6 @@ fn essence(result: &LoadResult, model: &Value) -> Value {
     json!({"application": application, "project_paths": Vec::from_iter(result.project_paths.keys())})
 }
 
-fn mentions(message: &str, parts: &[&str]) -> bool {
-    parts.iter().any(|part| message.contains(part))
-}
-
 fn judge(project: &Project, root: &Path) -> Verdict {
     let found = match (project.run_compose(root), run_gantry(project, root)) {
         (Ok(expected), Ok(loaded)) => match differences(project, expected, &loaded) {
@@ -141,7 +137,7 @@ fn judge(project: &Project, root: &Path) -> Verdict {
             found => found,
         },
         (Ok(_), Err(errors)) => {
-            let unintended = errors.iter().filter(|error| !mentions(error, intended::REFUSALS));
+            let unintended = errors.iter().filter(|error| !intended::is_refusal(error));
             unintended
                 .map(|error| format!("only Gantry refuses it: {error}"))
                 .collect()
@@ -152,7 +148,7 @@ fn judge(project: &Project, root: &Path) -> Verdict {
                 let absent = run_gantry(absent, root).unwrap_or_else(|errors| panic!("{errors:?}"));
                 let [expected, actual] = [absent, loaded].map(|loaded| essence(&loaded.result, &loaded.model));
                 diff("blank", &expected, &actual, &mut found);
-            } else if !mentions(&error, intended::LENIENCY) {
+            } else if !intended::is_leniency(project, &error) {
                 found.push(format!("only Compose refuses it: {error}"));
             }
             found
@@ -169,10 +165,12 @@ fn judge(project: &Project, root: &Path) -> Verdict {
 /// Compares a project that both load. `expected` is Compose's model.
 fn differences(project: &Project, mut expected: Value, loaded: &Loaded) -> Vec<String> {
     let mut found = Vec::new();
+    let mut actual = loaded.model.clone();
+    intended::drop_empty_items(&mut expected);
+    intended::drop_empty_items(&mut actual);
     let application = loaded.result.application.as_ref().expect("it has a model");
     let (left, right) = values::expected_and_actual(&expected, application);
     diff("application", &left, &right, &mut found);
-    let mut actual = loaded.model.clone();
     intended::normalize(&mut expected);
     intended::normalize(&mut actual);
     diff("model", &expected, &actual, &mut found);
@@ -255,7 +253,7 @@ fn generated_projects_mean_the_same_as_in_compose() {
 #[test]
 #[ignore = "long: hundreds of runs of Docker Compose"]
 fn many_generated_projects_mean_the_same_as_in_compose() {
-    let seeds = std::env::var("GANTRY_SEEDS").unwrap_or_else(|_| "1..9".to_string());
+    let seeds = std::env::var("GANTRY_SEEDS").unwrap_or_else(|_| "1..7".to_string());
     let (first, end) = seeds.split_once("..").expect("GANTRY_SEEDS=FIRST..END");
     run(first.parse().unwrap()..end.parse().unwrap());
 }

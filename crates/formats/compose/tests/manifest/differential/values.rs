@@ -58,6 +58,8 @@ fn service_values(
 ) -> Vec<(&'static str, Value, Value)> {
     let (own, resources) = (&container.spec, json!(container.resources));
     let stored = json!(own);
+    // Docker refuses to create a container that shares a network and has its own resolver settings.
+    let is_guest = text(&service["network_mode"]).starts_with("service:");
     let mut values = Vec::new();
     for key in [
         "image",
@@ -74,7 +76,8 @@ fn service_values(
         "labels",
         "device_cgroup_rules",
     ] {
-        if key != "image" || !service[key].is_null() {
+        let is_inherited = is_guest && (key.starts_with("dns") || key == "domainname");
+        if !is_inherited && (key != "image" || !service[key].is_null()) {
             values.push((key, service[key].clone(), stored[key].clone()));
         }
     }
@@ -82,9 +85,7 @@ fn service_values(
         values.push((key, or(&service[key], json!(false)), stored[key].clone()));
     }
     for key in ["cap_add", "cap_drop"] {
-        let names = items(&service[key])
-            .filter(|name| *name != "")
-            .map(|name| json!(text(name).to_uppercase().trim_start_matches("CAP_")));
+        let names = items(&service[key]).map(|name| json!(text(name).to_uppercase().trim_start_matches("CAP_")));
         values.push((key, set(names), set(items(&stored[key]).cloned())));
     }
     for (key, directory, mounts) in [
@@ -146,7 +147,6 @@ fn service_values(
             set(entries(&service["ulimits"]).map(limit)),
             set(entries(&stored["ulimits"]).map(limit)),
         ),
-        ("extra_hosts", set(items(&service["extra_hosts"]).cloned()), set(hosts)),
         (
             "shm_size",
             json!(quantity(&[&service["shm_size"]], 1.0)),
@@ -163,6 +163,9 @@ fn service_values(
             actual_health(container),
         ),
     ]);
+    if !is_guest {
+        values.push(("extra_hosts", set(items(&service["extra_hosts"]).cloned()), set(hosts)));
+    }
     if service["volumes_from"].is_null() {
         values.push(("volumes", expected_mounts(model, service), actual_mounts(container)));
     }

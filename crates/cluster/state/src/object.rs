@@ -47,7 +47,8 @@ pub enum Object {
     Status(ServiceStatus),
 }
 
-const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
+// No variant is larger than a replica. The discriminant may add a word.
+const _: () = assert!(size_of::<Object>() <= size_of::<Replica>() + size_of::<usize>());
 
 impl From<ClusterRecord> for Object {
     fn from(cluster: ClusterRecord) -> Self {

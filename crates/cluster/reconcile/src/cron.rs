@@ -165,7 +165,6 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
         owner: Some(service.id),
         job: Default::default(),
         suspension: None,
-        stop_timeout: None,
         certificates: Default::default(),
         pull: Default::default(),
         quarantine: Default::default(),
@@ -235,6 +234,10 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>, run: &Service) {
     });
     let mut run = run.clone();
     run.deleting = true;
-    run.stop_timeout = builder.service.stop_timeout.filter(|_| builder.service.deleting);
+    run.metadata.stop_timeout = builder
+        .service
+        .metadata
+        .stop_timeout
+        .filter(|_| builder.service.deleting);
     builder.push(Op::put(run));
 }

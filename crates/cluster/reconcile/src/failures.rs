@@ -117,7 +117,7 @@ fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) ->
         .unwrap_or(old.created_at)
         .max(reachable_since(builder, old));
     let grace = builder.spec_of(old.revision).shutdown_time();
-    let grace = grace.max(builder.service.stop_timeout.unwrap_or_default());
+    let grace = grace.max(builder.service.metadata.stop_timeout.unwrap_or_default());
     Some((old.id, stop_requested_at.after(grace)))
 }
 

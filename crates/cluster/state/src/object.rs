@@ -47,8 +47,7 @@ pub enum Object {
     Status(ServiceStatus),
 }
 
-// No variant is larger than a replica. The discriminant may add a word.
-const _: () = assert!(size_of::<Object>() <= size_of::<Replica>() + size_of::<usize>());
+const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
 
 impl From<ClusterRecord> for Object {
     fn from(cluster: ClusterRecord) -> Self {

@@ -170,7 +170,7 @@ impl Object {
         match self {
             Self::Service(service) => {
                 let stopped = service.suspension.map(|_| Feature::StoppedServices);
-                let timeout = service.stop_timeout.map(|_| Feature::StopTimeout);
+                let timeout = service.metadata.stop_timeout.map(|_| Feature::StopTimeout);
                 service.spec.features().chain(stopped).chain(timeout).collect()
             }
             Self::Node(node) => {

@@ -387,7 +387,8 @@ mod tests {
     fn full_set_lists_all_replicas_including_known_ones() {
         let replica = Assignment::Replica(ReplicaAssignment {
             id: ReplicaId(7),
-            required_version: Default::default(), stop_timeout: None,
+            required_version: Default::default(),
+            stop_timeout: None,
             service: ServiceId(1),
             namespace: "shop".parse().expect("a name"),
             service_name: "web".parse().expect("a name"),

@@ -8,7 +8,6 @@ use crate::api;
 message! { object::Service => api::Service {
     id, namespace, name, spec, revision, networks, ports, rollout, deleting, owner, job, certificates, pull, quarantine,
     created_at as created_at_ms, updated_at as updated_at_ms, metadata as generation, suspension,
-    stop_timeout as stop_timeout_ms,
 } }
 
 enumeration! { object::Suspension => api::Suspension { Stopped, Starting } }

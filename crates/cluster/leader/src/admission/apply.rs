@@ -256,7 +256,7 @@ pub(super) fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: 
         rollout: false,
     });
     service.deleting = true;
-    service.stop_timeout = None;
+    service.metadata.stop_timeout = None;
     service.metadata.deleted_at = Some(builder.env.now());
     service.quarantine = Default::default();
     builder.ops.push(Op::put(service));
@@ -346,7 +346,6 @@ fn create_service(
         owner: None,
         job: Default::default(),
         suspension: None,
-        stop_timeout: None,
         certificates: Default::default(),
         pull: pull.into(),
         quarantine: Default::default(),

@@ -78,17 +78,16 @@ pub fn set_stop_timeout(
     let (timeout, transaction) = (Some(DurationMs::secs(u64::from(seconds))), &mut decision.transaction);
     let mut done = BTreeSet::new();
     for service in written(transaction).filter(|one| state.service(one.id).is_some()) {
-        service.stop_timeout = timeout;
+        service.metadata.stop_timeout = timeout;
         done.insert(service.id);
     }
     for stored in names.iter().filter_map(|name| state.service_named(namespace, name)) {
         let is_ending = stored.deleting || is_stopped(stored);
-        if is_ending && stored.stop_timeout != timeout && done.insert(stored.id) {
+        if is_ending && stored.metadata.stop_timeout != timeout && done.insert(stored.id) {
             transaction.require.push(unchanged(state, Key::Service(stored.id)));
-            transaction.ops.push(Op::put(Service {
-                stop_timeout: timeout,
-                ..stored.clone()
-            }));
+            let mut service = stored.clone();
+            service.metadata.stop_timeout = timeout;
+            transaction.ops.push(Op::put(service));
         }
     }
 }

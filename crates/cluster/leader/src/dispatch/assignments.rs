@@ -203,7 +203,7 @@ pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationM
     let (service, reason) = (state.service(replica.service)?, &replica.desired_reason);
     let is_ending = service.deleting || service.suspension == Some(Suspension::Stopped);
     let is_requested = is_ending || reason.is(StopCause::Replaced) || reason.is(StopCause::ScaledIn);
-    let timeout = service.stop_timeout.filter(|_| is_requested)?;
+    let timeout = service.metadata.stop_timeout.filter(|_| is_requested)?;
     // Fencing relies on the grace periods of the spec.
     let spec = &state.revision_of(replica.service, replica.revision)?.spec;
     let fenced = spec.template.long_running().filter(|_| spec.is_leased());

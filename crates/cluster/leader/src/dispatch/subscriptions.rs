@@ -397,7 +397,8 @@ fn note_replica_settings(state: &State, id: ServiceId, change: &Change, fanout: 
         .zip(service_in(&change.after))
         .is_some_and(|(before, after)| {
             before.spec.needs_replica_metrics() != after.spec.needs_replica_metrics()
-                || (after.stop_timeout.is_some() && before.stop_timeout != after.stop_timeout)
+                || (after.metadata.stop_timeout.is_some()
+                    && before.metadata.stop_timeout != after.metadata.stop_timeout)
         })
     {
         for (replica, node) in state.replicas_of(id).filter_map(|one| Some((one.id, one.node?))) {

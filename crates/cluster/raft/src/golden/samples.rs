@@ -273,7 +273,7 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
             "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
             "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT },
             "suspension": (version > ClusterVersion::BASE).then_some("stopped"),
-            "stop_timeout": (version > ClusterVersion::BASE).then_some(1_000),
+            "metadata": { "stop_timeout": (version > ClusterVersion::BASE).then_some(1_000) },
             "created_at": AT, "updated_at": AT,
         }))),
         revision(1, ServiceSpec::default()),

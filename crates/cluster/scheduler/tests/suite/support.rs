@@ -149,7 +149,6 @@ pub fn service(id: u64, title: &str, spec: &ServiceSpec) -> Object {
         owner: None,
         job: Default::default(),
         suspension: None,
-        stop_timeout: None,
         certificates: Default::default(),
         pull: Default::default(),
         quarantine: Default::default(),

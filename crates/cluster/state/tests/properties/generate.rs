@@ -396,7 +396,6 @@ fn service() -> impl Strategy<Value = Vec<Op>> {
             owner: None,
             job: Default::default(),
             suspension: None,
-            stop_timeout: None,
             certificates: Default::default(),
             pull: Default::default(),
             quarantine: Default::default(),

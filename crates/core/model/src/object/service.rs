@@ -9,7 +9,7 @@ use super::{Exposure, PullStatus, Rollout};
 use crate::boxed_or_default::static_default;
 use crate::resource::RecordMeta;
 use crate::spec::{PolicyRule, PortSpec, ServiceSpec};
-use crate::{BoxedOrDefault, DurationMs, Name, ServiceId, SmallMap, Text, Timestamp};
+use crate::{BoxedOrDefault, Name, ServiceId, SmallMap, Text, Timestamp};
 
 /// Default number of revisions to keep, as for a Kubernetes Deployment (`revisionHistoryLimit` 10).
 pub const HISTORY_REVISIONS: usize = 10;
@@ -43,9 +43,6 @@ pub struct Service {
     /// Set while the service is stopped, or waits to start again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspension: Option<Suspension>,
-    /// Replaces the grace period of the replicas that the latest write stops, removes, replaces or scales in.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop_timeout: Option<DurationMs>,
     /// The owning cron job, if this service is one of its runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<ServiceId>,

@@ -61,6 +61,9 @@ pub struct RecordMeta {
     /// See [`ObjectMeta::deleted_at`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deleted_at: Option<Timestamp>,
+    /// Replaces the grace period of the replicas that the latest write of a service stops, removes, replaces or scales in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_timeout: Option<crate::DurationMs>,
 }
 
 static_default!(RecordMeta);

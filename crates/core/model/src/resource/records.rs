@@ -40,6 +40,7 @@ impl Service {
             owners: requested.owners.clone(),
             finalizers: requested.finalizers.clone(),
             deleted_at: self.metadata.deleted_at,
+            stop_timeout: self.metadata.stop_timeout,
         };
         self.metadata = metadata.into();
     }
@@ -53,7 +54,7 @@ impl Service {
     /// Replaces the spec and starts a new generation.
     pub fn set_spec(&mut self, spec: Arc<ServiceSpec>) {
         self.spec = spec;
-        self.stop_timeout = None;
+        self.metadata.stop_timeout = None;
         self.metadata.spec_changes += 1;
     }
 

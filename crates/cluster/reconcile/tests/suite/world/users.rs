@@ -174,7 +174,6 @@ impl World {
             owner: None,
             job: Default::default(),
             suspension: None,
-            stop_timeout: None,
             certificates: Default::default(),
             pull: Default::default(),
             quarantine: Default::default(),

@@ -15,8 +15,8 @@ use crate::context::Context;
 use crate::recovery;
 use crate::registry::replicate_images;
 use crate::term::{
-    Standby, collect_garbage, expire_previous_lease, fan_out_changes, lead, pull_images, remove_volumes,
-    renew_certificates, rotate_tunnel_keys,
+    Standby, collect_garbage, expire_previous_lease, fan_out_changes, lead, publish_servers, pull_images,
+    remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
 use crate::term_state::TermHandle;
 
@@ -146,6 +146,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     let (handle, reports) = TermHandle::new(term);
     let handle = Arc::new(handle);
     tokio::spawn(fan_out_changes(context.clone(), handle.clone()));
+    tokio::spawn(publish_servers(context.clone(), handle.clone()));
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
     let (own_context, own_handle) = (context.clone(), handle.clone());

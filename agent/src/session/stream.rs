@@ -7,8 +7,8 @@ use gantry_model::spec::Usage;
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, ServiceId, Timestamp};
 use gantry_proto::internal::{Assignments, Status as StatusItem, Statuses, agent_message, server_message};
 use gantry_proto::{Convert, internal};
-use gantry_rpc::Revocations;
 use gantry_rpc::session::{SessionLink, SessionLoss};
+use gantry_rpc::{Revocations, ServerPool};
 use gantry_runtime::since_boot_ms;
 use tokio::sync::{mpsc, watch};
 
@@ -37,6 +37,7 @@ pub(super) struct SessionStream<'a> {
     lease: DurationMs,
     announcements: Arc<LeaderAnnouncements>,
     revocations: Revocations,
+    servers: ServerPool,
 }
 
 enum Wake {
@@ -75,6 +76,7 @@ impl<'a> SessionStream<'a> {
             lease: DurationMs(link.welcome().lease_ms),
             announcements: Arc::clone(&session.announcements),
             revocations: session.servers.revocations().clone(),
+            servers: session.servers.clone(),
             link,
         }
     }
@@ -183,9 +185,11 @@ impl<'a> SessionStream<'a> {
                 self.revocations.merge(Convert::from_proto(update)?);
             }
             server_message::Message::CaGeneration(generation) => self.revocations.announce_ca(generation),
-            server_message::Message::UdpHeartbeatStatus(_)
-            | server_message::Message::Welcome(_)
-            | server_message::Message::Part(_) => {}
+            server_message::Message::Welcome(welcome) => {
+                self.link.update_servers(&self.servers, &welcome);
+                super::save_servers(&self.shared, &self.servers);
+            }
+            server_message::Message::UdpHeartbeatStatus(_) | server_message::Message::Part(_) => {}
         }
         Ok(())
     }

@@ -118,6 +118,18 @@ pub(crate) struct State {
 }
 
 impl State {
+    /// Repeats the welcome in the open session, with these addresses.
+    pub(crate) fn send_servers(&self, servers: Vec<String>) {
+        let welcome = Welcome {
+            servers,
+            ..Welcome::default()
+        };
+        let message = Some(server_message::Message::Welcome(welcome));
+        let outgoing = self.outgoing.as_ref().expect("a session is open");
+        let sent = outgoing.try_send(Ok(ServerMessage { message }));
+        sent.expect("the channel has capacity");
+    }
+
     fn renew(&self, heartbeat: &Heartbeat) {
         let renewed = Renewed {
             acked_ms: heartbeat.sent_ms,

@@ -165,6 +165,22 @@ async fn silent_relay_is_replaced_by_another_server() {
 }
 
 #[tokio::test]
+async fn agent_fails_over_to_a_server_that_joined_during_its_session() {
+    let cluster = Cluster::new();
+    let (known, joined) = (cluster.server().await, cluster.server().await);
+    // A relayed session is probed, so the agent notices the silence. Nothing listens on this port.
+    known.state().relays_to = Some("127.0.0.1:1".to_string());
+    let fixture = Fixture::new();
+    let agent = fixture.start_in(&cluster, vec![known.address.to_string()]);
+    until("a session", || known.state().sessions == 1).await;
+    let servers = vec![known.address.to_string(), joined.address.to_string()];
+    known.state().send_servers(servers);
+    known.state().is_silent = true;
+    until("a session with the new server", || joined.state().sessions == 1).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn server_of_another_cluster_is_not_trusted() {
     let (cluster, other_cluster) = (Cluster::new(), Cluster::new());
     let (impostor, server) = (other_cluster.server().await, cluster.server().await);

@@ -86,6 +86,8 @@ pub(super) fn spawn(
     term.sources().insert(node, origin.source);
     let mut session = gantry_leader::Session::open(node, id, deadline, &mut term.leases(), &mut term.acks()).awaiting();
     session.set_digest(admitted.digest);
+    // Subscribed before the welcome is built, so that no change is missed.
+    let servers = term.servers.subscribe();
     let mut task = SessionTask {
         may_relay: may_relay(&context.raft.state(), &admitted.node_info.facts),
         context,
@@ -105,7 +107,7 @@ pub(super) fn spawn(
         revocations_seen: admitted.revocations_seen,
     };
     task.queue_welcome();
-    tokio::spawn(task.run(incoming, admitted.node_info.name));
+    tokio::spawn(task.run(incoming, servers, admitted.node_info.name));
     receiver
 }
 
@@ -146,6 +148,9 @@ enum PendingUpdate {
     Complete,
 }
 
+/// Signals a change of the servers' addresses.
+type Servers = watch::Receiver<Vec<String>>;
+
 /// An event that wakes the session loop.
 enum Wake {
     Agent(Result<Option<AgentMessage>, ApiError>),
@@ -155,13 +160,14 @@ enum Wake {
     UdpHeartbeat,
     Revocations,
     CaGeneration,
+    Servers,
     TermEnded,
 }
 
 impl SessionTask {
-    async fn run(mut self, mut incoming: Incoming, name: String) {
+    async fn run(mut self, mut incoming: Incoming, mut servers: Servers, name: String) {
         tracing::info!(node = %name, session = %self.id, relayed = self.origin.is_relayed, "session opened");
-        let reason = match self.serve(&mut incoming).await {
+        let reason = match self.serve(&mut incoming, &mut servers).await {
             Ok(()) => "closed by the agent".to_string(),
             Err(problem) => problem.to_string(),
         };
@@ -172,14 +178,19 @@ impl SessionTask {
         tracing::info!(node = %name, session = %self.id, reason, "session ended");
     }
 
-    async fn serve(&mut self, incoming: &mut Incoming) -> Result<(), ApiError> {
+    async fn serve(&mut self, incoming: &mut Incoming, servers: &mut Servers) -> Result<(), ApiError> {
         let notifier = self.term.subscribe(self.node, &self.session)?;
-        let ended = self.event_loop(incoming, &notifier).await;
+        let ended = self.event_loop(incoming, &notifier, servers).await;
         self.term.subscribers().unsubscribe(self.node, &notifier);
         ended
     }
 
-    async fn event_loop(&mut self, incoming: &mut Incoming, notifier: &SessionNotifier) -> Result<(), ApiError> {
+    async fn event_loop(
+        &mut self,
+        incoming: &mut Incoming,
+        notifier: &SessionNotifier,
+        servers: &mut Servers,
+    ) -> Result<(), ApiError> {
         let mut revocations = self.context.channels.revocations().subscribe();
         self.send_revocations(&mut revocations).await?;
         let mut ca_generation = self.context.channels.revocations().ca_generation();
@@ -192,7 +203,13 @@ impl SessionTask {
                 waiter.enqueue(&self.term.send_limiter, priority);
             }
             match self
-                .select(incoming, notifier, &mut waiter, (&mut revocations, &mut ca_generation))
+                .select(
+                    incoming,
+                    notifier,
+                    &mut waiter,
+                    servers,
+                    (&mut revocations, &mut ca_generation),
+                )
                 .await
             {
                 Wake::Agent(Ok(None)) => return Ok(()),
@@ -226,6 +243,10 @@ impl SessionTask {
                     let message = server_message::Message::CaGeneration(*ca_generation.borrow());
                     waiter.run_without_permit(self.send(message)).await?;
                 }
+                Wake::Servers => {
+                    let message = self.welcome(None);
+                    waiter.run_without_permit(self.send(message)).await?;
+                }
                 Wake::TermEnded => {
                     return Err(ApiError::new(
                         ErrorCode::Unavailable,
@@ -243,6 +264,7 @@ impl SessionTask {
         incoming: &mut Incoming,
         notifier: &SessionNotifier,
         waiter: &mut Waiter,
+        servers: &mut Servers,
         (revocations, ca_generation): (&mut watch::Receiver<RevocationList>, &mut watch::Receiver<u64>),
     ) -> Wake {
         let debounce = self.debounce_until.saturating_sub(self.context.env.monotonic());
@@ -268,6 +290,7 @@ impl SessionTask {
             () = udp_heartbeat => Wake::UdpHeartbeat,
             Ok(()) = revocations.changed() => Wake::Revocations,
             Ok(()) = ca_generation.changed() => Wake::CaGeneration,
+            Ok(()) = servers.changed() => Wake::Servers,
         }
     }
 
@@ -286,6 +309,15 @@ impl SessionTask {
             .register(&self.context, self.node, self.id, self.timing);
         let (udp_heartbeat, offer) = admitted.unzip();
         self.udp_heartbeat = udp_heartbeat;
+        let message = Some(self.welcome(offer));
+        let queued = self
+            .outgoing
+            .try_send(gantry_proto::encode_frames(ServerMessage { message }));
+        debug_assert!(queued.is_ok(), "a new channel has capacity");
+    }
+
+    /// Builds the welcome. It is repeated when the servers change, and the agent then reads only their addresses.
+    fn welcome(&self, offer: Option<internal::UdpHeartbeatOffer>) -> server_message::Message {
         let members = self.context.raft.members();
         let timing = self.timing;
         let servers = members.servers.iter().map(|server| server.address.clone()).collect();
@@ -294,7 +326,7 @@ impl SessionTask {
         let relays = followers.filter(|server| self.may_relay && server.id != self.context.server);
         let relays = relays.map(|server| server.address.clone()).collect();
         let nodes = self.term.leases().node_count().saturating_sub(SPREAD_NODES_MIN);
-        let message = Some(server_message::Message::Welcome(Welcome {
+        server_message::Message::Welcome(Welcome {
             session: self.id.to_string(),
             heartbeat_ms: timing.heartbeat.0,
             lease_ms: timing.lease.0,
@@ -305,11 +337,7 @@ impl SessionTask {
             relays,
             spread_ms: nodes as u64 * SPREAD_MS_PER_NODE,
             is_recovered: recovery::is_recent(&self.context.raft.shared_state(), self.context.env.now()),
-        }));
-        let queued = self
-            .outgoing
-            .try_send(gantry_proto::encode_frames(ServerMessage { message }));
-        debug_assert!(queued.is_ok(), "a new channel has capacity");
+        })
     }
 
     /// Sends the revocations that the agent lacks. Fails, and so ends the session, if the node itself is revoked.

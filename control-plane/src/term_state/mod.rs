@@ -54,6 +54,8 @@ pub struct TermHandle {
     pub send_limiter: SendLimiter,
     /// Scheduling delay of the session runtime, which delays heartbeats.
     pub session_lag: SessionRuntimeLag,
+    /// The addresses of the servers. Sessions pass changes on to their agents.
+    pub servers: watch::Sender<Vec<String>>,
     leases: Mutex<Leases>,
     sources: Mutex<IdMap<NodeId, IpAddr>>,
     acks: Mutex<Acknowledgements>,
@@ -158,6 +160,7 @@ impl TermHandle {
             fast_path: FastPathSlot::default(),
             send_limiter: SendLimiter::default(),
             session_lag: SessionRuntimeLag::default(),
+            servers: watch::Sender::new(Vec::new()),
             leases: Mutex::default(),
             sources: Mutex::default(),
             acks: Mutex::default(),

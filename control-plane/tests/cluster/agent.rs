@@ -37,6 +37,8 @@ pub struct Received {
     pub stopped_while_routed: Vec<String>,
     /// The number of complete sets, one for each session.
     pub complete_sets: usize,
+    /// The addresses in the latest welcome.
+    pub servers: Vec<String>,
     seen: BTreeSet<AssignmentKey>,
     applied: u64,
 }
@@ -147,10 +149,16 @@ impl Session {
                 next = incoming.next() => {
                     let Some(next) = next else { return Ok(()) };
                     let whole = parts.join(next?).expect("parts of a message");
-                    if let Some(server_message::Message::Assignments(set)) = whole.and_then(|whole| whole.message) {
-                        for reply in self.apply(&set) {
-                            let _ = sender.send(message(reply)).await;
+                    match whole.and_then(|whole| whole.message) {
+                        Some(server_message::Message::Assignments(set)) => {
+                            for reply in self.apply(&set) {
+                                let _ = sender.send(message(reply)).await;
+                            }
                         }
+                        Some(server_message::Message::Welcome(welcome)) => {
+                            self.received.lock().expect("lock is not poisoned").servers = welcome.servers;
+                        }
+                        Some(_) | None => {}
                     }
                 }
             }
@@ -163,6 +171,7 @@ impl Session {
             *received = Received {
                 stopped_while_routed: std::mem::take(&mut received.stopped_while_routed),
                 complete_sets: received.complete_sets + 1,
+                servers: std::mem::take(&mut received.servers),
                 ..Received::default()
             };
         } else if set.applies_to != received.applied {

@@ -53,3 +53,12 @@ async fn agents_of_followers_keep_their_connections_across_a_leader_change() {
         assert_eq!(connections.load(Ordering::Relaxed), *before);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_session_learns_of_a_server_that_joins_later() {
+    let (mut cluster, agents) = with_agents(1, 1).await;
+    agents[0].until(|received| received.servers.len() == 1).await;
+    cluster.add().await;
+    let added = cluster.servers[1].address.to_string();
+    agents[0].until(|received| received.servers.contains(&added)).await;
+}

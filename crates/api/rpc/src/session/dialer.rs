@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gantry_env::{Backoff, Env, System};
 use gantry_model::DurationMs;
-use gantry_proto::internal::{Hello, Welcome};
+use gantry_proto::internal::Hello;
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
@@ -72,7 +72,7 @@ impl SessionDialer {
     pub async fn open(&mut self, address: &str, hello: Hello) -> Result<SessionLink, Status> {
         let opened = SessionLink::open(&self.servers, address, &self.unreachable, hello).await;
         match &opened {
-            Ok(link) => self.update_servers(address, link.welcome()),
+            Ok(link) => link.update_servers(&self.servers, link.welcome()),
             Err(failure) => match status::leader(failure).filter(|leader| leader != address) {
                 Some(leader) if self.redirects < REDIRECTS_MAX => {
                     self.redirects += 1;
@@ -120,15 +120,6 @@ impl SessionDialer {
             }
         }
         (self.unreachable, self.redirects) = (unreachable, 0);
-    }
-
-    /// Puts the session's server first, so that the agent's other calls also avoid an unreachable leader.
-    fn update_servers(&self, current: &str, welcome: &Welcome) {
-        let mut addresses = welcome.servers.clone();
-        addresses.sort_by_key(|address| address != current);
-        if !addresses.is_empty() {
-            self.servers.set_addresses(addresses);
-        }
     }
 }
 

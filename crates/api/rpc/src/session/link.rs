@@ -136,6 +136,16 @@ impl SessionLink {
         &self.welcome
     }
 
+    /// Gives the pool the addresses in a welcome, which the leader repeats when they change. The session's server comes first, so that
+    /// the agent's other calls also avoid an unreachable leader.
+    pub fn update_servers(&self, servers: &ServerPool, welcome: &Welcome) {
+        let mut addresses = welcome.servers.clone();
+        addresses.sort_by_key(|address| *address != self.address);
+        if !addresses.is_empty() {
+            servers.set_addresses(addresses);
+        }
+    }
+
     /// Returns how often [`Self::heartbeat`] must be called.
     #[must_use]
     pub fn heartbeat_interval(&self) -> DurationMs {

@@ -351,7 +351,7 @@ fn untouched_mounts(container: &ContainerSpec, pass: Pass) -> Vec<(&Path, &'stat
         };
         untouched.push((Path::new(&mount.target), kind));
     }
-    for mount in &container.project_mounts {
+    for mount in container.project_mounts.iter() {
         if let Delivery::Copy {
             target,
             read_only: true,

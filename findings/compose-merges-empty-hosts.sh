@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `extra_hosts: {}` is valid in one file. If an override file has it too, Docker Compose 5.5.1 refuses the merged project and says
+# `extra_hosts: {}` is valid in one file. If an override file has it too, Docker Compose 5.5.1 refuses the merged project and reports
 # that the value is not a mapping.
 #
 # Output seen:

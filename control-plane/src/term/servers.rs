@@ -1,4 +1,4 @@
-//! Tells the open sessions when the servers change. Otherwise an agent could not fail over to a server that joined after its session
+//! Notifies the open sessions when the servers change. Otherwise an agent could not fail over to a server that joined after its session
 //! was opened.
 
 use std::sync::Arc;

@@ -87,7 +87,12 @@ pub(super) fn active_profiles(services: &Cursor<'_>, context: &Context<'_>) -> V
 
 /// A profile may be empty, which is the profile that is active by default.
 fn profiles_of(service: &Cursor<'_>) -> Vec<String> {
-    let read = |at: &Cursor<'_>| Some(at.items_or_one().iter().filter_map(text).collect());
+    let read = |at: &Cursor<'_>| {
+        if at.is_empty_text() {
+            at.error_type("a list");
+        }
+        Some(at.items_or_one().iter().filter_map(text).collect())
+    };
     service.read("profiles", read).unwrap_or_default()
 }
 

@@ -142,7 +142,7 @@ fn add_volumes(request: &mut DeleteServicesRequest, manifest: Option<&Manifest>,
     }
 }
 
-/// After an earlier `down`, only the manifest specifies the project's volumes from external ones, which must not be removed.
+/// After an earlier `down`, only the manifest distinguishes the project's volumes from external ones, which must not be removed.
 async fn warn_about_unknown_volumes(client: &Client, namespace: &str) -> Result<(), ApiError> {
     let (prefix, mut names) = (format!("{namespace}_"), BTreeSet::new());
     for one in client.list_resources(resources::Kind::Volume, namespace).await? {

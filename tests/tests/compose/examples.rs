@@ -107,8 +107,9 @@ fn reverse_proxy_behaves_as_under_docker_compose() {
 }
 
 fn compare(example: &Example) {
-    let version = Command::new("docker-compose").args(["version", "--short"]).output();
-    if !version.is_ok_and(|version| version.stdout.starts_with(b"5.")) {
+    // The build from conda-forge reports the version `dev`, so this looks for an option that version 5 has.
+    let help = Command::new("docker-compose").args(["config", "--help"]).output();
+    if !help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--lock-image-digests")) {
         eprintln!("SKIP: Docker Compose 5 is not installed: run deploy/setup");
         return;
     }

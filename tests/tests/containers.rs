@@ -254,6 +254,8 @@ fn logs_top_and_stats_describe_a_running_container() {
 fn container_is_paused_renamed_stopped_started_and_removed() {
     let cluster = &start(1);
     start_web(cluster);
+    // With a namespace, the name is that of a service.
+    let _ = cluster.gantry_on(NODE, &["kill", "-n", "shop", "web"]).fails_with(1);
     let _ = on_node(cluster, &["pause", "web"]);
     until_status(cluster, "web", "paused");
     let _ = on_node(cluster, &["unpause", "web"]);

@@ -482,7 +482,7 @@ fn a_namespace_is_refused_where_it_has_no_effect() {
         "node ls",
         "volume ls",
         "image ls",
-        "stop box",
+        "container prune -f",
     ] {
         let mut gantry = std::process::Command::new(binary());
         let output = gantry.args(command.split(' ')).args(["-n", "site"]).output();

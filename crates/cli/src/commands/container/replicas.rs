@@ -58,8 +58,8 @@ where
 {
     let mut failed = false;
     for container in containers {
-        // A node could match `shop/web.1` with an earlier replica of that slot.
-        let response = if container.find('/').is_some_and(|at| at > 0) {
+        // A node could match `shop/web.1` with an earlier replica of that slot, and its standalone containers are in no namespace.
+        let response = if global.namespace.is_some() || container.find('/').is_some_and(|at| at > 0) {
             Err(ApiError::new(ErrorCode::NotFound, container.as_str(), "not found"))
         } else {
             call(container.clone()).await.map_err(|status| stream_problem(&status))

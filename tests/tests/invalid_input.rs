@@ -63,7 +63,7 @@ fn invalid_manifests_are_rejected_quickly() {
         (
             "malformed",
             format!("{GOOD}  web: {{image: \"x\n"),
-            &["malformed.yaml:4", "quoted scalar"],
+            &["malformed.yaml:4", "unclosed quote"],
         ),
         (
             "cycle",

@@ -70,7 +70,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     }
     let deployed = selection::deployed(&client, namespace).await?;
     let services = Services::of(manifest, &deployed);
-    let mut names = services.with_dependants(services.named(&args.services)?, |how| how.required);
+    let mut names = services.with_dependants(services.named_to_stop(&args.services)?, |how| how.required);
     let orphans = manifest.map(|one| orphans(&selection::defined(one), &deployed));
     match args.remove_orphans {
         true => names.extend(orphans.unwrap_or_default()),
@@ -79,6 +79,11 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     let deployed: Vec<&Service> = deployed.iter().filter(|one| names.contains(&one.name)).collect();
     let mut removed: Names = deployed.iter().map(|one| one.name.clone()).collect();
     if options.dry_run {
+        if args.volumes || args.rmi.is_some() {
+            output::note(
+                "warning: a dry run does not list the volumes and images that --volumes and --rmi would remove",
+            );
+        }
         return preview("remove", namespace, &strings(&removed));
     }
     let mut request = deletion(namespace, &names, args.timeout);

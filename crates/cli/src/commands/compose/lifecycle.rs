@@ -142,7 +142,7 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
 /// Stops services.
 pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;
-    let mut names = target.services().named(&args.services)?;
+    let mut names = target.services().named_to_stop(&args.services)?;
     names.retain(|name| target.is_deployed(name));
     if options.dry_run {
         return preview("stop", &target.project.namespace, &strings(&names));
@@ -161,7 +161,9 @@ pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) ->
 pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;
     let (services, namespace) = (target.services(), &target.project.namespace);
-    let selected = services.with_dependants(services.named(&args.services)?, |how| how.restart && !args.no_deps);
+    let selected = services.with_dependants(services.named_to_stop(&args.services)?, |how| {
+        how.restart && !args.no_deps
+    });
     let mut ordered = services.with_dependencies(&selected);
     ordered.retain(|name| selected.contains(name));
     let names = target.existing(ordered)?;

@@ -40,6 +40,22 @@ impl<'a> Services<'a> {
         names.iter().map(|name| self.find(name)).collect()
     }
 
+    /// Like [`Self::named`], for a command that stops replicas.
+    ///
+    /// # Errors
+    /// Also fails for a co-located container whose service is not named too, because the command would affect that service.
+    pub fn named_to_stop(&self, names: &[String]) -> Result<Names, ApiError> {
+        for name in names {
+            let owner = self.find(name)?;
+            if !names.iter().any(|one| one == owner.as_str()) {
+                let reason = format!("runs in the replicas of service {owner}, and cannot be stopped separately");
+                let problem = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
+                return Err(problem.hint(format!("name {owner} to act on both")));
+            }
+        }
+        self.named(names)
+    }
+
     /// Returns the service with this name, or with a co-located container of this name.
     ///
     /// # Errors
@@ -191,6 +207,19 @@ configs:
         assert_eq!(dependants(|how| how.restart), ["api", "db"]);
         let problem = services.find("cache").expect_err("it does not exist");
         assert!(problem.hint.ends_with("api, db, web"), "{problem:?}");
+    }
+
+    #[test]
+    fn a_colocated_container_does_not_stop_its_service() {
+        let application = application();
+        let services = Services::declared(&application);
+        let select = |names: &[&str]| {
+            let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+            services.named_to_stop(&names).map(|found| strings(&found))
+        };
+        assert!(select(&["proxy"]).is_err());
+        assert_eq!(select(&["proxy", "web"]).expect("both are named"), ["web"]);
+        assert_eq!(select(&[]).expect("all are meant"), ["api", "db", "web"]);
     }
 
     #[test]

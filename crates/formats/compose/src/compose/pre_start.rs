@@ -1,6 +1,7 @@
 //! `pre_start`: init containers with the environment and the volumes of the service's container.
 
 use gantry_model::Name;
+use gantry_model::limits::CONTAINERS_MAX;
 use gantry_model::spec::{Container, ContainerSpec, Join, JoinKind, JoinSource, ServiceSpec};
 
 use super::container::{command_line, user};
@@ -17,6 +18,14 @@ pub(crate) fn containers(service: &Cursor<'_>, main: &Container, context: &Conte
         return Vec::new();
     };
     let hooks = list.items();
+    // Checked before validation, because each hook gets a copy of the environment.
+    if hooks.len() > CONTAINERS_MAX {
+        list.error(format!(
+            "there are {} hooks, and the limit is {CONTAINERS_MAX}",
+            hooks.len()
+        ));
+        return Vec::new();
+    }
     let numbered = hooks.iter().zip(1..);
     numbered
         .filter_map(|(at, number)| container(at, number, main, context))

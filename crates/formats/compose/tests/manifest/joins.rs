@@ -14,6 +14,14 @@ fn load(text: &str) -> (Value, Vec<String>) {
 }
 
 #[test]
+fn too_many_pre_start_hooks_are_rejected_before_they_are_built() {
+    let hooks = vec!["{}"; 3000].join(",");
+    let (services, diagnostics) = load(&format!("services: {{a: {{image: i, pre_start: [{hooks}]}}}}"));
+    assert_eq!(services, Value::Null);
+    assert!(diagnostics[0].contains("there are 3000 hooks"), "{diagnostics:?}");
+}
+
+#[test]
 fn pre_start_inherits_the_image_and_environment_and_warns_with_several_replicas() {
     let hooks = "[{command: migrate up, environment: {B: hook}}, {image: tools, user: root, per_replica: true}]";
     let text =

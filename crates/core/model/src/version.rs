@@ -97,6 +97,8 @@ pub enum Feature {
     LinkAliases,
     /// The subnet of a user-defined network, and the static addresses of standalone containers in it.
     StaticAddresses,
+    /// Objects of the Kubernetes API, and the settings that only they use.
+    Kubernetes,
 }
 
 impl Feature {
@@ -126,6 +128,7 @@ impl Feature {
             Self::Frontends => (2, "a separate frontend or route"),
             Self::ReplicaNames => (2, "the DNS name of a replica"),
             Self::StaticAddresses => (2, "a network subnet or a static container address"),
+            Self::Kubernetes => (2, "a Kubernetes object"),
             Self::LinkAliases => (2, "a link alias"),
             Self::Backups => (2, "a record of a backup or recovery"),
         }

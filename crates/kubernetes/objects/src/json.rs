@@ -1,0 +1,150 @@
+//! Accessors for objects that have been checked against their schema. A missing field reads as its zero value, as in Go.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+
+/// Access to a JSON value by a path of field names separated by dots, such as `spec.template.spec`. The empty path is the value
+/// itself. Keys that contain dots, such as those of labels, need indexing: `object.at("metadata.labels")[key]`.
+pub trait Json {
+    /// Returns the value at `path`, or null.
+    fn at(&self, path: &str) -> &Value;
+
+    /// Returns the value at `path`, creating it as null and its parents as objects if necessary.
+    fn at_mut(&mut self, path: &str) -> &mut Value;
+
+    /// Returns the value at `path` if it exists.
+    fn existing_mut(&mut self, path: &str) -> Option<&mut Value>;
+
+    /// Removes and returns the value at `path`, keeping the order of the other fields.
+    fn remove_at(&mut self, path: &str) -> Option<Value>;
+
+    /// Returns whether there is a value other than null at `path`.
+    fn has(&self, path: &str) -> bool {
+        !self.at(path).is_null()
+    }
+
+    /// Returns the string at `path`, or an empty one.
+    fn text(&self, path: &str) -> &str {
+        self.at(path).as_str().unwrap_or_default()
+    }
+
+    /// Returns the integer at `path`.
+    fn integer(&self, path: &str) -> Option<i64> {
+        self.at(path).as_i64()
+    }
+
+    /// Returns whether the value at `path` is `true`.
+    fn is_true(&self, path: &str) -> bool {
+        self.at(path).as_bool() == Some(true)
+    }
+
+    /// Returns the list at `path`, or an empty one.
+    fn items(&self, path: &str) -> &[Value] {
+        self.at(path).as_array().map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the list at `path` for changing its items, or an empty one.
+    fn items_mut(&mut self, path: &str) -> &mut [Value] {
+        match self.existing_mut(path) {
+            Some(Value::Array(items)) => items,
+            _ => &mut [],
+        }
+    }
+
+    /// Returns the strings of the list at `path`.
+    fn strings(&self, path: &str) -> Vec<String> {
+        let strings = self.items(path).iter().filter_map(Value::as_str);
+        strings.map(str::to_string).collect()
+    }
+
+    /// Returns the entries of the object at `path` whose values are strings.
+    fn string_map(&self, path: &str) -> BTreeMap<String, String> {
+        let entries = self.at(path).as_object().into_iter().flatten();
+        let entries = entries.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_string())));
+        entries.collect()
+    }
+
+    /// Sets the value at `path`.
+    fn set(&mut self, path: &str, value: impl Into<Value>) {
+        *self.at_mut(path) = value.into();
+    }
+
+    /// Sets the value at `path` if it is missing or null.
+    fn set_default(&mut self, path: &str, value: impl Into<Value>) {
+        if !self.has(path) {
+            self.set(path, value);
+        }
+    }
+
+    /// Sets the value at `path`, or removes it if `value` [is empty](is_empty), like Go's `omitempty`.
+    fn set_or_omit(&mut self, path: &str, value: impl Into<Value>) {
+        let value = value.into();
+        if is_empty(&value) {
+            self.remove_at(path);
+        } else {
+            self.set(path, value);
+        }
+    }
+}
+
+impl Json for Value {
+    fn at(&self, path: &str) -> &Value {
+        keys(path).fold(self, |value, key| &value[key])
+    }
+
+    fn at_mut(&mut self, path: &str) -> &mut Value {
+        keys(path).fold(self, |value, key| {
+            if !value.is_object() {
+                *value = Value::Object(Map::new());
+            }
+            &mut value[key]
+        })
+    }
+
+    fn existing_mut(&mut self, path: &str) -> Option<&mut Value> {
+        keys(path).try_fold(self, |value, key| value.get_mut(key))
+    }
+
+    fn remove_at(&mut self, path: &str) -> Option<Value> {
+        let (parent, key) = path.rsplit_once('.').unwrap_or(("", path));
+        self.existing_mut(parent)?.as_object_mut()?.shift_remove(key)
+    }
+}
+
+fn keys(path: &str) -> impl Iterator<Item = &str> {
+    path.split('.').filter(|key| !key.is_empty())
+}
+
+/// Returns whether a value is null, `false`, 0, or an empty string, list or object.
+#[must_use]
+pub fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(flag) => !flag,
+        Value::Number(number) => number.as_f64() == Some(0.0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+    }
+}
+
+/// Returns a map of strings as a JSON object.
+#[must_use]
+pub fn from_string_map(map: &BTreeMap<String, String>) -> Value {
+    map.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect()
+}
+
+/// Formats milliseconds since the Unix epoch as a `Time`: RFC 3339 in UTC, with whole seconds.
+#[must_use]
+pub fn format_time(unix_ms: u64) -> String {
+    let seconds = i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX);
+    let time = jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX);
+    time.to_string()
+}
+
+/// Parses an RFC 3339 time into milliseconds since the Unix epoch; `None` if it is invalid or earlier.
+#[must_use]
+pub fn parse_time(text: &str) -> Option<u64> {
+    u64::try_from(text.parse::<jiff::Timestamp>().ok()?.as_millisecond()).ok()
+}

@@ -1,0 +1,13 @@
+//! Kubernetes objects as JSON values: their types, schemas, encodings, patches, defaults and validation.
+//!
+//! The reference is kube-apiserver 1.34. Out of scope: storage, and what an object makes Gantry do (`gantry-kube-translate`).
+
+pub mod json;
+
+pub mod status;
+
+pub mod types;
+
+pub use json::Json;
+pub use status::{FieldError, Status};
+pub use types::ResourceType;

@@ -21,8 +21,8 @@ pub(crate) fn sources<'a>(
 
 /// The services that depend on `service` and join it.
 pub(crate) fn users<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Service> {
-    let dependents = state.dependents_of(&service.namespace, &service.name);
-    dependents.filter(move |other| !other.deleting && other.spec.joined_services().any(|name| *name == service.name))
+    let joiners = state.joiners_of(&service.namespace, &service.name);
+    joiners.filter(|other| !other.deleting)
 }
 
 /// The nodes that have every container that `spec` joins; `None` if that does not restrict them.

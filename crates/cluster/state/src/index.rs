@@ -362,9 +362,10 @@ fn references(image: &ImageRecord) -> impl Iterator<Item = (Digest, ReferenceKin
         .flat_map(move |own| referenced.clone().map(move |(digest, kind)| (digest, kind, own)))
 }
 
-/// Returns the services in the same namespace that the service depends on.
+/// Returns the services in the same namespace that the service depends on or joins.
 fn dependencies(service: &Service) -> impl Iterator<Item = QualifiedName> + '_ {
-    service.spec.depends_on.keys().map(|name| QualifiedName {
+    let names = service.spec.depends_on.keys().chain(service.spec.joined_services());
+    names.map(|name| QualifiedName {
         namespace: service.namespace.clone(),
         name: name.clone(),
     })

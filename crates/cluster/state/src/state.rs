@@ -212,12 +212,25 @@ impl State {
 
     /// The services that have a startup dependency on the named service, satisfied or not.
     pub fn dependents_of(&self, namespace: &Name, name: &Name) -> impl Iterator<Item = &Service> {
+        let referrers = self.services_naming(namespace, name).into_iter();
+        let name = name.clone();
+        referrers.filter(move |service| service.spec.depends_on.get(&name).is_some())
+    }
+
+    /// Iterates over the services that join the volumes or namespaces of a service, whether or not they depend on it.
+    pub fn joiners_of(&self, namespace: &Name, name: &Name) -> impl Iterator<Item = &Service> {
+        let referrers = self.services_naming(namespace, name).into_iter();
+        let name = name.clone();
+        referrers.filter(move |service| service.spec.joined_services().any(|joined| *joined == name))
+    }
+
+    fn services_naming(&self, namespace: &Name, name: &Name) -> Vec<&Service> {
         let dependency = QualifiedName {
             namespace: namespace.clone(),
             name: name.clone(),
         };
-        let dependents: Vec<ServiceId> = self.indexes.dependents(&dependency).collect();
-        dependents.into_iter().filter_map(|id| self.service(id))
+        let ids = self.indexes.dependents(&dependency);
+        ids.filter_map(|id| self.service(id)).collect()
     }
 
     /// The replicas of a service in order of id, including terminated ones.

@@ -314,8 +314,8 @@ fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
             join.kind.is_volumes()
                 && matches!(&join.source, JoinSource::Service { service, .. } if *service == owner.name)
         };
-        let dependents = state.dependents_of(&owner.namespace, &owner.name);
-        users.extend(dependents.filter(|other| other.spec.external_joins().any(inherits)));
+        let joiners = state.joiners_of(&owner.namespace, &owner.name);
+        users.extend(joiners.filter(|other| other.spec.external_joins().any(inherits)));
     }
     users.retain(|service| !is_leaving(state, service));
     users

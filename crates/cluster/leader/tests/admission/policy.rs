@@ -255,6 +255,17 @@ fn editor_shares_only_volumes_and_only_with_unprotected_services() {
 }
 
 #[test]
+fn join_without_a_dependency_protects_the_joined_service() {
+    let mut cluster = Cluster::new();
+    cluster.write("app", spec(), EDITOR).expect("it is not privileged");
+    let mut debug = joining("app", JoinKind::Pid);
+    debug.depends_on = spec().depends_on;
+    cluster.write("debug", debug, ADMIN).expect("admins are exempt");
+    let denied = cluster.write("app", scaled(2), EDITOR);
+    assert_fails(denied, ErrorCode::Denied, "with protected service shop/debug");
+}
+
+#[test]
 fn volume_of_a_longer_namespace_is_rejected() {
     let mut cluster = Cluster::new();
     cluster.apply(&Application {

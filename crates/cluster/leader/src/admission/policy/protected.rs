@@ -115,8 +115,7 @@ fn check_joins(state: &State, service: &Service, level: PodSecurityLevel) -> Res
     let namespace = &service.namespace;
     let sources: BTreeSet<&Name> = service.spec.joined_services().chain([&service.name]).collect();
     for source in sources {
-        let joins_it = |other: &&Service| other.spec.joined_services().any(|name| name == source);
-        let users = state.dependents_of(namespace, source).filter(joins_it);
+        let users = state.joiners_of(namespace, source);
         let mut others = users.chain(state.service_named(namespace, source));
         if let Some(other) =
             others.find(|other| other.name != service.name && check(state, other, level, None).is_err())

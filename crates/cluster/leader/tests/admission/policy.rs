@@ -213,6 +213,24 @@ fn editor_cannot_run_a_one_off_command_as_a_protected_service() {
     allowed.expect("its service is not protected");
 }
 
+#[test]
+fn stop_timeout_is_bounded_and_only_admins_set_that_of_a_protected_service() {
+    let mut cluster = Cluster::new();
+    cluster.write("agent", privileged(), ADMIN).expect("admins are exempt");
+    let (shop, names) = (name("shop"), [name("agent")]);
+    let scope = DeleteScope::Named(names.to_vec());
+    let deletion = admission::delete(&cluster.state, &cluster.env, &shop, &scope).expect("it exists");
+    cluster.commit(&deletion.transaction);
+    let set = |seconds: u32, has_host_access: bool| {
+        let mut decision = admission::suspend::stop(&cluster.state, &cluster.env, &shop, &[]).expect("it is empty");
+        admission::suspend::set_stop_timeout(&cluster.state, &mut decision, &shop, &names, Some(seconds));
+        check_write(&cluster.state, &mut decision.transaction, has_host_access)
+    };
+    assert_fails(set(0, EDITOR), ErrorCode::Denied, "is protected");
+    assert_fails(set(u32::MAX, ADMIN), ErrorCode::Invalid, "must be at most");
+    set(0, ADMIN).expect("admins are exempt");
+}
+
 pub(super) fn joining(service: &str, kind: JoinKind) -> ServiceSpec {
     let source = JoinSource::Service {
         service: name(service),

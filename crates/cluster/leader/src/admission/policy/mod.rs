@@ -10,6 +10,7 @@ mod quota;
 
 use std::collections::BTreeMap;
 
+use gantry_model::limits::DURATION_MAX;
 use gantry_model::object::{Replica, Service};
 use gantry_model::resource::{Kind, PodSecurityLevel, Resource, ResourceKey, image_namespace};
 use gantry_model::spec::Application;
@@ -55,6 +56,9 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
     for (namespace, writes) in writes_by_namespace(state, &transaction.ops) {
         let settings = state.namespace(namespace);
         let level = enforced_level(state, namespace, has_host_access);
+        for service in &writes.services {
+            check_stop_timeout(state, service, level, has_host_access)?;
+        }
         for service in writes.services.iter().filter(|service| !service.deleting) {
             check_service(state, service, level, has_host_access)?;
             if !has_host_access {
@@ -192,18 +196,35 @@ fn check_service(
             let known = violations(state, &service.namespace, &existing.spec, level);
             found.retain(|violation| !known.contains(violation));
         }
-    } else if !has_host_access
-        && let Some(name) = service.spec.one_off_of()
-        && let Some(origin) = state.service_named(&service.namespace, name)
-    {
-        // Network policies admit a one-off command as its service.
-        protected::check(state, origin, level, None)?;
     }
     if !found.is_empty() {
         return Err(denied(service.object(), level, &found));
     }
     check_occupied_names(state, service)?;
     check_images(state, service)
+}
+
+/// Checks a new stop timeout. Unlike a spec, it can also change while the service is being deleted.
+fn check_stop_timeout(
+    state: &State,
+    service: &Service,
+    level: PodSecurityLevel,
+    has_host_access: bool,
+) -> Result<(), ApiError> {
+    let (Some(timeout), Some(stored)) = (service.metadata.stop_timeout, state.service(service.id)) else {
+        return Ok(());
+    };
+    if stored.metadata.stop_timeout == Some(timeout) {
+        return Ok(());
+    }
+    if timeout > DURATION_MAX {
+        let reason = format!("the stop timeout must be at most {DURATION_MAX}");
+        return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason));
+    }
+    if has_host_access {
+        return Ok(());
+    }
+    protected::check(state, stored, level, None)
 }
 
 /// Keeps a caller who is exempt from Pod Security from unknowingly sharing a volume or a network with another namespace.

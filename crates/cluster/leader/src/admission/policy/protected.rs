@@ -53,7 +53,8 @@ pub(super) fn check_deletions(state: &State, level: PodSecurityLevel, writes: &W
     Ok(())
 }
 
-/// Fails if the writes mount a volume, or replace a config or secret, that a protected service or route uses.
+/// Fails if the writes mount a volume, or replace a config or secret, that a protected service or route uses, or if they run as a
+/// one-off command of a protected service.
 pub(super) fn check_dependencies(
     state: &State,
     namespace: &Name,
@@ -62,6 +63,11 @@ pub(super) fn check_dependencies(
 ) -> Result<(), ApiError> {
     let written = || writes.services.iter().filter(|service| !service.deleting);
     written().try_for_each(|service| check_joins(state, service, level))?;
+    // Network policies admit a one-off command as its service.
+    let origins = written().filter_map(|service| state.service_named(namespace, service.spec.one_off_of()?));
+    for origin in origins {
+        check(state, origin, level, None)?;
+    }
     let mounted: Vec<String> = written()
         .flat_map(|service| ownership::volumes(namespace, &service.spec))
         .collect();

@@ -95,6 +95,8 @@ pub enum Feature {
     ReplicaNames,
     /// Aliases that only one service resolves.
     LinkAliases,
+    /// Host names that end with a dot.
+    AbsoluteHostNames,
     /// The subnet of a user-defined network, and the static addresses of standalone containers in it.
     StaticAddresses,
     /// Objects of the Kubernetes API, and the settings that only they use.
@@ -129,6 +131,7 @@ impl Feature {
             Self::ReplicaNames => (2, "the DNS name of a replica"),
             Self::StaticAddresses => (2, "a network subnet or a static container address"),
             Self::Kubernetes => (2, "a Kubernetes object"),
+            Self::AbsoluteHostNames => (2, "a host name that ends with a dot"),
             Self::LinkAliases => (2, "a link alias"),
             Self::Backups => (2, "a record of a backup or recovery"),
         }

@@ -1,6 +1,6 @@
 //! The features of later cluster versions that a spec uses.
 
-use super::{EndpointMode, ServiceSpec};
+use super::{ContainerSpec, EndpointMode, ServiceSpec};
 use crate::version::{ClusterVersion, Feature};
 
 impl ServiceSpec {
@@ -29,6 +29,10 @@ impl ServiceSpec {
                 Feature::LinkAliases,
                 self.networks.values().any(|one| !one.links.is_empty()),
             ),
+            (
+                Feature::AbsoluteHostNames,
+                self.containers().any(has_absolute_host_name),
+            ),
             (Feature::Frontends, self.endpoint_mode == EndpointMode::None),
         ];
         uses.into_iter()
@@ -43,4 +47,10 @@ impl ServiceSpec {
             .max()
             .unwrap_or(ClusterVersion::BASE)
     }
+}
+
+/// Version 1 accepts a trailing dot only in a template.
+fn has_absolute_host_name(container: &ContainerSpec) -> bool {
+    let mut names = container.hostname.iter().chain(container.domainname.iter());
+    names.any(|name| name.ends_with('.') && !name.contains("{{"))
 }

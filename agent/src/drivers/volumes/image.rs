@@ -1,8 +1,8 @@
 //! The files of an image outside a container: as the source of a mount, and as the initial content of a volume.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use gantry_sys::path::{Resolve, open_subpath};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg, OFlag};
 use nix::mount::{MsFlags, mount};
+use nix::sys::stat::fstat;
 
 use super::device::Mounts;
 use super::{io_failure, permanent_failure};
@@ -71,13 +72,12 @@ pub(crate) fn populate(root: &Path, target: &str, volume: &Path) -> Result<(), F
             Err(Errno::ENOENT | Errno::ENOTDIR) => return Ok(()),
             opened => File::from(opened?),
         };
-        let _lock = Flock::lock(File::open(volume)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
-        if fs::read_dir(volume)?.next().is_some() {
-            return Ok(());
-        }
-        // Both paths may end in a symlink, which `copy_tree` would not follow.
+        let lock = Flock::lock(File::open(volume)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
+        // Both paths end in a symlink, which `copy_tree` would not follow.
         let from = Path::new(&by_descriptor(&source)).join(".");
-        copy_tree(&from, &volume.join("."), CopyMode::Copy)
+        gantry_sys::populate::populate(lock.as_fd(), &fstat(&source)?, |staging| {
+            copy_tree(&from, &Path::new(&by_descriptor(staging)).join("."), CopyMode::Copy)
+        })
     };
     copy().map_err(|error| io_failure("populate volume", volume, &error))
 }

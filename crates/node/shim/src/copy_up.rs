@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use gantry_sys::path::{Resolve, open_in_root};
-use gantry_sys::tree::{Entry, Visit, file_type, names, open_directory, walk};
+use gantry_sys::tree::{Entry, Visit, file_type, open_directory, walk};
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, Flock, FlockArg, OFlag, openat, readlinkat};
 use nix::libc::stat as Status;
@@ -35,17 +35,15 @@ pub(crate) fn populate(volume: &OwnedFd, root: &OwnedFd, target: &Path) -> Resul
         Err(Errno::ENOTDIR | Errno::ENOENT) => return Ok(()),
         result => result.context("open", target.display())?,
     };
-    if !names(lock.as_fd()).context("list volume", &object)?.is_empty() {
-        return Ok(());
-    }
-    let mut copy = Copy {
-        volume: lock.as_fd(),
-        links: BTreeMap::new(),
-    };
-    walk(&source, |entry| copy.entry(entry)).context("populate volume", &object)?;
-    fstat(&source)
-        .and_then(|status| set_status(lock.as_fd(), &status))
-        .context("populate volume", object)
+    let status = fstat(&source).context("inspect", target.display())?;
+    let copied = gantry_sys::populate::populate(lock.as_fd(), &status, |staging| {
+        let mut copy = Copy {
+            volume: staging.as_fd(),
+            links: BTreeMap::new(),
+        };
+        walk(&source, |entry| copy.entry(entry))
+    });
+    copied.context("populate volume", object)
 }
 
 /// Another container may write to the volume during the copy, so no symlink in it is followed.

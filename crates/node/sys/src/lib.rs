@@ -3,8 +3,8 @@
 //! **Invariant:** all `unsafe` code of the workspace is in this crate, and every block documents its precondition and
 //! why it holds.
 //! **Invariant:** each function makes one system call (or one fixed sequence of calls) and returns the bare [`Errno`];
-//! the caller adds context in its own error. The exceptions are [`path`] and [`tree`], the rooted file system
-//! operations that the shim and the agent share.
+//! the caller adds context in its own error. The exceptions are [`path`], [`populate`] and [`tree`], the rooted
+//! file system operations that the shim and the agent share.
 //! Out of scope: any policy, and anything that `nix` already wraps safely.
 
 pub mod bpf;
@@ -14,6 +14,7 @@ pub mod loopback;
 pub mod memory;
 pub mod mount;
 pub mod path;
+pub mod populate;
 pub mod process;
 pub mod schedule;
 pub mod seccomp;

@@ -1,0 +1,104 @@
+//! Fills an empty volume, such that the next attempt repeats or completes one whose process has failed or was killed.
+//!
+//! **Invariant:** only the two staging directories are ever deleted, because a container may have written to the volume in between.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::path::Path;
+
+use nix::fcntl::{AtFlags, renameat};
+use nix::sys::stat::{FileStat, Mode, fchmod, fstatat, futimens, mkdirat};
+use nix::sys::time::TimeSpec;
+use nix::unistd::{Gid, Uid, fchown};
+
+use crate::Errno;
+use crate::tree::{names, open_directory, remove_at};
+
+/// Holds a copy that may be incomplete.
+const PARTIAL: &str = ".gantry-copying";
+/// Holds the entries of a complete copy that have not been moved into the volume yet.
+const COMPLETE: &str = ".gantry-copied";
+
+/// If `volume` is empty, lets `copy` fill a directory, moves its entries into `volume`, and gives that the owner, mode and times of
+/// `status`. The caller must hold the volume's lock.
+///
+/// # Errors
+/// The error from `copy`, or any error from the kernel.
+pub fn populate(
+    volume: BorrowedFd<'_>,
+    status: &FileStat,
+    copy: impl FnOnce(&File) -> io::Result<()>,
+) -> io::Result<()> {
+    if open_directory(volume, PARTIAL).is_ok() {
+        remove_at(volume, Path::new(PARTIAL))?;
+    }
+    if names(volume)?.is_empty() {
+        mkdirat(volume, PARTIAL, Mode::S_IRWXU)?;
+        copy(&File::from(open_directory(volume, PARTIAL)?))?;
+        renameat(volume, PARTIAL, volume, COMPLETE)?;
+    }
+    let complete = match open_directory(volume, COMPLETE) {
+        Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => return Ok(()),
+        opened => opened?,
+    };
+    for name in names(&complete)? {
+        // NFS has no `RENAME_NOREPLACE`.
+        match fstatat(volume, name.as_os_str(), AtFlags::AT_SYMLINK_NOFOLLOW) {
+            Ok(_) => {}
+            Err(Errno::ENOENT) => renameat(&complete, name.as_os_str(), volume, name.as_os_str())?,
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+    let (user, group) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
+    fchown(volume, Some(user), Some(group))?;
+    fchmod(volume, Mode::from_bits_truncate(status.st_mode & 0o7777))?;
+    remove_at(volume, Path::new(COMPLETE))?;
+    let accessed = TimeSpec::new(status.st_atime, status.st_atime_nsec);
+    let modified = TimeSpec::new(status.st_mtime, status.st_mtime_nsec);
+    Ok(futimens(volume, &accessed, &modified)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::fd::AsFd;
+
+    use nix::sys::stat::fstat;
+
+    use super::*;
+
+    /// Copies `files` and then returns `result`. Returns the names in the volume.
+    fn attempt(path: &Path, files: &[&str], result: io::Result<()>) -> Vec<std::ffi::OsString> {
+        let volume = File::open(path).unwrap();
+        let is_ok = result.is_ok();
+        let outcome = populate(volume.as_fd(), &fstat(&volume).unwrap(), |_| {
+            for file in files {
+                fs::write(path.join(PARTIAL).join(file), "image")?;
+            }
+            result
+        });
+        assert_eq!(outcome.is_ok(), is_ok);
+        names(&volume).unwrap()
+    }
+
+    #[test]
+    fn interrupted_copy_is_repeated_and_a_complete_one_is_not() {
+        let volume = tempfile::tempdir().unwrap();
+        attempt(volume.path(), &["a"], Err(Errno::ENOSPC.into()));
+        assert_eq!(attempt(volume.path(), &["a", "b"], Ok(())), ["a", "b"]);
+        assert_eq!(attempt(volume.path(), &["c"], Ok(())), ["a", "b"]);
+    }
+
+    #[test]
+    fn interrupted_move_is_completed_and_replaces_nothing() {
+        let volume = tempfile::tempdir().unwrap();
+        let complete = volume.path().join(COMPLETE);
+        fs::create_dir(&complete).unwrap();
+        fs::write(complete.join("a"), "image").unwrap();
+        fs::write(complete.join("b"), "image").unwrap();
+        fs::write(volume.path().join("a"), "data").unwrap();
+        assert_eq!(attempt(volume.path(), &[], Ok(())), ["a", "b"]);
+        assert_eq!(fs::read_to_string(volume.path().join("a")).unwrap(), "data");
+    }
+}

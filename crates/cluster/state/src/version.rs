@@ -188,6 +188,7 @@ impl Object {
                 let used = [
                     resource.kind().feature(),
                     has_subnet.then_some(Feature::StaticAddresses),
+                    (!resource.metadata.document.is_empty()).then_some(Feature::Kubernetes),
                 ];
                 used.into_iter().flatten().collect()
             }

@@ -1,1 +1,26 @@
 //! Translates between Kubernetes objects and the state of the cluster. See `docs/design/kubernetes.md`.
+//!
+//! **Invariant:** an object and what it makes the cluster do are written in one transaction, by the admission functions of the native
+//! API. Statuses and views are functions of the state. Out of scope: scheduling, rollouts, HTTP and the permission for a request.
+
+mod collector;
+
+mod data;
+
+pub mod document;
+
+pub mod handler;
+
+pub mod namespaces;
+
+pub mod operations;
+
+pub mod uid;
+
+pub mod version;
+
+mod write;
+
+pub use collector::collect;
+pub use handler::{DeleteOptions, Entry, Handler, Object, ObjectKey, Propagation, Source};
+pub use write::{Write, status_of};

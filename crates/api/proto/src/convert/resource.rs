@@ -166,6 +166,7 @@ impl TryFrom<api::ObjectMeta> for ObjectMeta {
             finalizers: message.finalizers,
             created_at: Timestamp(message.created_at_ms),
             deleted_at: message.deleted_at_ms.map(Timestamp),
+            document: Default::default(),
         })
     }
 }

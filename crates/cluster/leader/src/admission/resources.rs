@@ -14,7 +14,7 @@ use gantry_state::{Claimant, Key, Object, Op, Precondition, State, Transaction};
 
 use super::{TransactionBuilder, data, frontends, networks, owners, unchanged, volume_deletion};
 
-/// Maximum number of cluster-scoped resources of one kind.
+/// Maximum number of cluster-scoped resources of one kind, and of generic resources in a namespace.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;
 
 /// Maximum number of resources of one kind in a namespace. Authorizing a call visits every role and binding.
@@ -46,6 +46,18 @@ pub struct Admitted {
 /// # Errors
 /// Fails if the resource is invalid, exists or exceeds a limit.
 pub fn create(state: &State, env: &dyn Env, requested: &Resource) -> Result<Admitted, ApiError> {
+    create_as(state, env, requested, Uid(0))
+}
+
+/// Like [`create`], for a resource whose uid the server has already generated. If that is 0, it gets a new one.
+///
+/// # Errors
+/// See [`create`].
+pub fn create_with_uid(state: &State, env: &dyn Env, requested: &Resource) -> Result<Admitted, ApiError> {
+    create_as(state, env, requested, requested.metadata.uid)
+}
+
+fn create_as(state: &State, env: &dyn Env, requested: &Resource, uid: Uid) -> Result<Admitted, ApiError> {
     let key = requested.key();
     validate(requested)?;
     let is_declared = key.kind == Kind::Network && !networks::members(state, &key.name).is_empty();
@@ -58,8 +70,11 @@ pub fn create(state: &State, env: &dyn Env, requested: &Resource) -> Result<Admi
     }
     networks::check_subnet(state, requested)?;
     owners::check(state, &key.to_string(), None, &requested.metadata)?;
-    let resource = frontends::allocate(state, succeeding(None, requested.clone(), env))?;
-    write(state, env, resource)
+    let mut resource = succeeding(None, requested.clone(), env);
+    if uid != Uid(0) && !state.has_uid(uid) {
+        resource.metadata.uid = uid;
+    }
+    write(state, env, frontends::allocate(state, resource)?)
 }
 
 /// Replaces a resource, or removes a deleted one that has no finalizers left. A `version` or uid of 0 matches any.
@@ -275,6 +290,9 @@ pub(super) fn succeeding(stored: Option<&Resource>, mut resource: Resource, env:
     new.generation = old.map_or(0, |old| old.generation) + u64::from(is_changed);
     new.created_at = old.map_or_else(|| env.now(), |old| old.created_at);
     new.deleted_at = old.and_then(|old| old.deleted_at);
+    if let Some(old) = old.filter(|_| new.document.is_empty()) {
+        new.document.clone_from(&old.document);
+    }
     resource
 }
 
@@ -298,7 +316,7 @@ fn check_capacity(state: &State, written: &Resource) -> Result<(), ApiError> {
         // The policy limits their size together with their versions.
         (Kind::Config | Kind::Secret, _) => return Ok(()),
         (Kind::Generic, true) => ("cluster", CLUSTER_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),
-        (Kind::Generic, false) => ("namespace", NAMESPACE_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),
+        (Kind::Generic, false) => ("namespace", CLUSTER_RESOURCES_MAX, Some(GENERIC_BYTES_MAX)),
         (_, true) => ("cluster", CLUSTER_RESOURCES_MAX, None),
         (_, false) => ("namespace", NAMESPACE_RESOURCES_MAX, Some(NAMESPACE_BYTES_MAX)),
     };
@@ -333,6 +351,7 @@ pub(super) fn metadata_size(resource: &Resource) -> usize {
     pairs.map(|(key, value)| key.len() + value.len()).sum::<usize>()
         + metadata.finalizers.iter().map(String::len).sum::<usize>()
         + metadata.owners.len() * OWNER_BYTES
+        + metadata.document.0.len()
 }
 
 fn user_ref(user: &Resource) -> UserRef {

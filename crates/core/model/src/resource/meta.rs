@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{GenericType, Kind};
 use crate::boxed_or_default::static_default;
-use crate::{Name, Timestamp, Uid};
+use crate::{Bytes64, Name, Timestamp, Uid};
 
 /// Common metadata. The server sets `uid`, `generation` and the times.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +38,10 @@ pub struct ObjectMeta {
     /// When the deletion was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_at: Option<Timestamp>,
+    /// For a resource that was written through the Kubernetes API, the JSON of the fields that have no native equivalent. The native
+    /// API neither shows nor changes it, because it can contain the values of a secret.
+    #[serde(default, skip_serializing_if = "Bytes64::is_empty")]
+    pub document: Bytes64,
 }
 
 /// The part of [`ObjectMeta`] that the record of a service or node has no other field for.
@@ -109,6 +113,7 @@ impl ObjectMeta {
             finalizers: Vec::new(),
             created_at: Timestamp(0),
             deleted_at: None,
+            document: Bytes64::default(),
         }
     }
 

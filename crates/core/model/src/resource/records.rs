@@ -26,6 +26,7 @@ impl Service {
             finalizers: self.metadata.finalizers.clone(),
             created_at: self.created_at,
             deleted_at: self.deleting.then_some(deleted_at),
+            document: Default::default(),
         }
     }
 

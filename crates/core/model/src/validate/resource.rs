@@ -15,8 +15,8 @@ use crate::{LONG_NAME_LENGTH_MAX, NAME_LENGTH_MAX, Uid};
 /// Maximum size of a resource as JSON, without the values of a config or secret and the body of a generic resource.
 const RESOURCE_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum size of the body of a generic resource.
-const BODY_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of the body of a generic resource, and of a document: etcd's default limit, which Kubernetes objects must meet.
+const BODY_BYTES_MAX: usize = 3 << 19;
 
 /// Maximum number of keys of a config or secret. Each can become a mount in a container.
 const DATA_KEYS_MAX: usize = 256;
@@ -115,9 +115,12 @@ impl Resource {
                 at.key("body").length(generic.body.0.len(), BODY_BYTES_MAX);
             }
         }
+        at.key("document").length(metadata.document.0.len(), BODY_BYTES_MAX);
+        // The document is encoded in base64.
+        let bytes_max = RESOURCE_BYTES_MAX + metadata.document.0.len().div_ceil(3) * 4;
         match self.kind() {
-            Kind::Config | Kind::Secret | Kind::Generic => at.encoded(metadata, RESOURCE_BYTES_MAX),
-            _ => root.encoded(self, RESOURCE_BYTES_MAX),
+            Kind::Config | Kind::Secret | Kind::Generic => at.encoded(metadata, bytes_max),
+            _ => root.encoded(self, bytes_max),
         }
     }
 }

@@ -1,0 +1,137 @@
+//! Completes the deletions that wait for other objects: of namespaces, of CustomResourceDefinitions, and in the foreground.
+//!
+//! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes.
+
+use gantry_auth::{GROUP_MASTERS, Principal};
+use gantry_env::Env;
+use gantry_kube_objects::{ResourceType, Status};
+use gantry_leader::admission::{self, DeleteScope, policy, resources};
+use gantry_model::resource::{Kind, Resource, Spec};
+use gantry_state::{Key, Object, State, Transaction};
+
+use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations};
+
+/// Keeps an object until its dependents are gone.
+pub(crate) const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
+
+/// Keeps a CustomResourceDefinition until its objects are gone.
+pub(crate) const FINALIZER_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+
+/// Maximum number of objects that one transaction deletes.
+const BATCH_MAX: usize = 64;
+
+/// Returns the next step of the deletions in progress; without operations if none can proceed. It visits every stored object.
+#[must_use]
+pub fn collect(state: &State, env: &dyn Env) -> Transaction {
+    let principal = Principal {
+        name: "system:garbage-collector".to_string(),
+        groups: vec![GROUP_MASTERS.to_string()],
+    };
+    let mut write = Write::new(state, env, &principal, &[]);
+    let kinds = [Kind::Namespace, Kind::Generic, Kind::Config, Kind::Secret];
+    let all = kinds.into_iter().flat_map(|kind| state.resources(kind));
+    let mut budget = BATCH_MAX;
+    for deleted in all.filter(|one| one.metadata.deleted_at.is_some()) {
+        for finalizer in &deleted.metadata.finalizers {
+            let Some(awaited) = awaited(state, deleted, finalizer) else {
+                continue;
+            };
+            if awaited.is_empty() {
+                budget -= usize::from(release(&mut write, deleted, finalizer).is_some());
+            }
+            for key in awaited {
+                budget -= usize::from(budget > 0 && delete(&mut write, &key).is_some());
+            }
+            if budget == 0 {
+                return write.finish().0;
+            }
+        }
+    }
+    write.finish().0
+}
+
+/// Checks that the definition of a custom type is not being deleted.
+pub(crate) fn check_definition(write: &mut Write<'_>, resource: &ResourceType) -> Result<(), Status> {
+    if resource.definition.is_none() {
+        return Ok(());
+    }
+    let name = ObjectKey::new("", resource.qualified_plural());
+    let key = document::key_of(ResourceType::named("CustomResourceDefinition"), &name);
+    let found = write.state().resource(&key);
+    if found.is_none_or(|found| found.metadata.deleted_at.is_some()) {
+        let message = "create not allowed while custom resource definition is terminating";
+        return Err(Status::method_not_allowed(message));
+    }
+    write.depend_on(Key::Resource(key));
+    Ok(())
+}
+
+/// Returns the objects that a finalizer waits for; `None` if it is not one of the collector.
+fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key>> {
+    let (name, key) = (&deleted.metadata.name, |one: &Resource| Key::Resource(one.key()));
+    match (finalizer, &deleted.spec) {
+        (FINALIZER_FOREGROUND, _) => {
+            let dependents = state.owned_by(deleted.metadata.uid);
+            Some(dependents.filter(|one| **one != key(deleted)).cloned().collect())
+        }
+        (namespaces::FINALIZER, Spec::Namespace(_)) => {
+            // Some resources cannot be deleted while replicas use them.
+            let services: Vec<Key> = state.services_in(name).map(|one| Key::Service(one.id)).collect();
+            let kinds = namespaces::CONTENTS.into_iter().filter(|_| services.is_empty());
+            let contents = kinds.flat_map(|kind| state.resources_in(kind, name.as_str()));
+            Some(contents.map(key).chain(services.iter().cloned()).collect())
+        }
+        (FINALIZER_CLEANUP, Spec::Generic(generic)) => {
+            document::built_in_type(&generic.generic_type).filter(|one| one.kind == "CustomResourceDefinition")?;
+            let (plural, group) = name.as_str().split_once('.')?;
+            let is_defined = |one: &&Resource| {
+                matches!(&one.spec, Spec::Generic(other)
+                    if other.generic_type.kind.as_str() == plural
+                        && other.generic_type.group.as_str() == group
+                        && document::built_in_type(&other.generic_type).is_none())
+            };
+            Some(state.resources(Kind::Generic).filter(is_defined).map(key).collect())
+        }
+        _ => None,
+    }
+}
+
+/// Removes a finalizer, and with the last one the resource.
+fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Option<()> {
+    let mut released = write.state().resource(&deleted.key())?.clone();
+    released.metadata.finalizers.retain(|one| one != finalizer);
+    let admitted = resources::update(write.state(), write.env, &released, 0).ok()?;
+    write.add(admitted.transaction).ok()
+}
+
+/// Starts the deletion of an object; `None` if it has started already or is not possible now.
+fn delete(write: &mut Write<'_>, key: &Key) -> Option<()> {
+    let (object, revision) = (write.state().get(key)?.object.clone(), write.state().revision());
+    match object.as_ref() {
+        Object::Service(service) if !service.deleting => {
+            let scope = DeleteScope::Named(vec![service.name.clone()]);
+            let decision = admission::delete(write.state(), write.env, &service.namespace, &scope).ok()?;
+            // An editor may have caused this, so a protected service is kept if an editor could not delete it.
+            policy::check_write(write.state(), &mut decision.transaction.clone(), false).ok()?;
+            write.add(decision.transaction).ok()?;
+        }
+        Object::Resource(resource) if resource.metadata.deleted_at.is_none() => delete_resource(write, resource)?,
+        _ => {}
+    }
+    (write.state().revision() != revision).then_some(())
+}
+
+fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
+    let key = stored.key();
+    if let Some(resource) = key.generic_type.as_ref().and_then(document::built_in_type)
+        && let Some(old) = operations::get(write.state(), resource, &ObjectKey::new(&*key.namespace, &*key.name))
+    {
+        let options = DeleteOptions {
+            propagation: Some(Propagation::Background),
+            ..DeleteOptions::default()
+        };
+        return operations::delete(write, resource, &old.value, &options).ok().map(drop);
+    }
+    let admitted = resources::delete(write.state(), write.env, &key, 0).ok()?;
+    write.add(admitted.transaction).ok()
+}

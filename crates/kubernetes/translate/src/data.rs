@@ -1,0 +1,118 @@
+//! ConfigMaps and Secrets, which are Gantry's configs and secrets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::Bytes64;
+use gantry_model::resource::{DataObject, Kind, Spec};
+use gantry_state::{Key, State};
+use serde_json::{Map, Value};
+
+use crate::{Entry, Handler, Object, Source, Write, document};
+
+/// The type of a secret whose native type is empty.
+const OPAQUE: &str = "Opaque";
+
+pub struct ConfigMaps;
+
+pub struct Secrets;
+
+impl Handler for ConfigMaps {
+    fn sources(&self) -> &'static [Source] {
+        &[Source::Resources(Kind::Config)]
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let mut object = document::render(state, resource, entry)?;
+        let (mut text, mut binary) = (Map::new(), Map::new());
+        for (key, content) in content(state, entry)?.data.iter() {
+            let is_text = object.value.at("binaryData").get(key).is_none();
+            match std::str::from_utf8(&content.0).ok().filter(|_| is_text) {
+                Some(content) => text.insert(key.clone(), content.into()),
+                None => binary.insert(key.clone(), STANDARD.encode(&content.0).into()),
+            };
+        }
+        object.value.set_or_omit("data", text);
+        object.value.set_or_omit("binaryData", binary);
+        Some(object)
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        _: &str,
+        _: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let (mut rest, mut data) = (new.clone(), decode(new, "binaryData")?);
+        // The document only records which keys are binary.
+        let binary: Value = data.keys().map(|key| (key.as_str(), "")).collect();
+        rest.set_or_omit("binaryData", binary);
+        let text = rest.remove_at("data").unwrap_or_default().string_map("");
+        data.extend(text.into_iter().map(|(key, text)| (key, Bytes64(text.into_bytes()))));
+        let object = DataObject {
+            data: Arc::new(data),
+            ..DataObject::default()
+        };
+        document::put_as(write, resource, rest, Spec::Config(object))
+    }
+}
+
+impl Handler for Secrets {
+    fn sources(&self) -> &'static [Source] {
+        &[Source::Resources(Kind::Secret)]
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let (mut object, secret) = (document::render(state, resource, entry)?, content(state, entry)?);
+        let encoded = secret
+            .data
+            .iter()
+            .map(|(key, one)| (key.as_str(), STANDARD.encode(&one.0)));
+        object.value.set_or_omit("data", encoded.collect::<Value>());
+        let data_type = Some(secret.data_type.as_str()).filter(|one| !one.is_empty());
+        object.value.set("type", data_type.unwrap_or(OPAQUE));
+        Some(object)
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        _: &str,
+        _: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let data_type = Some(new.text("type")).filter(|one| *one != OPAQUE);
+        let object = DataObject {
+            data_type: data_type.unwrap_or_default().to_string(),
+            data: Arc::new(decode(new, "data")?),
+            version: None,
+        };
+        if object.data_type == "kubernetes.io/service-account-token" && !object.data.contains_key("token") {
+            write.warn("type: no token is generated for this secret; use `kubectl create token`");
+        }
+        let mut rest = new.clone();
+        rest.remove_at("data");
+        rest.remove_at("type");
+        document::put_as(write, resource, rest, Spec::Secret(object))
+    }
+}
+
+fn content<'a>(state: &'a State, entry: &Entry) -> Option<&'a DataObject> {
+    let Key::Resource(key) = &entry.source else { return None };
+    Some(state.resource(key)?.data()?.1)
+}
+
+fn decode(object: &Value, field: &str) -> Result<BTreeMap<String, Bytes64>, Status> {
+    let entries = object.at(field).as_object().into_iter().flatten();
+    let decoded = entries.map(|(key, encoded)| match STANDARD.decode(encoded.text("")) {
+        Ok(content) => Ok((key.clone(), Bytes64(content))),
+        Err(error) => Err(Status::bad_request(format!("{field}[{key}]: invalid base64: {error}"))),
+    });
+    decoded.collect()
+}

@@ -1,0 +1,253 @@
+//! Submitted objects as stored resources.
+//!
+//! A *document* is an object as JSON, without the metadata that the resource has fields for. It is the body of a generic resource or,
+//! for a kind that has a native equivalent, part of that resource's metadata.
+
+mod metadata;
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_leader::admission::{owners, resources};
+use gantry_model::resource::{
+    GenericObject, GenericType, Kind, OwnerKind, OwnerReference, Resource, ResourceKey, Spec,
+};
+use gantry_model::{Bytes64, Uid};
+use gantry_state::{Key, Op, State, Transaction};
+use serde_json::{Value, json};
+
+use crate::collector::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
+use crate::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Write, status_of};
+
+pub use metadata::{owner_reference, render_metadata};
+
+/// Returns the kind of the resources that store objects of a type.
+#[must_use]
+pub fn kind_of(resource: &ResourceType) -> Kind {
+    match resource.built_in_kind() {
+        "ConfigMap" => Kind::Config,
+        "Secret" => Kind::Secret,
+        "Namespace" => Kind::Namespace,
+        _ => Kind::Generic,
+    }
+}
+
+/// Returns the key of the resource that stores an object.
+#[must_use]
+pub fn key_of(resource: &ResourceType, key: &ObjectKey) -> ResourceKey {
+    let kind = kind_of(resource);
+    let generic_type = (kind == Kind::Generic).then(|| generic_type(resource));
+    ResourceKey::new(kind, &key.namespace, &key.name).with_type(generic_type)
+}
+
+/// Returns the type of the generic resources that store objects of a type. Both groups of events share one.
+#[must_use]
+pub fn generic_type(resource: &ResourceType) -> GenericType {
+    let is_event = resource.built_in_kind() == "Event";
+    GenericType {
+        group: if is_event { "" } else { resource.group.as_str() }.into(),
+        kind: resource.plural.as_str().into(),
+    }
+}
+
+/// Returns the entry for a key of the state, if it is that of a document of this type.
+#[must_use]
+pub fn entry_of(resource: &ResourceType, source: &Key) -> Option<Entry> {
+    let Key::Resource(stored) = source else { return None };
+    let key = ObjectKey::new(stored.namespace.as_str(), stored.name.as_str());
+    (key.namespace.is_empty() != resource.is_namespaced && key_of(resource, &key) == *stored).then(|| Entry {
+        key,
+        source: source.clone(),
+    })
+}
+
+/// Returns the resource that stores an object.
+#[must_use]
+pub fn stored<'a>(state: &'a State, resource: &ResourceType, key: &ObjectKey) -> Option<&'a Resource> {
+    state.resource(&key_of(resource, key))
+}
+
+/// Returns the entry of a stored object.
+#[must_use]
+pub fn find(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+    entry_of(resource, &Key::Resource(stored(state, resource, key)?.key()))
+}
+
+/// Returns the entries of the stored objects of one namespace or of all, in order.
+#[must_use]
+pub fn list(state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
+    let first = key_of(resource, &ObjectKey::new(namespace.unwrap_or_default(), ""));
+    let (kind, generic_type) = (first.kind, first.generic_type.clone());
+    let is_bounded = namespace.is_some() || !resource.is_namespaced;
+    let namespace = first.namespace.clone();
+    let keys = state.resources_from(first).map(|(key, _)| key);
+    keys.take_while(|key| {
+        key.kind == kind && (!is_bounded || (key.namespace == namespace && key.generic_type == generic_type))
+    })
+    .filter(|key| key.generic_type == generic_type)
+    .filter_map(|key| entry_of(resource, &Key::Resource(key.clone())))
+    .collect()
+}
+
+/// Returns a stored object of a built-in kind, without a status that its handler would add. The namespace of a cluster-scoped one
+/// is empty.
+#[must_use]
+pub fn read(state: &State, kind: &str, namespace: &str, name: &str) -> Option<Value> {
+    let resource = ResourceType::named(kind);
+    stored(state, resource, &ObjectKey::new(namespace, name)).map(|found| value_of(resource, found))
+}
+
+/// Like [`read`], for all objects of one namespace or of all.
+#[must_use]
+pub fn read_all(state: &State, kind: &str, namespace: Option<&str>) -> Vec<Value> {
+    let resource = ResourceType::named(kind);
+    let entries = list(state, resource, namespace).into_iter();
+    let objects = entries.filter_map(|entry| render(state, resource, &entry));
+    objects.map(|object| object.value).collect()
+}
+
+/// Renders a stored object as it was submitted.
+#[must_use]
+pub fn render(state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+    let Key::Resource(key) = &entry.source else { return None };
+    let (value, version) = (value_of(resource, state.resource(key)?), state.modified(&entry.source));
+    Some(Object {
+        value,
+        version,
+        written: version,
+    })
+}
+
+/// Returns the document of a resource with its metadata. A resource that the native API wrote has only the metadata.
+#[must_use]
+pub fn value_of(resource: &ResourceType, stored: &Resource) -> Value {
+    let text = match &stored.spec {
+        Spec::Generic(generic) => generic.body.0.as_slice(),
+        _ => stored.metadata.document.0.as_slice(),
+    };
+    let parsed = serde_json::from_slice::<Value>(text).ok().filter(Value::is_object);
+    let mut value = parsed.unwrap_or_else(|| json!({"kind": resource.kind, "apiVersion": resource.api_version()}));
+    let submitted = value.at_mut("metadata").take();
+    value.set("metadata", render_metadata(&stored.metadata, submitted));
+    value
+}
+
+/// Stores an object as a generic resource.
+///
+/// # Errors
+/// Fails if it exceeds a limit.
+pub fn put(write: &mut Write<'_>, resource: &ResourceType, new: &Value) -> Result<(), Status> {
+    let generic = GenericObject {
+        generic_type: generic_type(resource),
+        body: Bytes64::default(),
+    };
+    put_as(write, resource, new.clone(), Spec::Generic(generic))
+}
+
+/// Stores a resource with this spec. `document` is the object without what the spec holds.
+///
+/// # Errors
+/// Fails if the native admission rejects the resource.
+pub fn put_as(write: &mut Write<'_>, resource: &ResourceType, mut document: Value, spec: Spec) -> Result<(), Status> {
+    let key = ObjectKey::of(&document);
+    let existing = stored(write.state(), resource, &key).cloned();
+    let metadata = metadata::extract(write, resource, &mut document, existing.as_ref())?;
+    let (mut requested, text) = (Resource { metadata, spec }, Bytes64(document.to_string().into_bytes()));
+    match &mut requested.spec {
+        Spec::Generic(generic) => generic.body = text,
+        _ => requested.metadata.document = text,
+    }
+    let admitted = match existing {
+        Some(_) => resources::update(write.state(), write.env, &requested, 0),
+        None => resources::create_with_uid(write.state(), write.env, &requested),
+    };
+    let admitted = admitted.map_err(|error| status_of(resource, &key.name, &error))?;
+    write.add(admitted.transaction)
+}
+
+/// Deletes a stored object or, if it has finalizers or waits for its dependents, sets its deletion time.
+///
+/// # Errors
+/// Fails if it does not exist, or the native admission refuses.
+pub fn delete(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    old: &Value,
+    options: &DeleteOptions,
+) -> Result<(), Status> {
+    let key = ObjectKey::of(old);
+    let found = stored(write.state(), resource, &key).cloned();
+    let found = found.ok_or_else(|| Status::not_found(resource, &key.name))?;
+    let has_dependents = write.state().owned_by(found.metadata.uid).next().is_some();
+    if resource.built_in_kind() == "CustomResourceDefinition" {
+        add_finalizer(write, &found.key(), FINALIZER_CLEANUP)?;
+    }
+    match options.propagation {
+        Some(Propagation::Orphan) => orphan(write, found.metadata.uid)?,
+        Some(Propagation::Foreground) if has_dependents => add_finalizer(write, &found.key(), FINALIZER_FOREGROUND)?,
+        _ => {}
+    }
+    let admitted = resources::delete(write.state(), write.env, &found.key(), 0);
+    let admitted = admitted.map_err(|error| status_of(resource, &key.name, &error))?;
+    write.add(admitted.transaction)
+}
+
+/// Returns the reference that makes a service, frontend or route a dependent of a stored object.
+#[must_use]
+pub fn as_owner(stored: &Resource) -> OwnerReference {
+    let kind = match &stored.spec {
+        Spec::Generic(generic) => OwnerKind::Generic(generic.generic_type.clone()),
+        _ => OwnerKind::Resource(stored.kind()),
+    };
+    OwnerReference {
+        kind,
+        name: stored.metadata.name.clone(),
+        uid: stored.metadata.uid,
+    }
+}
+
+/// Returns the stored object that owns a service, frontend or route of `namespace`, with its built-in type.
+#[must_use]
+pub fn owner_of<'a>(
+    state: &'a State,
+    namespace: &str,
+    owners: &[OwnerReference],
+) -> Option<(&'static ResourceType, &'a Resource)> {
+    owners.iter().find_map(|owner| {
+        let OwnerKind::Generic(generic) = &owner.kind else {
+            return None;
+        };
+        let resource = built_in_type(generic)?;
+        let found = stored(state, resource, &ObjectKey::new(namespace, owner.name.as_str()))?;
+        (found.metadata.uid == owner.uid).then_some((resource, found))
+    })
+}
+
+/// Returns the built-in type whose objects are stored as this type.
+#[must_use]
+pub fn built_in_type(generic: &GenericType) -> Option<&'static ResourceType> {
+    let is_match = |one: &&ResourceType| one.plural == generic.kind.as_str() && one.group == generic.group.as_str();
+    ResourceType::built_in().iter().find(is_match)
+}
+
+/// Adds a finalizer to a resource that is not being deleted yet.
+pub(crate) fn add_finalizer(write: &mut Write<'_>, key: &ResourceKey, finalizer: &str) -> Result<(), Status> {
+    let found = write.state().resource(key);
+    let Some(mut found) = found.filter(|found| found.metadata.deleted_at.is_none()).cloned() else {
+        return Ok(());
+    };
+    if !found.metadata.finalizers.iter().any(|one| one == finalizer) {
+        found.metadata.finalizers.push(finalizer.to_string());
+    }
+    write.depend_on(Key::Resource(key.clone()));
+    write.add_ops(vec![Op::put(found)])
+}
+
+/// Frontends and routes are part of their object, so they are not kept.
+fn orphan(write: &mut Write<'_>, owner: Uid) -> Result<(), Status> {
+    let mut transaction = Transaction::new(write.env.now(), Vec::new());
+    owners::orphan_dependents(write.state(), owner, &mut transaction);
+    let is_part = |key: Key| matches!(key, Key::Resource(key) if matches!(key.kind, Kind::Frontend | Kind::Route));
+    transaction
+        .ops
+        .retain(|op| !matches!(op, Op::Put(object) if is_part(object.key())));
+    write.add(transaction)
+}

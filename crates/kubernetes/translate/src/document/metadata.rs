@@ -1,0 +1,152 @@
+//! Converts between the metadata of an object and that of a resource.
+//!
+//! Annotations stay in the document, because the last applied configuration of a secret contains its values, and the native API shows
+//! annotations to callers who may not read those.
+
+use gantry_kube_objects::json::{format_time, from_string_map};
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource};
+use gantry_model::{Name, NodeId, ServiceId, Uid};
+use gantry_state::State;
+use serde_json::{Value, json};
+
+use crate::{Write, uid};
+
+/// The fields that a resource holds itself, or that are derived from it.
+const NATIVE_FIELDS: [&str; 9] = [
+    "name",
+    "namespace",
+    "uid",
+    "resourceVersion",
+    "creationTimestamp",
+    "deletionTimestamp",
+    "deletionGracePeriodSeconds",
+    "labels",
+    "finalizers",
+];
+
+/// The field of a document's metadata that lists the uids of the owners that the garbage collector does not know.
+const UNTRACKED: &str = "untrackedOwners";
+
+/// Returns the metadata of an object. `submitted` is that of its document, or null.
+#[must_use]
+pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
+    let mut metadata = json!({"name": native.name.as_str()});
+    metadata.set_or_omit("namespace", native.namespace.as_ref().map_or("", Name::as_str));
+    metadata.set("uid", uid::format(native.uid));
+    metadata.set("creationTimestamp", format_time(native.created_at.0));
+    if let Some(deleted_at) = native.deleted_at {
+        metadata.set("deletionTimestamp", format_time(deleted_at.0));
+        metadata.set("deletionGracePeriodSeconds", 0);
+    }
+    metadata.set_or_omit("labels", from_string_map(&native.labels));
+    metadata.set_or_omit("finalizers", native.finalizers.clone());
+    for (key, value) in &native.annotations {
+        let annotations = submitted.at_mut("annotations");
+        if annotations.is_null() || annotations.is_object() {
+            annotations[key] = value.as_str().into();
+        }
+    }
+    // The collector removes owners that are gone, and so does orphaning.
+    let untracked = submitted.remove_at(UNTRACKED).unwrap_or_default();
+    if let Some(Value::Array(mut owners)) = submitted.remove_at("ownerReferences") {
+        owners.retain(|owner| {
+            let parsed = uid::parse(owner.text("uid"));
+            native.owners.iter().any(|one| Some(one.uid) == parsed) || untracked.items("").contains(owner.at("uid"))
+        });
+        metadata.set_or_omit("ownerReferences", owners);
+    }
+    if let (Value::Object(all), Value::Object(rest)) = (&mut metadata, submitted) {
+        for (key, value) in rest {
+            all.entry(key).or_insert(value);
+        }
+    }
+    metadata
+}
+
+/// Returns the reference of a view to the object that controls it.
+#[must_use]
+pub fn owner_reference(kind: &str, name: &str, uid: &str) -> Value {
+    let api_version = ResourceType::named(kind).api_version();
+    json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid, "controller": true, "blockOwnerDeletion": true})
+}
+
+/// Moves the metadata that a resource has fields for out of a document.
+pub(super) fn extract(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    document: &mut Value,
+    existing: Option<&Resource>,
+) -> Result<ObjectMeta, Status> {
+    let metadata = document.at_mut("metadata");
+    let invalid = |field: &str, error: &dyn std::fmt::Display| {
+        let cause = FieldError::invalid(format!("metadata.{field}"), metadata.at(field), error);
+        Status::invalid(resource, metadata.text("name"), &[cause])
+    };
+    let name = Name::long(metadata.text("name")).map_err(|error| invalid("name", &error))?;
+    let namespace = resource.is_namespaced.then(|| Name::new(metadata.text("namespace")));
+    let namespace = namespace.transpose().map_err(|error| invalid("namespace", &error))?;
+    let mut native = ObjectMeta::new(namespace, name);
+    native.uid = uid::parse(metadata.text("uid")).unwrap_or(Uid(0));
+    native.labels = metadata.string_map("labels");
+    native.finalizers = metadata.strings("finalizers");
+    let mut annotations = metadata.string_map("annotations");
+    for (key, _) in existing.iter().flat_map(|existing| &existing.metadata.annotations) {
+        native.annotations.extend(annotations.remove_entry(key));
+    }
+    metadata.set_or_omit("annotations", from_string_map(&annotations));
+    let mut untracked = Vec::new();
+    for owner in metadata.items("ownerReferences") {
+        let tracked = track(write.state(), &native, owner);
+        match tracked.filter(|tracked| may_own(super::kind_of(resource), &tracked.kind)) {
+            Some(tracked) => native.owners.push(tracked),
+            None => {
+                let (kind, name) = (owner.text("kind"), owner.text("name"));
+                write.warn(format!(
+                    "metadata.ownerReferences: this object is not deleted with {kind} {name:?}, which cannot own it in Gantry"
+                ));
+                untracked.push(owner.at("uid").clone());
+            }
+        }
+    }
+    metadata.set_or_omit(UNTRACKED, untracked);
+    for field in NATIVE_FIELDS {
+        metadata.remove_at(field);
+    }
+    Ok(native)
+}
+
+/// Only a grant can own a grant, so that no editor can delay its revocation.
+fn may_own(dependent: Kind, owner: &OwnerKind) -> bool {
+    let is_grant = |kind| matches!(kind, Kind::Role | Kind::RoleBinding);
+    !is_grant(dependent) || matches!(owner, OwnerKind::Resource(kind) if is_grant(*kind))
+}
+
+/// Returns the native form of an owner reference; `None` if the owner is a view, in another namespace or from another cluster.
+fn track(state: &State, dependent: &ObjectMeta, owner: &Value) -> Option<OwnerReference> {
+    let (uid, name) = (uid::parse(owner.text("uid"))?, Name::long(owner.text("name")).ok()?);
+    let reference = |kind, name| Some(OwnerReference { kind, name, uid });
+    if let Some(service) = state.service(ServiceId(uid.0)) {
+        let is_visible = Some(&service.namespace) == dependent.namespace.as_ref();
+        return is_visible.then(|| service.owner_reference());
+    }
+    if state.node(NodeId(uid.0)).is_some() {
+        return reference(OwnerKind::Node, name);
+    }
+    // The kind of an owner that is gone no longer matters.
+    if !state.has_uid(uid) {
+        return reference(OwnerKind::Service, name);
+    }
+    let namespaces = [dependent.namespace.as_ref().map_or("", Name::as_str), ""];
+    let kinds = [
+        Kind::Generic,
+        Kind::Config,
+        Kind::Secret,
+        Kind::Namespace,
+        Kind::Role,
+        Kind::RoleBinding,
+    ];
+    let scopes = kinds.into_iter().flat_map(|kind| namespaces.map(|one| (kind, one)));
+    let mut visible = scopes.flat_map(|(kind, namespace)| state.resources_in(kind, namespace));
+    visible.find(|one| one.metadata.uid == uid).map(super::as_owner)
+}

@@ -1,0 +1,283 @@
+//! Namespaces. A native namespace exists implicitly, so one is listed if it was created, is built in, or contains something.
+//!
+//! Deleting one deletes its services at once, with the caller's Pod Security exemption. The collector deletes the rest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_auth::verb::UPDATE;
+use gantry_auth::{Attributes, Authorizer, Scope};
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_leader::admission::{self, DeleteScope};
+use gantry_model::resource::{Kind, NamespaceSpec, ObjectMeta, PodSecurityLevel, Resource, ResourceKey, Spec};
+use gantry_model::{NAME_LENGTH_MAX, Name, Timestamp, Uid};
+use gantry_state::{Change, Key, Object as Record, State, Table};
+use serde_json::{Value, json};
+
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, status_of, uid};
+
+/// The namespaces that always exist.
+const BUILT_IN: [&str; 3] = ["default", "kube-public", "kube-system"];
+
+/// The kinds of the resources that belong to a namespace, in the order in which they are deleted with it.
+pub(crate) const CONTENTS: [Kind; 7] = [
+    Kind::Generic,
+    Kind::Route,
+    Kind::Frontend,
+    Kind::Config,
+    Kind::Secret,
+    Kind::RoleBinding,
+    Kind::Role,
+];
+
+/// Keeps a deleted namespace until it is empty. Clients see it in `spec.finalizers`.
+pub(crate) const FINALIZER: &str = "kubernetes";
+
+const LABEL_NAME: &str = "kubernetes.io/metadata.name";
+const LABEL_ENFORCE: &str = "pod-security.kubernetes.io/enforce";
+
+pub(crate) struct Namespaces;
+
+impl Handler for Namespaces {
+    fn sources(&self) -> &'static [Source] {
+        &[
+            Source::Table(Table::Service),
+            Source::Resources(Kind::Namespace),
+            Source::Resources(Kind::Generic),
+            Source::Resources(Kind::Route),
+            Source::Resources(Kind::Frontend),
+            Source::Resources(Kind::Config),
+            Source::Resources(Kind::Secret),
+            Source::Resources(Kind::RoleBinding),
+            Source::Resources(Kind::Role),
+        ]
+    }
+
+    fn find(&self, state: &State, _: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        exists(state, &key.name).then(|| entry(&key.name))
+    }
+
+    fn list(&self, state: &State, _: &ResourceType, _: Option<&str>) -> Vec<Entry> {
+        names(state).iter().map(|name| entry(name)).collect()
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let name = entry.key.name.as_str();
+        let stored = state.resource(&key(name));
+        let mut value = match stored {
+            Some(stored) => document::value_of(resource, stored),
+            None => document::value_of(resource, &implicit(state, name).filter(|_| exists(state, name))?),
+        };
+        if stored.is_none() {
+            value.set("metadata.uid", uid::of_view(0, name));
+        }
+        let mut finalizers = value.strings("metadata.finalizers");
+        finalizers.retain(|one| one != FINALIZER);
+        value.set_or_omit("metadata.finalizers", finalizers);
+        value.set(
+            "metadata.labels",
+            gantry_kube_objects::json::from_string_map(&labels(state, name)),
+        );
+        value.set("spec", json!({"finalizers": [FINALIZER]}));
+        let is_deleted = value.has("metadata.deletionTimestamp");
+        value.set(
+            "status",
+            json!({"phase": if is_deleted { "Terminating" } else { "Active" }}),
+        );
+        let written = state.modified(&entry.source);
+        Some(Object {
+            value,
+            version: written,
+            written,
+        })
+    }
+
+    fn labels<'a>(&self, _: &'a State, _: &Entry) -> Option<&'a BTreeMap<String, String>> {
+        None
+    }
+
+    fn affected(&self, _: &State, _: &State, _: &ResourceType, change: &Change) -> Vec<Entry> {
+        let name = match (&change.key, change.before.as_deref().xor(change.after.as_deref())) {
+            (Key::Resource(key), _) if key.kind == Kind::Namespace => key.name.as_str(),
+            (Key::Resource(key), Some(_)) if !key.namespace.is_empty() => key.namespace.as_str(),
+            (_, Some(Record::Service(service))) => service.namespace.as_str(),
+            _ => return Vec::new(),
+        };
+        vec![entry(name)]
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        _: &str,
+        _: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let name = new.text("metadata.name");
+        let stored = write.state().resource(&key(name)).cloned();
+        let mut spec = match stored.as_ref().map(|stored| &stored.spec) {
+            Some(Spec::Namespace(spec)) => spec.clone(),
+            _ => NamespaceSpec::default(),
+        };
+        spec.pod_security = level(write, resource, new, spec.pod_security)?;
+        let mut rest = new.clone();
+        rest.remove_at("spec");
+        rest.remove_at("status");
+        let mut finalizers = rest.strings("metadata.finalizers");
+        let held = stored.iter().flat_map(|stored| &stored.metadata.finalizers);
+        finalizers.extend(held.filter(|one| *one == FINALIZER).cloned());
+        rest.set("metadata.finalizers", finalizers);
+        document::put_as(write, resource, rest, Spec::Namespace(spec))
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        _: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let name = old.text("metadata.name");
+        if BUILT_IN.contains(&name) {
+            return Err(Status::forbidden(resource, name, "this namespace may not be deleted"));
+        }
+        if write.state().resource(&key(name)).is_none() {
+            self.put(write, resource, "", None, old)?;
+        }
+        let namespace = Name::new(name).map_err(Status::internal)?;
+        let services = write.state().services_in(&namespace);
+        let services = DeleteScope::Named(services.map(|service| service.name.clone()).collect());
+        let decision = admission::delete(write.state(), write.env, &namespace, &services);
+        write.add_decision(decision.map_err(|error| status_of(resource, name, &error))?)?;
+        document::add_finalizer(write, &key(name), FINALIZER)?;
+        document::delete(write, resource, old, &DeleteOptions::default())
+    }
+}
+
+/// Returns the labels of a namespace, as selectors see them.
+#[must_use]
+pub fn labels(state: &State, name: &str) -> BTreeMap<String, String> {
+    let stored = state.resource(&key(name));
+    let mut labels = stored.map(|one| one.metadata.labels.clone()).unwrap_or_default();
+    labels.insert(LABEL_NAME.to_string(), name.to_string());
+    labels.remove(LABEL_ENFORCE);
+    if let Some(Spec::Namespace(NamespaceSpec {
+        pod_security: Some(level),
+        ..
+    })) = stored.map(|one| &one.spec)
+    {
+        labels.insert(LABEL_ENFORCE.to_string(), level.to_string());
+    }
+    labels
+}
+
+/// Returns whether a namespace exists.
+#[must_use]
+pub fn exists(state: &State, name: &str) -> bool {
+    BUILT_IN.contains(&name) || state.resource(&key(name)).is_some() || (!name.is_empty() && !is_empty(state, name))
+}
+
+/// Returns the names of all namespaces.
+#[must_use]
+pub fn names(state: &State) -> BTreeSet<String> {
+    let mut names: BTreeSet<String> = BUILT_IN.map(String::from).into();
+    names.extend(
+        state
+            .resources(Kind::Namespace)
+            .map(|one| one.metadata.name.to_string()),
+    );
+    // Each step skips to the namespace after the given one.
+    let mut collect = |next: &dyn Fn(&str) -> Option<String>| {
+        names.extend(std::iter::successors(next(""), |last| next(last)));
+    };
+    let last_name = "z".repeat(NAME_LENGTH_MAX);
+    collect(&|last| {
+        let services = state.services_from(last, if last.is_empty() { "" } else { &last_name });
+        let mut namespaces = services.map(|service| service.namespace.as_str());
+        namespaces.find(|one| *one != last).map(String::from)
+    });
+    for kind in CONTENTS {
+        collect(&|last| {
+            let first = ResourceKey::new(kind, &format!("{last}\0"), "");
+            let (found, _) = state.resources_from(first).next()?;
+            (found.kind == kind).then(|| found.namespace.to_string())
+        });
+    }
+    names
+}
+
+pub(crate) fn is_empty(state: &State, name: &str) -> bool {
+    let first = state.services_from(name, "").next();
+    first.is_none_or(|service| service.namespace.as_str() != name)
+        && CONTENTS
+            .iter()
+            .all(|kind| state.resources_in(*kind, name).next().is_none())
+}
+
+/// Checks that an object can be created in its namespace.
+pub(crate) fn check_active(write: &mut Write<'_>, resource: &ResourceType, object: &ObjectKey) -> Result<(), Status> {
+    let name = object.namespace.as_str();
+    if !exists(write.state(), name) {
+        return Err(Status::not_found(ResourceType::named("Namespace"), name));
+    }
+    let stored = write.state().resource(&key(name));
+    if stored.is_some_and(|stored| stored.metadata.deleted_at.is_some()) {
+        let why = format!("unable to create new content in namespace {name} because it is being terminated");
+        let mut status = Status::forbidden(resource, &object.name, why);
+        let message = format!("namespace {name} is being terminated");
+        let cause = json!({"reason": "NamespaceTerminating", "message": message, "field": "metadata.namespace"});
+        status.details.set("causes", vec![cause]);
+        return Err(status);
+    }
+    write.depend_on(Key::Resource(key(name)));
+    Ok(())
+}
+
+/// Returns the requested Pod Security level. Relaxing it amounts to root on every node, so it needs the native permission.
+fn level(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    new: &Value,
+    current: Option<PodSecurityLevel>,
+) -> Result<Option<PodSecurityLevel>, Status> {
+    let (name, label) = (new.text("metadata.name"), &new.at("metadata.labels")[LABEL_ENFORCE]);
+    let requested = label.as_str().map(str::parse::<PodSecurityLevel>).transpose();
+    let requested = requested.map_err(|reason| {
+        let cause = FieldError::invalid(format!("metadata.labels[{LABEL_ENFORCE}]"), label, reason);
+        Status::invalid(resource, name, &[cause])
+    })?;
+    let effective = |level: Option<PodSecurityLevel>| level.unwrap_or(PodSecurityLevel::Baseline);
+    if effective(requested) < effective(current) {
+        let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(name);
+        let allowed = Authorizer::new(write.state().rbac()).authorize(write.principal, &update);
+        allowed.map_err(|error| status_of(resource, name, &error))?;
+    }
+    for mode in ["audit", "warn"] {
+        let label = format!("pod-security.kubernetes.io/{mode}");
+        if new.at("metadata.labels").get(&label).is_some() {
+            write.warn(format!(
+                "metadata.labels[{label}] has no effect; only `enforce` is implemented"
+            ));
+        }
+    }
+    Ok(requested)
+}
+
+fn implicit(state: &State, name: &str) -> Option<Resource> {
+    let created_at = state.cluster().map_or(Timestamp(0), |cluster| cluster.created_at);
+    Some(Resource {
+        metadata: ObjectMeta::derived(Uid(0), None, Name::new(name).ok()?, created_at),
+        spec: Spec::Namespace(NamespaceSpec::default()),
+    })
+}
+
+fn key(name: &str) -> ResourceKey {
+    ResourceKey::new(Kind::Namespace, "", name)
+}
+
+fn entry(name: &str) -> Entry {
+    Entry {
+        key: ObjectKey::new("", name),
+        source: Key::Resource(key(name)),
+    }
+}

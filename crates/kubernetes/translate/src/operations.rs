@@ -1,0 +1,91 @@
+//! Reads and writes of objects of any type, with the rules that all types share.
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::version::Feature;
+use gantry_state::State;
+use serde_json::Value;
+
+use crate::{DeleteOptions, Entry, Object, ObjectKey, Write, handler, namespaces};
+
+/// Returns an object.
+#[must_use]
+pub fn get(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
+    let handler = handler::of(resource);
+    handler.render(state, resource, &handler.find(state, resource, key)?)
+}
+
+/// Returns the entries of one namespace or of all, in order of namespace and name.
+#[must_use]
+pub fn list(state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
+    let mut entries = handler::of(resource).list(state, resource, namespace);
+    entries.sort_unstable();
+    entries
+}
+
+/// Creates an object or, if `old` is its current rendering, updates it. `new` is valid and in its storage version, and has a uid.
+/// Returns the object as it will read back, with revisions of the uncommitted write.
+///
+/// # Errors
+/// Fails if the name is in use, the namespace is missing or being deleted, or the cluster cannot carry the object out.
+pub fn put(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    subresource: &str,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<Object, Status> {
+    check_version(write.state())?;
+    let (handler, key) = (handler::of(resource), ObjectKey::of(new));
+    if old.is_none() {
+        if resource.is_namespaced {
+            namespaces::check_active(write, resource, &key)?;
+        }
+        crate::collector::check_definition(write, resource)?;
+        if handler.find(write.state(), resource, &key).is_some() {
+            return Err(Status::already_exists(resource, &key.name));
+        }
+    }
+    let new = unversioned(new);
+    if old.is_none_or(|old| unversioned(old) != new) {
+        handler.put(write, resource, subresource, old, &new)?;
+    }
+    // An update that removes the last finalizer deletes the object.
+    let revision = write.state().revision();
+    Ok(get(write.state(), resource, &key).unwrap_or(Object {
+        value: new,
+        version: revision,
+        written: revision,
+    }))
+}
+
+/// Deletes the object whose current rendering is `old`. Returns the object if it remains until its deletion completes.
+///
+/// # Errors
+/// Fails if the object cannot be deleted now.
+pub fn delete(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    old: &Value,
+    options: &DeleteOptions,
+) -> Result<Option<Object>, Status> {
+    check_version(write.state())?;
+    handler::of(resource).delete(write, resource, old, options)?;
+    Ok(get(write.state(), resource, &ObjectKey::of(old)))
+}
+
+fn unversioned(object: &Value) -> Value {
+    let mut object = object.clone();
+    object.remove_at("metadata.resourceVersion");
+    object
+}
+
+fn check_version(state: &State) -> Result<(), Status> {
+    if state.supports(Feature::Kubernetes) {
+        return Ok(());
+    }
+    let since = Feature::Kubernetes.since();
+    Err(Status::method_not_allowed(format!(
+        "writes through the Kubernetes API require cluster version {since}: upgrade all servers, then run `gantry cluster update \
+         --cluster-version {since}`"
+    )))
+}

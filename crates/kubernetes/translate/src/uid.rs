@@ -1,0 +1,57 @@
+//! Uids, which clients expect to be UUIDs. They hold a 64-bit id and a tag, so that the views of one record have different uids.
+
+use std::hash::Hasher;
+
+use gantry_env::{Env, FreshIds};
+use gantry_model::Uid;
+
+/// The tag of a stored resource, service or node. Only these can own other objects.
+const STORED: u16 = 0;
+
+/// Returns a new uid, for an object that is about to be created.
+#[must_use]
+pub fn generate(env: &dyn Env) -> String {
+    format(env.uid())
+}
+
+/// Returns the uid of a stored resource, service or node.
+#[must_use]
+pub fn format(uid: Uid) -> String {
+    tagged(uid.0, STORED)
+}
+
+/// Returns the uid of a view of the record `id`. `variant` distinguishes its views, such as `Pod` or `ReplicaSet 3`.
+#[must_use]
+pub fn of_view(id: u64, variant: &str) -> String {
+    let mut hasher = fnv::FnvHasher::default();
+    hasher.write(&id.to_le_bytes());
+    hasher.write(variant.as_bytes());
+    tagged(hasher.finish(), STORED + 1)
+}
+
+/// The inverse of [`format()`]; `None` for any other text.
+#[must_use]
+pub fn parse(text: &str) -> Option<Uid> {
+    let digits = [text.get(..8)?, text.get(9..13)?, text.get(32..)?].concat();
+    let uid = Uid(u64::from_str_radix(&digits, 16).ok()?);
+    (format(uid) == text).then_some(uid)
+}
+
+fn tagged(id: u64, tag: u16) -> String {
+    let (high, middle, low) = (id >> 32, (id >> 16) & 0xffff, id & 0xffff);
+    format!("{high:08x}-{middle:04x}-4{tag:03x}-8000-{low:012x}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_uid_of_a_stored_object_parses() {
+        let uid = Uid(0x0123_4567_89ab_cdef);
+        assert_eq!(format(uid), "01234567-89ab-4000-8000-00000000cdef");
+        assert_eq!(parse(&format(uid)), Some(uid));
+        assert_eq!(parse(&of_view(uid.0, "Pod")), None);
+        assert_eq!(parse("d9607e19-f88f-11e6-a518-42010a800195"), None);
+    }
+}

@@ -1,0 +1,141 @@
+//! One transaction, built from the decisions of several admission functions.
+//!
+//! **Invariant:** each step sees the effects of the earlier ones, and the preconditions refer to the state before the first.
+
+use gantry_auth::Principal;
+use gantry_env::Env;
+use gantry_kube_objects::{FieldError, ResourceType, Status};
+use gantry_leader::admission::{self, Decision};
+use gantry_model::{ApiError, ErrorCode};
+use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
+
+/// Maximum number of warnings of one request. Each becomes a response header.
+const WARNINGS_MAX: usize = 32;
+
+/// A write in progress.
+pub struct Write<'a> {
+    /// The source of time and ids.
+    pub env: &'a dyn Env,
+    /// The caller.
+    pub principal: &'a Principal,
+    /// The ports of the servers, which nothing may publish.
+    pub server_ports: &'a [u16],
+    base: &'a State,
+    state: State,
+    transaction: Transaction,
+    warnings: Vec<String>,
+}
+
+impl<'a> Write<'a> {
+    /// Starts a write on a view of the state.
+    #[must_use]
+    pub fn new(state: &'a State, env: &'a dyn Env, principal: &'a Principal, server_ports: &'a [u16]) -> Self {
+        Self {
+            env,
+            principal,
+            server_ports,
+            base: state,
+            state: state.clone(),
+            transaction: Transaction::new(env.now(), Vec::new()),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Returns the state with the steps so far. Cloning it is cheap.
+    #[must_use]
+    pub const fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Adds a step that was decided on [`Self::state`].
+    ///
+    /// # Errors
+    /// Fails with 500 if a precondition of the step does not hold on that state.
+    pub fn add(&mut self, step: Transaction) -> Result<(), Status> {
+        if !step.ops.is_empty()
+            && let (Outcome::Rejected(failure), _) = self.state.apply_or_reject(self.state.revision() + 1, 0, &step)
+        {
+            return Err(Status::internal(failure));
+        }
+        for precondition in step.require {
+            self.require(precondition);
+        }
+        self.transaction.ops.extend(step.ops);
+        Ok(())
+    }
+
+    /// Adds a decision and its warnings.
+    ///
+    /// # Errors
+    /// See [`Self::add`].
+    pub fn add_decision(&mut self, decision: Decision) -> Result<(), Status> {
+        for warning in decision.warnings() {
+            self.warn(warning);
+        }
+        self.add(decision.transaction)
+    }
+
+    /// Adds operations that have no preconditions of their own.
+    ///
+    /// # Errors
+    /// See [`Self::add`].
+    pub fn add_ops(&mut self, ops: Vec<Op>) -> Result<(), Status> {
+        self.add(Transaction::new(self.env.now(), ops))
+    }
+
+    /// Makes the write conflict with a concurrent change, creation or deletion of an object that it has read.
+    pub fn depend_on(&mut self, key: Key) {
+        self.require(admission::unchanged(self.base, key));
+    }
+
+    /// Adds a warning for the caller.
+    pub fn warn(&mut self, warning: impl Into<String>) {
+        let warning = warning.into();
+        if self.warnings.contains(&warning) {
+            return;
+        }
+        match self.warnings.len() {
+            ..WARNINGS_MAX => self.warnings.push(warning),
+            WARNINGS_MAX => self.warnings.push("further warnings are omitted".to_string()),
+            _ => {}
+        }
+    }
+
+    /// Returns whether the write changes nothing so far.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.transaction.ops.is_empty()
+    }
+
+    /// Returns the transaction and the warnings.
+    #[must_use]
+    pub fn finish(self) -> (Transaction, Vec<String>) {
+        (self.transaction, self.warnings)
+    }
+
+    /// A precondition that only holds because of an earlier step is implied by those of that step.
+    fn require(&mut self, mut precondition: Precondition) {
+        if let Precondition::Unclaimed { since, .. } = &mut precondition {
+            *since = self.base.revision().min(*since);
+        }
+        if self.base.check_precondition(&precondition, 0).is_none() {
+            self.transaction.require.push(precondition);
+        }
+    }
+}
+
+/// Converts an error of the native API about an object. 503 means that a retry may succeed.
+#[must_use]
+pub fn status_of(resource: &ResourceType, name: &str, error: &ApiError) -> Status {
+    match error.code {
+        // A 404 or 409 would be taken to be about the object itself.
+        ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::AlreadyExists | ErrorCode::Conflict => {
+            let cause = FieldError::new("spec", "FieldValueInvalid", "Invalid value", error);
+            Status::invalid(resource, name, &[cause])
+        }
+        ErrorCode::Denied | ErrorCode::Exhausted => Status::forbidden(resource, name, error),
+        ErrorCode::Unavailable => Status::new(503, "ServiceUnavailable", error.to_string()),
+        ErrorCode::Timeout => Status::new(504, "Timeout", error.to_string()),
+        ErrorCode::Internal => Status::internal(error),
+    }
+}

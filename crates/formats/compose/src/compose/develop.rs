@@ -84,6 +84,12 @@ fn rule(at: &Cursor<'_>, context: &Context<'_>) -> Option<WatchRule> {
     if action.syncs() {
         required("target");
     }
+    let runs_command = action == WatchAction::SyncExec;
+    for (key, is_used) in [("target", action.syncs()), ("exec", runs_command)] {
+        if let Some(stray) = at.get(key).filter(|_| !is_used) {
+            stray.warn_ignored("the rule's action does not use it");
+        }
+    }
     required("path");
     let path = at.read("path", non_empty_text)?;
     let exec = match at.read("exec", |at| probes::hook(at, context)) {

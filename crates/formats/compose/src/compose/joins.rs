@@ -69,17 +69,23 @@ fn volumes_from(at: &Cursor<'_>) -> Option<(Target, JoinKind, Site)> {
     let text = non_empty_text(at)?;
     let container = text.strip_prefix(CONTAINER);
     let rest = container.unwrap_or(&text);
-    let (name, kind) = match rest.split_once(':').unwrap_or((rest, "rw")) {
-        (name, "rw") => (name, JoinKind::Volumes),
-        (name, "ro") => (name, JoinKind::ReadOnlyVolumes),
-        (_, mode) => {
-            at.error_with(
-                format!("invalid access mode '{mode}'"),
-                "use SERVICE, SERVICE:ro or container:NAME:ro",
-            );
-            return None;
+    let (name, modes) = rest.split_once(':').unwrap_or((rest, "rw"));
+    let mut kind = JoinKind::Volumes;
+    for mode in modes.split(',') {
+        match mode {
+            "ro" => kind = JoinKind::ReadOnlyVolumes,
+            // The consistency modes only apply to Docker Desktop.
+            "rw" | "cached" | "delegated" | "consistent" => {}
+            "z" | "Z" => at.warn(format!("'{mode}' has no effect: SELinux labels are not applied")),
+            _ => {
+                at.deferring().error_with(
+                    format!("invalid access mode '{mode}'"),
+                    "use SERVICE, SERVICE:ro or container:NAME:ro",
+                );
+                return None;
+            }
         }
-    };
+    }
     let target = match container {
         Some(_) => container_target(at, name)?,
         None => service_target(at, name)?,
@@ -103,21 +109,29 @@ fn container_target(at: &Cursor<'_>, name: &str) -> Option<Target> {
 
 /// Turns references into joins and dependencies. Runs before services are merged into the one whose network they share.
 pub(crate) fn resolve(services: &mut [ParsedService], namespace: &Name, sink: &Sink) {
-    let mut owners: BTreeMap<String, Name> = BTreeMap::new();
+    let mut owners: BTreeMap<String, BTreeSet<Name>> = BTreeMap::new();
     for ParsedService { name, references, .. } in services.iter() {
         let generated = [format!("{namespace}-{name}-1"), format!("{namespace}_{name}_1")];
         for container in generated.into_iter().chain(references.container_name.clone()) {
-            owners.insert(container, name.clone());
+            owners.entry(container).or_default().insert(name.clone());
         }
     }
     for service in services {
         for (target, kind, site) in std::mem::take(&mut service.references.used) {
             match target {
                 Target::Service(other) => join_service(service, other, kind, site),
-                Target::Container(name) => match owners.get(&name) {
-                    Some(other) => join_service(service, other.clone(), kind, site),
-                    None => join_standalone(service, name, (kind, &site), sink),
-                },
+                Target::Container(name) => {
+                    let mut found = owners.get(&name).into_iter().flatten();
+                    match (found.next(), found.next()) {
+                        (None, _) => join_standalone(service, name, (kind, &site), sink),
+                        (Some(other), None) => join_service(service, other.clone(), kind, site),
+                        (Some(first), Some(second)) => {
+                            let message =
+                                format!("services '{first}' and '{second}' both have the container name '{name}'");
+                            sink.defer(&site, message, Some("change one 'container_name'".to_string()));
+                        }
+                    }
+                }
             }
         }
     }
@@ -168,7 +182,7 @@ fn join_standalone(service: &mut ParsedService, name: String, (kind, site): (Joi
 
 /// Points each join at the service that now has the container, and repeats the mounts that `volumes_from` inherits from other
 /// services, except anonymous volumes, which only the node knows.
-pub(crate) fn inherit(services: &mut [ParsedService]) {
+pub(crate) fn inherit(services: &mut [ParsedService], sink: &Sink) {
     if services
         .iter()
         .all(|service| service.spec.joined_services().next().is_none())
@@ -181,6 +195,7 @@ pub(crate) fn inherit(services: &mut [ParsedService]) {
             declared.insert(container.name.clone(), (service.name.clone(), container.clone()));
         }
     }
+    let mut copied_bytes = 0;
     for service in services {
         for container in &mut service.spec.template.containers {
             let mut heir = Heir {
@@ -188,10 +203,22 @@ pub(crate) fn inherit(services: &mut [ParsedService]) {
                 service: &service.name,
                 seen: BTreeSet::from([container.name.clone()]),
                 container,
+                copied_bytes: &mut copied_bytes,
             };
             for join in std::mem::take(&mut heir.container.joins).into_inner() {
                 heir.add(join, 0);
             }
+        }
+        if copied_bytes > INHERITED_BYTES_MAX {
+            let site = service.depends_on.values().next().cloned().unwrap_or_default();
+            let message =
+                format!("the mounts that 'volumes_from' inherits exceed {INHERITED_BYTES_MAX} bytes in total");
+            sink.error(
+                &site,
+                message,
+                Some("list the mounts that each service needs".to_string()),
+            );
+            return;
         }
     }
 }
@@ -202,6 +229,9 @@ type Declared = BTreeMap<Name, (Name, Container)>;
 /// The longest chain of `volumes_from` that is followed; a spec cannot have more joins.
 const DEPTH_MAX: usize = 64;
 
+/// The size of all inherited mounts and joins of a project, as JSON: about 10,000 mounts.
+const INHERITED_BYTES_MAX: usize = 2 << 20;
+
 /// A container that inherits from others.
 struct Heir<'a> {
     declared: &'a Declared,
@@ -209,6 +239,8 @@ struct Heir<'a> {
     container: &'a mut Container,
     /// The containers whose volumes it has.
     seen: BTreeSet<Name>,
+    /// What all heirs have inherited so far.
+    copied_bytes: &'a mut usize,
 }
 
 impl Heir<'_> {
@@ -241,6 +273,13 @@ impl Heir<'_> {
     }
 
     fn copy_volumes(&mut self, other: &Container, kind: JoinKind, depth: usize) {
+        if *self.copied_bytes <= INHERITED_BYTES_MAX {
+            let inherited = (&other.spec.mounts, &other.spec.image_mounts, &other.joins);
+            *self.copied_bytes += serde_json::to_vec(&inherited).map_or(0, |json| json.len());
+        }
+        if *self.copied_bytes > INHERITED_BYTES_MAX {
+            return;
+        }
         let spec = &mut self.container.spec;
         for mount in &other.spec.mounts {
             let mut mount = mount.clone();

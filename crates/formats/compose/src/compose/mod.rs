@@ -167,7 +167,7 @@ pub(crate) fn application(
     image::resolve_mounted_services(&mut parsed, &context.namespace);
     joins::resolve(&mut parsed, &context.namespace, sink);
     shared_network::merge_into_hosts(&mut parsed, sink);
-    joins::inherit(&mut parsed);
+    joins::inherit(&mut parsed, sink);
     checks::across_services(&mut parsed, &inactive, sink);
     let configs = data::contents(root, data::Kind::Config, &context);
     let secrets = data::contents(root, data::Kind::Secret, &context);

@@ -9,6 +9,11 @@ use crate::yaml::tree::Value;
 
 /// Adds the container name as an alias on the service's networks, and the aliases of its links.
 pub(crate) fn extend(service: &Cursor<'_>, own: &Name, spec: &mut ServiceSpec) {
+    let mode = service.get("network_mode");
+    if mode.is_some_and(|at| matches!(&at.node.value, Value::Scalar(scalar) if scalar.text == "host")) {
+        warn_on_host_network(service, own);
+        return;
+    }
     let has_names = spec.endpoint_mode != EndpointMode::None;
     let alias = service.read("container_name", |at| container_name(at, has_names));
     let mut links = Vec::new();
@@ -20,6 +25,23 @@ pub(crate) fn extend(service: &Cursor<'_>, own: &Name, spec: &mut ServiceSpec) {
         let added = alias.clone().filter(is_new);
         attachment.aliases.extend(added);
         attachment.links.extend(links.iter().cloned());
+    }
+}
+
+/// Such a service is on no network of the project, and uses the resolver of its node.
+fn warn_on_host_network(service: &Cursor<'_>, own: &Name) {
+    if let Some(at) = service.get("container_name")
+        && let Some(text) = non_empty_text(&at)
+        && text != own.as_str()
+    {
+        at.warn(format!(
+            "'{text}' will not resolve: the service has 'network_mode: host'"
+        ));
+    }
+    if let Some(list) = service.get("links") {
+        for link in list.items() {
+            link.warn("the link only orders the start: the service has 'network_mode: host'");
+        }
     }
 }
 

@@ -63,7 +63,7 @@ fn user_namespace(at: &Cursor<'_>) -> Option<UserNamespace> {
             size: size.parse().ok(),
         }),
         Some(_) | None => {
-            at.error_with(
+            at.deferring().error_with(
                 format!("invalid user namespace mode '{text}'"),
                 "use host, auto, or auto:size=65536",
             );

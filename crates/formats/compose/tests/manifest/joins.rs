@@ -146,3 +146,48 @@ fn a_host_name_with_a_trailing_dot_needs_a_later_cluster_version() {
     };
     assert_eq!(features("mail.example."), features("mail.example") + 1);
 }
+
+#[test]
+fn inherited_mounts_are_bounded() {
+    let mounts: Vec<String> = (0..300).map(|index| format!("/srv/{index}:/m{index}")).collect();
+    let heirs = (0..300).map(|index| format!("h{index}: {{image: i, volumes_from: [a]}}"));
+    let (mounts, heirs) = (mounts.join(","), heirs.collect::<Vec<_>>().join(","));
+    let (services, diagnostics) = load(&format!("services: {{a: {{image: i, volumes: [{mounts}]}}, {heirs}}}"));
+    let is_reported = diagnostics
+        .iter()
+        .any(|one| one.contains("'volumes_from' inherits exceed"));
+    assert!(services.is_null() && is_reported, "{diagnostics:?}");
+}
+
+#[test]
+fn a_container_name_of_two_services_cannot_be_joined() {
+    let (services, diagnostics) = load(
+        "services:
+  a: {image: i, container_name: box}
+  b: {image: i, container_name: box}
+  c: {image: i, volumes_from: ['container:box']}",
+    );
+    let is_reported = diagnostics.iter().any(|one| one.contains("'a' and 'b' both have"));
+    assert!(services.is_null() && is_reported, "{diagnostics:?}");
+}
+
+#[test]
+fn settings_without_effect_produce_one_warning() {
+    for (keys, expected) in [
+        ("volumes_from: ['b:ro,z']", "SELinux"),
+        ("network_mode: host, container_name: box", "'box' will not resolve"),
+        ("network_mode: host, links: ['b:c']", "only orders the start"),
+        (
+            "develop: {watch: [{action: restart, path: ., target: /a}]}",
+            "'target' has no effect",
+        ),
+        (
+            "develop: {watch: [{action: restart, path: ., exec: {command: x}}]}",
+            "'exec' has no effect",
+        ),
+    ] {
+        let (services, diagnostics) = load(&format!("services: {{a: {{image: i, {keys}}}, b: {{image: i}}}}"));
+        let is_reported = matches!(&diagnostics[..], [one] if one.contains(expected));
+        assert!(!services.is_null() && is_reported, "{keys}: {diagnostics:?}");
+    }
+}

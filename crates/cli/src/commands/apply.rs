@@ -2,6 +2,7 @@
 
 pub(super) mod binds;
 pub(super) mod ensure_images;
+mod linked_directory;
 pub(super) mod shared_data;
 
 use clap::Args;
@@ -76,6 +77,7 @@ pub(super) async fn prepare(global: &Global, manifest: Manifest, image_args: Ima
     } = manifest;
     require_services(&application)?;
     let client = Client::open(global).await?;
+    linked_directory::warn(&client, application.namespace.as_str(), &project.directory).await;
     let known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
     let steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
     let mut logins = ensure_images::add_credentials(&client, &mut application, &known, image_args).await?;

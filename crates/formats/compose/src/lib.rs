@@ -24,7 +24,7 @@ mod words;
 mod yaml;
 
 pub use compose::canonical::{Model, ModelOptions, Variable};
-pub use compose::{ImageSource, WatchAction, WatchRule};
+pub use compose::{ImageSource, WatchAction, WatchRule, directory_name};
 pub use diagnostic::Location;
 pub use discover::{DiscoverError, Discovered, Invocation, discover};
 pub use env_file::{EnvFileError, env_file};

@@ -57,6 +57,7 @@ use gantry_model::spec::{Application, NetworkSpec, VolumeSpec};
 pub use develop::{WatchAction, WatchRule};
 pub use image::ImageSource;
 pub(crate) use include::merge_documents;
+pub use project::directory_name;
 pub(crate) use project::project_name;
 pub(crate) use rebase::expand_home;
 pub(crate) use sources::{Scope, Sources};

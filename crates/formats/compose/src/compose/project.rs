@@ -21,6 +21,12 @@ use crate::yaml::tree::{Directive, Node, Value};
 /// A directory name is truncated to the maximum length of a [`Name`].
 const NAME_LENGTH_MAX: usize = 63;
 
+/// Returns the project name that a directory implies. It may be empty or too long.
+#[must_use]
+pub fn directory_name(directory: &std::path::Path) -> String {
+    normalized(&directory.file_name().unwrap_or_default().to_string_lossy())
+}
+
 /// Returns the namespace: from the options, else the last document that has a `name`, else the base directory.
 pub(crate) fn project_name(roots: &[Node], options: &Options, sink: &Sink) -> Option<Name> {
     if let Some(name) = &options.project_name {
@@ -38,8 +44,7 @@ pub(crate) fn project_name(roots: &[Node], options: &Options, sink: &Sink) -> Op
         let corrected = Some(normalized(&name)).filter(|corrected| !corrected.is_empty());
         return validate_name(&corrected.unwrap_or(name), sink, &at.site());
     }
-    let dir = options.base_dir.file_name().unwrap_or_default().to_string_lossy();
-    let name = normalized(&dir);
+    let name = directory_name(&options.base_dir);
     if name.is_empty() {
         let message = format!(
             "cannot derive a project name from directory '{}'",

@@ -4,6 +4,8 @@
 
 pub mod json;
 
+pub mod selector;
+
 pub mod status;
 
 pub mod types;

@@ -90,12 +90,19 @@ impl Status {
     pub fn invalid(resource: &ResourceType, name: &str, errors: &[FieldError]) -> Self {
         let errors = &errors[..errors.len().min(CAUSES_MAX)];
         let listed = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        let listed = if errors.len() > 1 { format!("[{listed}]") } else { listed };
+        let listed = if errors.len() > 1 {
+            format!("[{listed}]")
+        } else {
+            listed
+        };
         let message = format!("{} {name:?} is invalid: {listed}", resource.qualified_kind());
-        let cause = |error: &FieldError| json!({"reason": error.reason, "message": error.message, "field": error.field});
+        let cause =
+            |error: &FieldError| json!({"reason": error.reason, "message": error.message, "field": error.field});
         let mut status = Self::new(422, "Invalid", message).about(resource, name);
         status.details.set("kind", resource.kind.as_str());
-        status.details.set("causes", errors.iter().map(cause).collect::<Value>());
+        status
+            .details
+            .set("causes", errors.iter().map(cause).collect::<Value>());
         status
     }
 

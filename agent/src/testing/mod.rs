@@ -71,6 +71,7 @@ pub(crate) fn replica(slot: u32) -> ReplicaAssignment {
         spec: Arc::new(spec()),
         required_version: Default::default(),
         stop_timeout: None,
+        pod: None,
     }
 }
 

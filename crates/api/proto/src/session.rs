@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gantry_model::assignment::{Assignment, FrontendAssignment, FrontendDelta, PeerAssignment, ReplicaAssignment};
+use gantry_model::assignment::{
+    Assignment, FrontendAssignment, FrontendDelta, PeerAssignment, PodAssignment, ReplicaAssignment,
+};
 use gantry_model::object::NodeFacts;
 use gantry_model::phase::Observed;
 use gantry_model::spec::ServiceSpec;
@@ -114,6 +116,7 @@ impl AssignedReplica {
             slot: Convert::to_proto(&replica.slot),
             desired: Convert::to_proto(&replica.desired),
             stop_timeout_ms: replica.stop_timeout.map(|timeout| timeout.0),
+            pod: replica.pod.as_deref().map(Convert::to_proto),
         }
     }
 }
@@ -151,6 +154,7 @@ impl ReplicaGroup {
                 stop_timeout: replica.stop_timeout_ms.map(DurationMs),
                 spec: spec.clone(),
                 required_version: ClusterVersion(revision.required_version),
+                pod: field::<Option<PodAssignment>, _>("pod", replica.pod.clone())?.map(Arc::new),
             };
             put.push((Assignment::Replica(assignment), replica.hash));
         }

@@ -15,7 +15,10 @@ use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, ServiceSpec};
 use crate::version::ClusterVersion;
-use crate::{DataId, DurationMs, Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, SmallMap, TunnelKey};
+use crate::{
+    ByteSize, Bytes64, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId,
+    SmallMap, TunnelKey,
+};
 
 /// One entry of an agent's assignment set. The tag is not `kind`, because configs and secrets have a field of that
 /// name.
@@ -133,6 +136,36 @@ pub struct ReplicaAssignment {
     /// The version that the agent must support. The leader computes it, because an older agent does not see newer fields of `spec`.
     #[serde(default)]
     pub required_version: ClusterVersion,
+    /// Set if the replica is a pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<Arc<PodAssignment>>,
+}
+
+/// The values that a pod can refer to and that only the leader knows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PodAssignment {
+    /// The node's address.
+    pub host_ip: Option<IpAddr>,
+    /// The node's allocatable CPU.
+    pub node_cpu: MilliCpu,
+    /// The node's allocatable memory.
+    pub node_memory: ByteSize,
+    /// The node's disk space.
+    pub node_disk: ByteSize,
+    /// The credentials of the service account. Without them, volumes lack the token and the CA certificate.
+    pub credentials: Option<PodCredentials>,
+}
+
+/// What a pod needs in order to call the API.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PodCredentials {
+    /// The bearer token. It is never written to a disk, so it is empty until a restarted agent has a session.
+    #[serde(skip)]
+    pub token: Bytes64,
+    /// The certificates to trust, in PEM.
+    pub ca_certificate: String,
 }
 
 impl ReplicaAssignment {

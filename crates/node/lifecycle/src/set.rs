@@ -389,6 +389,7 @@ mod tests {
             id: ReplicaId(7),
             required_version: Default::default(),
             stop_timeout: None,
+            pod: None,
             service: ServiceId(1),
             namespace: "shop".parse().expect("a name"),
             service_name: "web".parse().expect("a name"),

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use bytes::Bytes;
 use gantry_model::net::Ipv4Net;
-use gantry_model::{KeyEpoch, assignment, object, spec};
+use gantry_model::{KeyEpoch, Name, assignment, object, spec};
 
 use super::{Convert, DecodeError, field};
 use crate::internal;
@@ -51,9 +51,42 @@ message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelt
 
 message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta { removed, added } }
 
-message! { object::DataRecord => internal::DataRecord {
-    id, kind, namespace, name, version, data, labels, created_at as created_at_ms,
+message! { assignment::PodAssignment => internal::PodAssignment {
+    host_ip, node_cpu as node_cpu_millis, node_memory as node_memory_bytes, node_disk as node_disk_bytes, credentials,
 } }
+
+message! { assignment::PodCredentials => internal::PodCredentials { token, ca_certificate } }
+
+/// Not declared with `message!`, because the name may be longer than others.
+impl Convert<internal::DataRecord> for object::DataRecord {
+    fn to_proto(&self) -> internal::DataRecord {
+        internal::DataRecord {
+            id: self.id.0,
+            kind: Convert::to_proto(&self.kind),
+            namespace: self.namespace.to_string(),
+            name: self.name.to_string(),
+            version: self.version,
+            data: Convert::to_proto(&self.data),
+            labels: self.labels.clone(),
+            created_at_ms: self.created_at.0,
+        }
+    }
+
+    fn from_proto(record: internal::DataRecord) -> Result<Self, DecodeError> {
+        Ok(Self {
+            id: field("id", record.id)?,
+            kind: field("kind", record.kind)?,
+            namespace: field("namespace", record.namespace)?,
+            name: Name::long(record.name).map_err(|error| DecodeError::new(error).within("name"))?,
+            version: record.version,
+            data: field("data", record.data)?,
+            labels: record.labels,
+            created_at: field("created_at_ms", record.created_at_ms)?,
+        })
+    }
+}
+
+nested!(object::DataRecord => internal::DataRecord);
 
 enumeration! { spec::DataKind => internal::DataKind { Config, Secret } }
 

@@ -15,6 +15,7 @@ mod container;
 mod frontend;
 mod node;
 mod objects;
+mod pod;
 mod records;
 mod resource;
 mod service;

@@ -4,7 +4,7 @@ use gantry_model::{DurationMs, spec};
 
 use crate::api;
 
-message! { spec::ReplicaTemplate => api::ReplicaTemplate { labels, init_containers, containers, volumes } }
+message! { spec::ReplicaTemplate => api::ReplicaTemplate { labels, init_containers, containers, volumes, pod } }
 
 message! { spec::Container => api::Container {
     name = Self::default().name,

@@ -74,7 +74,8 @@ fn is_held(state: &State, digest: &str) -> bool {
 
 /// Records whether the pinned images declare volumes, which restricts placement.
 pub fn note_volumes(state: &State, spec: &mut ServiceSpec) {
-    let image_volumes = spec.containers().any(|container| has_image_volume(state, container));
+    let is_pod = spec.template.pod.is_some();
+    let image_volumes = !is_pod && spec.containers().any(|container| has_image_volume(state, container));
     if spec.placement.image_volumes != image_volumes {
         spec.placement.image_volumes = image_volumes;
     }

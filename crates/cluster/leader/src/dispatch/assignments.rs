@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use gantry_model::assignment::{Assignment, AssignmentKey, NodeAssignment, PeerAssignment, ReplicaAssignment};
+use gantry_model::assignment::{
+    Assignment, AssignmentKey, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment,
+};
 use gantry_model::object::{LABEL_INGRESS, Node, Replica, StopCause, Suspension};
 use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{DurationMs, Name, NodeId, ReplicaId};
+use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId};
 use gantry_state::{Change, Object, State};
 
 use super::members::Networks;
@@ -192,6 +194,24 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         stop_timeout: stop_timeout(state, replica),
         spec: revision.spec.clone(),
         required_version: revision.spec.required_version(),
+        pod: revision
+            .spec
+            .template
+            .pod
+            .as_ref()
+            .and(state.node(node))
+            .map(pod_assignment),
+    })
+}
+
+fn pod_assignment(node: &Node) -> Arc<PodAssignment> {
+    let disk = node.facts.generic.iter().find(|one| one.kind == "disk");
+    Arc::new(PodAssignment {
+        host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
+        node_cpu: node.facts.cpu,
+        node_memory: node.facts.memory,
+        node_disk: ByteSize(disk.map_or(0, |one| one.value)),
+        credentials: None,
     })
 }
 

@@ -91,6 +91,26 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         memory: true,
         size: Some(ByteSize(1 << 20)),
     });
+    let source = json!({ "kind": "secret", "name": "tls", "optional": true });
+    spec.template.pod = Some(record(json!({
+        "document": "{}", "naming": { "ordinal": { "prefix": "db", "start": 1 } }, "service_account": "default",
+        "hostname": "db", "subdomain": "peers", "service_links": true, "fs_group": 1000,
+        "ports": [{ "name": "http", "port": 80, "protocol": "tcp" }],
+        "projections": { "cache": { "files": [
+            { "mode": 256, "source": { "all_keys": source } },
+            { "path": "token", "mode": 256, "source": "token" },
+        ] } },
+        "containers": { "main": {
+            "env_from": [{ "source": source, "prefix": "TLS_" }],
+            "env": [
+                { "name": "KEY", "value": { "key": { "source": source, "key": "tls.key" } } },
+                { "name": "CPUS", "value": { "field": { "node_cpu": 1000 } } },
+            ],
+            "run_as_non_root": true, "run_as_group": 1000,
+            "sub_paths": { "/cache": { "path": "$(CPUS)", "expand": true } },
+            "host_path_types": { "/host": "directory_or_create" },
+        } },
+    })));
     let container = spec.template.first_mut();
     container.shared_mounts.push(SharedMount {
         volume: name("cache"),

@@ -33,6 +33,7 @@ impl ServiceSpec {
                 Feature::AbsoluteHostNames,
                 self.containers().any(has_absolute_host_name),
             ),
+            (Feature::Kubernetes, template.pod.is_some()),
             (Feature::Frontends, self.endpoint_mode == EndpointMode::None),
         ];
         uses.into_iter()

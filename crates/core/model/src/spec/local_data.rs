@@ -88,10 +88,10 @@ impl ContainerSpec {
 }
 
 impl ServiceSpec {
-    /// Whether anonymous volumes pass to the slot's next replica. Each attempt of a job starts with new ones.
+    /// Whether anonymous volumes pass to the slot's next replica. Each attempt of a job and each pod starts with new ones.
     #[must_use]
     pub const fn keeps_anonymous_volumes(&self) -> bool {
-        !self.mode.is_job()
+        !self.mode.is_job() && self.template.pod.is_none()
     }
 
     /// Node-local storage of all containers, with its mount; the volumes that images declare have none.

@@ -20,6 +20,7 @@ mod local_data;
 mod log;
 mod mount;
 mod placement;
+mod pod;
 mod policy;
 mod port;
 mod probe;
@@ -60,6 +61,10 @@ pub use placement::{
     Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, PREFERENCES_MAX, PRIORITY_MAX, Placement,
     PlacementError, Preference, Rebalance, ServiceAffinity, ServiceAffinityRule, Strategy, Taint, TaintEffect,
     Toleration, VolumeRule, WEIGHT_MAX, version_parts,
+};
+pub use pod::{
+    CONFIG_ERROR, ContainerPort, DataReference, EnvFrom, EnvValue, EnvVar, FileSource, HostPathType, PodContainer,
+    PodField, PodNaming, PodSettings, ProjectedFile, Projection, SubPath, expand_variables, pod_uid,
 };
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
 pub use port::{PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};

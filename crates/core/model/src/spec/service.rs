@@ -94,7 +94,7 @@ static_default!(BlockIo, JobSpec, NamespaceMode, Placement, RestartPolicy, Updat
 static_default!(Vec<super::ProjectMount>, Vec<String>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
-const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1440);
+const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1448);
 
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.

@@ -29,6 +29,9 @@ pub struct ReplicaTemplate {
     /// Volumes that are created empty for each replica and deleted with it.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub volumes: BoxedOrDefault<Vec<SharedVolume>>,
+    /// Set if the replicas are Kubernetes pods.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<Box<super::PodSettings>>,
 }
 
 /// Deserializes a list without spare capacity, which would quadruple the size of most specs.
@@ -111,6 +114,7 @@ impl From<Container> for ReplicaTemplate {
             init_containers: Vec::new(),
             containers: vec![container],
             volumes: BoxedOrDefault::default(),
+            pod: None,
         }
     }
 }

@@ -247,7 +247,7 @@ pub fn volume_subpath(path: &str) -> Result<(), Violations> {
     collect(|root| check_subpath(root, path))
 }
 
-fn check_subpath(at: Field<'_>, path: &str) {
+pub(super) fn check_subpath(at: Field<'_>, path: &str) {
     at.length(path.len(), PATH_BYTES_MAX);
     if path.starts_with('/') || path.split('/').any(|part| part == "..") {
         at.reject(format_args!("'{path}' must be a path inside the volume"));

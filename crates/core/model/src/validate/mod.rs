@@ -10,6 +10,7 @@ mod expansion;
 mod field;
 mod frontend;
 mod object;
+mod pod;
 mod resource;
 mod resources;
 mod run;

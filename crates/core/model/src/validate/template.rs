@@ -22,6 +22,9 @@ const JOINS_MAX: usize = 64;
 
 pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
     check_labels(at.key("labels"), &template.labels);
+    if let Some(pod) = &template.pod {
+        super::pod::check_pod(at.key("pod"), pod, template);
+    }
     if template.containers.is_empty() {
         at.key("containers").reject("at least one container is required");
     }

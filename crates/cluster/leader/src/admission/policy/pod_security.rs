@@ -8,8 +8,8 @@ use gantry_model::resource::{FrontendSpec, PodSecurityLevel};
 use gantry_model::spec::{
     Acme, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks, HostPattern,
     HttpGet, IngressRule, IngressTls, Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode, NetworkAttachment,
-    Placement, PortMode, PortSpec, Probe, ProbeAction, ProjectMount, ReplicaTemplate, Resources, SecretRef,
-    ServiceSpec, SharedMount, SharedVolume, Ulimit, User, UserNamespace, VOLUME_SLOT,
+    Placement, PodContainer, PodSettings, PortMode, PortSpec, Probe, ProbeAction, ProjectMount, ReplicaTemplate,
+    Resources, SecretRef, ServiceSpec, SharedMount, SharedVolume, Ulimit, User, UserNamespace, VOLUME_SLOT,
 };
 use gantry_state::{Claimant, Source, State};
 
@@ -102,6 +102,40 @@ pub(super) fn exposure_violations(state: &State, claimant: Claimant<'_>, level: 
     checker.found
 }
 
+/// Returns whether the node refuses to start a container as root. No setting of a pod gives access to the host.
+fn runs_as_non_root(pod: Option<&PodSettings>, container: &Name) -> bool {
+    let Some(PodSettings {
+        containers,
+        // References are resolved within the namespace.
+        projections: _,
+        service_account: _,
+        service_links: _,
+        // It is not applied to host paths or devices.
+        fs_group: _,
+        // These describe the pod.
+        document: _,
+        naming: _,
+        hostname: _,
+        subdomain: _,
+        ports: _,
+    }) = pod
+    else {
+        return false;
+    };
+    containers.get(container).is_some_and(|settings| {
+        let PodContainer {
+            run_as_non_root,
+            env_from: _,
+            env: _,
+            run_as_group: _,
+            // These apply to mounts that are checked themselves, and a subpath cannot leave its volume.
+            sub_paths: _,
+            host_path_types: _,
+        } = settings;
+        *run_as_non_root
+    })
+}
+
 struct Checker<'a> {
     state: &'a State,
     namespace: &'a Name,
@@ -177,6 +211,7 @@ impl<'a> Checker<'a> {
             containers,
             init_containers,
             volumes,
+            pod,
             // Selectors match only within the namespace.
             labels: _,
         } = template;
@@ -200,7 +235,7 @@ impl<'a> Checker<'a> {
                 start_after: _,
             } = container;
             self.container = (index > 0).then_some(name);
-            self.container(spec);
+            self.container(spec, runs_as_non_root(pod.as_deref(), name));
             self.resources(resources);
             for SharedMount {
                 volume: _,
@@ -378,7 +413,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn container(&mut self, container: &ContainerSpec) {
+    fn container(&mut self, container: &ContainerSpec, node_rejects_root: bool) {
         let ContainerSpec {
             privileged,
             seccomp_unconfined,
@@ -450,7 +485,8 @@ impl<'a> Checker<'a> {
         self.reject_if(oom_score_adj.is_some_and(|score| score < 0), "negative OOM score");
         self.capabilities(cap_add, cap_drop);
         if self.is_restricted {
-            self.reject_if(!user.as_deref().is_some_and(is_non_root), "no numeric non-root user");
+            let is_safe = user.as_deref().map_or(node_rejects_root, is_non_root);
+            self.reject_if(!is_safe, "no numeric non-root user");
             self.reject_if(!no_new_privileges, "missing no-new-privileges");
         }
         for (kind, mode) in [("PID", pid), ("IPC", ipc), ("UTS", uts), ("cgroup", cgroup)] {

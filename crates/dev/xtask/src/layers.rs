@@ -14,7 +14,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("net", &["core", "node"]),
     ("images", &["core", "formats", "node"]),
     ("agent", &["core", "api", "node", "net", "images"]),
-    ("control-plane", &["core", "cluster", "api", "kubernetes", "node", "images"]),
+    (
+        "control-plane",
+        &["core", "cluster", "api", "kubernetes", "node", "images"],
+    ),
     (
         "cli",
         &[

@@ -4,6 +4,7 @@
 
 mod cycles;
 mod headers;
+mod kubernetes_schema;
 mod layers;
 mod package;
 mod rocksdb;
@@ -17,6 +18,9 @@ use std::process::ExitCode;
 const USAGE: &str = "usage: cargo xtask COMMAND
 
 commands:
+  kubernetes-schema FILE
+            Generate the table of Kubernetes types from the kube-apiserver executable FILE, which must be running as the
+            current context of kubectl
   package   Build a Debian package, a tarball and their checksums
               --binary FILE        package this binary instead of building a release
               --out DIR            default: package in the target directory
@@ -27,6 +31,7 @@ commands:
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
     let outcome = match command.as_deref() {
+        Some("kubernetes-schema") => kubernetes_schema::generate(&workspace_root(), std::env::args().nth(2)),
         Some("package") => package::build(&workspace_root(), std::env::args().skip(2)),
         Some("rocksdb") => rocksdb::build_cached(),
         Some("tidy") => tidy(),

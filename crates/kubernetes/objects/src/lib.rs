@@ -3,6 +3,9 @@
 //! The reference is kube-apiserver 1.34. Out of scope: storage, and what an object makes Gantry do (`gantry-kube-translate`).
 
 pub mod json;
+pub mod normalize;
+pub mod quantity;
+pub mod schema;
 
 pub mod selector;
 

@@ -1,0 +1,21 @@
+//! Generates the table of Kubernetes types. The generator is an example of `gantry-kube-objects`, because it needs that crate's list
+//! of resources and a JSON parser.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+const TABLE: &str = "crates/kubernetes/objects/src/schema/table.txt";
+
+/// Runs the generator on a kube-apiserver executable and replaces the table with its output.
+pub(crate) fn generate(root: &Path, executable: Option<String>) -> Result<(), String> {
+    let output = Command::new("cargo")
+        .args(["run", "--package=gantry-kube-objects", "--example=generate-schema"])
+        .arg(executable.ok_or("expected the path of kube-apiserver")?)
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(|error| format!("cannot run cargo: {error}"))?;
+    if !output.status.success() {
+        return Err("the generator failed".into());
+    }
+    std::fs::write(root.join(TABLE), output.stdout).map_err(|error| format!("cannot write {TABLE}: {error}"))
+}

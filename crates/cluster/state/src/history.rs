@@ -71,27 +71,44 @@ impl History {
 
     /// Returns the events, oldest first.
     pub(crate) fn events(&self) -> impl DoubleEndedIterator<Item = Event> {
-        let first = (self.recorded + 1).saturating_sub(self.entries.len() as u64);
-        self.entries.iter().enumerate().filter_map(move |(index, (at, entry))| {
-            let NewEvent {
-                object,
-                kind,
-                message,
-                actor,
-            } = entry.to_event()?;
-            Some(Event {
-                sequence: first + index as u64,
-                at: *at,
-                object,
-                kind,
-                message,
-                actor,
-            })
-        })
+        let (first, entries) = (self.first(), self.entries.iter().enumerate());
+        entries.filter_map(move |(index, (at, entry))| entry.numbered(first + index as u64, *at))
+    }
+
+    /// See [`crate::State::event`].
+    pub(crate) fn event(&self, sequence: u64) -> Option<(Event, Option<&Replica>)> {
+        let (at, entry) = self
+            .entries
+            .get(usize::try_from(sequence.checked_sub(self.first())?).ok()?)?;
+        let replica = match entry {
+            Entry::Transition { replica, .. } => match replica.as_ref() {
+                Object::Replica(replica) => Some(replica),
+                _ => None,
+            },
+            Entry::Event(_) => None,
+        };
+        Some((entry.numbered(sequence, *at)?, replica))
+    }
+
+    /// Returns the sequence number of the oldest event.
+    fn first(&self) -> u64 {
+        (self.recorded + 1).saturating_sub(self.entries.len() as u64)
     }
 }
 
 impl Entry {
+    fn numbered(&self, sequence: u64, at: Timestamp) -> Option<Event> {
+        let event = self.to_event()?;
+        Some(Event {
+            sequence,
+            at,
+            object: event.object,
+            kind: event.kind,
+            message: event.message,
+            actor: event.actor,
+        })
+    }
+
     fn to_event(&self) -> Option<NewEvent> {
         match self {
             Self::Event(event) => Some(NewEvent::clone(event)),

@@ -307,4 +307,10 @@ impl State {
     pub fn events(&self) -> impl DoubleEndedIterator<Item = Event> {
         self.history.events()
     }
+
+    /// A retained event, with its replica if it is a transition that was recorded since the last snapshot was installed.
+    #[must_use]
+    pub fn event(&self, sequence: u64) -> Option<(Event, Option<&Replica>)> {
+        self.history.event(sequence)
+    }
 }

@@ -5,12 +5,12 @@
 
 mod metadata;
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::{owners, resources};
 use gantry_model::resource::{
     GenericObject, GenericType, Kind, OwnerKind, OwnerReference, Resource, ResourceKey, Spec,
 };
-use gantry_model::{Bytes64, Uid};
+use gantry_model::{Bytes64, Name, Uid};
 use gantry_state::{Key, Op, State, Transaction};
 use serde_json::{Value, json};
 
@@ -26,6 +26,8 @@ pub fn kind_of(resource: &ResourceType) -> Kind {
         "ConfigMap" => Kind::Config,
         "Secret" => Kind::Secret,
         "Namespace" => Kind::Namespace,
+        "Role" | "ClusterRole" => Kind::Role,
+        "RoleBinding" | "ClusterRoleBinding" => Kind::RoleBinding,
         _ => Kind::Generic,
     }
 }
@@ -35,7 +37,40 @@ pub fn kind_of(resource: &ResourceType) -> Kind {
 pub fn key_of(resource: &ResourceType, key: &ObjectKey) -> ResourceKey {
     let kind = kind_of(resource);
     let generic_type = (kind == Kind::Generic).then(|| generic_type(resource));
-    ResourceKey::new(kind, &key.namespace, &key.name).with_type(generic_type)
+    ResourceKey::new(kind, &key.namespace, &escape(kind, &key.name)).with_type(generic_type)
+}
+
+/// The names that can be stored.
+pub(crate) const NAME_RULE: &str = "must have up to 253 letters, digits, '.', '-' or '_', and in a role or binding ':' but not '__'; it must start with a letter or digit";
+
+/// The names of roles and bindings often contain colons, which a native name cannot.
+const ESCAPED_COLON: &str = "__";
+
+fn escape(kind: Kind, name: &str) -> String {
+    match kind {
+        Kind::Role | Kind::RoleBinding => name.replace(':', ESCAPED_COLON),
+        _ => name.to_string(),
+    }
+}
+
+/// Returns the name of the object that a resource stores.
+pub(crate) fn shown_name(kind: Kind, name: &str) -> String {
+    match kind {
+        Kind::Role | Kind::RoleBinding => name.replace(ESCAPED_COLON, ":"),
+        _ => name.to_string(),
+    }
+}
+
+/// Returns the name of the resource that stores an object.
+pub(crate) fn native_name(resource: &ResourceType, name: &str) -> Result<Name, Status> {
+    let kind = kind_of(resource);
+    let native = Name::long(escape(kind, name)).ok();
+    native
+        .filter(|native| shown_name(kind, native.as_str()) == name)
+        .ok_or_else(|| {
+            let cause = FieldError::invalid("metadata.name", &json!(name), NAME_RULE);
+            Status::invalid(resource, name, &[cause])
+        })
 }
 
 /// Returns the type of the generic resources that store objects of a type. Both groups of events share one.
@@ -52,7 +87,7 @@ pub fn generic_type(resource: &ResourceType) -> GenericType {
 #[must_use]
 pub fn entry_of(resource: &ResourceType, source: &Key) -> Option<Entry> {
     let Key::Resource(stored) = source else { return None };
-    let key = ObjectKey::new(stored.namespace.as_str(), stored.name.as_str());
+    let key = ObjectKey::new(stored.namespace.as_str(), shown_name(stored.kind, &stored.name));
     (key.namespace.is_empty() != resource.is_namespaced && key_of(resource, &key) == *stored).then(|| Entry {
         key,
         source: source.clone(),
@@ -68,7 +103,7 @@ pub fn stored<'a>(state: &'a State, resource: &ResourceType, key: &ObjectKey) ->
 /// Returns the entry of a stored object.
 #[must_use]
 pub fn find(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-    entry_of(resource, &Key::Resource(stored(state, resource, key)?.key()))
+    entry_of(resource, &Key::Resource(stored(state, resource, key)?.key())).filter(|entry| entry.key == *key)
 }
 
 /// Returns the entries of the stored objects of one namespace or of all, in order.
@@ -127,6 +162,10 @@ pub fn value_of(resource: &ResourceType, stored: &Resource) -> Value {
     let mut value = parsed.unwrap_or_else(|| json!({"kind": resource.kind, "apiVersion": resource.api_version()}));
     let submitted = value.at_mut("metadata").take();
     value.set("metadata", render_metadata(&stored.metadata, submitted));
+    value.set(
+        "metadata.name",
+        shown_name(stored.kind(), stored.metadata.name.as_str()),
+    );
     value
 }
 

@@ -147,6 +147,9 @@ pub fn of(resource: &ResourceType) -> &'static dyn Handler {
         "Secret" => &crate::data::Secrets,
 
         "Namespace" => &crate::namespaces::Namespaces,
+        "Node" => &crate::nodes::Nodes,
+        "Role" | "ClusterRole" => &crate::rbac::Roles,
+        "RoleBinding" | "ClusterRoleBinding" => &crate::rbac::Bindings,
 
         _ => &Stored,
     }
@@ -169,6 +172,20 @@ impl ObjectKey {
 }
 
 impl Object {
+    /// Returns a built-in object, which is as old as the cluster and never changes.
+    #[must_use]
+    pub fn constant(state: &State, resource: &ResourceType, mut metadata: Value) -> Self {
+        let created_at = state.cluster().map_or(0, |cluster| cluster.created_at.0);
+        metadata.set("creationTimestamp", gantry_kube_objects::json::format_time(created_at));
+        let value =
+            serde_json::json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata});
+        Self {
+            value,
+            version: 1,
+            written: 1,
+        }
+    }
+
     /// Returns the object with its resource version.
     #[must_use]
     pub fn versioned(mut self) -> Value {

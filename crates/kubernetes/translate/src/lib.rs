@@ -13,7 +13,13 @@ pub mod handler;
 
 pub mod namespaces;
 
+mod nodes;
+
 pub mod operations;
+
+pub mod rbac;
+
+pub mod support;
 
 pub mod uid;
 

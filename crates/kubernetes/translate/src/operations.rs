@@ -5,7 +5,7 @@ use gantry_model::version::Feature;
 use gantry_state::State;
 use serde_json::Value;
 
-use crate::{DeleteOptions, Entry, Object, ObjectKey, Write, handler, namespaces};
+use crate::{DeleteOptions, Entry, Object, ObjectKey, Write, handler, namespaces, support};
 
 /// Returns an object.
 #[must_use]
@@ -43,6 +43,11 @@ pub fn put(
         crate::collector::check_definition(write, resource)?;
         if handler.find(write.state(), resource, &key).is_some() {
             return Err(Status::already_exists(resource, &key.name));
+        }
+    }
+    if subresource.is_empty() {
+        for warning in support::check(resource, new)? {
+            write.warn(warning);
         }
     }
     let new = unversioned(new);

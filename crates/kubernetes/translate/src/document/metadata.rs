@@ -3,6 +3,8 @@
 //! Annotations stay in the document, because the last applied configuration of a secret contains its values, and the native API shows
 //! annotations to callers who may not read those.
 
+use gantry_auth::verb::DELETE;
+use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource};
@@ -83,7 +85,7 @@ pub(super) fn extract(
         let cause = FieldError::invalid(format!("metadata.{field}"), metadata.at(field), error);
         Status::invalid(resource, metadata.text("name"), &[cause])
     };
-    let name = Name::long(metadata.text("name")).map_err(|error| invalid("name", &error))?;
+    let name = super::native_name(resource, metadata.text("name"))?;
     let namespace = resource.is_namespaced.then(|| Name::new(metadata.text("namespace")));
     let namespace = namespace.transpose().map_err(|error| invalid("namespace", &error))?;
     let mut native = ObjectMeta::new(namespace, name);
@@ -109,11 +111,28 @@ pub(super) fn extract(
             }
         }
     }
+    if existing.is_some_and(|old| native.owners.iter().any(|owner| !old.metadata.owners.contains(owner))) {
+        check_deletable(write, resource, metadata)?;
+    }
     metadata.set_or_omit(UNTRACKED, untracked);
     for field in NATIVE_FIELDS {
         metadata.remove_at(field);
     }
     Ok(native)
+}
+
+/// The garbage collector deletes an object with its owners, so adding one needs the permission to delete it.
+fn check_deletable(write: &Write<'_>, resource: &ResourceType, metadata: &Value) -> Result<(), Status> {
+    let name = metadata.text("name");
+    let delete = Attributes {
+        api_group: resource.group.clone(),
+        ..Attributes::new(DELETE, &resource.plural, Scope::of(metadata.text("namespace"))).named(name)
+    };
+    if Authorizer::new(write.state().rbac()).allows(write.principal, &delete) {
+        return Ok(());
+    }
+    let why = "cannot set an ownerRef on a resource you can't delete";
+    Err(Status::forbidden(resource, name, why))
 }
 
 /// Only a grant can own a grant, so that no editor can delay its revocation.

@@ -1,0 +1,263 @@
+//! Roles, ClusterRoles and their bindings, which are Gantry's roles and role bindings.
+//!
+//! **Invariant:** an object is rendered from what the authorizer evaluates. Its document only supplies the submitted spelling.
+
+use gantry_auth::verb::{BIND, ESCALATE};
+use gantry_auth::{Attributes, Authorizer, Scope, built_in_role};
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_model::Name;
+use gantry_model::resource::{Kind, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject};
+use gantry_state::{Key, State};
+use serde_json::{Value, json};
+
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, status_of, uid};
+
+const GROUP: &str = "rbac.authorization.k8s.io";
+
+/// The start of the user name of a service account, which continues with `NAMESPACE:NAME`.
+pub const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
+
+/// The built-in cluster roles, each with the native role that it stands for.
+const BUILT_IN: [(&str, &str); 4] = [
+    ("admin", "admin"),
+    ("cluster-admin", "admin"),
+    ("edit", "edit"),
+    ("view", "view"),
+];
+
+pub(crate) struct Roles;
+
+pub(crate) struct Bindings;
+
+impl Handler for Roles {
+    fn sources(&self) -> &'static [Source] {
+        &[Source::Resources(Kind::Role)]
+    }
+
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        let built_in = built_in(key).map(|_| built_in_entry(resource, &key.name));
+        built_in.or_else(|| document::find(state, resource, key))
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
+        let mut entries = document::list(state, resource, namespace);
+        if !resource.is_namespaced {
+            entries.retain(|entry| built_in(&entry.key).is_none());
+            entries.extend(BUILT_IN.map(|(name, _)| built_in_entry(resource, name)));
+        }
+        entries
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        if let Some(role) = built_in(&entry.key) {
+            let metadata = json!({"name": entry.key.name, "uid": uid::of_view(1, &entry.key.name)});
+            let mut object = Object::constant(state, resource, metadata);
+            object.value.set("rules", render_rules(role));
+            return Some(object);
+        }
+        let (mut object, Spec::Role(role)) = (document::render(state, resource, entry)?, spec(state, entry)?) else {
+            return None;
+        };
+        if parse_role(&object.value) != *role {
+            object.value.set("rules", render_rules(role));
+        }
+        Some(object)
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        _: &str,
+        _: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let key = ObjectKey::of(new);
+        check_not_built_in(resource, &key)?;
+        let labels = new.string_map("metadata.labels");
+        if let Some(label) = labels.keys().find(|label| label.contains("/aggregate-to-")) {
+            write.warn(format!(
+                "metadata.labels[{label}] has no effect; cluster roles are not aggregated"
+            ));
+        }
+        let spec = Spec::Role(parse_role(new));
+        check_escalation(write, resource, &key, &spec, (ESCALATE, &resource.plural, &key.name))?;
+        document::put_as(write, resource, new.clone(), spec)
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        _: &DeleteOptions,
+    ) -> Result<(), Status> {
+        check_not_built_in(resource, &ObjectKey::of(old))?;
+        document::delete(write, resource, old, &DeleteOptions::default())
+    }
+}
+
+impl Handler for Bindings {
+    fn sources(&self) -> &'static [Source] {
+        &[Source::Resources(Kind::RoleBinding)]
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let mut object = document::render(state, resource, entry)?;
+        let Spec::RoleBinding(binding) = spec(state, entry)? else {
+            return None;
+        };
+        if parse_role_ref(&object.value).as_ref() != Some(&binding.role) {
+            let kind = match binding.role {
+                RoleRef::Role(_) => "Role",
+                RoleRef::ClusterRole(_) => "ClusterRole",
+            };
+            let name = document::shown_name(Kind::Role, binding.role.name().as_str());
+            let reference = json!({"apiGroup": GROUP, "kind": kind, "name": name});
+            object.value.set("roleRef", reference);
+        }
+        if parse_subjects(&object.value) != binding.subjects {
+            let subjects = binding.subjects.iter().map(render_subject);
+            object.value.set_or_omit("subjects", subjects.collect::<Value>());
+        }
+        Some(object)
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        _: &str,
+        _: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let key = ObjectKey::of(new);
+        let role = parse_role_ref(new).ok_or_else(|| {
+            let cause = FieldError::invalid("roleRef.name", new.at("roleRef.name"), document::NAME_RULE);
+            Status::invalid(resource, &key.name, &[cause])
+        })?;
+        let plural = match role {
+            RoleRef::Role(_) => "roles",
+            RoleRef::ClusterRole(_) => "clusterroles",
+        };
+        let subjects = parse_subjects(new);
+        let spec = Spec::RoleBinding(RoleBindingSpec { role, subjects });
+        check_escalation(write, resource, &key, &spec, (BIND, plural, new.text("roleRef.name")))?;
+        document::put_as(write, resource, new.clone(), spec)
+    }
+
+    /// Nothing may delay the revocation of a grant, or outlive it.
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        _: &DeleteOptions,
+    ) -> Result<(), Status> {
+        document::delete(write, resource, old, &DeleteOptions::default())
+    }
+}
+
+/// Checks that the caller has every permission that it grants, or the exemption: a verb on a resource with a name.
+fn check_escalation(
+    write: &Write<'_>,
+    resource: &ResourceType,
+    key: &ObjectKey,
+    spec: &Spec,
+    (verb, plural, name): (&str, &str, &str),
+) -> Result<(), Status> {
+    let authorizer = Authorizer::new(write.state().rbac());
+    let exemption = Attributes {
+        api_group: GROUP.to_string(),
+        ..Attributes::new(verb, plural, Scope::of(&key.namespace)).named(name)
+    };
+    if authorizer.allows(write.principal, &exemption) {
+        return Ok(());
+    }
+    let name = document::native_name(resource, &key.name)?;
+    let written = Resource::new(Name::new(&key.namespace).ok(), name, spec.clone());
+    // Validation bounds the number of permissions to check.
+    let valid = written.validate().map_err(|found| found.into_error(key.name.as_str()));
+    let allowed = valid.and_then(|()| authorizer.check_escalation(write.principal, &written));
+    allowed.map_err(|error| status_of(resource, &key.name, &error))
+}
+
+fn built_in(key: &ObjectKey) -> Option<&'static RoleSpec> {
+    let (_, native) = BUILT_IN.iter().find(|(name, _)| *name == key.name)?;
+    built_in_role(native).filter(|_| key.namespace.is_empty())
+}
+
+fn built_in_entry(resource: &ResourceType, name: &str) -> Entry {
+    let key = ObjectKey::new("", name);
+    let source = Key::Resource(document::key_of(resource, &key));
+    Entry { key, source }
+}
+
+fn check_not_built_in(resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
+    match built_in(key) {
+        Some(_) => Err(Status::forbidden(resource, &key.name, "the role is built in")),
+        None => Ok(()),
+    }
+}
+
+fn spec<'a>(state: &'a State, entry: &Entry) -> Option<&'a Spec> {
+    let Key::Resource(key) = &entry.source else { return None };
+    state.resource(key).map(|found| &found.spec)
+}
+
+/// Rules for URLs that are not resources have no native form, and grant nothing.
+fn parse_role(role: &Value) -> RoleSpec {
+    let rules = role.items("rules").iter().filter(|rule| rule.has("resources"));
+    let rules = rules.map(|rule| Rule {
+        api_groups: rule.strings("apiGroups"),
+        resources: rule.strings("resources"),
+        verbs: rule.strings("verbs"),
+        resource_names: rule.strings("resourceNames"),
+    });
+    RoleSpec { rules: rules.collect() }
+}
+
+fn render_rules(role: &RoleSpec) -> Value {
+    let render = |rule: &Rule| {
+        let mut value = json!({"verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": rule.resources});
+        value.set_or_omit("resourceNames", rule.resource_names.clone());
+        value
+    };
+    role.rules.iter().map(render).collect()
+}
+
+fn parse_role_ref(binding: &Value) -> Option<RoleRef> {
+    let name = binding.text("roleRef.name");
+    let native = |name| document::native_name(ResourceType::named("Role"), name).ok();
+    if binding.text("roleRef.kind") == "Role" {
+        return native(name).map(RoleRef::Role);
+    }
+    let built_in = BUILT_IN.iter().find(|(known, _)| *known == name);
+    native(built_in.map_or(name, |(_, role)| *role)).map(RoleRef::ClusterRole)
+}
+
+fn parse_subjects(binding: &Value) -> Vec<Subject> {
+    let parse = |subject: &Value| match (subject.text("kind"), subject.text("name")) {
+        ("Group", name) => Subject::Group(name.to_string()),
+        ("ServiceAccount", name) => {
+            let own = Some(subject.text("namespace")).filter(|namespace| !namespace.is_empty());
+            let namespace = own.unwrap_or(binding.text("metadata.namespace"));
+            Subject::User(format!("{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}"))
+        }
+        (_, name) => Subject::User(name.to_string()),
+    };
+    binding.items("subjects").iter().map(parse).collect()
+}
+
+fn render_subject(subject: &Subject) -> Value {
+    match subject {
+        Subject::Group(name) => json!({"kind": "Group", "apiGroup": GROUP, "name": name}),
+        Subject::User(name) => match name
+            .strip_prefix(SERVICE_ACCOUNT_PREFIX)
+            .and_then(|rest| rest.split_once(':'))
+        {
+            Some((namespace, name)) => json!({"kind": "ServiceAccount", "name": name, "namespace": namespace}),
+            None => json!({"kind": "User", "apiGroup": GROUP, "name": name}),
+        },
+    }
+}

@@ -56,6 +56,11 @@ pub fn restart(message: Bytes, _: &Identity) -> Derived {
     on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
 }
 
+pub fn kill(message: Bytes, _: &Identity) -> Derived {
+    let request: api::KillContainerRequest = decode(message)?;
+    on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
+}
+
 /// Command lines may hold secrets. Options are passed to the node's `ps`.
 pub fn top(message: Bytes, _: &Identity) -> Derived {
     let request: api::TopContainerRequest = decode(message)?;

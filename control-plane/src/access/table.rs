@@ -178,6 +178,7 @@ fn relayed(name: &str) -> Method {
         "CopyFrom" => stream(Rule::ByRequest(replicas::copy_from), Audit::Before),
         "CopyTo" => stream(Rule::ByRequest(replicas::copy_to), Audit::Before),
         "RestartContainer" => stream(Rule::ByRequest(replicas::restart), Audit::Before),
+        "KillContainer" => stream(Rule::ByRequest(replicas::kill), Audit::Before),
         "TopContainer" => stream(Rule::ByRequest(replicas::top), Audit::Read),
         "StatsContainers" => stream(Rule::ByRequest(replicas::stats), Audit::Read),
         "WaitContainer" | "ListContainers" | "InspectContainer" | "WatchEvents" | "ListVolumes" | "InspectVolume"

@@ -495,7 +495,11 @@ fn replica_access(table: &mut Table) {
     ] {
         let container = container.as_str();
         let request = message!(api::ContainerRequest { container: container });
-        table.add("TopContainer CopyFrom RestartContainer", editors, request.clone());
+        table.add(
+            "TopContainer CopyFrom RestartContainer KillContainer",
+            editors,
+            request.clone(),
+        );
         table.add("StatsContainers", viewers, request.clone());
         table.add("ExportContainer CommitContainer", CLUSTER_ADMINS, request);
         let input = api::copy_to_input::Input::Start(message!(api::CopyToStart { container: container }));

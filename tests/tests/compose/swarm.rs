@@ -166,7 +166,6 @@ fn container_commands_recognize_replicas(cluster: &Cluster) {
     for (command, advice) in [
         ("stop", "`gantry compose -p my-shop stop web`"),
         ("start", "`gantry compose -p my-shop start web`"),
-        ("kill", "`gantry compose -p my-shop stop -t 0 web`"),
         ("rm -f", "`gantry service rm my-shop/web`"),
         ("commit", "`gantry export my-shop-web-1 |"),
     ] {
@@ -179,6 +178,9 @@ fn container_commands_recognize_replicas(cluster: &Cluster) {
     let before = started();
     assert_eq!(gantry(cluster, "restart my-shop-web-1").ok(), "my-shop-web-1\n");
     assert_ne!(started(), before);
+    let whole = gantry(cluster, "kill my-shop/web").fails_with(1);
+    assert!(whole.contains("`gantry compose -p my-shop stop -t 0 web`"), "{whole}");
+    assert_eq!(gantry(cluster, "kill -s CONT my-shop-web-1").ok(), "my-shop-web-1\n");
 }
 
 fn changes_do_not_reach_another_project(cluster: &Cluster) {

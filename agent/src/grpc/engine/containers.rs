@@ -116,7 +116,25 @@ pub(super) async fn kill(
         "" => libc::SIGKILL,
         text => parse_signal(text)?,
     };
-    Ok(service.engine.kill(&request.container, signal).await?.to_proto())
+    match request.container.split_once('/') {
+        Some((namespace, _)) if !namespace.is_empty() => signal_replica(service, &request.container, signal).await,
+        Some(_) | None => Ok(service.engine.kill(&request.container, signal).await?.to_proto()),
+    }
+}
+
+/// Signals the first container of a replica. If that exits, the service's restart policy applies.
+async fn signal_replica(service: &NodeService, name: &str, signal: i32) -> Result<StandaloneContainer, ApiError> {
+    let record = service.record(name).await?;
+    if record.machine.observed().pid.is_none() {
+        let object = format!("replica {}", record.item.name());
+        return Err(ApiError::new(ErrorCode::Conflict, object, "is not running"));
+    }
+    // The replica may be gone after the signal.
+    let reply = inspect(service, &record.item.id.to_string())?;
+    let index = record.item.spec.template.init_containers.len();
+    let (id, attempt) = (record.container(index).1, record.machine.containers()[index].attempt());
+    service.shared.drivers.runtime.signal(id, attempt, signal).await?;
+    Ok(reply)
 }
 
 pub(super) async fn freeze(

@@ -1,6 +1,6 @@
 //! What the commands for standalone containers do with the name of a service or replica.
 //!
-//! `restart` and `wait` work on a replica. The cluster would undo or cannot make the other changes, so those commands fail with the
+//! `restart`, `kill` and `wait` work on a replica. The cluster would undo or cannot make the other changes, so those commands fail with the
 //! command to use instead.
 //!
 //! **Invariant:** the servers are asked only after the node has refused the name, so standalone containers do not depend on them.
@@ -14,7 +14,7 @@ use gantry_model::phase::Phase;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
-use gantry_proto::api::{ContainerRequest, StopContainerRequest};
+use gantry_proto::api::{ContainerRequest, KillContainerRequest, StopContainerRequest};
 use tonic::{Response, Status};
 
 use crate::args::Global;
@@ -33,7 +33,8 @@ pub enum Action {
     Start,
     Stop,
     Restart(StopContainerRequest),
-    Kill,
+    /// With the signal, which is empty for `SIGKILL`.
+    Kill(String),
     Wait(i32),
     /// With `force`, a missing container is not an error.
     Remove {
@@ -118,6 +119,14 @@ pub async fn instead(
             response.map_err(|status| stream_problem(&status))?;
             Ok(format!("{text}\n"))
         }
+        (Action::Kill(signal), Some(replica)) => {
+            names::require_intended(global, text, &found)?;
+            let ((engine, container), signal) = (Engine::of_replica(&client, replica).await?, signal.clone());
+            let request = engine.request(KillContainerRequest { container, signal });
+            let response = engine.client().kill_container(request).await;
+            response.map_err(|status| stream_problem(&status))?;
+            Ok(format!("{text}\n"))
+        }
         (Action::Wait(until), Some(replica)) if *until == i32::from(Until::NotRunning) => {
             Ok(format!("{}\n", exit_code(&client, replica).await?))
         }
@@ -165,8 +174,8 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
         Action::Start => format!("start the service with {}", compose("start")),
         Action::Stop => format!("stop all replicas of the service with {}", compose("stop")),
         Action::Restart(_) => format!("replace all replicas of the service with `gantry service restart {service}`"),
-        Action::Kill => format!(
-            "kill all replicas of the service with {}, or send a signal with `gantry exec {text} kill -HUP 1`",
+        Action::Kill(_) => format!(
+            "kill all replicas of the service with {}, or name one as {service}.SLOT",
             compose("stop -t 0")
         ),
         Action::Wait(_) => format!(

@@ -253,7 +253,8 @@ pub async fn kill(global: &Global, args: &KillArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.kill_container(request).await }
     };
-    for_each((global, &engine), Action::Kill, &args.containers, call, name_line).await
+    let action = Action::Kill(args.signal.clone());
+    for_each((global, &engine), action, &args.containers, call, name_line).await
 }
 
 /// Pauses containers.

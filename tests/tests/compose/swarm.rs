@@ -172,6 +172,16 @@ fn container_commands_recognize_replicas(cluster: &Cluster) {
         let refusal = gantry(cluster, &format!("{command} my-shop-web-1")).fails_with(1);
         assert!(refusal.contains(advice), "{refusal}");
     }
+    let on_agent = |line: &str| cluster.gantry_on("h2", &line.split(' ').collect::<Vec<_>>());
+    let _ = on_agent("create --name lone busybox:v1 true").ok();
+    for command in ["commit", "start -a", "attach", "inspect"] {
+        let missing = on_agent(&format!("{command} -n my-shop lone"));
+        assert!(
+            missing.code != 0 && !missing.err.contains("not running"),
+            "{command}: {missing:?}"
+        );
+    }
+    let _ = on_agent("rm lone").ok();
     let whole = gantry(cluster, "restart my-shop/web").fails_with(1);
     assert!(whole.contains("`gantry service restart my-shop/web`"), "{whole}");
     let started = || gantry(cluster, "inspect -f {{.State.StartedAt}} my-shop/web.1").ok();

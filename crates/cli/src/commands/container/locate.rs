@@ -15,7 +15,10 @@ use crate::commands::names;
 /// by the engine.
 pub async fn locate(global: &Global, node: Option<&str>, container: &str) -> Result<(Engine, String), ApiError> {
     if node.is_none() {
-        if let Some(engine) = Engine::for_standalone(global, None, container).await? {
+        // Standalone containers are in no namespace.
+        if global.namespace.is_none()
+            && let Some(engine) = Engine::for_standalone(global, None, container).await?
+        {
             return Ok((engine, container.to_string()));
         }
         if let Some(found) = find_replica(global, container).await? {
@@ -30,8 +33,10 @@ pub async fn locate(global: &Global, node: Option<&str>, container: &str) -> Res
 /// # Errors
 /// Fails only if the name is ambiguous or can only be a replica, because standalone containers must not depend on the servers.
 async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, String)>, ApiError> {
-    let Ok(client) = Client::open(global).await else {
-        return Ok(None);
+    let client = match Client::open(global).await {
+        Ok(client) => client,
+        Err(problem) if global.namespace.is_some() => return Err(problem),
+        Err(_) => return Ok(None),
     };
     let replica = match names::replica(global, &client, name).await {
         Ok(replica) => replica,
@@ -41,6 +46,7 @@ async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, Str
             let (namespace, _) = names::resolve(global, &client, name).await?;
             return if namespace.is_empty() { Ok(None) } else { Err(missing) };
         }
+        Err(problem) if global.namespace.is_some() => return Err(problem),
         Err(_) => return Ok(None),
     };
     let (engine, qualified) = Engine::of_replica(&client, &replica).await?;

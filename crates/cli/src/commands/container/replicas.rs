@@ -59,11 +59,9 @@ where
 {
     let mut failed = false;
     for container in containers {
-        // A node could match `shop/web.1` with an earlier replica of that slot, and its standalone containers are in no namespace.
-        let response = if global.namespace.is_some() || container.find('/').is_some_and(|at| at > 0) {
-            Err(ApiError::new(ErrorCode::NotFound, container.as_str(), "not found"))
-        } else {
-            call(container.clone()).await.map_err(|status| stream_problem(&status))
+        let response = match require_unqualified(global, container) {
+            Ok(()) => call(container.clone()).await.map_err(|status| stream_problem(&status)),
+            Err(problem) => Err(problem),
         };
         let shown = match response {
             Ok(response) => Ok(show(container, response.into_inner())),
@@ -81,6 +79,18 @@ where
         }
     }
     if failed { Err(Failure::REPORTED) } else { Ok(()) }
+}
+
+/// Checks that a name may be sent to a node. A node could match `shop/web.1` with an earlier replica of that slot, and its standalone
+/// containers are in no namespace.
+///
+/// # Errors
+/// [`ErrorCode::NotFound`] if the name or `--namespace` gives a namespace.
+pub fn require_unqualified(global: &Global, name: &str) -> Result<(), ApiError> {
+    if global.namespace.is_some() || name.find('/').is_some_and(|at| at > 0) {
+        return Err(ApiError::new(ErrorCode::NotFound, name, "not found"));
+    }
+    Ok(())
 }
 
 /// Continues a command that the node has refused with `problem`. Returns the text to print.

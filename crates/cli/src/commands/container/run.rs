@@ -10,7 +10,7 @@ use gantry_proto::api::{AttachStart, ContainerRequest, CreateContainerRequest};
 use super::attach::{AttachOptions, AttachOutcome, attach};
 use super::locate::locate;
 use super::options::{ContainerOptions, Program};
-use super::replicas::{Action, for_each};
+use super::replicas::{Action, for_each, require_unqualified};
 use super::verbs::name_line;
 use super::{NodeArgs, registry_auth};
 use crate::args::Global;
@@ -228,6 +228,9 @@ pub async fn start(global: &Global, args: &StartArgs) -> Outcome {
             let problem = ApiError::new(ErrorCode::Invalid, "start", "cannot attach to more than one container");
             return Err(problem.hint("remove -a and -i, or specify a single container").into());
         };
+        let hint =
+            "-a and -i apply only to standalone containers, which have no namespace; use `gantry compose up SERVICE`";
+        require_unqualified(global, container).map_err(|problem| problem.hint(hint))?;
         let attach_options = ExistingAttach {
             start: true,
             input: args.interactive,

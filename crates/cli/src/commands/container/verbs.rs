@@ -19,7 +19,7 @@ use tonic::Status;
 use super::NodeArgs;
 use super::locate::locate;
 use super::options::{ResourceOptions, restart as restart_policy};
-use super::replicas::{Action, for_each, instead};
+use super::replicas::{Action, for_each, instead, require_unqualified};
 use crate::args::Global;
 use crate::commands::image::publish::publish;
 use crate::failure::{Failure, Outcome};
@@ -462,11 +462,16 @@ pub async fn commit(global: &Global, args: &CommitArgs) -> Outcome {
         changes: args.change.clone(),
         pause: args.pause.unwrap_or(!args.no_pause),
     };
-    let response = engine.client().commit_container(engine.request(request)).await;
+    let response = match require_unqualified(global, &args.container) {
+        Ok(()) => {
+            let response = engine.client().commit_container(engine.request(request)).await;
+            response.map_err(|status| stream_problem(&status))
+        }
+        Err(problem) => Err(problem),
+    };
     let reply = match response {
         Ok(response) => response.into_inner(),
-        Err(status) => {
-            let problem = stream_problem(&status);
+        Err(problem) => {
             let text = instead((global, &engine), &Action::Commit, &args.container, problem).await?;
             return Ok(output::emit(&text)?);
         }

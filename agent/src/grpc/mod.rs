@@ -99,7 +99,11 @@ pub(crate) struct Target {
 
 impl NodeService {
     /// Resolves a standalone container by name, ID or ID prefix, or a local replica by ID, `NAMESPACE/ID` or name.
+    /// `NAMESPACE/ID/CONTAINER` selects one of a replica's containers.
     pub(crate) async fn target(&self, text: &str) -> Result<Target, ApiError> {
+        if let Some((at, _)) = text.match_indices('/').nth(1) {
+            return self.named_container(&text[..at], &text[at + 1..]).await;
+        }
         match self.engine.try_find(text)? {
             Some((id, entry)) => Ok(self.standalone(id, entry)),
             None => self.replica(text).await,
@@ -111,6 +115,10 @@ impl NodeService {
         if container.is_empty() {
             return self.target(text).await;
         }
+        self.named_container(text, container).await
+    }
+
+    async fn named_container(&self, text: &str, container: &str) -> Result<Target, ApiError> {
         let record = self.record(text).await?;
         let template = &record.item.spec.template;
         let Some(found) = template.get(container) else {
@@ -125,7 +133,8 @@ impl NodeService {
             id: template.container_id(id, &found.name),
             name: format!("{}/{container}", record.item.name()),
             containers: self.containers.clone(),
-            pid: None,
+            // The record has only that of the first container, which is in the same network namespace.
+            pid: record.machine.observed().pid.map(std::num::NonZeroU32::get),
             resources: found.resources.clone(),
             is_active: Box::new(move || shared.outbox.phase(id).is_some_and(|phase| !phase.is_terminal())),
         })

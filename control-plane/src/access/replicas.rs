@@ -29,6 +29,11 @@ fn on_container(verb: &str, resource: &str, container: Option<&str>) -> Derived 
     })
 }
 
+/// Removes the container from `NAMESPACE/ID/CONTAINER`.
+fn replica_of(text: &str) -> &str {
+    text.match_indices('/').nth(1).map_or(text, |(at, _)| &text[..at])
+}
+
 pub fn attach(message: Bytes, _: &Identity) -> Derived {
     let container = match decode::<api::AttachInput>(message)?.input {
         Some(api::attach_input::Input::Start(start)) if start.run.is_none() => Some(start.container),
@@ -39,7 +44,7 @@ pub fn attach(message: Bytes, _: &Identity) -> Derived {
 
 pub fn copy_from(message: Bytes, _: &Identity) -> Derived {
     let request: api::CopyFromRequest = decode(message)?;
-    on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
+    on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
 }
 
 pub fn copy_to(message: Bytes, _: &Identity) -> Derived {
@@ -47,7 +52,7 @@ pub fn copy_to(message: Bytes, _: &Identity) -> Derived {
         Some(api::copy_to_input::Input::Start(start)) => Some(start.container),
         Some(_) | None => None,
     };
-    on_container(CREATE, REPLICAS_EXEC, container.as_deref())
+    on_container(CREATE, REPLICAS_EXEC, container.as_deref().map(replica_of))
 }
 
 /// A command in the replica can do the same by ending its first process.
@@ -64,7 +69,7 @@ pub fn kill(message: Bytes, _: &Identity) -> Derived {
 /// Command lines may hold secrets. Options are passed to the node's `ps`.
 pub fn top(message: Bytes, _: &Identity) -> Derived {
     let request: api::TopContainerRequest = decode(message)?;
-    let container = request.options.is_empty().then_some(request.container.as_str());
+    let container = request.options.is_empty().then_some(replica_of(&request.container));
     on_container(CREATE, REPLICAS_EXEC, container)
 }
 

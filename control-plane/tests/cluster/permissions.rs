@@ -487,6 +487,12 @@ fn nodes(table: &mut Table) {
 fn replica_access(table: &mut Table) {
     let id = gantry_model::ReplicaId(7);
     let qualified = format!("{SHOP}/{id}");
+    for (replica, admitted) in [(qualified.clone(), EDITORS), (format!("/{id}"), CLUSTER_ADMINS)] {
+        let container = format!("{replica}/proxy");
+        let container = container.as_str();
+        let request = message!(api::ContainerRequest { container: container });
+        table.add("TopContainer CopyFrom", admitted, request);
+    }
     for (container, viewers, editors) in [
         (qualified.clone(), VIEWERS, EDITORS),
         // These may also denote a standalone container.

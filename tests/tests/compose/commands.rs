@@ -146,6 +146,13 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
 
     assert!(project.compose("up -d cache").fails_with(1).contains("no such service"));
 
+    project.write("services:\n  db: { <<: *base }\n  side: { <<: *base, network_mode: 'service:db' }\n");
+    project.run("up -d");
+    project.run(&format!("cp {} side:/copied", project.file));
+    project.run("exec -T side test -f /copied");
+    assert_eq!(project.in_db("test -f /copied || echo absent"), "absent\n");
+    assert!(project.compose("top side").ok().contains("\nside "));
+
     // Without --timeout, each of these commands would wait for an hour.
     project.write("services:\n  db: { <<: *base, command: [sleep, '1000'], stop_grace_period: 1h, volumes: ['data:/data'] }\nvolumes: { data: {} }\n");
     project.run("up -d");

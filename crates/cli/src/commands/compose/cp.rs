@@ -1,11 +1,11 @@
 //! `gantry compose cp`: copies files into all replicas of a service, or out of the first.
 
 use clap::Args;
-use gantry_client::{Client, Engine};
+use gantry_client::Client;
 use gantry_model::{ApiError, ErrorCode};
 
 use super::project::Project;
-use super::running::Running;
+use super::running::{Running, engine_of};
 use crate::args::Global;
 use crate::commands::container::{CopyPaths, Direction};
 use crate::commands::manifest::ManifestArgs;
@@ -35,9 +35,9 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &CpArgs) -> Outcom
     one_offs.retain(|_| args.all && args.index.is_none());
     let mut replicas = match running.select(&client, service, args.index).await {
         Err(problem) if problem.code == ErrorCode::NotFound && !one_offs.is_empty() => Vec::new(),
-        selected => selected?.first_containers()?,
+        selected => selected?.containers(),
     };
-    replicas.extend(one_offs);
+    replicas.extend(one_offs.into_iter().map(|one| (one, String::new())));
     match direction {
         Direction::Out(..) => replicas.truncate(1),
         Direction::In("-", _) if replicas.len() > 1 => {
@@ -47,10 +47,15 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &CpArgs) -> Outcom
         }
         Direction::In(..) => {}
     }
-    for replica in &replicas {
-        let (engine, container) = Engine::of_replica(&client, replica).await?;
+    for (replica, selected) in &replicas {
+        let (engine, container) = engine_of(&client, replica, selected).await?;
         args.paths.copy(&engine, &container).await?;
-        let name = format!("{}-{}-{}", project.namespace, replica.service_name, replica.slot);
+        let shown = if selected.is_empty() {
+            replica.service_name.as_str()
+        } else {
+            selected.as_str()
+        };
+        let name = format!("{}-{shown}-{}", project.namespace, replica.slot);
         output::note(&match direction {
             Direction::In(source, target) => format!(" {name} Copied {source} to {name}:{target}"),
             Direction::Out(source, target) => format!(" {name} Copied {name}:{source} to {target}"),

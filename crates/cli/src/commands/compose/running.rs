@@ -1,6 +1,6 @@
 //! Finds the running replicas that an argument of `exec`, `cp`, `top` or `watch` denotes.
 
-use gantry_client::Client;
+use gantry_client::{Client, Engine};
 use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::phase::Phase;
 use gantry_model::{ApiError, ErrorCode};
@@ -87,7 +87,25 @@ impl Running {
     }
 }
 
+/// Returns the engine of a replica, and the name there of `container`, which is empty for the first container.
+///
+/// # Errors
+/// Fails if no server is reachable.
+pub async fn engine_of(client: &Client, replica: &Replica, container: &str) -> Result<(Engine, String), ApiError> {
+    let (engine, name) = Engine::of_replica(client, replica).await?;
+    Ok(match container {
+        "" => (engine, name),
+        _ => (engine, format!("{name}/{container}")),
+    })
+}
+
 impl Selected {
+    /// Returns each replica with the selected container.
+    pub fn containers(self) -> Vec<(Replica, String)> {
+        let Self { replicas, container } = self;
+        replicas.into_iter().map(|one| (one, container.clone())).collect()
+    }
+
     /// Returns the replicas, for an operation that reaches only their first container.
     ///
     /// # Errors
@@ -96,7 +114,7 @@ impl Selected {
         if self.container.is_empty() {
             return Ok(self.replicas);
         }
-        let reason = "shares the network of another service, so only `exec` and `logs` reach it";
+        let reason = "shares the network of another service, so this command does not reach it";
         let problem = ApiError::new(ErrorCode::Invalid, format!("service {}", self.container), reason);
         Err(problem.hint("use `gantry compose exec`"))
     }

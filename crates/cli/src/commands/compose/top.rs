@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use gantry_client::{Client, Engine, stream_problem};
+use gantry_client::{Client, stream_problem};
 use gantry_model::object::Replica;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{TopContainerReply, TopContainerRequest};
 use serde_json::json;
 
 use super::project::Project;
-use super::running::Running;
+use super::running::{Running, engine_of};
 use crate::args::Global;
 use crate::commands::manifest::ManifestArgs;
 use crate::failure::Outcome;
@@ -36,19 +36,31 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &TopArgs) -> Outco
     let mut replicas = Vec::new();
     for service in &args.services {
         let selected = running.select(&client, service, None).await?;
-        replicas.extend(selected.first_containers()?);
+        replicas.extend(selected.containers());
     }
     if args.services.is_empty() {
-        replicas = running.replicas;
+        for replica in &running.replicas {
+            replicas.push((replica.clone(), String::new()));
+            let service = running.service(replica.service_name.as_str());
+            let further = service
+                .into_iter()
+                .flat_map(|one| one.spec.template.containers.iter().skip(1));
+            replicas.extend(further.map(|one| (replica.clone(), one.name.to_string())));
+        }
     }
-    let calls = stream::iter(&replicas).map(|replica| processes(&client, replica));
+    let calls = stream::iter(&replicas).map(|(replica, container)| processes(&client, replica, container));
     let replies: Vec<TopContainerReply> = calls.buffered(CALLS_MAX).try_collect().await?;
     let (mut titles, mut rows) = (vec!["SERVICE".to_string(), "#".to_string()], Vec::new());
-    for (replica, reply) in replicas.iter().zip(replies) {
+    for ((replica, container), reply) in replicas.iter().zip(replies) {
         if rows.is_empty() && !reply.processes.is_empty() {
             titles.extend(reply.titles);
         }
-        let own = [replica.service_name.to_string(), replica.slot.to_string()];
+        let name = if container.is_empty() {
+            replica.service_name.as_str()
+        } else {
+            container.as_str()
+        };
+        let own = [name.to_string(), replica.slot.to_string()];
         rows.extend(reply.processes.iter().map(|one| [&own[..], &one.fields[..]].concat()));
     }
     let object = |row: &Vec<String>| json!(BTreeMap::from_iter(titles.iter().zip(row)));
@@ -60,8 +72,8 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &TopArgs) -> Outco
     Ok(())
 }
 
-async fn processes(client: &Client, replica: &Replica) -> Result<TopContainerReply, ApiError> {
-    let (engine, container) = Engine::of_replica(client, replica).await?;
+async fn processes(client: &Client, replica: &Replica, container: &str) -> Result<TopContainerReply, ApiError> {
+    let (engine, container) = engine_of(client, replica, container).await?;
     let options = Vec::new();
     let request = engine.request(TopContainerRequest { container, options });
     let response = engine.client().top_container(request).await;

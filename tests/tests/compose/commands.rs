@@ -103,7 +103,10 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
 
     let (db, web) = (project.id("db"), project.id("web"));
     assert!(project.run("up -d").contains("shop-web Running"));
-    project.run("--dry-run down");
+    let preview = project.compose("--dry-run down -v --rmi all").ok();
+    for removed in ["service shop/db", "volume shop_data", "image busybox:v1"] {
+        assert!(preview.contains(&format!("would remove {removed}")), "{preview}");
+    }
     project.run("up -d --force-recreate web");
     assert_eq!(project.id("db"), db);
     assert_ne!(project.id("web").trim(), web.trim());

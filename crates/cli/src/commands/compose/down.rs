@@ -24,7 +24,7 @@ use crate::commands::apply::ensure_images::cluster_images;
 use crate::commands::apply::request_deletion;
 use crate::commands::manifest::Manifest;
 use crate::commands::{image, volume};
-use crate::failure::Outcome;
+use crate::failure::{Failure, Outcome};
 use crate::output::{self, style};
 
 /// How long to wait for a node to remove a volume.
@@ -78,17 +78,17 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     }
     let deployed: Vec<&Service> = deployed.iter().filter(|one| names.contains(&one.name)).collect();
     let mut removed: Names = deployed.iter().map(|one| one.name.clone()).collect();
-    if options.dry_run {
-        if args.volumes || args.rmi.is_some() {
-            output::note(
-                "warning: a dry run does not list the volumes and images that --volumes and --rmi would remove",
-            );
-        }
-        return preview("remove", namespace, &strings(&removed));
-    }
     let mut request = deletion(namespace, &names, args.timeout);
     if args.volumes {
         add_volumes(&mut request, manifest, &deployed);
+    }
+    let images = match args.rmi {
+        Some(which) => Some(stored_images(&client, &project, (&names, &deployed), which).await?),
+        None => None,
+    };
+    if options.dry_run {
+        preview("remove", namespace, &strings(&removed))?;
+        return preview_data(&request, &deployed, &images.unwrap_or_default());
     }
     let reply = request_deletion(&client, &request).await?;
     let deleted = reply.changes.iter().filter(|change| change.kind() == Kind::Service);
@@ -99,16 +99,43 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     if args.volumes && manifest.is_none() && args.services.is_empty() {
         warn_about_unknown_volumes(&client, namespace).await?;
     }
-    let Some(which) = args.rmi else { return Ok(()) };
-    let declared = manifest.into_iter().flat_map(|one| &one.application.services);
+    let Some(images) = images else { return Ok(()) };
+    image::remove_unused(&project.global, images).await.map(drop)
+}
+
+/// Returns the images of the selected services that the cluster has.
+async fn stored_images(
+    client: &Client,
+    project: &Project,
+    (names, deployed): (&Names, &[&Service]),
+    which: Images,
+) -> Result<Vec<String>, Failure> {
+    let declared = project.manifest.iter().flat_map(|one| &one.application.services);
     let declared = declared.filter(|(name, _)| names.contains(*name));
     let specs = declared.chain(deployed.iter().map(|one| (&one.name, &*one.spec)));
     let images: BTreeSet<String> = specs
-        .flat_map(|(name, spec)| images(namespace, name, spec, which))
+        .flat_map(|(name, spec)| images(&project.namespace, name, spec, which))
         .collect();
-    let known = cluster_images(&client).await?;
-    let images = images.into_iter().filter(|image| known.has(image)).collect();
-    image::remove_unused(&project.global, images).await.map(drop)
+    let known = cluster_images(client).await?;
+    Ok(images.into_iter().filter(|image| known.has(image)).collect())
+}
+
+/// Prints the volumes and images that are selected. Only the removal itself finds out which of them are still in use.
+fn preview_data(request: &DeleteServicesRequest, deployed: &[&Service], images: &[String]) -> Outcome {
+    let deployed = deployed.iter().filter(|_| request.volumes);
+    let own = deployed.clone().flat_map(|one| one.spec.own_volumes(&one.namespace));
+    let mut volumes: BTreeSet<String> = own.chain(request.manifest_volumes.iter().cloned()).collect();
+    volumes.retain(|name| !request.external_volumes.contains(name));
+    for name in volumes {
+        output::emit(&format!("would remove volume {name}, if it exists and is unused\n"))?;
+    }
+    for service in deployed {
+        output::emit(&format!("would remove any anonymous volumes of {}\n", service.object()))?;
+    }
+    for image in images {
+        output::emit(&format!("would remove image {image}, if it is unused\n"))?;
+    }
+    Ok(())
 }
 
 /// Returns the request that deletes these services of a manifest, if they exist.

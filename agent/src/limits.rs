@@ -61,6 +61,8 @@ pub const EVICTION_QUIET_PERIOD: DurationMs = DurationMs(1_000);
 pub const DRAIN_REPORT_DELAY: DurationMs = DurationMs(1_000);
 /// Maximum wait for an exited container's unsent data. Clients that are gone never acknowledge it.
 pub const LINGER_MAX: DurationMs = DurationMs(2_000);
+/// The first interval of the checks for a listener and for unsent data. It doubles up to the regular interval.
+pub const POLL_INTERVAL_FIRST: DurationMs = DurationMs(2);
 /// Interval for checking whether a started program without a health check accepts connections.
 pub const LISTEN_POLL_INTERVAL: DurationMs = DurationMs(20);
 /// The same interval after the program has been assumed ready without listening.

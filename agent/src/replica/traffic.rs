@@ -10,7 +10,7 @@ use gantry_model::{DurationMs, ReplicaId, Timestamp, plural};
 
 use crate::limits::{
     CONNECTIONS_POLL_INTERVAL, CONNECTIONS_QUIET_PERIOD, DRAIN_REPORT_DELAY, EVICTION_QUIET_PERIOD, LINGER_MAX,
-    LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW,
+    LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW, POLL_INTERVAL_FIRST,
 };
 use crate::shared::{ClusterView, Shared};
 
@@ -45,6 +45,10 @@ pub(super) async fn wait_listening(
     ports: &BTreeSet<u16>,
     phase: ListenPhase,
 ) -> Option<String> {
+    let mut pause = POLL_INTERVAL_FIRST;
+    if !matches!(phase, ListenPhase::Starting) {
+        pause = LISTEN_POLL_INTERVAL_SLOW;
+    }
     let (reported, until, interval) = match phase {
         ListenPhase::Starting => (None, shared.clock.now().after(LISTEN_TIMEOUT), LISTEN_POLL_INTERVAL),
         ListenPhase::AssumedReady(reported) => (reported, shared.clock.now(), LISTEN_POLL_INTERVAL_SLOW),
@@ -60,8 +64,14 @@ pub(super) async fn wait_listening(
         if warning.is_none() || (warning != reported && shared.clock.now() >= until) {
             return warning;
         }
-        tokio::time::sleep(interval.to_std()).await;
+        back_off(&mut pause, interval).await;
     }
+}
+
+/// Sleeps for `pause`, and doubles it up to `longest`.
+async fn back_off(pause: &mut DurationMs, longest: DurationMs) {
+    tokio::time::sleep(pause.to_std()).await;
+    *pause = DurationMs(pause.0 * 2).min(longest);
 }
 
 /// Returns an actionable warning if some of `ports` are unreachable, or `None` if all have a listener.
@@ -155,9 +165,10 @@ async fn is_listening(shared: &Shared, id: ReplicaId) -> bool {
 /// released.
 pub(super) async fn linger(shared: &Shared, id: ReplicaId) {
     let until = shared.clock.now().after(LINGER_MAX);
+    let mut pause = POLL_INTERVAL_FIRST;
     while shared.clock.now() < until {
         match shared.drivers.network.connections(id).await {
-            Ok(Some(count)) if count.sending > 0 => tokio::time::sleep(CONNECTIONS_POLL_INTERVAL.to_std()).await,
+            Ok(Some(count)) if count.sending > 0 => back_off(&mut pause, CONNECTIONS_POLL_INTERVAL).await,
             Ok(_) | Err(_) => return,
         }
     }

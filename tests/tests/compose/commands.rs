@@ -119,6 +119,10 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     assert_eq!(project.compose("ls -aq").ok(), "shop\n");
     project.run("start web");
     assert_eq!(project.running(), "shop-db-1 shop-web-1 shop-web-2");
+    let _ = project.cluster.gantry(&["stop", "shop-db-1"]).ok();
+    assert_eq!(project.running(), "shop-web-1 shop-web-2");
+    let _ = project.cluster.gantry(&["start", "shop-db-1"]).ok();
+    assert_eq!(project.running(), "shop-db-1 shop-web-1 shop-web-2");
     let db = project.id("db");
     project.run("restart db");
     assert_ne!(project.id("db"), db);

@@ -139,6 +139,23 @@ pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) 
         .await
 }
 
+/// Starts one service with its dependencies, and prints no progress.
+pub async fn start_quietly(client: &Client, namespace: &str, name: &Name) -> Outcome {
+    let mut deployed = selection::deployed(client, namespace).await?;
+    deployed.retain(|service| !service.deleting);
+    let mut names = Services::of(None, &deployed).with_dependencies(&Names::from([name.clone()]));
+    names.retain(|one| one == name || deployed.iter().any(|service| service.name == *one));
+    let version = request_start(client, namespace, strings(&names)).await?;
+    let mut tracker = Tracker::new(client, namespace, version, Mode::Quiet);
+    tracker.wait(&names.into_iter().collect(), Goal::Started).await
+}
+
+/// Stops one service, and prints no progress. `seconds` replaces its grace period.
+pub async fn stop_quietly(client: &Client, namespace: &str, name: &Name, seconds: Option<u32>) -> Outcome {
+    let names = Names::from([name.clone()]);
+    stop_services(client, namespace, &names, StopTimeout { seconds }, Mode::Quiet).await
+}
+
 /// Stops services.
 pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;

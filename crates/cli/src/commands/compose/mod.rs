@@ -22,6 +22,8 @@ mod version;
 mod view;
 mod watch;
 
+pub use lifecycle::{start_quietly, stop_quietly};
+
 use clap::{Args, Subcommand};
 use gantry_model::{ApiError, ErrorCode};
 

@@ -1,6 +1,7 @@
 //! What the commands for standalone containers do with the name of a service or replica.
 //!
-//! `restart`, `kill` and `wait` work on a replica. The cluster would undo or cannot make the other changes, so those commands fail with the
+//! `restart`, `kill` and `wait` work on a replica. `stop` and `start` work on the only replica of a service, by stopping or starting the
+//! service. The cluster would undo or cannot make the other changes, so those commands fail with the
 //! command to use instead.
 //!
 //! **Invariant:** the servers are asked only after the node has refused the name, so standalone containers do not depend on them.
@@ -11,6 +12,7 @@ use gantry_client::{Client, Engine, stream_problem};
 use gantry_model::container::Container;
 use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
+use gantry_model::spec::Mode;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
@@ -18,6 +20,7 @@ use gantry_proto::api::{ContainerRequest, KillContainerRequest, StopContainerReq
 use tonic::{Response, Status};
 
 use crate::args::Global;
+use crate::commands::compose::{start_quietly, stop_quietly};
 use crate::commands::names::{self, Target};
 use crate::failure::{Failure, Outcome};
 use crate::output;
@@ -31,7 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A command that changes or awaits a container.
 pub enum Action {
     Start,
-    Stop,
+    Stop(StopContainerRequest),
+    /// Pauses or unpauses.
+    Pause,
     Restart(StopContainerRequest),
     /// With the signal, which is empty for `SIGKILL`.
     Kill(String),
@@ -115,33 +120,69 @@ pub async fn instead(
         }
         Ok(_) | Err(_) => return Err(problem),
     };
-    match (action, &found.replica) {
-        (Action::Restart(request), Some(replica))
-            if replica.is_active() && replica.observed.phase == Phase::Running =>
-        {
-            names::require_intended(global, text, &found)?;
-            let (engine, container) = Engine::of_replica(&client, replica).await?;
+    let Some(replica) = &found.replica else {
+        return Err(refusal(action, text, &found, problem.code));
+    };
+    if matches!(action, Action::Wait(until) if *until == i32::from(Until::NotRunning)) {
+        return Ok(format!("{}\n", exit_code(&client, replica).await?));
+    }
+    let is_possible = match action {
+        Action::Kill(_) => true,
+        Action::Restart(_) => replica.is_active() && replica.observed.phase == Phase::Running,
+        Action::Stop(request) => request.signal.is_empty() && replica.is_active() && is_alone(&client, replica).await?,
+        Action::Start => is_alone(&client, replica).await?,
+        Action::Pause | Action::Wait(_) | Action::Remove { .. } | Action::Edit | Action::Commit => false,
+    };
+    if !is_possible {
+        return Err(refusal(action, text, &found, problem.code));
+    }
+    names::require_intended(global, text, &found)?;
+    match change(&client, action, replica).await {
+        Ok(()) => Ok(format!("{text}\n")),
+        Err(Failure::Problem(problem)) => Err(problem),
+        // The details have been printed.
+        Err(_) => Err(ApiError::new(
+            ErrorCode::Conflict,
+            text,
+            "did not reach the requested state",
+        )),
+    }
+}
+
+/// Returns whether the replica's service asks for no other replica.
+async fn is_alone(client: &Client, replica: &Replica) -> Result<bool, ApiError> {
+    let services = client.services(replica.namespace.as_str()).await?;
+    let service = services.iter().find(|one| one.id == replica.service);
+    Ok(service.is_some_and(|one| one.spec.mode == Mode::Replicated { replicas: 1 }))
+}
+
+async fn change(client: &Client, action: &Action, replica: &Replica) -> Outcome {
+    let (namespace, service) = (replica.namespace.as_str(), &replica.service_name);
+    let (engine, container) = Engine::of_replica(client, replica).await?;
+    let response = match action {
+        Action::Start => return start_quietly(client, namespace, service).await,
+        Action::Stop(request) => {
+            let seconds = request.grace_ms.map(|ms| u32::try_from(ms / 1000).unwrap_or(u32::MAX));
+            return stop_quietly(client, namespace, service, seconds).await;
+        }
+        Action::Restart(request) => {
             let request = StopContainerRequest {
                 container,
                 ..request.clone()
             };
-            let response = engine.client().restart_container(engine.request(request)).await;
-            response.map_err(|status| stream_problem(&status))?;
-            Ok(format!("{text}\n"))
+            engine.client().restart_container(engine.request(request)).await
         }
-        (Action::Kill(signal), Some(replica)) => {
-            names::require_intended(global, text, &found)?;
-            let ((engine, container), signal) = (Engine::of_replica(&client, replica).await?, signal.clone());
-            let request = engine.request(KillContainerRequest { container, signal });
-            let response = engine.client().kill_container(request).await;
-            response.map_err(|status| stream_problem(&status))?;
-            Ok(format!("{text}\n"))
+        Action::Kill(signal) => {
+            let signal = signal.clone();
+            let request = KillContainerRequest { container, signal };
+            engine.client().kill_container(engine.request(request)).await
         }
-        (Action::Wait(until), Some(replica)) if *until == i32::from(Until::NotRunning) => {
-            Ok(format!("{}\n", exit_code(&client, replica).await?))
+        Action::Pause | Action::Wait(_) | Action::Remove { .. } | Action::Edit | Action::Commit => {
+            return Err(ApiError::new(ErrorCode::Internal, replica.object(), "cannot be changed in this way").into());
         }
-        _ => Err(refusal(action, text, &found, problem.code)),
-    }
+    };
+    response.map_err(|status| stream_problem(&status))?;
+    Ok(())
 }
 
 async fn is_standalone(engine: &Engine, text: &str) -> bool {
@@ -182,7 +223,8 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
     let compose = |command: &str| format!("`gantry compose -p {} {command} {}`", found.namespace, found.service);
     let hint = match action {
         Action::Start => format!("start the service with {}", compose("start")),
-        Action::Stop => format!("stop all replicas of the service with {}", compose("stop")),
+        Action::Pause => format!("use {} and {}", compose("stop"), compose("start")),
+        Action::Stop(_) => format!("stop all replicas of the service with {}", compose("stop")),
         Action::Restart(_) => format!("replace all replicas of the service with `gantry service restart {service}`"),
         Action::Kill(_) => format!(
             "kill all replicas of the service with {}, or name one as {service}.SLOT",

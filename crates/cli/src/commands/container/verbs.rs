@@ -221,7 +221,8 @@ pub async fn stop(global: &Global, args: &StopArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.stop_container(request).await }
     };
-    for_each((global, &engine), Action::Stop, &args.containers, call, name_line).await
+    let action = Action::Stop(stop_request(args, String::new()));
+    for_each((global, &engine), action, &args.containers, call, name_line).await
 }
 
 /// Restarts containers.
@@ -265,7 +266,7 @@ pub async fn pause(global: &Global, args: &NamesArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.pause_container(request).await }
     };
-    for_each((global, &engine), Action::Stop, &args.containers, call, name_line).await
+    for_each((global, &engine), Action::Pause, &args.containers, call, name_line).await
 }
 
 /// Unpauses containers.
@@ -276,7 +277,7 @@ pub async fn unpause(global: &Global, args: &NamesArgs) -> Outcome {
         let mut client = engine.client();
         async move { client.unpause_container(request).await }
     };
-    for_each((global, &engine), Action::Start, &args.containers, call, name_line).await
+    for_each((global, &engine), Action::Pause, &args.containers, call, name_line).await
 }
 
 /// Waits for containers and prints their exit codes.

@@ -454,6 +454,40 @@ fn push_compresses_layers_by_default() {
 }
 
 #[test]
+fn compose_pushes_a_built_image_and_pulls_it_again() {
+    let cluster = &start_with_app(1);
+    // These commands have no `--plain-http`, which a registry on loopback does not need.
+    let (data, config) = (path(cluster, "registry"), path(cluster, "registry.yml"));
+    let storage = format!("storage: {{ filesystem: {{ rootdirectory: {} }} }}", data.display());
+    fs::write(
+        &config,
+        format!("version: 0.1\n{storage}\nhttp: {{ addr: '127.0.0.1:5000' }}\n"),
+    )
+    .expect("a file");
+    let _ = cluster
+        .lab
+        .spawn(NODE, "registry.log", &["docker-registry", "serve", &text(&config)]);
+    until("the registry responds", || {
+        let result = cluster.lab.exec(NODE, &["curl", "-s", "http://127.0.0.1:5000/v2/"]);
+        (result.code == 0).then_some(()).ok_or(result.err)
+    });
+    let name = "127.0.0.1:5000/team/app:v1";
+    let file = path(cluster, "context").join("compose.yaml");
+    let write = |keys: &str| {
+        let manifest = format!("name: shop\nservices: {{app: {{image: '{name}', {keys}}}}}\n");
+        fs::write(&file, manifest).expect("a file");
+    };
+    let compose = |command: &str| gantry(cluster, NODE, &["compose", "-f", &text(&file), command]);
+    write("build: .");
+    let _ = compose("build").ok();
+    let _ = compose("push").ok();
+    let _ = on_node(cluster, &["image", "rm", name]);
+    write("init: true");
+    let _ = compose("pull").ok();
+    let _ = on_node(cluster, &["image", "inspect", name]);
+}
+
+#[test]
 fn pulling_an_unknown_image_fails() {
     let cluster = &start(1);
     start_registry(cluster);

@@ -82,3 +82,13 @@ pub(crate) fn exhausted(state: &State, service: &Service) -> Option<String> {
         budget.serving
     ))
 }
+
+/// Describes the disruption budget if it forbids stopping the replica now.
+#[must_use]
+pub fn eviction_blocker(state: &State, replica: &Replica) -> Option<String> {
+    let is_other_serving = |one: &Replica| one.slot == replica.slot && one.id != replica.id && serves(state, one);
+    if !serves(state, replica) || state.replicas_of(replica.service).any(is_other_serving) {
+        return None;
+    }
+    exhausted(state, state.service(replica.service)?)
+}

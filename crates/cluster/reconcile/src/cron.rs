@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
 use gantry_model::object::{RevisionRecord, Service, ServiceNetwork};
-use gantry_model::spec::{Concurrency, CronSpec, EndpointMode, ServiceSpec};
+use gantry_model::spec::{Concurrency, CronSpec, EndpointMode, PodNaming, ServiceSpec};
 use gantry_model::{NAME_LENGTH_MAX, Name, QualifiedName, ServiceId, Timestamp};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
@@ -17,6 +17,9 @@ use crate::calendar::{latest_run, next_run, stamp};
 
 /// Length of the timestamp suffix of a run's name, including the dash.
 const STAMP_LENGTH: usize = 13;
+
+/// The labels with the name of a pod's Job.
+const LABELS_JOB_NAME: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 
 /// Returns the retained runs of a cron job, oldest first.
 pub(crate) fn runs(state: &State, service: &Service) -> Vec<Service> {
@@ -136,7 +139,7 @@ pub struct CronRun {
 /// Builds a run of `service` with its own ID and name.
 #[must_use]
 pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) -> CronRun {
-    let spec = Arc::new(run_spec(&service.spec));
+    let spec = Arc::new(run_spec(&service.spec, &name));
     let networks = service.networks.keys();
     let networks = networks
         .map(|network| (network.clone(), ServiceNetwork::default()))
@@ -182,7 +185,16 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
 }
 
 /// A run receives no traffic, so it has no VIP and no ports.
-fn run_spec(spec: &ServiceSpec) -> ServiceSpec {
+fn run_spec(spec: &ServiceSpec, name: &Name) -> ServiceSpec {
+    let mut spec = spec.clone();
+    // The run of a Kubernetes CronJob is a Job, whose pods are named and labeled after it.
+    if let Some(pod) = &mut spec.template.pod {
+        pod.naming = PodNaming::Generated {
+            prefix: name.to_string(),
+        };
+        let labels = LABELS_JOB_NAME.map(|key| (key.to_string(), name.to_string()));
+        spec.template.labels.extend(labels);
+    }
     ServiceSpec {
         cron: None,
         ports: Vec::new(),
@@ -190,7 +202,7 @@ fn run_spec(spec: &ServiceSpec) -> ServiceSpec {
             EndpointMode::Vip | EndpointMode::Dnsrr => EndpointMode::Dnsrr,
             EndpointMode::None => EndpointMode::None,
         },
-        ..spec.clone()
+        ..spec
     }
 }
 

@@ -8,7 +8,7 @@ use gantry_state::State;
 
 use crate::depends::is_migration;
 use crate::names::replica_name;
-use crate::strategy::config_of;
+use crate::strategy::{available_at, config_of};
 use crate::tally::Tally;
 use crate::verdict::NO_ELIGIBLE_NODE;
 
@@ -184,6 +184,10 @@ fn is_probed(service: &Service, replica: &Replica) -> bool {
 /// Until then, its start does not prove that it works.
 pub(crate) fn unproven_until(service: &Service, tally: &Tally<'_>) -> Option<Timestamp> {
     let spec = &service.spec;
+    if spec.update.limits.is_some() {
+        let ready = tally.replicas.iter().filter(|one| one.is_ready());
+        return ready.filter_map(|one| available_at(spec, one)).max();
+    }
     if !spec.ports.is_empty() || !spec.ingress.is_empty() || spec.mode.is_job() {
         return None;
     }

@@ -3,8 +3,8 @@
 use gantry_model::DurationMs;
 use gantry_model::object::{NodeStatus, Replica, Service, StopCause, StopReason};
 use gantry_model::phase::Desired;
-use gantry_model::resource::Kind;
-use gantry_state::{Key, Op, State};
+use gantry_model::resource::{Kind, OwnerKind, ResourceKey};
+use gantry_state::{Key, Op, Precondition, State};
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::{cron, depends, drain, reap};
@@ -17,6 +17,7 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
     for run in cron::runs(builder.view.state, builder.service) {
         cron::delete(builder, &run);
     }
+    delete_kubernetes_owner(builder);
     let (state, service) = (builder.view.state, builder.service);
     if depends::deleted_first(state, service).is_some() {
         return;
@@ -47,6 +48,31 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
         }
     }
     reap::reap_orphans(builder);
+}
+
+/// Deletes the Kubernetes object that the service was made from, as after the TTL of a Job or `gantry service rm`.
+fn delete_kubernetes_owner(builder: &mut PlanBuilder<'_>) {
+    let (state, service) = (builder.view.state, builder.service);
+    let Some(owner) = service.kubernetes_owner() else {
+        return;
+    };
+    let OwnerKind::Generic(generic) = &owner.kind else {
+        return;
+    };
+    let key = ResourceKey::new(Kind::Generic, service.namespace.as_str(), owner.name.as_str());
+    let found = state.resource(&key.with_type(Some(generic.clone())));
+    let found = found.filter(|one| one.metadata.uid == owner.uid && one.metadata.deleted_at.is_none());
+    let Some(mut object) = found.cloned() else { return };
+    let key = Key::Resource(object.key());
+    builder.require(Precondition::Unchanged {
+        modified: state.modified(&key),
+        key: key.clone(),
+    });
+    if object.metadata.finalizers.is_empty() {
+        return builder.push(Op::Delete(key));
+    }
+    object.metadata.deleted_at = Some(builder.view.now);
+    builder.push(Op::put(object));
 }
 
 /// Describes what the deletion of a service waits for, other than its replicas stopping.

@@ -14,7 +14,7 @@ use gantry_model::{Name, ServiceId};
 use gantry_state::State;
 
 use crate::blocker::{Blocker, blocked};
-use crate::{desired, retry, strategy};
+use crate::{desired, predecessor, retry, strategy};
 
 /// Restarts without ever becoming healthy after which a dependency counts as failed; Docker's default for health check retries.
 const RESTARTS_UNHEALTHY_MAX: u32 = 3;
@@ -28,6 +28,7 @@ pub fn dependants(state: &State, service: ServiceId) -> Vec<ServiceId> {
     let waiting = state.dependents_of(&service.namespace, &service.name);
     let stop_later = is_stopped(service).then(|| dependencies(state, service));
     let waiting = waiting.chain(stop_later.into_iter().flatten());
+    let waiting = waiting.chain(predecessor::successors(state, service));
     waiting.map(|other| other.id).chain(owner(state, service)).collect()
 }
 
@@ -98,6 +99,12 @@ pub(crate) fn updated_first<'a>(state: &'a State, service: &'a Service) -> Optio
 pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     if service.spec.image_pull.pending {
         return pull_gate(service);
+    }
+    if predecessor::has_identity(service)
+        && !has_run(state, service.id)
+        && let Some(gate) = predecessor::gate(state, service)
+    {
+        return Some(gate);
     }
     if service.spec.depends_on.is_empty() {
         return None;

@@ -6,10 +6,10 @@
 //! Reading order; `cargo xtask tidy` keeps the modules free of import cycles:
 //!
 //! 1. Types: `plan`, `blocker`, `by_slot`.
-//! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `depends`.
+//! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `depends`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
-//!    `stage`, `slot`. For a service: `failures`, `rollout`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
+//!    `stage`, `slot`. For a service: `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
 //! 5. `service`, where [`reconcile`] runs the policies in order.
 //!
 //! `status` (from `tally`, `verdict` and `deadlines`), `convergence`, `explain` and `invariant` report on the result.
@@ -51,6 +51,7 @@ mod names;
 mod overlap;
 mod placement_status;
 mod plan;
+mod predecessor;
 mod progress;
 mod reap;
 mod relocate;
@@ -69,6 +70,7 @@ mod suspend;
 mod tally;
 mod verdict;
 mod volumes;
+mod window;
 
 pub use autoscale::{
     EVENT_SCALED, Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks,
@@ -76,6 +78,7 @@ pub use autoscale::{
 };
 pub use backoff::{BACKOFF_FIRST, BACKOFF_MAX};
 pub use blocker::{Blocker, blocked};
+pub use budget::eviction_blocker;
 pub use calendar::{latest_run, local_time, next_run, time_zone};
 pub use convergence::{ServiceProgress, converged};
 pub use cron::{CronRun, cron_run, run_name};
@@ -93,4 +96,5 @@ pub use retry::{Retry, completed, retry};
 pub use rollback::{rollback_to, rollback_warning};
 pub use service::{reconcile, request_for};
 pub use status::{Assessment, assess};
+pub use strategy::available_at;
 pub use volumes::{check_volumes, demand_of_new_slot};

@@ -5,12 +5,13 @@ use gantry_model::phase::Desired;
 
 use crate::builder::PlanBuilder;
 use crate::plan::DesiredSlots;
-use crate::{job_end, reap, rollout, slot, stateful, surplus};
+use crate::{job_end, reap, rollout, slot, stateful, surplus, window};
 
 /// Reconciles every desired slot towards its rollout goal.
 pub(crate) fn reconcile_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
     let slots: Vec<Slot> = wanted.slots.iter().copied().collect();
-    for (slot, goal) in rollout::goals(builder, wanted, &slots) {
+    let goals = window::goals(builder, &slots).unwrap_or_else(|| rollout::goals(builder, wanted, &slots));
+    for (slot, goal) in goals {
         if stateful::may_fill(builder, slot, &slots) {
             slot::reconcile_slot(builder, slot, goal);
         }

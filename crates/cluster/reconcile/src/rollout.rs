@@ -46,19 +46,23 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots:
         }
         Some(_) | None => steady_goals(builder, slots),
     };
-    // A superseded revision that only ever waited for dependencies must not start when they are ready.
+    replace_obsolete(builder, &mut goals);
+    goals
+}
+
+/// A superseded revision that only ever waited for dependencies must not start when they are ready.
+pub(crate) fn replace_obsolete(builder: &PlanBuilder<'_>, goals: &mut [(Slot, Goal)]) {
     let revision = builder.service.revision;
     let is_obsolete = |one: &Replica| {
         let is_blocked = one.explanation.as_deref().and_then(Blocker::of).is_some();
         one.revision != revision && one.node.is_none() && is_blocked
     };
-    for (slot, goal) in &mut goals {
+    for (slot, goal) in goals {
         if matches!(builder.slot(*slot), [only] if is_obsolete(only)) {
             let replacing = Some(UpdateOrder::StopFirst);
             *goal = Goal { revision, replacing };
         }
     }
-    goals
 }
 
 /// Stores what the rollout waits for, or that it no longer waits. Time spent waiting counts towards no deadline.
@@ -371,7 +375,7 @@ fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &
     builder.record("rollout_paused", rollout.message.clone());
 }
 
-fn complete(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout) {
+pub(crate) fn complete(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout) {
     rollout.state = RolloutState::Completed;
     rollout.retained.clear();
     exposure::release_networks(builder.edit_service());
@@ -406,7 +410,7 @@ fn slot_revision(builder: &PlanBuilder<'_>, slot: Slot) -> Option<u32> {
     builder.has_revision(last.revision).then_some(last.revision)
 }
 
-fn keep(builder: &PlanBuilder<'_>, slot: Slot, otherwise: u32) -> Goal {
+pub(crate) fn keep(builder: &PlanBuilder<'_>, slot: Slot, otherwise: u32) -> Goal {
     Goal {
         revision: slot_revision(builder, slot).unwrap_or(otherwise),
         replacing: None,

@@ -156,7 +156,8 @@ fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Repl
     let side_by_side = strategy::is_side_by_side(builder.service, survivor.revision);
     let must_go_first = is_blocked_by_predecessor(builder, survivor)
         || (builder.awaits_predecessor(survivor) && builder.gate_of(survivor.revision).is_none());
-    let (taken_over, blocks_successor) = (survivor.is_endpoint(), !side_by_side && must_go_first);
+    let taken_over = strategy::is_available(builder.service, survivor, builder.view.now);
+    let blocks_successor = !side_by_side && must_go_first;
     for old_replica in outgoing {
         let is_needed = survivor.node.is_some() && is_needed_blue(builder, old_replica.replica, survivor.revision);
         let free = taken_over || !(old_replica.replica.is_endpoint() || is_needed);
@@ -219,7 +220,15 @@ fn is_blocked_by_predecessor(builder: &PlanBuilder<'_>, successor: &Replica) -> 
 
 /// Fills a slot that has no active replica.
 fn fill(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], goal: Goal) {
-    if replicas.iter().any(|replica| is_terminating(builder, replica)) {
+    let may_overlap = builder
+        .service
+        .spec
+        .update
+        .limits
+        .is_some_and(|limits| limits.surge(1) > 0)
+        && !builder.is_exclusive()
+        && !builder.is_single_writer(slot, goal.revision);
+    if !may_overlap && replicas.iter().any(|replica| is_terminating(builder, replica)) {
         return;
     }
     act(builder, slot, verdict(replicas, goal, builder.view.now), goal);

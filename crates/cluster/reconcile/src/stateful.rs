@@ -10,6 +10,7 @@ use gantry_model::spec::StartOrder;
 use crate::builder::PlanBuilder;
 use crate::desired::was_scaled_in;
 use crate::slot::is_terminating;
+use crate::strategy;
 
 /// Whether the service's slots start in order.
 pub(crate) fn is_ordered(service: &Service) -> bool {
@@ -25,7 +26,8 @@ pub(crate) fn may_fill(builder: &PlanBuilder<'_>, slot: Slot, slots: &[Slot]) ->
         return true;
     }
     let mut lower = slots.iter().filter(|other| **other < slot);
-    lower.all(|other| builder.slot(*other).iter().any(|one| one.is_endpoint()))
+    let is_available = |one: &&Replica| strategy::is_available(builder.service, one, builder.view.now);
+    lower.all(|other| builder.slot(*other).iter().any(is_available))
 }
 
 /// Whether a replica of a removed slot may stop: no higher slot has a running replica. Evicted replicas on unreachable

@@ -72,7 +72,7 @@ impl Assessor<'_> {
                 Some(until) => monitoring(Some(until)),
                 None => (converged, None),
             },
-            rolling @ Verdict::Progressing(ConditionReason::RollingOut, _) => {
+            rolling @ Verdict::Progressing(ConditionReason::RollingOut, _) if service.spec.update.limits.is_none() => {
                 let until = deadlines::rollout_monitored_until(service, tally);
                 match until.filter(|_| !is_migrating(state, service, tally)) {
                     Some(_) if deadlines::is_proven(service, tally) => {
@@ -82,7 +82,8 @@ impl Assessor<'_> {
                     None => (rolling, None),
                 }
             }
-            pending @ Verdict::Progressing(ConditionReason::ReplicasPending, _) => {
+            // A rollout with limits does not handle failures itself.
+            pending @ Verdict::Progressing(ConditionReason::ReplicasPending | ConditionReason::RollingOut, _) => {
                 let deadline = Deadline::of(service, tally);
                 if let Some(missed) = deadline.as_ref().filter(|one| one.at <= self.now) {
                     let message = missed.describe(state, service);

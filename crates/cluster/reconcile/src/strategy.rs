@@ -1,8 +1,8 @@
 //! Rollout strategy, derived from the stored service's rollout configuration and stage.
 
-use gantry_model::DurationMs;
-use gantry_model::object::{Rollout, RolloutKind, RolloutState, Service};
+use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service};
 use gantry_model::spec::{RolloutStrategy, ServiceSpec, UpdateConfig, UpdateOrder};
+use gantry_model::{DurationMs, Timestamp};
 
 /// Returns the configuration for a rollout of this kind.
 pub(crate) fn config_of(spec: &ServiceSpec, kind: RolloutKind) -> &UpdateConfig {
@@ -77,4 +77,20 @@ pub(crate) fn is_side_by_side(service: &Service, revision: u32) -> bool {
         let blue_green = matches!(strategy, RolloutStrategy::BlueGreen { .. });
         is_open && blue_green && rollout.to == revision && rollout.from != revision
     })
+}
+
+/// Returns when a ready replica counts as available, by its node's clock; `None` if it does as soon as it is ready.
+#[must_use]
+pub fn available_at(spec: &ServiceSpec, replica: &Replica) -> Option<Timestamp> {
+    let (config, observed) = (&spec.update, &replica.observed);
+    if config.limits.is_none() || config.monitor == DurationMs::ZERO {
+        return None;
+    }
+    let since = observed.ready_since.get().max(observed.last_started_at())?;
+    Some(since.after(config.monitor))
+}
+
+/// Whether the replica receives traffic, and has been ready for as long as the service requires.
+pub(crate) fn is_available(service: &Service, replica: &Replica, now: Timestamp) -> bool {
+    replica.is_endpoint() && available_at(&service.spec, replica).is_none_or(|at| at <= now)
 }

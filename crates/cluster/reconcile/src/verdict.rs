@@ -3,6 +3,7 @@
 use gantry_model::object::{ConditionReason, Replica, Rollout, RolloutState, Service, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::plural;
+use gantry_model::spec::Replacement;
 use gantry_state::State;
 
 use crate::blocker::{Blocker, blocked};
@@ -132,7 +133,13 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
             ))
         })
     };
+    let is_rolling = service.rollout.as_deref().is_some_and(Rollout::is_running);
+    let limits = service.spec.update.limits.filter(|_| is_rolling);
     match reason {
+        None if limits.is_some_and(|one| one.partition > 0) => "the rollout is paused or has a partition".to_string(),
+        None if limits.is_some_and(|one| one.replacement == Replacement::OnDelete) => {
+            "old replicas are replaced only when their pods are deleted".to_string()
+        }
         None if service.spec.is_exclusive() => unfenced().unwrap_or_default(),
         reason => reason.unwrap_or_default(),
     }

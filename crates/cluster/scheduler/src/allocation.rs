@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use gantry_model::spec::ServiceAffinityRule;
 use gantry_model::{ServiceId, SmallMap, Timestamp};
 
 use crate::nodes::NodeIx;
@@ -34,6 +35,16 @@ pub(crate) struct Count {
     pub(crate) holding: u32,
     /// Of these, desired to run.
     pub(crate) wanted: u32,
+}
+
+impl Count {
+    /// Whether a rule sees any of these replicas. Terminating ones count for anti-affinity but not for affinity.
+    pub(crate) const fn counts_for(self, rule: ServiceAffinityRule) -> bool {
+        match rule {
+            ServiceAffinityRule::AntiAffinity => self.holding > 0,
+            ServiceAffinityRule::Affinity | ServiceAffinityRule::Weight(_) => self.wanted > 0,
+        }
+    }
 }
 
 /// The replica counts and failures of one service, by node.

@@ -40,6 +40,8 @@ pub struct SchedulerCache {
     names: BTreeMap<(Name, Name), ServiceId>,
     /// The services that have anti-affinity to each named service.
     anti_affine: BTreeMap<(Name, Name), BTreeSet<ServiceId>>,
+    /// The services that have anti-affinity to labels, by namespace.
+    pub(crate) label_anti_affine: BTreeSet<(Name, ServiceId)>,
     /// Replicas whose revision has not been seen yet.
     unknown: BTreeMap<(ServiceId, u32), BTreeSet<ReplicaId>>,
     /// See [`SchedulerCache::omitted`].
@@ -206,6 +208,13 @@ impl SchedulerCache {
         self.names.get(&(namespace.clone(), name.clone())).copied()
     }
 
+    /// Iterates over the services of a namespace.
+    pub(crate) fn services_in<'a>(&'a self, namespace: &'a Name) -> impl Iterator<Item = ServiceId> {
+        let lowest = Name::new("0").expect("a valid name");
+        let from = self.names.range((namespace.clone(), lowest)..);
+        from.map_while(move |((other, _), id)| (other == namespace).then_some(*id))
+    }
+
     /// Returns the ID, name and topology key of each service with anti-affinity to the named service.
     pub(crate) fn anti_affine_services(
         &self,
@@ -353,6 +362,15 @@ impl SchedulerCache {
         let Some(known) = self.service_info.get(&id) else {
             return;
         };
+        let mut by_label = known.spec.placement.label_affinity.iter();
+        if by_label.any(|rule| rule.rule == ServiceAffinityRule::AntiAffinity) {
+            let key = (known.namespace.clone(), id);
+            if anti_affine {
+                self.label_anti_affine.insert(key);
+            } else {
+                self.label_anti_affine.remove(&key);
+            }
+        }
         let rules = known.spec.placement.service_affinity.iter();
         for rule in rules.filter(|rule| rule.rule == ServiceAffinityRule::AntiAffinity) {
             let key = (known.namespace.clone(), rule.service.clone());

@@ -74,8 +74,8 @@ impl Classes {
         let (placement, devices) = (&spec.placement, spec.named_devices().map(str::to_string).collect());
         let required_version = spec.required_version();
         let content = format!(
-            "{:?} {:?} {:?} {devices:?} {platform:?} {required_version}",
-            placement.constraints, placement.tolerations, placement.affinities
+            "{:?} {:?} {:?} {:?} {devices:?} {platform:?} {required_version}",
+            placement.constraints, placement.alternatives, placement.tolerations, placement.affinities
         );
         if let Some(index) = self.by_content.get(&content) {
             return *index;
@@ -83,6 +83,7 @@ impl Classes {
         self.classes.push(Class {
             placement: Placement {
                 constraints: placement.constraints.clone(),
+                alternatives: placement.alternatives.clone(),
                 tolerations: placement.tolerations.clone(),
                 affinities: placement.affinities.clone(),
                 ..Placement::default()
@@ -104,6 +105,7 @@ impl Class {
     fn is_for(&self, spec: &ServiceSpec, platform: Option<&str>) -> bool {
         let placement = &spec.placement;
         self.placement.constraints == placement.constraints
+            && self.placement.alternatives == placement.alternatives
             && self.placement.tolerations == placement.tolerations
             && self.placement.affinities == placement.affinities
             && self.devices.iter().map(String::as_str).eq(spec.named_devices())

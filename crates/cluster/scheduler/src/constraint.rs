@@ -69,7 +69,7 @@ pub(crate) fn holds(constraint: &Constraint, node: &Node) -> bool {
 /// A filter failure that does not depend on what runs on the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StaticFilterFailure {
-    /// The constraint at this index in the spec.
+    /// The constraint at this index in the spec; beyond the last one, the alternatives.
     Constraint(usize),
     /// A taint that the service does not tolerate.
     Taint(Taint),
@@ -95,6 +95,15 @@ pub(crate) fn missing_device<'a>(
     Some(StaticFilterFailure::Device(missing.to_string()))
 }
 
+/// Returns the index of the first constraint that does not hold, or the number of constraints if no alternative does.
+fn broken_constraint(node: &Node, placement: &Placement) -> Option<usize> {
+    let mut sets = placement.alternatives.iter();
+    let has_alternative =
+        placement.alternatives.is_empty() || sets.any(|set| set.constraints.iter().all(|one| holds(one, node)));
+    let broken = placement.constraints.iter().position(|one| !holds(one, node));
+    broken.or((!has_alternative).then_some(placement.constraints.len()))
+}
+
 /// Returns the first failing static filter. `least` is the weakest taint effect that counts.
 pub(crate) fn static_failure(
     node: &Node,
@@ -102,7 +111,7 @@ pub(crate) fn static_failure(
     platform: Option<&str>,
     least: TaintEffect,
 ) -> Option<StaticFilterFailure> {
-    if let Some(broken) = placement.constraints.iter().position(|one| !holds(one, node)) {
+    if let Some(broken) = broken_constraint(node, placement) {
         return Some(StaticFilterFailure::Constraint(broken));
     }
     if let Some(taint) = untolerated(node, &placement.tolerations).find(|taint| taint.effect >= least) {
@@ -131,7 +140,7 @@ pub(crate) fn describe(
     match static_failure {
         StaticFilterFailure::Constraint(index) => match placement.constraints.get(*index) {
             Some(constraint) => format!("{does} not satisfy {constraint}"),
-            None => format!("{does} not satisfy a constraint"),
+            None => format!("{does} not satisfy any of the alternative constraints"),
         },
         StaticFilterFailure::Taint(taint) => format!("{has} the taint {taint}"),
         StaticFilterFailure::Device(name) if name == DOCKER_SOCKET => format!("{has} no Docker socket"),
@@ -177,8 +186,7 @@ pub fn may_stay(node: &Node, spec: &ServiceSpec) -> Result<(), String> {
 /// # Errors
 /// Describes the first unsatisfied constraint.
 pub fn meets_constraints(node: &Node, spec: &ServiceSpec) -> Result<(), String> {
-    let broken = spec.placement.constraints.iter().position(|one| !holds(one, node));
-    broken.map_or(Ok(()), |index| {
+    broken_constraint(node, &spec.placement).map_or(Ok(()), |index| {
         Err(describe(
             Verbs::SINGULAR,
             &StaticFilterFailure::Constraint(index),

@@ -8,7 +8,6 @@ use gantry_model::spec::{ConstraintKey, Mode, ServiceAffinityRule};
 use gantry_model::{ServiceId, Timestamp};
 
 use crate::SchedulerCache;
-use crate::allocation::Count;
 use crate::counts::{Counts, NodeCount};
 use crate::nodes::NodeIx;
 use crate::packing::{Backlog, Demand};
@@ -237,6 +236,13 @@ impl SchedulerCache {
                 near: self.near(Some(other), ServiceAffinityRule::AntiAffinity, within.as_ref()),
             });
         }
+        for term in self.label_terms(request.service, &request.namespace, &request.spec) {
+            views.push(AffinityTerm {
+                rule: term.rule,
+                name: display_name(&term.name, term.within.as_ref()),
+                near: self.domains_of(term.nodes, term.within.as_ref()),
+            });
+        }
         views
     }
 
@@ -247,17 +253,16 @@ impl SchedulerCache {
         rule: ServiceAffinityRule,
         within: Option<&ConstraintKey>,
     ) -> Vec<bool> {
+        let counts = service.and_then(|service| self.services.get(&service));
+        let counts = counts.into_iter().flat_map(|used| &used.counts);
+        let here = counts.filter(|(_, count)| count.counts_for(rule));
+        let here = here.map(|((node, _), _)| *node).collect();
+        self.domains_of(here, within)
+    }
+
+    /// Returns, for each node, whether its topology domain has one of the nodes `here`.
+    fn domains_of(&mut self, here: Vec<NodeIx>, within: Option<&ConstraintKey>) -> Vec<bool> {
         let mut near = vec![false; self.nodes.len()];
-        let Some(used) = service.and_then(|service| self.services.get(&service)) else {
-            return near;
-        };
-        // Terminating replicas count for anti-affinity but not for affinity.
-        let counts = |count: &Count| match rule {
-            ServiceAffinityRule::AntiAffinity => count.holding > 0,
-            ServiceAffinityRule::Affinity | ServiceAffinityRule::Weight(_) => count.wanted > 0,
-        };
-        let here = used.counts.iter().filter(|(_, count)| counts(count));
-        let here = here.map(|((node, _), _)| *node);
         let Some(key) = within else {
             for node in here {
                 near[node as usize] = true;

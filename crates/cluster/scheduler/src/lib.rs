@@ -21,6 +21,7 @@ mod counts;
 mod explain;
 mod filter;
 mod image;
+mod label_affinity;
 mod node_usage;
 mod nodes;
 mod packing;

@@ -434,7 +434,7 @@ fn must_scan(ctx: &SchedulingContext<'_>, candidates: &[Candidate], groups: &Spr
         .any(|rule| rule.service == ctx.request.service_name);
     let first = candidates.first().map(|one| one.tier);
     let mixed = || candidates.iter().any(|one| Some(one.tier) != first);
-    about_itself || (groups.is_strict() && mixed())
+    about_itself || crate::label_affinity::selects_itself(&ctx.request.spec) || (groups.is_strict() && mixed())
 }
 
 fn rule(ctx: &SchedulingContext<'_>) -> ScoringRule {

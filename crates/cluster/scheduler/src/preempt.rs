@@ -172,7 +172,8 @@ impl SchedulerCache {
         let rules = request.spec.placement.service_affinity.iter();
         let needed = rules.filter(|one| one.rule == ServiceAffinityRule::Affinity);
         let needed = needed.filter_map(|one| self.service_named(&request.namespace, &one.service));
-        needed.chain([request.service]).collect()
+        let by_label = self.required_by_label(&request.namespace, &request.spec);
+        needed.chain(by_label).chain([request.service]).collect()
     }
 
     /// Returns the node's usage without its terminating replicas.

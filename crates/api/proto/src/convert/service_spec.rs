@@ -20,8 +20,12 @@ oneof! { spec::Mode => api::Mode, kind: api::mode::Kind {
 
 message! { spec::Placement => api::Placement {
     constraints, preferences, max_replicas_per_node, strategy, rebalance, affinities, service_affinity, tolerations,
-    priority, volumes, image_volumes, max_unavailable,
+    priority, volumes, image_volumes, max_unavailable, alternatives, label_affinity,
 } }
+
+message! { spec::ConstraintSet => api::ConstraintSet { constraints } }
+
+message! { spec::LabelAffinity => api::LabelAffinity { selector, within, rule } }
 
 message! { spec::UpdateConfig => api::UpdateConfig {
     parallelism = Self::default().parallelism,
@@ -33,8 +37,12 @@ message! { spec::UpdateConfig => api::UpdateConfig {
     order = Self::default().order,
     allow_downtime = Self::default().allow_downtime,
     progress_deadline as progress_deadline_ms = Self::default().progress_deadline,
-    strategy,
+    strategy, limits,
 } }
+
+message! { spec::RolloutLimits => api::RolloutLimits { replacement, max_surge, max_unavailable, partition } }
+
+enumeration! { spec::Replacement => api::Replacement { Rolling, Recreate, OnDelete } default Rolling }
 
 enumeration! { spec::EndpointMode => api::EndpointMode { Vip, Dnsrr, None } default Vip }
 

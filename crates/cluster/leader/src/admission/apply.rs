@@ -10,7 +10,7 @@ use gantry_model::object::{
     Service, ServiceStatus,
 };
 use gantry_model::phase::Desired;
-use gantry_model::resource::Kind;
+use gantry_model::resource::{Kind, OwnerReference};
 use gantry_model::spec::{Application, Mode, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name, QualifiedName, plural};
 use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, retain_exposure, retry};
@@ -18,7 +18,8 @@ use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
 use super::{
-    Action, Change, Decision, TransactionBuilder, data, diff, external, images, resources, unchanged, validate, volumes,
+    Action, Change, Decision, TransactionBuilder, data, diff, external, images, resources, unchanged, validate,
+    volumes, workload,
 };
 
 /// The annotation of a service whose replica count was set by scaling, not by its manifest.
@@ -49,6 +50,24 @@ pub fn apply_request(
     let mut builder = TransactionBuilder::new(state, env);
     builder.network.reserve_server_ports(server_ports);
     decide(builder, application, prune)
+}
+
+/// Like [`apply`], for the service of the Kubernetes object `owner`. Nothing that has failed or completed is restarted, and images
+/// are resolved only for a new pod template.
+///
+/// # Errors
+/// As [`apply`].
+pub fn apply_workload(
+    state: &State,
+    env: &dyn Env,
+    application: &Application,
+    owner: &OwnerReference,
+    server_ports: &[u16],
+) -> Result<Decision, ApiError> {
+    let mut builder = TransactionBuilder::new(state, env);
+    builder.network.reserve_server_ports(server_ports);
+    builder.owner = Some(owner);
+    decide(builder, application, false)
 }
 
 fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune: bool) -> Result<Decision, ApiError> {
@@ -91,6 +110,8 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         let named = application.services.contains_key(&service.name);
         // A one-off command is never in a manifest. It is pruned once it has finished.
         let is_kept = service.spec.is_one_off() && !(prune && service.job.ended.is_some());
+        // Nor is a Kubernetes workload.
+        let is_kept = is_kept || service.spec.template.pod.is_some();
         !named && !service.deleting && service.owner.is_none() && !is_kept
     };
     for service in state.services_in(&application.namespace).filter(is_unlisted) {
@@ -128,6 +149,15 @@ impl DeleteScope {
         match self {
             Self::OfManifest(_) => service.spec.one_off_of().unwrap_or(&service.name),
             Self::All | Self::Named(_) => &service.name,
+        }
+    }
+
+    /// Returns a predicate for the selected services. A manifest never has a Kubernetes workload, even one of the same name.
+    pub(super) fn selector(&self) -> impl Fn(&Service) -> bool + '_ {
+        let names = self.names();
+        move |service| {
+            let is_foreign = matches!(self, Self::OfManifest(_)) && service.spec.template.pod.is_some();
+            !is_foreign && names.as_ref().is_none_or(|names| names.contains(self.name_of(service)))
         }
     }
 
@@ -191,12 +221,10 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
             "does not exist",
         ));
     }
-    let names = scope.names();
-    let is_selected = |service: &Service| {
-        names
-            .as_ref()
-            .is_none_or(|names| names.contains(scope.name_of(service)))
-    };
+    if *scope == DeleteScope::All {
+        services.iter().try_for_each(workload::reject_deletion_of_all)?;
+    }
+    let is_selected = scope.selector();
     // Runs are deleted with their cron job.
     let is_emptied = services
         .iter()
@@ -266,7 +294,7 @@ fn put_service(
     builder: &mut TransactionBuilder<'_>,
     namespace: &Name,
     name: &Name,
-    spec: ServiceSpec,
+    mut spec: ServiceSpec,
 ) -> Result<(), ApiError> {
     match builder.state.service_named(namespace, name) {
         Some(existing) if existing.deleting => Err(still_deleting(builder.state, existing)),
@@ -275,8 +303,12 @@ fn put_service(
             Err(ApiError::new(ErrorCode::Conflict, existing.object(), reason).hint("give the service another name"))
         }
         Some(existing) => {
-            let existing = existing.clone();
-            update_service(builder, &existing, spec, UpdateCause::Apply)
+            let mut existing = existing.clone();
+            let cause = match builder.owner {
+                Some(owner) => workload::prepare_update(builder.state, owner, &mut existing, &mut spec),
+                None => UpdateCause::Apply,
+            };
+            update_service(builder, &existing, spec, cause)
         }
         None => create_service(builder, namespace, name, spec),
     }
@@ -333,7 +365,7 @@ fn create_service(
         created_at: now,
         cause: UpdateCause::Apply.to_string(),
     };
-    let service = Service {
+    let mut service = Service {
         id,
         namespace: namespace.clone(),
         name: name.clone(),
@@ -353,6 +385,9 @@ fn create_service(
         created_at: now,
         updated_at: now,
     };
+    if let Some(owner) = builder.owner {
+        service.metadata.owners.push(owner.clone());
+    }
     builder.ops.push(Op::Put(Box::new(Object::Revision(revision))));
     builder.ops.push(Op::put(service));
     Ok(())
@@ -366,7 +401,11 @@ pub(super) fn update_service(
     mut spec: ServiceSpec,
     cause: UpdateCause,
 ) -> Result<(), ApiError> {
-    if existing.spec.is_one_off() || spec.is_one_off() {
+    if builder.owner.is_none() {
+        workload::reject_edit(existing, cause)?;
+    }
+    let keeps_pod = builder.owner.is_some() && !existing.spec.replaces_replicas(&spec);
+    if (existing.spec.is_one_off() || spec.is_one_off()) && !keeps_pod {
         let (reason, hint) = match spec.is_one_off() && cause == UpdateCause::Apply {
             true => ("already exists", "give the one-off command another name"),
             false => (
@@ -415,7 +454,8 @@ pub(super) fn update_service(
         details,
         rollout,
     };
-    if *existing.spec == spec && is_unchanged && existing.pull == pull {
+    let is_adopted = builder.owner.is_some() && builder.state.service(existing.id) != Some(existing);
+    if *existing.spec == spec && is_unchanged && existing.pull == pull && !is_adopted {
         builder.changes.push(change(Action::Unchanged, details, false));
         reassess_failure(builder, existing);
         return Ok(());
@@ -582,7 +622,10 @@ fn begin_rollout(builder: &mut TransactionBuilder<'_>, existing: &Service, servi
         .revisions_of(existing.id)
         .map(|revision| revision.number)
         .max();
-    service.revision = newest.unwrap_or(existing.revision).max(existing.revision) + 1;
+    let reused = builder
+        .owner
+        .and_then(|_| workload::equivalent_revision(builder.state, service));
+    service.revision = reused.unwrap_or(newest.unwrap_or(existing.revision).max(existing.revision) + 1);
     let from = rollback_target(builder.state, existing);
     service.rollout = Some(Box::new(Rollout::new(
         from,

@@ -24,16 +24,18 @@ mod update_cause;
 mod validate;
 pub mod volume_deletion;
 mod volumes;
+mod workload;
 
 use std::collections::BTreeMap;
 
 use gantry_env::Env;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
+use gantry_model::resource::OwnerReference;
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
-pub use apply::{DeleteScope, apply, apply_request, delete, delete_and_forget_directories};
+pub use apply::{DeleteScope, apply, apply_request, apply_workload, delete, delete_and_forget_directories};
 pub use cron::{CronAction, control_cron};
 pub use external::lacks_volume;
 pub use images::require_project_files;
@@ -139,6 +141,8 @@ pub(crate) struct TransactionBuilder<'a> {
     pub(crate) is_progress: bool,
     /// New versions of configs and secrets are no reason to replace replicas.
     pub(crate) defers_rotation: bool,
+    /// The Kubernetes object that the written service is made from.
+    pub(crate) owner: Option<&'a OwnerReference>,
 }
 
 impl<'a> TransactionBuilder<'a> {
@@ -154,6 +158,7 @@ impl<'a> TransactionBuilder<'a> {
             replicas_added: 0,
             is_progress: false,
             defers_rotation: false,
+            owner: None,
         }
     }
 

@@ -162,6 +162,8 @@ impl Pull {
             true => format!("{} ({})", error.reason, error.hint),
             false => error.reason.clone(),
         };
+        // As in Kubernetes, the image or pull secret of a pod may be created later.
+        let failed = failed && service.spec.template.pod.is_none();
         let text = truncate(&text, MESSAGE_BYTES_MAX / 4);
         let is_new = service.pull.error != text;
         let wait = DurationMs(BACKOFF_FIRST.0 << service.pull.attempts.min(16)).min(BACKOFF_MAX);

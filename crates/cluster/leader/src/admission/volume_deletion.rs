@@ -59,12 +59,9 @@ impl Selection {
         scope: &DeleteScope,
         (named, external): (&[String], &[String]),
     ) -> Self {
-        let is_named = |service: &Service| match scope {
-            DeleteScope::All => true,
-            DeleteScope::Named(names) | DeleteScope::OfManifest(names) => names.contains(scope.name_of(service)),
-        };
+        let is_named = scope.selector();
         let is_selected = |service: &&Service| {
-            is_named(service) || service.owner.and_then(|id| state.service(id)).is_some_and(is_named)
+            is_named(service) || service.owner.and_then(|id| state.service(id)).is_some_and(&is_named)
         };
         let mut selection = Self {
             namespace: namespace.clone(),

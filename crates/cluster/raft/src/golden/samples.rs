@@ -86,6 +86,14 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         specs.extend(application.services.into_values());
     }
     let mut spec = ServiceSpec::default();
+    let limits = json!({"replacement": "recreate", "max_surge": {"count": 1}, "max_unavailable": {"percent": 25}, "partition": 2});
+    spec.update.limits = serde_json::from_value(limits).unwrap();
+    spec.rollback.limits = spec.update.limits;
+    let placement = json!({
+        "alternatives": [{"constraints": ["node.labels.disk==ssd"]}],
+        "label_affinity": [{"selector": "app=web", "within": "node.labels.zone", "rule": "anti_affinity"}],
+    });
+    *spec.placement = serde_json::from_value(placement).unwrap();
     spec.template.volumes.push(SharedVolume {
         name: name("cache"),
         memory: true,

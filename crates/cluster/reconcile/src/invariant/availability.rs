@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use gantry_model::object::{Replica, Slot, StopCause};
+use gantry_model::spec::Replacement;
 
 use super::Step;
+use crate::desired::wanted;
 use crate::strategy::config_of;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
@@ -13,7 +15,12 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let is_replaced = |one: &&&Replica| lost.contains(&one.slot) && one.desired_reason.is(StopCause::Replaced);
     let taken: BTreeSet<Slot> = step.changed.iter().filter(is_replaced).map(|one| one.slot).collect();
     let slots: BTreeSet<Slot> = step.before.replicas_of(step.service.id).map(|one| one.slot).collect();
-    let batch = config_of(&step.service.spec, rollout.kind).batch(slots.len());
+    let size = wanted(step.before, step.service).slots.len();
+    let batch = match step.service.spec.update.limits {
+        Some(limits) if limits.replacement == Replacement::Recreate => return None,
+        Some(limits) => limits.surge(size).max(limits.unavailable(size)),
+        None => config_of(&step.service.spec, rollout.kind).batch(slots.len()),
+    };
     (taken.len() > batch).then(|| {
         format!(
             "{} slots of {} are taken out of service at once, {batch} allowed",

@@ -1,5 +1,7 @@
 //! Drains, relocations, preemption and rollouts together respect the disruption budget.
 
+use gantry_model::spec::Replacement;
+
 use super::Step;
 use crate::desired::wanted;
 use crate::volumes::has_single_writer;
@@ -8,7 +10,11 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let spec = &step.service.spec;
     // A budget changed by this same write, as in a rollback, was unknown to the other decisions in it.
     let known = step.before.service(step.service.id)?.spec.placement.max_unavailable;
-    if known != spec.placement.max_unavailable {
+    let recreates = spec
+        .update
+        .limits
+        .is_some_and(|limits| limits.replacement == Replacement::Recreate);
+    if known != spec.placement.max_unavailable || recreates {
         return None;
     }
     let budget = spec

@@ -59,6 +59,20 @@ impl Service {
         self.metadata.spec_changes += 1;
     }
 
+    /// Returns the Kubernetes object, such as a Deployment, that the service was made from.
+    #[must_use]
+    pub fn kubernetes_owner(&self) -> Option<&OwnerReference> {
+        self.spec.template.pod.as_ref()?;
+        self.metadata.owners.iter().find(|owner| {
+            matches!(&owner.kind, OwnerKind::Generic(generic) if matches!(
+                (generic.group.as_str(), generic.kind.as_str()),
+                ("", "pods" | "replicationcontrollers")
+                    | ("apps", "deployments" | "replicasets" | "statefulsets" | "daemonsets")
+                    | ("batch", "jobs" | "cronjobs")
+            ))
+        })
+    }
+
     /// Returns the reference that an object owned by this service holds.
     #[must_use]
     pub fn owner_reference(&self) -> OwnerReference {

@@ -35,6 +35,13 @@ impl ServiceSpec {
             ),
             (Feature::Kubernetes, template.pod.is_some()),
             (Feature::Frontends, self.endpoint_mode == EndpointMode::None),
+            (
+                Feature::Kubernetes,
+                self.update.limits.is_some()
+                    || self.rollback.limits.is_some()
+                    || !self.placement.alternatives.is_empty()
+                    || !self.placement.label_affinity.is_empty(),
+            ),
         ];
         uses.into_iter()
             .filter_map(|(feature, is_used)| is_used.then_some(feature))

@@ -58,9 +58,9 @@ pub use mount::{
     DataItems, DataMount, Mount, MountKind, MountedSize, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice,
 };
 pub use placement::{
-    Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, PREFERENCES_MAX, PRIORITY_MAX, Placement,
-    PlacementError, Preference, Rebalance, ServiceAffinity, ServiceAffinityRule, Strategy, Taint, TaintEffect,
-    Toleration, VolumeRule, WEIGHT_MAX, version_parts,
+    Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, PREFERENCES_MAX,
+    PRIORITY_MAX, Placement, PlacementError, Preference, Rebalance, ServiceAffinity, ServiceAffinityRule, Strategy,
+    Taint, TaintEffect, Toleration, VolumeRule, WEIGHT_MAX, version_parts,
 };
 pub use pod::{
     CONFIG_ERROR, ContainerPort, DataReference, EnvFrom, EnvValue, EnvVar, FileSource, HostPathType, PodContainer,
@@ -72,7 +72,10 @@ pub use probe::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes};
 pub use project_mount::{Delivery, PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX, ProjectMount};
 pub use provenance::{Provenance, ProvenanceError};
 pub use restart::{RestartCondition, RestartPolicy};
-pub use rollout::{CanaryStep, FailureAction, PROGRESS_DEADLINE, RolloutStrategy, UpdateConfig, UpdateOrder};
+pub use rollout::{
+    CanaryStep, FailureAction, PROGRESS_DEADLINE, Replacement, RolloutLimits, RolloutStrategy, UpdateConfig,
+    UpdateOrder,
+};
 pub use service::{
     BlockIo, Dependency, DependencyCondition, EndpointMode, GenericResource, MEMORY_LIMIT_MIN, Mode, NetworkAttachment,
     Resources, ServiceSpec, SwapLimit,

@@ -49,6 +49,34 @@ pub struct Placement {
     /// Disruption budget: the maximum number of replicas that voluntary disruptions may make unavailable at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<Amount>,
+    /// Unless empty, a node must satisfy one of these sets in addition to `constraints`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub alternatives: Vec<ConstraintSet>,
+    /// Affinity and anti-affinity to the replicas in the namespace that have certain labels.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub label_affinity: Vec<LabelAffinity>,
+}
+
+/// Constraints that must all hold.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConstraintSet {
+    /// The constraints.
+    pub constraints: Vec<Constraint>,
+}
+
+/// Affinity or anti-affinity to replicas by their labels. A required affinity that a replica matches itself holds everywhere until
+/// a matching replica is placed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LabelAffinity {
+    /// A [label selector](crate::resource::LabelSelector).
+    pub selector: String,
+    /// See [`ServiceAffinity::within`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub within: Option<ConstraintKey>,
+    /// The affinity rule.
+    pub rule: ServiceAffinityRule,
 }
 
 /// A number of replicas.

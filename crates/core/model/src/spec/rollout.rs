@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Amount;
 use crate::DurationMs;
 
 /// How long a replica may take to settle before it counts as failed, as Kubernetes' `progressDeadlineSeconds` (600 s).
@@ -36,6 +37,54 @@ pub struct UpdateConfig {
     /// The rollout strategy.
     #[serde(default, skip_serializing_if = "RolloutStrategy::is_rolling")]
     pub strategy: RolloutStrategy,
+    /// If set, the rollout has no batches and counts no failures, as in Kubernetes. `monitor` is then how long a replica must be ready
+    /// to count as available, `progress_deadline` only affects the status, and the other settings are unused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<RolloutLimits>,
+}
+
+/// The limits of a rollout that starts on the next slot whenever one has an available new replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RolloutLimits {
+    /// When old replicas are replaced.
+    pub replacement: Replacement,
+    /// Slots whose new replica starts before the old one stops. A percentage is rounded up.
+    pub max_surge: Amount,
+    /// Slots that may be without an available replica. If both limits are zero, one may.
+    pub max_unavailable: Amount,
+    /// Slots with a lower zero-based index keep their revision.
+    pub partition: u32,
+}
+
+/// When a rollout with [`RolloutLimits`] replaces old replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Replacement {
+    /// As fast as the limits allow.
+    Rolling,
+    /// All old replicas exit before the first new one is created.
+    Recreate,
+    /// A slot gets the new revision when its replica has been stopped for another reason.
+    OnDelete,
+}
+
+impl RolloutLimits {
+    /// Returns how many of `slots` may have a second replica.
+    #[must_use]
+    pub fn surge(&self, slots: usize) -> usize {
+        match self.max_surge {
+            Amount::Count(count) => count as usize,
+            Amount::Percent(percent) => slots.saturating_mul(percent as usize).div_ceil(100),
+        }
+    }
+
+    /// Returns how many of `slots` may be unavailable.
+    #[must_use]
+    pub fn unavailable(&self, slots: usize) -> usize {
+        let count = self.max_unavailable.of(u32::try_from(slots).unwrap_or(u32::MAX));
+        (count as usize).max(usize::from(self.surge(slots) == 0))
+    }
 }
 
 const fn progress_deadline() -> DurationMs {
@@ -55,6 +104,7 @@ impl Default for UpdateConfig {
             allow_downtime: false,
             progress_deadline: PROGRESS_DEADLINE,
             strategy: RolloutStrategy::Rolling,
+            limits: None,
         }
     }
 }

@@ -10,10 +10,11 @@ use crate::limits::{
     CPU_MAX, CRON_HISTORY_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX, PORTS_PER_SERVICE_MAX, REPLICAS_MAX,
     RULES_MAX, SIZE_MAX, SPEC_BYTES_MAX,
 };
+use crate::resource::LabelSelector;
 use crate::spec::{
-    Amount, Autoscale, EndpointMode, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, Mode, NetworkAttachment,
-    PREFERENCES_MAX, PRIORITY_MAX, Placement, PortSpec, RestartCondition, RolloutStrategy, ScaleTarget,
-    ServiceAffinityRule, ServiceSpec, UpdateConfig, WEIGHT_MAX,
+    Amount, Autoscale, EndpointMode, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, LabelAffinity, Mode,
+    NetworkAttachment, PREFERENCES_MAX, PRIORITY_MAX, Placement, PortSpec, RestartCondition, RolloutStrategy,
+    ScaleTarget, ServiceAffinityRule, ServiceSpec, UpdateConfig, WEIGHT_MAX,
 };
 use crate::{ByteSize, MilliCpu, Name, system_ports};
 
@@ -39,6 +40,10 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
     restart(at.key("restart"), spec);
     update(at.key("update"), &spec.update);
     update(at.key("rollback"), &spec.rollback);
+    if spec.update.limits.is_some() != spec.rollback.limits.is_some() {
+        at.key("rollback")
+            .reject("updates and rollbacks must both have limits, or neither");
+    }
     at.key("ports").list(&spec.ports, PORTS_PER_SERVICE_MAX, port);
     networks(at, spec);
     job(at, spec);
@@ -122,10 +127,35 @@ fn placement(at: Field<'_>, placement: &Placement) {
     at.key("tolerations").count(placement.tolerations.len(), RULES_MAX);
     at.key("priority")
         .within(placement.priority, -PRIORITY_MAX..=PRIORITY_MAX);
-    match placement.max_unavailable {
-        Some(Amount::Percent(percent)) => at.key("max_unavailable").key("percent").at_most(percent, 100),
-        Some(Amount::Count(count)) => replicas(at.key("max_unavailable").key("count"), count),
-        None => {}
+    if let Some(budget) = placement.max_unavailable {
+        amount(at.key("max_unavailable"), budget);
+    }
+    let constraints = placement.alternatives.iter().flat_map(|set| &set.constraints);
+    at.key("alternatives").count(constraints.count(), RULES_MAX);
+    at.key("alternatives")
+        .list(&placement.alternatives, RULES_MAX, |at, set| {
+            at.key("constraints").list(&set.constraints, RULES_MAX, |at, one| {
+                at.length(one.value.len(), PATH_BYTES_MAX);
+            });
+        });
+    at.key("label_affinity")
+        .list(&placement.label_affinity, RULES_MAX, label_affinity);
+}
+
+fn label_affinity(at: Field<'_>, affinity: &LabelAffinity) {
+    at.key("selector").length(affinity.selector.len(), PATH_BYTES_MAX);
+    if let Err(error) = LabelSelector::parse(&affinity.selector) {
+        at.key("selector").reject(error.reason);
+    }
+    if let ServiceAffinityRule::Weight(weight) = affinity.rule {
+        at.key("rule").key("weight").within(weight, -WEIGHT_MAX..=WEIGHT_MAX);
+    }
+}
+
+fn amount(at: Field<'_>, amount: Amount) {
+    match amount {
+        Amount::Percent(percent) => at.key("percent").at_most(percent, 100),
+        Amount::Count(count) => replicas(at.key("count"), count),
     }
 }
 
@@ -143,6 +173,14 @@ fn update(at: Field<'_>, config: &UpdateConfig) {
     at.key("delay").duration(config.delay);
     at.key("monitor").duration(config.monitor);
     at.key("progress_deadline").duration(config.progress_deadline);
+    if let Some(limits) = config.limits {
+        amount(at.key("limits").key("max_surge"), limits.max_surge);
+        amount(at.key("limits").key("max_unavailable"), limits.max_unavailable);
+        if !config.strategy.is_rolling() {
+            at.key("limits")
+                .reject("a canary or blue-green rollout cannot have limits");
+        }
+    }
     let at = at.key("strategy");
     match &config.strategy {
         RolloutStrategy::Rolling => {}

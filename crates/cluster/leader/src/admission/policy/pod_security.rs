@@ -325,6 +325,8 @@ impl<'a> Checker<'a> {
             volumes: _,
             image_volumes: _,
             max_unavailable: _,
+            alternatives: _,
+            label_affinity: _,
         } = placement;
         if *priority > 0 {
             self.reject(format!("priority {priority}"));

@@ -1,0 +1,94 @@
+//! The rules for services that are made from Kubernetes objects.
+//!
+//! **Invariant:** the containers of such a service change only together with the pod template that describes them.
+
+use gantry_model::object::Service;
+use gantry_model::resource::{OwnerKind, OwnerReference};
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_state::State;
+
+use super::update_cause::UpdateCause;
+
+/// Makes `owner` the owner of `existing`, and gives `spec` the images that its pod template was resolved to before, if it was.
+pub(super) fn prepare_update(
+    state: &State,
+    owner: &OwnerReference,
+    existing: &mut Service,
+    spec: &mut ServiceSpec,
+) -> UpdateCause {
+    if !existing.metadata.owners.contains(owner) {
+        existing.metadata.owners.push(owner.clone());
+    }
+    spec.restart_generation = existing.spec.restart_generation;
+    let retained = state.revisions_of(existing.id).map(|one| &*one.spec);
+    // A pull belongs to the current revision, so an earlier one can be used only if neither needs one.
+    let retained = retained.filter(|one| !one.image_pull.pending && existing.pull.images.is_empty());
+    let retained = retained.filter(|one| has_same_template(one, spec)).last();
+    let current = Some(&*existing.spec).filter(|one| has_same_template(one, spec));
+    let Some(known) = current.or(retained) else {
+        return UpdateCause::Image;
+    };
+    for ((_, digest), (_, pinned)) in spec.images_mut().zip(known.images()) {
+        digest.clone_from(pinned);
+    }
+    spec.image_pull = known.image_pull.clone();
+    spec.placement.image_volumes = known.placement.image_volumes;
+    UpdateCause::Update
+}
+
+fn has_same_template(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let [first, second] = [one, other].map(|spec| spec.template.pod.as_ref().map(|pod| &pod.document));
+    first == second
+        && one
+            .images()
+            .map(|(image, _)| image)
+            .eq(other.images().map(|(image, _)| image))
+}
+
+/// Returns the retained revision whose replicas can stay under the service's new spec, as after `kubectl rollout undo`.
+pub(super) fn equivalent_revision(state: &State, service: &Service) -> Option<u32> {
+    let spec = &service.spec;
+    let retained = state
+        .revisions_of(service.id)
+        .filter(|one| !one.spec.image_pull.pending);
+    let equivalent = retained.filter(|one| !spec.mode.is_job() && !one.spec.replaces_replicas(spec));
+    equivalent.last().map(|one| one.number)
+}
+
+/// Rejects a native change that the object would not show.
+pub(super) fn reject_edit(service: &Service, cause: UpdateCause) -> Result<(), ApiError> {
+    match describe_owner(service) {
+        Some(object) if matches!(cause, UpdateCause::Apply | UpdateCause::Update | UpdateCause::Image) => {
+            let reason = format!("is managed by the Kubernetes object {object}");
+            Err(
+                ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(format!(
+                    "change it with `kubectl edit {object}`, or give your service another name"
+                )),
+            )
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Rejects the deletion of a whole project if that would include this service.
+pub(super) fn reject_deletion_of_all(service: &Service) -> Result<(), ApiError> {
+    let Some(object) = describe_owner(service).filter(|_| !service.deleting) else {
+        return Ok(());
+    };
+    let namespace = &service.namespace;
+    let reason = format!("also has Kubernetes objects, such as {object}");
+    Err(
+        ApiError::new(ErrorCode::Conflict, format!("namespace {namespace}"), reason).hint(format!(
+            "name the services or the Compose file to delete; `kubectl delete namespace {namespace}` deletes everything"
+        )),
+    )
+}
+
+fn describe_owner(service: &Service) -> Option<String> {
+    let owner = service.kubernetes_owner()?;
+    let OwnerKind::Generic(generic) = &owner.kind else {
+        return None;
+    };
+    Some(format!("{}/{}", generic.kind, owner.name))
+}

@@ -1,0 +1,49 @@
+//! A Kubernetes object can be created again while the service of the deleted one is still stopping, so its service has another name.
+//!
+//! **Invariant:** the new service starts only when the replicas that have its volumes or its stable pod names have exited.
+
+use gantry_model::explain::{Explanation, NodeRejection};
+use gantry_model::object::{Replica, Service};
+use gantry_state::State;
+
+use crate::blocker::Blocker;
+
+/// Explains which deleted service the first replicas of `service` wait for, if any.
+pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
+    let mut others = state.services_in(&service.namespace);
+    let runs = |old: &Service| state.replicas_of(old.id).any(Replica::holds_resources);
+    let old = others.find(|old| precedes(old, service) && runs(old))?;
+    let reason = format!("the replicas of the deleted service {} to exit", old.name);
+    Some(Explanation {
+        summary: format!("waiting for {reason}"),
+        hint: String::new(),
+        rejections: vec![NodeRejection {
+            filter: Blocker::Pending.filter().to_string(),
+            reason,
+            nodes: Vec::new(),
+            count: 0,
+        }],
+    })
+}
+
+/// Returns the services that may wait for `old`.
+pub(crate) fn successors<'a>(state: &'a State, old: &'a Service) -> impl Iterator<Item = &'a Service> {
+    let others = (old.deleting && has_identity(old)).then(|| state.services_in(&old.namespace));
+    others.into_iter().flatten().filter(move |new| precedes(old, new))
+}
+
+/// Whether the service is made from a pod template, and has volumes or stable pod names.
+pub(crate) fn has_identity(service: &Service) -> bool {
+    let spec = &service.spec;
+    spec.template.pod.is_some() && (spec.stateful.is_some() || spec.has_local_data())
+}
+
+fn precedes(old: &Service, new: &Service) -> bool {
+    if !old.deleting || new.deleting || !has_identity(old) || !has_identity(new) {
+        return false;
+    }
+    let [old_names, new_names] = [old, new].map(|one| one.spec.template.pod.as_ref().map(|pod| &pod.naming));
+    let mut volumes = old.spec.local_volumes(&old.namespace);
+    (old.spec.stateful.is_some() && old_names == new_names)
+        || volumes.any(|volume| new.spec.local_volumes(&new.namespace).any(|other| other == volume))
+}

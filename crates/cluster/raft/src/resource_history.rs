@@ -23,7 +23,7 @@ const CHANGE_BYTES: usize = 512;
 pub enum Topic {
     /// The stored resources of one kind.
     Resources(Kind),
-    /// A table whose objects are served as resources.
+    /// A table whose objects are served as resources, or decide access.
     Table(Table),
 }
 
@@ -37,7 +37,13 @@ impl Topic {
         let table = key.table();
         let is_retained = matches!(
             table,
-            Table::Service | Table::Status | Table::Revision | Table::Replica | Table::Node | Table::Volume
+            Table::Service
+                | Table::Status
+                | Table::Revision
+                | Table::Replica
+                | Table::Node
+                | Table::Volume
+                | Table::Identity
         );
         is_retained.then_some(Self::Table(table))
     }
@@ -94,6 +100,12 @@ impl ResourceHistory {
         drop(inner);
         changes.sort_by_key(|change| change.revision);
         Some((changes, reached))
+    }
+
+    /// Returns the revision of the last recorded entry. The state with that revision is published just afterwards.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.lock().revision
     }
 
     /// Returns the first retained change of an object after `version`.

@@ -29,6 +29,7 @@ mod owner_index;
 mod pending_inserts;
 mod registry;
 mod resources;
+mod rewind;
 mod snapshot;
 mod state;
 mod tables;

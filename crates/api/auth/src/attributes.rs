@@ -16,6 +16,12 @@ pub mod verb {
     pub const CREATE: &str = "create";
     /// Changes an object.
     pub const UPDATE: &str = "update";
+    /// Changes part of an object through the Kubernetes API.
+    pub const PATCH: &str = "patch";
+    /// Deletes the selected objects through the Kubernetes API.
+    pub const DELETE_COLLECTION: &str = "deletecollection";
+    /// Acts as another user, group or service account in the Kubernetes API.
+    pub const IMPERSONATE: &str = "impersonate";
     /// Deletes an object.
     pub const DELETE: &str = "delete";
     /// Binds a role without having its permissions.
@@ -26,7 +32,20 @@ pub mod verb {
     pub const USE: &str = "use";
 
     /// All verbs.
-    pub const ALL: &[&str] = &[GET, LIST, WATCH, CREATE, UPDATE, DELETE, BIND, ESCALATE, USE];
+    pub const ALL: &[&str] = &[
+        GET,
+        LIST,
+        WATCH,
+        CREATE,
+        UPDATE,
+        PATCH,
+        DELETE,
+        DELETE_COLLECTION,
+        BIND,
+        ESCALATE,
+        IMPERSONATE,
+        USE,
+    ];
 }
 
 /// The resources, besides those named by `Kind::plural`.

@@ -94,7 +94,8 @@ impl<'a> Authorizer<'a> {
     }
 
     /// Returns the rules that the principal's bindings grant in `scope`.
-    pub(crate) fn rules(&self, principal: &Principal, scope: &Scope) -> Vec<&'a Rule> {
+    #[must_use]
+    pub fn rules(&self, principal: &Principal, scope: &Scope) -> Vec<&'a Rule> {
         let mut rules = Vec::new();
         for &(namespace, binding) in &self.bindings {
             let is_in_scope = namespace.is_none_or(|own| match scope {

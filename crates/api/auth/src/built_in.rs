@@ -8,7 +8,57 @@ use crate::resource::{
     BUILDS, CLUSTER, CONFIGS, EVENTS, IMAGES, IMAGES_CONTENT, METRICS, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC,
     REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE,
 };
-use crate::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
+use crate::verb::{CREATE, DELETE, DELETE_COLLECTION, GET, IMPERSONATE, LIST, PATCH, UPDATE, WATCH};
+
+/// What `view` reads through the Kubernetes API: API groups with their resources. Source: the role of that name in Kubernetes 1.34.
+const KUBERNETES_READ: &[(&str, &str)] = &[
+    (
+        "",
+        "configmaps endpoints events limitranges namespaces namespaces/status persistentvolumeclaims persistentvolumeclaims/status \
+         pods pods/log pods/status replicationcontrollers replicationcontrollers/scale replicationcontrollers/status resourcequotas \
+         resourcequotas/status serviceaccounts services services/status",
+    ),
+    (
+        "apps",
+        "controllerrevisions daemonsets daemonsets/status deployments deployments/scale deployments/status replicasets \
+         replicasets/scale replicasets/status statefulsets statefulsets/scale statefulsets/status",
+    ),
+    (
+        "autoscaling",
+        "horizontalpodautoscalers horizontalpodautoscalers/status",
+    ),
+    ("batch", "cronjobs cronjobs/status jobs jobs/status"),
+    ("discovery.k8s.io", "endpointslices"),
+    ("events.k8s.io", "events"),
+    ("metrics.k8s.io", "pods"),
+    ("networking.k8s.io", "ingresses ingresses/status networkpolicies"),
+    ("policy", "poddisruptionbudgets poddisruptionbudgets/status"),
+];
+
+/// What `edit` also reads.
+const KUBERNETES_READ_PRIVATE: &[(&str, &str)] = &[
+    ("", "pods/attach pods/exec pods/portforward secrets"),
+    ("coordination.k8s.io", "leases"),
+];
+
+/// What `edit` writes.
+const KUBERNETES_WRITE: &[(&str, &str)] = &[
+    (
+        "",
+        "configmaps events persistentvolumeclaims pods pods/attach pods/exec pods/portforward replicationcontrollers \
+         replicationcontrollers/scale secrets serviceaccounts services",
+    ),
+    (
+        "apps",
+        "daemonsets deployments deployments/scale replicasets replicasets/scale statefulsets statefulsets/scale",
+    ),
+    ("autoscaling", "horizontalpodautoscalers"),
+    ("batch", "cronjobs jobs"),
+    ("coordination.k8s.io", "leases"),
+    ("events.k8s.io", "events"),
+    ("networking.k8s.io", "ingresses networkpolicies"),
+    ("policy", "poddisruptionbudgets"),
+];
 
 static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {
     let namespaced = [
@@ -23,10 +73,11 @@ static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {
         Kind::Frontend.plural(),
         Kind::Route.plural(),
     ];
-    let rules = vec![
+    let mut rules = vec![
         Rule::new(&[GET, LIST, WATCH], &namespaced),
         Rule::new(&[GET, LIST, WATCH], &[NODES, IMAGES, NETWORKS, CLUSTER]),
     ];
+    rules.extend(in_groups(&[GET, LIST, WATCH], KUBERNETES_READ));
     RoleSpec { rules }
 });
 
@@ -43,6 +94,13 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
         Rule::new(&[UPDATE], &[SERVICES_SCALE]),
         Rule::new(&[CREATE], &[REPLICAS_EXEC, REPLICAS_PORT_FORWARD, BUILDS]),
     ]);
+    rules.extend(in_groups(&[GET, LIST, WATCH], KUBERNETES_READ_PRIVATE));
+    rules.extend(in_groups(
+        &[CREATE, UPDATE, PATCH, DELETE, DELETE_COLLECTION],
+        KUBERNETES_WRITE,
+    ));
+    rules.extend(in_groups(&[CREATE], &[("", "pods/eviction serviceaccounts/token")]));
+    rules.extend(in_groups(&[IMPERSONATE], &[("", "serviceaccounts")]));
     RoleSpec { rules }
 });
 
@@ -55,6 +113,14 @@ static ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
         rules: vec![everything],
     }
 });
+
+fn in_groups(verbs: &[&str], groups: &[(&str, &str)]) -> Vec<Rule> {
+    let rule = |(group, resources): &(&str, &str)| Rule {
+        api_groups: vec![(*group).to_string()],
+        ..Rule::new(verbs, &resources.split(' ').collect::<Vec<_>>())
+    };
+    groups.iter().map(rule).collect()
+}
 
 /// Returns the built-in role with this name, which is one of [`gantry_model::resource::BUILT_IN_ROLES`].
 #[must_use]

@@ -26,6 +26,8 @@ pub struct Caller {
     pub remote: SocketAddr,
     /// Cancelled when the connection closes.
     pub closed: CancellationToken,
+    /// Cancelled by the access layer when a request has a valid bearer token, so that anonymous clients cannot evict the connection.
+    pub authenticated: CancellationToken,
 }
 
 impl Caller {

@@ -1,7 +1,7 @@
 //! The plain HTTP paths of servers and agents: everything that is neither gRPC nor the registry.
 //!
 //! **Invariant:** these paths bypass the access layer, so a handler that reveals more than a health status must authenticate its
-//! caller. A revoked certificate never reaches them.
+//! caller. A revoked certificate never reaches them. A connection that a handler has upgraded is no longer closed on revocation.
 
 use axum::Router;
 use axum::routing::get;

@@ -77,10 +77,11 @@ pub(crate) const HANDSHAKES_MAX: usize = 256;
 /// Concurrent agent handshakes from one address; the other permits stay available to other addresses.
 pub(crate) const HANDSHAKES_PER_ADDRESS_MAX: usize = HANDSHAKES_MAX / 2;
 
-/// Established connections without a valid certificate: enrolments, registry clients and users with a bearer token.
+/// Established connections without a valid certificate or bearer token: enrolments and registry clients.
 pub(crate) const ANONYMOUS_MAX: usize = 1024;
 
-/// Concurrent requests on such a connection; RFC 9113 (6.5.2) recommends at least 100.
+/// Concurrent requests on a connection without a certificate; RFC 9113 (6.5.2) recommends at least 100. Kubernetes clients open
+/// another connection when they reach it.
 pub(crate) const ANONYMOUS_STREAMS_MAX: u32 = 100;
 
 /// Maximum number of connections with an incomplete handshake, at about 5 KiB each. After a failover all agents connect

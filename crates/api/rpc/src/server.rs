@@ -1,6 +1,6 @@
 //! The listener: accepts, authenticates, serves and retires connections.
 //!
-//! Members and the CLI use HTTP/2; registry clients may use HTTP/1.1. Both get the same routes, the same [`Caller`] and
+//! Members and the CLI use HTTP/2; registry and Kubernetes clients may use HTTP/1.1. Both get the same routes, the same [`Caller`] and
 //! the same connection lifecycle.
 
 use std::io;
@@ -50,7 +50,7 @@ pub struct ServeOptions {
     /// Runs agents' calls, and the tasks that they spawn.
     pub agent_runtime: Option<AgentRuntime>,
     /// The routes authenticate every gRPC call themselves, so they also receive those of anonymous and revoked callers. Such
-    /// connections still count as unauthenticated.
+    /// connections count as unauthenticated until [`Caller::authenticated`] is cancelled.
     pub has_access_layer: bool,
     /// The plain HTTP paths; see [`crate::http`].
     pub paths: axum::Router,
@@ -70,6 +70,8 @@ struct Shared {
     agent_runtime: Option<Arc<AgentRuntime>>,
     /// Established connections without a valid certificate.
     anonymous: ConnectionTable,
+    /// Those that have left `anonymous` by presenting a valid bearer token.
+    bearers: ConnectionTable,
 }
 
 impl Shared {
@@ -112,6 +114,7 @@ pub async fn serve_with_options(
         agent_runtime: options.agent_runtime.map(Arc::new),
         has_access_layer: options.has_access_layer,
         anonymous: ConnectionTable::new((pending_handshakes_max() / 2).min(ANONYMOUS_MAX)),
+        bearers: ConnectionTable::new(pending_handshakes_max() / 2),
         credentials,
         router: routes.prepare().into_axum_router(),
         paths: options.paths,
@@ -137,7 +140,7 @@ pub async fn serve_with_options(
     }
 }
 
-/// Unauthenticated connections of both tables use at most half of the file descriptors. The rest is reserved for members, admins and the log.
+/// The connections of all three tables use at most two thirds of the file descriptors. The rest is reserved for members, admins and the log.
 fn pending_handshakes_max() -> usize {
     let share = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft / 3);
     usize::try_from(share)
@@ -239,15 +242,21 @@ async fn connection(
         None => || builder(ANONYMOUS_STREAMS_MAX),
     };
     let id = caller.peer.as_ref().map(|peer| peer.id.clone());
+    let authenticated = caller.authenticated.clone();
     tokio::select! {
         () = serve_connection(stream, caller, configure, &shared, retired) => {}
-        reason = until_aborted(id, remote, &shared) => tracing::debug!(%remote, reason, "connection aborted"),
+        reason = until_aborted(id, remote, authenticated, &shared) => tracing::debug!(%remote, reason, "connection aborted"),
     }
     Some(())
 }
 
 /// Completes when a connection must be closed along with its running streams, and returns the reason.
-async fn until_aborted(id: Option<String>, remote: SocketAddr, shared: &Shared) -> &'static str {
+async fn until_aborted(
+    id: Option<String>,
+    remote: SocketAddr,
+    authenticated: CancellationToken,
+    shared: &Shared,
+) -> &'static str {
     let revocations = shared.credentials.revocations();
     if let Some(id) = id.as_ref().filter(|id| !revocations.contains(id)) {
         revocations.revoked(id).await;
@@ -256,9 +265,14 @@ async fn until_aborted(id: Option<String>, remote: SocketAddr, shared: &Shared) 
     }
     let slot = shared.anonymous.insert(remote.ip());
     tokio::select! {
-        () = slot.evicted.cancelled() => "evicted",
-        () = tokio::time::sleep(REVOKED_AGE_MAX), if id.is_some() => "revoked",
+        () = slot.evicted.cancelled() => return "evicted",
+        () = tokio::time::sleep(REVOKED_AGE_MAX), if id.is_some() => return "revoked",
+        () = authenticated.cancelled(), if id.is_none() => {}
     }
+    drop(slot);
+    let slot = shared.bearers.insert(remote.ip());
+    slot.evicted.cancelled().await;
+    "evicted"
 }
 
 /// Runs one step of a handshake with a timeout.
@@ -292,7 +306,12 @@ fn caller(stream: &TlsStream<TcpStream>, remote: SocketAddr) -> Option<Caller> {
         }
     };
     let closed = CancellationToken::new();
-    Some(Caller { peer, remote, closed })
+    Some(Caller {
+        peer,
+        remote,
+        closed,
+        authenticated: CancellationToken::new(),
+    })
 }
 
 /// Returns the maximum age of a connection, which never outlives its certificate.
@@ -334,8 +353,14 @@ async fn serve_connection(
         let connection = pin!(builder().serve_connection(stream, service));
         until_retired(remote, connection, http2::Connection::graceful_shutdown, retired).await;
     } else {
-        let connection = pin!(builder_http1().serve_connection(stream, service));
-        until_retired(remote, connection, http1::Connection::graceful_shutdown, retired).await;
+        let connection = pin!(builder_http1().serve_connection(stream, service).with_upgrades());
+        until_retired(
+            remote,
+            connection,
+            http1::UpgradeableConnection::graceful_shutdown,
+            retired,
+        )
+        .await;
     }
 }
 

@@ -10,6 +10,7 @@ use gantry_datapath::{HostSocket, RecentListeners, local_addresses};
 use gantry_env::{Env, System};
 use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
+use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{NodeCondition, PortConflict};
 use gantry_model::spec::{PortMode, Protocol};
 use gantry_netplan::{Host, HostListener, NodeNetwork};
@@ -77,6 +78,7 @@ impl HostPorts {
         if before.is_none_or(|before| ports_differ(&before, &network.services)) {
             self.check(shared, network).await;
         }
+        self.host.api_server = self.api_server(shared, network);
         let mut network = Arc::clone(network);
         if network.host != self.host {
             Arc::make_mut(&mut network).host = self.host.clone();
@@ -98,6 +100,7 @@ impl HostPorts {
                 .map(|one| one.listener.address.port())
                 .collect(),
             control: self.custom_control_addresses(shared),
+            api_server: self.api_server(shared, network),
         };
         let conflicts: BTreeSet<PortConflict> = claims
             .iter()
@@ -134,6 +137,33 @@ impl HostPorts {
             };
             self.owners.insert(*inode, owner);
         }
+    }
+
+    /// Returns the server of the agent's session, which moves to another server when one fails; `None` if the node has no pod.
+    fn api_server(&self, shared: &Shared, network: &NodeNetwork) -> Option<std::net::SocketAddrV4> {
+        let has_pod = shared
+            .cluster_view
+            .load()
+            .running
+            .iter()
+            .any(|(_, spec)| spec.template.pod.is_some());
+        if !has_pod && !network.replicas.values().any(|one| one.networks.contains(POD_NETWORK)) {
+            return None;
+        }
+        let known = || {
+            self.control
+                .as_ref()?
+                .0
+                .addresses()
+                .iter()
+                .find_map(|one| one.parse().ok())
+        };
+        let mut server = (*shared.session_server.borrow()).or_else(known)?;
+        // A packet from a pod cannot be routed to a loopback address.
+        if server.ip().is_loopback() {
+            server.set_ip(network.gateway);
+        }
+        Some(server)
     }
 
     fn custom_control_addresses(&self, shared: &Shared) -> BTreeSet<SocketAddr> {

@@ -210,6 +210,7 @@ impl Agent {
             one_offs: Default::default(),
             restarts: Default::default(),
             has_session: Default::default(),
+            session_server: Default::default(),
             standalone: Default::default(),
             versions: config.versions,
             dynamic_info: watch::Sender::new(NodeDynamicInfo {

@@ -185,6 +185,7 @@ impl Session {
             relayed = welcome.is_relayed,
             "session opened"
         );
+        tokio::spawn(publish_server(Arc::clone(&self.shared), address.to_string()));
         let mut stream = SessionStream::new(self, &mut link, dynamic_info);
         self.shared.has_session.store(true, Ordering::Relaxed);
         let loss = stream.run(hello_ms).await;
@@ -239,6 +240,20 @@ impl Session {
         });
         ControlFlow::Break(())
     }
+}
+
+/// Records a server that is known to be up, as the destination of the pods' API connections.
+async fn publish_server(shared: Arc<Shared>, address: String) {
+    let mut resolved = tokio::net::lookup_host(address.as_str()).await.into_iter().flatten();
+    let ipv4 = resolved.find_map(|one| match one {
+        std::net::SocketAddr::V4(one) => Some(one),
+        std::net::SocketAddr::V6(_) => None,
+    });
+    if ipv4.is_none() {
+        tracing::info!(%address, "the server has no IPv4 address, so pods cannot reach its API");
+        return;
+    }
+    shared.session_server.send_replace(ipv4);
 }
 
 fn save_servers(shared: &Arc<Shared>, servers: &ServerPool) {

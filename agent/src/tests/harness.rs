@@ -76,6 +76,7 @@ impl Fixture {
             one_offs: Default::default(),
             restarts: Default::default(),
             has_session: Default::default(),
+            session_server: Default::default(),
             standalone: Default::default(),
             versions: Default::default(),
         })

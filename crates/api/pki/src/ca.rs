@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use gantry_env::Env;
+use gantry_model::cluster_network::{API_ADDRESS, API_NAMES};
 use gantry_model::object::{CaRotation, ClusterRecord, Role, RootCertificate};
 use gantry_model::{DurationMs, Timestamp};
 use rcgen::{
@@ -295,7 +296,10 @@ fn member_params(subject: &Subject, validity: Validity, env: &dyn Env) -> Result
         .push(DnType::OrganizationName, subject.role.as_str());
     let mut names = vec![member_name(subject.role, &subject.id)];
     match subject.role {
-        Role::Server => names.push(SERVER_NAME.to_string()),
+        Role::Server => {
+            names.extend([SERVER_NAME].into_iter().chain(API_NAMES).map(str::to_string));
+            params.subject_alt_names.push(SanType::IpAddress(API_ADDRESS.into()));
+        }
         Role::Agent => names.push(AGENT_NAME.to_string()),
         Role::Admin | Role::User => {}
     }

@@ -99,6 +99,7 @@ impl CreateArgs {
         let networks = self.networks.into_iter().map(|name| FrontendNetwork {
             name,
             aliases: Vec::new(),
+            address: None,
         });
         let published = self.published.into_iter().map(|mapping| PortSpec {
             target: mapping.target,
@@ -148,6 +149,7 @@ fn parse_port(text: &str) -> Result<PortMapping, &'static str> {
         protocol,
         port: port.parse().map_err(|_| EXPECTED)?,
         target: target.parse().map_err(|_| EXPECTED)?,
+        target_name: None,
     })
 }
 

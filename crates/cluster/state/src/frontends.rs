@@ -61,6 +61,10 @@ pub struct Frontend<'a> {
     pub requested: &'a [PortSpec],
     /// The published ports as allocated.
     pub published: &'a [PortSpec],
+    /// Whether replicas that are not ready are endpoints too.
+    pub includes_unready: bool,
+    /// The name that its name on the pod network is an alias of.
+    pub external_name: Option<&'a str>,
 }
 
 /// The replicas behind a frontend.
@@ -157,6 +161,8 @@ impl<'a> Claimant<'a> {
                 vip_ports: &[],
                 requested: &service.spec.ports,
                 published: &service.ports,
+                includes_unready: false,
+                external_name: None,
             }),
             Source::Frontend(spec) => Some(Frontend {
                 id,
@@ -169,6 +175,8 @@ impl<'a> Claimant<'a> {
                 vip_ports: &spec.ports,
                 requested: &spec.published,
                 published: &spec.status.published,
+                includes_unready: spec.includes_unready,
+                external_name: spec.external_name.as_deref(),
             }),
             Source::Route(_) => None,
         }

@@ -188,6 +188,8 @@ impl Object {
                 let used = [
                     resource.kind().feature(),
                     has_subnet.then_some(Feature::StaticAddresses),
+                    matches!(&resource.spec, Spec::Frontend(spec) if spec.uses_kubernetes())
+                        .then_some(Feature::Kubernetes),
                     (!resource.metadata.document.is_empty()).then_some(Feature::Kubernetes),
                 ];
                 used.into_iter().flatten().collect()

@@ -13,7 +13,7 @@ use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
 use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
-use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, ServiceSpec};
+use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec};
 use crate::version::ClusterVersion;
 use crate::{
     ByteSize, Bytes64, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId,
@@ -223,6 +223,41 @@ pub struct FrontendAssignment {
     /// For a one-off command, its service. A policy that admits that service also admits the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub one_off_of: Option<Name>,
+    /// The endpoints whose port for a mapping with a target name is not the mapping's `target`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub target_overrides: Vec<TargetOverride>,
+    /// The name that the frontend's name on the pod network is an alias of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_name: Option<String>,
+    /// What the network policies allow the service's pods. The first entry is for all pods that no other lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pod_policies: Vec<PodPolicy>,
+}
+
+/// The container port that has a name in one endpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TargetOverride {
+    /// Replica id.
+    pub replica: ReplicaId,
+    /// The protocol of the port.
+    pub protocol: Protocol,
+    /// The name of the port.
+    pub name: String,
+    /// Its number; `None` if the replica has no such port.
+    pub port: Option<u16>,
+}
+
+/// The result of the network policies that select some pods.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PodPolicy {
+    /// The addresses of the pods.
+    pub addresses: Vec<Ipv4Addr>,
+    /// The connections that they accept; all if absent.
+    pub ingress: Option<Vec<PolicyRule>>,
+    /// The connections that they may open, with the destinations as peers; all if absent.
+    pub egress: Option<Vec<PolicyRule>>,
 }
 
 /// A delta for a frontend whose only change is in its replicas. Replicas change one at a time, and a service may have
@@ -345,11 +380,16 @@ impl FrontendAssignment {
             vip_ports,
             has_selector,
             one_off_of,
+            target_overrides,
+            external_name,
+            pod_policies,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
             && (&self.ports, &self.policy, &self.ingress) == (ports, policy, ingress)
             && (&self.vip_ports, &self.has_selector, &self.one_off_of) == (vip_ports, has_selector, one_off_of)
+            && (&self.target_overrides, &self.external_name) == (target_overrides, external_name)
+            && self.pod_policies == *pod_policies
     }
 
     /// Applies a delta.
@@ -403,12 +443,26 @@ impl FrontendAssignment {
         earlier.flatten().filter(|port| !self.ports.contains(port)).collect()
     }
 
+    /// The endpoints that serve a port of the virtual IPs, each with its container port.
+    pub fn mapped_backends<'a>(&'a self, mapping: &'a PortMapping) -> impl Iterator<Item = (&'a Endpoint, u16)> {
+        let is_for_mapping =
+            |one: &&TargetOverride| one.protocol == mapping.protocol && Some(&one.name) == mapping.target_name.as_ref();
+        let overrides = self.target_overrides.iter().filter(is_for_mapping);
+        let ports: BTreeMap<ReplicaId, Option<u16>> = overrides.map(|one| (one.replica, one.port)).collect();
+        let port = move |one: &Endpoint| ports.get(&one.replica).copied().unwrap_or(Some(mapping.target));
+        self.endpoints.iter().filter_map(move |one| Some((one, port(one)?)))
+    }
+
     /// The endpoints that serve a published port, each with its container port.
     ///
     /// An endpoint serves it if its revision publishes the same number or the same container port. If no revision does, all endpoints
     /// are returned: a program may listen on a port that its manifest did not publish.
     #[must_use]
     pub fn backends(&self, port: &PortSpec) -> Vec<(&Endpoint, u16)> {
+        let mut named = self.vip_ports.iter().filter(|one| one.target_name.is_some());
+        if let Some(mapping) = named.find(|one| (&one.name, one.protocol) == (&port.name, port.protocol)) {
+            return self.mapped_backends(mapping).collect();
+        }
         let address = |one: &PortSpec| (one.published, one.host_ip, one.interface);
         let find_target = |ports: &[PortSpec]| {
             let candidates = || ports.iter().filter(|one| one.protocol == port.protocol);

@@ -140,7 +140,12 @@ impl IngressSnapshot {
     }
 
     fn secret(&self, secret: &SecretRef) -> Option<Vec<u8>> {
-        self.secrets.get(&secret.id?).map(DataRecord::bundle)
+        let record = self.secrets.get(&secret.id?)?;
+        // A Kubernetes secret may also have `ca.crt`, which is not the start of the chain.
+        Some(match (record.data.get("tls.crt"), record.data.get("tls.key")) {
+            (Some(chain), Some(key)) => [chain.0.as_slice(), key.0.as_slice()].join(&b'\n'),
+            _ => record.bundle(),
+        })
     }
 }
 

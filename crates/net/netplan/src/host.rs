@@ -3,15 +3,17 @@
 //! **Invariant:** a connection to a local address on which a host program listens is never translated or refused. The kernel looks
 //! the socket up for each connection that arrives on an interface, so this holds as soon as the program listens, also without an
 //! agent. It cannot do so for connections from the node itself, or while the program restarts: [`Host::listeners`] covers those.
-//! **Invariant:** a container with a network namespace of its own cannot connect to a control port.
+//! **Invariant:** a container with a network namespace of its own cannot connect to a control port, except for a pod through the API
+//! address.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, SocketAddrV4};
 
+use gantry_model::cluster_network::{API_ADDRESS, API_PORT, POD_NETWORK};
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, AGENT_PORT, SERVER_PORT};
 
-use crate::isolation::Table;
+use crate::isolation::{Table, members_set};
 use crate::rules::Family;
 use crate::{Key, SetKind};
 
@@ -41,6 +43,8 @@ pub struct Host {
     pub ingress_ports: BTreeSet<u16>,
     /// Addresses of servers and agents with a non-default port. An unspecified address stands for every address of this node.
     pub control: BTreeSet<SocketAddr>,
+    /// The server that the API address leads to. `None` on a node without pods.
+    pub api_server: Option<SocketAddrV4>,
 }
 
 /// A listening socket in the host's network namespace. A dual-stack socket is two listeners.
@@ -59,6 +63,39 @@ impl Host {
         [SERVER_PORT, AGENT_PORT].contains(&port)
     }
 
+    /// Returns the rules that translate the API address for pods and for processes of the node.
+    pub(crate) fn api_rules(&self) -> Vec<String> {
+        let rules = |server: SocketAddrV4| {
+            let sources = [
+                format!("ip saddr @{}", members_set(POD_NETWORK)),
+                "fib saddr type local".to_string(),
+            ];
+            sources.map(|source| format!("ip daddr {API_ADDRESS} tcp dport {API_PORT} {source} dnat to {server}"))
+        };
+        self.api_server.into_iter().flat_map(rules).collect()
+    }
+
+    /// Returns the rules that refuse a container's new connection to a control port.
+    ///
+    /// The default ports are refused whatever the destination: a server has more addresses than the one it advertises.
+    pub(crate) fn control_rules(&self) -> Vec<String> {
+        let refuse_defaults = |protocol| {
+            let ports = system_ports::fixed(protocol).iter().map(|(port, _)| port.to_string());
+            format!(
+                "{protocol} dport {{ {} }} goto refuse",
+                ports.collect::<Vec<_>>().join(", ")
+            )
+        };
+        let api = self.api_server.map(|_| format!("{} return", to_api()));
+        let refusals = [
+            refuse_defaults(Protocol::Tcp),
+            refuse_defaults(Protocol::Udp),
+            format!("ip daddr . meta l4proto . th dport @{CONTROL_PORTS_AT} goto refuse"),
+            format!("meta l4proto . th dport @{CONTROL_PORTS} fib daddr type local goto refuse"),
+        ];
+        api.into_iter().chain(refusals).collect()
+    }
+
     /// Adds the sets that the rules of this module refer to.
     pub(crate) fn add_sets(&self, table: &mut impl Table, family: Family) {
         for name in [HOST_PORTS, INGRESS_PORTS, CONTROL_PORTS] {
@@ -66,6 +103,9 @@ impl Host {
         }
         for name in [HOST_PORTS_AT, CONTROL_PORTS_AT] {
             table.set(name, ADDRESS_PORTS);
+        }
+        if self.api_server.is_some() {
+            table.set(&members_set(POD_NETWORK), SetKind::Keys("ipv4_addr"));
         }
         let is_in_family = |address: SocketAddr| address.is_ipv6() == (family == Family::Ipv6);
         let mut add = |[everywhere, at]: [&str; 2], protocol, address: SocketAddr| {
@@ -104,21 +144,7 @@ pub(crate) fn skip_bound_listeners() -> String {
     format!("ip daddr . meta l4proto . th dport @{HOST_PORTS_AT} return")
 }
 
-/// Returns the rules that refuse a container's new connection to a control port.
-///
-/// The default ports are refused whatever the destination: a server has more addresses than the one it advertises.
-pub(crate) fn control_rules() -> Vec<String> {
-    let refuse_defaults = |protocol| {
-        let ports = system_ports::fixed(protocol).iter().map(|(port, _)| port.to_string());
-        format!(
-            "{protocol} dport {{ {} }} goto refuse",
-            ports.collect::<Vec<_>>().join(", ")
-        )
-    };
-    vec![
-        refuse_defaults(Protocol::Tcp),
-        refuse_defaults(Protocol::Udp),
-        format!("ip daddr . meta l4proto . th dport @{CONTROL_PORTS_AT} goto refuse"),
-        format!("meta l4proto . th dport @{CONTROL_PORTS} fib daddr type local goto refuse"),
-    ]
+/// Returns an expression that matches the connections that [`Host::api_rules`] has translated.
+pub(crate) fn to_api() -> String {
+    format!("ct status dnat ct original ip daddr {API_ADDRESS}")
 }

@@ -342,6 +342,9 @@ fn apply_zone_diff(whole: &mut Zone, old: &Zone, new: &Zone) -> Option<()> {
             }
         }
     }
+    for (key, frontend) in &new.cluster_frontends {
+        whole.cluster_frontends.insert(key.clone(), Arc::clone(frontend));
+    }
     // A key belongs to one service, so no other part has it.
     for item in old.hostnames.diff(&new.hostnames) {
         match item {
@@ -407,6 +410,9 @@ mod tests {
             ingress: None,
             vip_ports: Vec::new(),
             has_selector: false,
+            target_overrides: Vec::new(),
+            external_name: None,
+            pod_policies: Vec::new(),
             one_off_of: None,
             hosts: Vec::new(),
         }

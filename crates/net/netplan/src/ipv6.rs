@@ -61,6 +61,7 @@ impl NodeNetwork {
     pub(crate) fn with_ipv6(&self) -> Option<Self> {
         let mut part = self.clone();
         part.replicas.retain(|_, replica| replica.ipv6);
+        part.host.api_server = None;
         part.services = self
             .services
             .values()
@@ -94,6 +95,10 @@ fn of_ipv6(service: &FrontendAssignment) -> Option<FrontendAssignment> {
         *policy = without_nets(policy);
     }
     part.policy = part.policy.as_deref().map(without_nets);
+    for policy in &mut part.pod_policies {
+        policy.ingress = policy.ingress.as_deref().map(without_nets);
+        policy.egress = policy.egress.as_deref().map(without_nets);
+    }
     Some(part)
 }
 

@@ -22,11 +22,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use gantry_model::assignment::FrontendAssignment;
-use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule};
+use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule, Protocol};
 use gantry_model::{Name, ServiceId};
 
 use crate::network::LocalReplica;
-use crate::{Command, Key, NodeNetwork, Plan, SetKind, render_commands, tunnel};
+use crate::{Command, Key, NodeNetwork, Plan, SetKind, host, render_commands, tunnel};
 
 /// Map from a local replica's address to its egress chain.
 pub(crate) const FROM: &str = "from";
@@ -34,6 +34,8 @@ pub(crate) const FROM: &str = "from";
 pub(crate) const TO: &str = "to";
 /// Map from any replica's address to the policy chain of its service.
 pub(crate) const POLICED: &str = "policed";
+/// Map from a local pod's address to the chain of its egress policy.
+const LIMITED: &str = "limited";
 /// Addresses of the other nodes, used by their host processes and by connections to their published ports.
 pub(crate) const NODES: &str = "nodes";
 /// Local replicas that are only on internal networks.
@@ -47,14 +49,18 @@ const DROPPING: &str = "dropping";
 /// The same for the reject chain.
 const REFUSING: &str = "refusing";
 
+/// The ports by which an egress policy allows the API: those of its service and of a usual Kubernetes API server.
+const API_PORTS: [u16; 2] = [443, 6443];
+
 const ADDRESSES: SetKind = SetKind::Keys("ipv4_addr");
 const CHAINS: SetKind = SetKind::Verdicts("ipv4_addr");
 
 /// The sets that exist on every node.
-pub(crate) const BASE_SETS: [(&str, SetKind); 8] = [
+pub(crate) const BASE_SETS: [(&str, SetKind); 9] = [
     (FROM, CHAINS),
     (TO, CHAINS),
     (POLICED, CHAINS),
+    (LIMITED, CHAINS),
     (NODES, ADDRESSES),
     (CONFINED, ADDRESSES),
     (FIXED, ADDRESSES),
@@ -91,6 +97,15 @@ enum Side {
     Destination,
 }
 
+impl Side {
+    const fn field(self) -> &'static str {
+        match self {
+            Self::Source => "saddr",
+            Self::Destination => "daddr",
+        }
+    }
+}
+
 /// Adds the isolation rules to the table.
 pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) {
     let mut isolation = Isolation {
@@ -114,7 +129,7 @@ pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) {
 }
 
 /// Returns the isolation chains that do not depend on replicas.
-pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>); 6] {
+pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>); 7] {
     let (subnet, gateway) = (network.subnet, network.gateway);
     let (replicas, published) = (network.replica_pool, published(network));
     let egress = vec![
@@ -143,6 +158,7 @@ pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>);
     // here, and let the temporary table filter it.
     let unless_deleted = |map| vec![format!("ip saddr & 0.0.0.0 vmap @{map}"), "accept".to_string()];
     [
+        ("egress_policy", vec![format!("ip saddr vmap @{LIMITED}")]),
         ("egress", egress),
         ("ingress", ingress),
         ("confine", confined),
@@ -291,10 +307,7 @@ impl<'a, T: Table> Isolation<'a, T> {
 
     /// Returns rules that accept members of the replica's networks, subject to each network's policy.
     fn network_rules(&mut self, replica: &LocalReplica, other: Side) -> Vec<String> {
-        let field = match other {
-            Side::Source => "saddr",
-            Side::Destination => "daddr",
-        };
+        let field = other.field();
         let mut rules = Vec::new();
         for name in &replica.networks {
             let member = format!("ip {field} @{}", members_set(name));
@@ -302,7 +315,7 @@ impl<'a, T: Table> Isolation<'a, T> {
             match policy {
                 None => rules.push(format!("{member} return")),
                 Some(policy) => {
-                    let matches = self.expand(&policy);
+                    let matches = self.expand(&policy, Side::Source);
                     rules.extend(matches.into_iter().map(|one| format!("{member} {one}return")));
                 }
             }
@@ -311,30 +324,81 @@ impl<'a, T: Table> Isolation<'a, T> {
     }
 
     fn add_policy(&mut self, service: &FrontendAssignment) {
-        let Some(policy) = &service.policy else {
+        if service.policy.is_none() && service.pod_policies.is_empty() {
             return;
-        };
+        }
+        let endpoints = service.endpoints.iter().map(|endpoint| endpoint.address);
+        let mut others: BTreeSet<Ipv4Addr> = all_members(service).into_iter().chain(endpoints).collect();
+        if let Some(policy) = &service.policy {
+            self.restrict_ingress(format!("pol_{}", service.id), policy, &others);
+        }
+        // The first entry gets the addresses that remain.
+        for (index, policy) in service.pod_policies.iter().enumerate().rev() {
+            let addresses: BTreeSet<Ipv4Addr> = match index {
+                0 => std::mem::take(&mut others),
+                _ => policy.addresses.iter().filter_map(|one| others.take(one)).collect(),
+            };
+            if let (Some(rules), None) = (&policy.ingress, &service.policy) {
+                self.restrict_ingress(format!("pol_{}_{index}", service.id), rules, &addresses);
+            }
+            if let Some(rules) = &policy.egress {
+                self.restrict_egress(format!("lim_{}_{index}", service.id), rules, &addresses);
+            }
+        }
+    }
+
+    fn restrict_ingress(&mut self, chain: String, policy: &[PolicyRule], addresses: &BTreeSet<Ipv4Addr>) {
         let rules: Vec<&PolicyRule> = policy.iter().collect();
         // A connection from a node to a port published here may come from any of that node's replicas.
         let mut lines = vec![format!("ct status & dnat == 0 ip saddr @{NODES} return")];
-        lines.extend(self.expand(&rules).into_iter().map(|one| format!("{one}return")));
+        lines.extend(
+            self.expand(&rules, Side::Source)
+                .into_iter()
+                .map(|one| format!("{one}return")),
+        );
         lines.push("goto forbid".to_string());
-        let chain = format!("pol_{}", service.id);
         self.table.chain(chain.clone(), lines);
-        let endpoints = service.endpoints.iter().map(|endpoint| endpoint.address);
-        let addresses: BTreeSet<Ipv4Addr> = all_members(service).into_iter().chain(endpoints).collect();
         for address in addresses {
-            self.table.element(POLICED, Key::Address(address), Some(chain.clone()));
+            self.table.element(POLICED, Key::Address(*address), Some(chain.clone()));
+        }
+    }
+
+    /// The node's DNS server stays reachable, because it is no pod that a policy could select.
+    fn restrict_egress(&mut self, chain: String, policy: &[PolicyRule], addresses: &BTreeSet<Ipv4Addr>) {
+        let (gateway, subnet) = (self.network.gateway, self.network.subnet);
+        let rules: Vec<&PolicyRule> = policy.iter().collect();
+        let mut lines = vec![format!(
+            "ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 return"
+        )];
+        let has_api_port = |ports: &PolicyPorts| {
+            ports.protocol == Protocol::Tcp && API_PORTS.iter().any(|port| (ports.first..=ports.last).contains(port))
+        };
+        let is_everywhere = |peer: &PolicyPeer| matches!(peer, PolicyPeer::Net(net) if net.prefix() == 0);
+        let allows_api = |rule: &PolicyRule| {
+            (rule.from.is_empty() || rule.from.iter().any(is_everywhere)) && rule.ports.iter().any(has_api_port)
+        };
+        if self.network.host.api_server.is_some() && policy.iter().any(allows_api) {
+            lines.push(format!("{} return", host::to_api()));
+        }
+        lines.extend(
+            self.expand(&rules, Side::Destination)
+                .into_iter()
+                .map(|one| format!("{one}return")),
+        );
+        lines.push("goto forbid".to_string());
+        self.table.chain(chain.clone(), lines);
+        for address in addresses.iter().filter(|one| subnet.contains(**one)) {
+            self.table.element(LIMITED, Key::Address(*address), Some(chain.clone()));
         }
     }
 
     /// Returns one match expression per combination of peer and ports. Non-empty expressions end with a space.
-    fn expand(&mut self, policy: &[&PolicyRule]) -> BTreeSet<String> {
+    fn expand(&mut self, policy: &[&PolicyRule], side: Side) -> BTreeSet<String> {
         let mut expressions = BTreeSet::new();
         for rule in policy {
             let peers: Vec<String> = match rule.from.as_slice() {
                 [] => vec![String::new()],
-                from => from.iter().flat_map(|peer| self.peer(peer)).collect(),
+                from => from.iter().flat_map(|peer| self.peer(peer, side)).collect(),
             };
             let port = |ports: &PolicyPorts| {
                 let (protocol, first, last) = (ports.protocol, ports.first, ports.last);
@@ -357,20 +421,20 @@ impl<'a, T: Table> Isolation<'a, T> {
     }
 
     /// Returns the expressions that match a peer's packets; none for a service that this node does not know.
-    fn peer(&mut self, peer: &PolicyPeer) -> Vec<String> {
-        let network = self.network;
+    fn peer(&mut self, peer: &PolicyPeer, side: Side) -> Vec<String> {
+        let (network, field) = (self.network, side.field());
         match peer {
-            PolicyPeer::Net(net) => vec![format!("ip saddr {net} ")],
+            PolicyPeer::Net(net) => vec![format!("ip {field} {net} ")],
             PolicyPeer::Service(name) => {
                 let mut matches = Vec::new();
                 for service in self.named.get(&(&name.namespace, &name.name)).into_iter().flatten() {
-                    matches.push(add_peers(self.table, &peer_set(service.id), [*service]));
+                    matches.push(add_peers(self.table, &peer_set(service.id), side, [*service]));
                 }
                 matches
             }
             PolicyPeer::Namespace(namespace) => {
                 let in_namespace = workloads(network).filter(|service| service.namespace == *namespace);
-                vec![add_peers(self.table, &peers_set(namespace), in_namespace)]
+                vec![add_peers(self.table, &peers_set(namespace), side, in_namespace)]
             }
         }
     }
@@ -380,13 +444,14 @@ impl<'a, T: Table> Isolation<'a, T> {
 fn add_peers<'a>(
     table: &mut impl Table,
     set: &str,
+    side: Side,
     services: impl IntoIterator<Item = &'a FrontendAssignment>,
 ) -> String {
     table.set(set, ADDRESSES);
     for address in services.into_iter().flat_map(all_members) {
         table.element(set, Key::Address(address), None);
     }
-    format!("ip saddr @{set} ")
+    format!("ip {} @{set} ", side.field())
 }
 
 /// Returns whether a set is an allow list, so that adding addresses only accepts more traffic.
@@ -420,6 +485,7 @@ pub(crate) fn peers_set(namespace: &Name) -> String {
     format!("peers_{namespace}")
 }
 
-fn members_set(network: &str) -> String {
+/// Returns the name of the address set of a network.
+pub(crate) fn members_set(network: &str) -> String {
     format!("net_{network}")
 }

@@ -12,6 +12,7 @@
 //! Out of scope: netlink, processes, sockets and clocks (`gantry-datapath`), and address allocation (the leader).
 
 mod balance;
+mod cluster_names;
 mod diff;
 mod flows;
 mod host;
@@ -30,6 +31,7 @@ mod tunnel;
 mod zone;
 
 pub use balance::{LbAlgorithm, LbChain, LbEntry, LbTable, MatchKey, Target};
+pub use cluster_names::ClusterRecord;
 pub use diff::{Change, Transaction, diff};
 pub use flows::{UDP_ENDPOINTS_SET, flows_marker, render_flows};
 pub use host::{HAS_SOCKET, Host, HostListener};

@@ -12,12 +12,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use gantry_model::assignment::FrontendAssignment;
+use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
-use gantry_model::spec::{PortMode, PortSpec, Protocol};
+use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
 
 use crate::host::{self, HAS_SOCKET};
-use crate::isolation::{self, BASE_SETS, CONFINED, FIXED, POLICED, Table};
+use crate::isolation::{self, BASE_SETS, CONFINED, FIXED, NODES, POLICED, Table};
 use crate::tunnel;
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
 
@@ -79,6 +80,8 @@ impl Rules {
         network.host.add_sets(&mut rules, family);
         if family == Family::Ipv4 {
             rules.add_static_containers(network);
+            // For its route, which a node without a default route needs.
+            rules.fixed.extend(network.host.api_server.map(|_| API_ADDRESS));
         }
         for service in network.services.values() {
             rules.add_virtual_addresses(service);
@@ -130,28 +133,53 @@ impl Rules {
             let targets: Vec<Ipv4Addr> = all.iter().copied().filter(|one| members.contains(one)).collect();
             // While a rollout adds or removes the network, clients that share another network are still served.
             // Isolation rejects the rest.
-            let targets = self.prefer_local(service, if targets.is_empty() { all.clone() } else { targets });
+            let targets = if targets.is_empty() { all.clone() } else { targets };
             if targets.is_empty() {
                 continue;
             }
-            let entry = |port| LbEntry {
-                sticky,
-                targets: targets.clone(),
-                port,
-                port_overrides: BTreeMap::new(),
-            };
             if service.vip_ports.is_empty() {
-                let entry = Arc::new(entry(None));
+                let entry = Arc::new(LbEntry {
+                    sticky,
+                    targets: self.prefer_local(service, targets),
+                    port: None,
+                    port_overrides: BTreeMap::new(),
+                });
                 for vip in vips {
                     self.ruleset.lb_table.insert(vip, Arc::clone(&entry));
                 }
             } else if let Some(vip) = attached.vip {
                 for mapping in &service.vip_ports {
-                    let key = Key::AddressPort(vip.into(), mapping.protocol, mapping.port);
-                    self.ruleset.lb_table.insert(key, Arc::new(entry(Some(mapping.target))));
+                    self.add_mapping(service, vip, mapping, &targets);
                 }
             }
         }
+    }
+
+    /// Maps one port of a virtual IP to those of the sorted `candidates` that have its target port.
+    fn add_mapping(
+        &mut self,
+        service: &FrontendAssignment,
+        vip: Ipv4Addr,
+        mapping: &PortMapping,
+        candidates: &[Ipv4Addr],
+    ) {
+        let backends = service.mapped_backends(mapping).map(|(one, port)| (one.address, port));
+        let mut ports: BTreeMap<Ipv4Addr, u16> = backends
+            .filter(|(one, _)| candidates.binary_search(one).is_ok())
+            .collect();
+        if ports.is_empty() {
+            return;
+        }
+        let targets = self.prefer_local(service, ports.keys().copied().collect());
+        ports.retain(|_, port| *port != mapping.target);
+        let entry = LbEntry {
+            sticky: service.balance.sticky,
+            targets,
+            port: Some(mapping.target),
+            port_overrides: ports,
+        };
+        let key = Key::AddressPort(vip.into(), mapping.protocol, mapping.port);
+        self.ruleset.lb_table.insert(key, Arc::new(entry));
     }
 
     /// Returns a service's virtual IPs on one network, and records static ones because the rules match only the pool.
@@ -357,6 +385,7 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
                 format!("fib daddr type local {}", lookup(MatchKey::AddressPort)),
                 format!("fib daddr type local {}", lookup(MatchKey::LinkPort)),
                 format!("fib daddr type local {}", lookup(MatchKey::Port)),
+                text("jump api"),
             ],
         ),
         chain(
@@ -375,6 +404,8 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
                 // Replica to a published port, which is open to all: the destination node cannot see that the port was
                 // used.
                 format!("{published} ip saddr {replicas} ip daddr {replicas} ip daddr != {subnet} masquerade"),
+                // The same for an endpoint on the host network of another node.
+                format!("ct status dnat ip daddr != {replicas} ip daddr @{NODES} masquerade"),
                 format!("ip saddr {subnet} ip daddr != {replicas} ip daddr != {vips} masquerade"),
             ],
         ),
@@ -395,6 +426,7 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
             &[
                 format!("ip saddr @{CONFINED} goto confine"),
                 text("ct state new iifname \"gv*\" jump control"),
+                text("ct state new iifname \"gv*\" jump egress_policy"),
                 text("ct state new iifname \"gl*\" jump control"),
                 text("ct state new ip daddr . meta l4proto . th dport @closed_at goto closed_port"),
                 text("ct state new iifname . meta l4proto . th dport @closed_by goto closed_port"),
@@ -406,7 +438,8 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
             None,
             &[format!("{HAS_SOCKET} accept"), text("goto refuse")],
         ),
-        chain("control", None, &host::control_rules()),
+        chain("api", None, &network.host.api_rules()),
+        chain("control", None, &network.host.control_rules()),
         chain(
             "forward",
             Some("type filter hook forward priority -10"),
@@ -421,6 +454,7 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
                 // Containers may use the control port numbers among themselves.
                 format!("iifname \"gv*\" oifname != \"gl*\" ip daddr != {replicas} jump control"),
                 format!("iifname \"gl*\" oifname != \"gl*\" ip daddr != {replicas} jump control"),
+                text("jump egress_policy"),
                 text("jump egress"),
                 text("jump ingress"),
                 format!("ip daddr vmap @{POLICED}"),

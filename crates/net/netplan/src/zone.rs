@@ -5,7 +5,7 @@
 //! `<namespace>-<service>-<slot>`, its id and its hostname as soon as it is placed; of several with one name, the ready ones are
 //! preferred. `_<port>._tcp.<service>` is the SRV name of a published port, by port name or number. Service and replica addresses have
 //! reverse records. A client sees the names on its own service's networks; clients that are not local replicas see none. An attached
-//! standalone container resolves by its name.
+//! standalone container resolves by its name. The pod network has other names; see `cluster_names.rs`.
 //!
 //! **Invariant:** names are stored in lower case and without a trailing dot.
 
@@ -15,6 +15,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use gantry_model::assignment::FrontendAssignment;
+use gantry_model::cluster_network::{POD_NETWORK, is_label};
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
@@ -33,6 +34,8 @@ pub struct Zone {
     pub networks: OrdMap<String, Arc<NameTable>>,
     /// The hostnames of replicas, by name, network and service.
     pub hostnames: OrdMap<(String, String, ServiceId), HostEntry>,
+    /// The frontends of the pod network, by `NAME.NAMESPACE`.
+    pub cluster_frontends: OrdMap<String, Arc<FrontendAssignment>>,
     /// The owners of cluster addresses, for reverse lookups.
     pub owners: AddressOwners,
     /// The cluster's pools. Reverse lookups inside them are never forwarded.
@@ -280,7 +283,7 @@ impl Zone {
         self.add_owner(&named, Some(attached.address), None);
     }
 
-    fn add_service(&mut self, network: &str, service: &FrontendAssignment, attached: &ServiceNetwork) {
+    fn add_service(&mut self, network: &str, service: &Arc<FrontendAssignment>, attached: &ServiceNetwork) {
         let members: BTreeSet<Ipv4Addr> = isolation::members(service, network).collect();
         let (replicas, unready) = replicas_among(service, &members);
         let endpoints: Arc<[Ipv4Addr]> = replicas.iter().map(|one| one.address).collect();
@@ -321,6 +324,13 @@ impl Zone {
             }
         }
         if service.endpoint_mode == EndpointMode::None {
+            return;
+        }
+        if network == POD_NETWORK {
+            if is_label(service.name.as_str()) && is_label(service.namespace.as_str()) {
+                let key = format!("{}.{}", service.name, service.namespace);
+                self.cluster_frontends.insert(key, Arc::clone(service));
+            }
             return;
         }
         self.add_hostnames(service, &named);
@@ -536,6 +546,11 @@ impl Zone {
     #[must_use]
     pub fn reverse_lookup(&self, source: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
         let client = self.clients.get(&source)?;
+        if client.networks.contains(POD_NETWORK)
+            && let Some(name) = self.cluster_name(address)
+        {
+            return Some(name);
+        }
         let owner = self.owners.get(address)?;
         let mut services = owner.services.iter();
         services

@@ -122,6 +122,9 @@ prop_compose! {
             ingress: None,
 vip_ports: Vec::new(),
 has_selector: false,
+target_overrides: Vec::new(),
+external_name: None,
+pod_policies: Vec::new(),
 one_off_of: None,
 hosts: Vec::new(),
         }

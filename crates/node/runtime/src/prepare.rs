@@ -156,7 +156,11 @@ pub fn prepare(input: &LaunchInput<'_>, layout: &Layout) -> Result<LaunchPlan, L
         hold: input.options.hold,
         root,
         hostname: has_own_uts.then(|| input.hostname.clone()),
-        domain_name: container.domainname.clone().filter(|_| has_own_uts),
+        // The kernel takes 64 bytes (setdomainname(2)). A longer domain is only in `/etc/hosts`.
+        domain_name: container
+            .domainname
+            .clone()
+            .filter(|name| has_own_uts && name.len() <= 64),
         mounts,
         files,
         device_links: !input.mounts.iter().any(|mount| mount.target == Path::new("/dev")),

@@ -30,8 +30,12 @@ oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(inde
 
 message! { assignment::FrontendAssignment => internal::FrontendAssignment {
     id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, policy, ingress, vip_ports,
-    has_selector, hosts, one_off_of,
+    has_selector, hosts, one_off_of, target_overrides, external_name, pod_policies,
 } }
+
+message! { assignment::TargetOverride => internal::TargetOverride { replica, protocol, name, port } }
+
+message! { assignment::PodPolicy => internal::PodPolicy { addresses, ingress, egress } }
 
 message! { assignment::ReplicaHost => internal::ReplicaHost { replica, address, slot, hostname } }
 

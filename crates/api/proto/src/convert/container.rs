@@ -109,4 +109,4 @@ enumeration! { spec::Protocol => api::Protocol { Tcp, Udp } default Tcp }
 
 enumeration! { spec::PortMode => api::PortMode { Ingress, Host } default Ingress }
 
-message! { spec::PortMapping => api::PortMapping { name, protocol, port, target } }
+message! { spec::PortMapping => api::PortMapping { name, protocol, port, target, target_name } }

@@ -4,8 +4,10 @@ use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus, Rout
 
 use crate::api;
 
-message! { FrontendSpec => api::Frontend { selector, networks, endpoint_mode, balance, ports, published, status } }
-message! { FrontendNetwork => api::FrontendNetwork { name, aliases } }
+message! { FrontendSpec => api::Frontend {
+    selector, networks, endpoint_mode, balance, ports, published, includes_unready, external_name, status,
+} }
+message! { FrontendNetwork => api::FrontendNetwork { name, aliases, address } }
 message! { FrontendStatus => api::FrontendStatus { networks, published } }
 message! { RouteSpec => api::Route { rules, certificates } }
 message! { RouteRule => api::RouteRule { frontend, rule } }

@@ -26,7 +26,7 @@ fn check_networks(state: &State, application: &Application) -> Result<(), ApiErr
     for (name, spec) in external {
         let resolved = spec.shared_name.as_ref().unwrap_or(name).as_str();
         let is_known = || state.network(resolved).is_some() || state.network_users(resolved).next().is_some();
-        if attached.contains(resolved) && !is_known() {
+        if attached.contains(resolved) && resolved != gantry_model::cluster_network::POD_NETWORK && !is_known() {
             let problem = ApiError::new(
                 ErrorCode::NotFound,
                 format!("network {resolved}"),

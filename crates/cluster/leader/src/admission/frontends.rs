@@ -1,6 +1,6 @@
 //! Admission of stored frontends and routes, with the allocators that services use.
 
-use gantry_model::resource::{Kind, Resource, ResourceKey, RouteSpec, Spec};
+use gantry_model::resource::{FrontendSpec, Kind, Resource, ResourceKey, RouteSpec, Spec};
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, SERVER_USE};
 use gantry_model::{ApiError, ErrorCode, Name};
@@ -14,6 +14,7 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
     };
     let mut spec = resource.spec.clone();
     if let Spec::Frontend(frontend) = &mut spec {
+        check_addresses(state, requested, frontend)?;
         frontend.status = AddressAllocator::of(state).frontend(requested, frontend)?;
     } else if let Spec::Route(route) = &mut spec {
         RouteAllocator::of(state).claim(&requested.object(), requested.id, requested.rules())?;
@@ -35,6 +36,21 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
     resource.spec = spec;
     check_conflicts(state, Claimant::of_resource(&resource))?;
     Ok(resource)
+}
+
+/// Checks that the requested virtual IPs are in the service pool, the only addresses that have port mappings.
+fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -> Result<(), ApiError> {
+    let Some(pool) = state.cluster().map(|cluster| cluster.config.service_pool) else {
+        return Ok(());
+    };
+    let mut requested = spec.networks.iter().filter_map(|one| one.address);
+    match requested.find(|address| !pool.contains(*address)) {
+        Some(address) => {
+            let reason = format!("address {address} is not in the service pool {pool}");
+            Err(ApiError::new(ErrorCode::Invalid, frontend.object(), reason))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Checks that the frontends that exist have the ports that the route names.

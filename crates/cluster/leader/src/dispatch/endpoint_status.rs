@@ -1,10 +1,12 @@
 //! Where frontends and routes lead, and why they lead nowhere.
 
 use gantry_model::Name;
+use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::spec::{IngressRule, Protocol};
 use gantry_state::{Backend, Claimant, Frontend, Source, State};
 
 use super::frontends;
+use super::targets::is_host_pod;
 
 /// Where a frontend or a rule of a route currently leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +67,9 @@ fn selector_problem(state: &State, frontend: Frontend<'_>) -> Option<String> {
     let Backend::Selector(selector) = frontend.backend else {
         return None;
     };
+    if frontend.external_name.is_some() {
+        return None;
+    }
     let (namespace, name) = (frontend.namespace, frontend.name);
     let mut revisions = state.selected_revisions(namespace, selector);
     // Revisions that are only retained for a rollback have no replicas.
@@ -80,6 +85,9 @@ fn selector_problem(state: &State, frontend: Frontend<'_>) -> Option<String> {
         return Some(format!(
             "the selector of frontend {namespace}/{name} matches no service"
         ));
+    }
+    if frontend.networks.contains_key(POD_NETWORK) && revisions.iter().any(|one| is_host_pod(&one.spec)) {
+        return None;
     }
     let mut attachments = revisions.iter().flat_map(|revision| &revision.spec.networks);
     if attachments.any(|(key, one)| frontend.networks.contains_key(&one.name_in(namespace, key))) {

@@ -1,12 +1,13 @@
 //! Computes the assignment of a frontend, and whether every node needs it.
 //!
-//! **Invariant:** a replica is an endpoint of all its frontends or of none, in any one state. An acknowledged state revision therefore
-//! covers every frontend of a draining replica.
+//! **Invariant:** a replica is an endpoint of all its frontends or of none, in any one state, except for frontends that include
+//! unready replicas until they are told to stop. An acknowledged state revision therefore covers every frontend of a draining replica.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost};
+use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{Node, Replica, Rollout, Service};
 use gantry_model::placeholder::Placeholders;
 use gantry_model::spec::{PortMode, PortSpec, ServiceSpec};
@@ -14,18 +15,19 @@ use gantry_model::version::Feature;
 use gantry_model::{LONG_NAME_LENGTH_MAX, Name, ServiceId};
 use gantry_state::{Backend, Frontend, State};
 
-use super::ingress;
+use super::{ingress, network_policy, targets};
 
 /// Returns what a node's data path needs to know of a frontend.
 pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
     let replicas: Vec<&Replica> = match frontend.backend {
         Backend::Service(service) => state.replicas_of(service.id).collect(),
-        Backend::Selector(selector) => selected(state, frontend, selector),
+        Backend::Selector(_) => targets::selected_replicas(state, frontend, |one| is_served(frontend, one)),
     };
     let owner = frontend.owner();
     // Allocate exactly: this is retained until the frontend changes, for all nodes that route to it.
     let mut endpoints = Vec::with_capacity(replicas.iter().filter(|one| one.is_endpoint()).count());
-    endpoints.extend(replicas.iter().filter_map(|replica| endpoint(state, owner, replica)));
+    endpoints.extend(replicas.iter().filter_map(|replica| endpoint(state, frontend, replica)));
+    let (vip_ports, target_overrides) = targets::mappings(state, frontend, &endpoints);
     let mut members = members(state, frontend.namespace, &replicas);
     let mut networks = frontend.networks.clone();
     match owner {
@@ -40,6 +42,12 @@ pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
         Some(_) => {}
         None => {
             members.retain(|name, _| networks.contains_key(name));
+            if let Some(addresses) = members.get_mut(POD_NETWORK) {
+                // Pods on the host network are endpoints without being members.
+                addresses.extend(endpoints.iter().map(|one| one.address));
+                addresses.sort_unstable();
+                addresses.dedup();
+            }
             for (name, network) in networks.iter_mut() {
                 let mut services = replicas.iter().filter_map(|replica| state.service(replica.service));
                 network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|one| one.ipv6));
@@ -47,6 +55,11 @@ pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
         }
     }
     FrontendAssignment {
+        hosts: match owner {
+            Some(service) => hosts(state, service, &replicas),
+            None => targets::pod_hosts(state, frontend, &endpoints),
+        },
+        ingress: ingress::of(state, frontend, &vip_ports, &target_overrides),
         id: frontend.id,
         namespace: frontend.namespace.clone(),
         name: frontend.name.clone(),
@@ -56,31 +69,14 @@ pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
         ports: frontend.published.to_vec(),
         endpoints,
         members,
-        hosts: owner.map_or_else(Vec::new, |service| hosts(state, service, &replicas)),
         policy: owner.and_then(|service| service.spec.policy.clone()),
-        ingress: ingress::of(state, frontend),
-        vip_ports: frontend.vip_ports.to_vec(),
+        vip_ports,
+        target_overrides,
+        external_name: frontend.external_name.map(str::to_string),
+        pod_policies: owner.map_or_else(Vec::new, |service| network_policy::of(state, service)),
         has_selector: owner.is_none(),
         one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
     }
-}
-
-/// Returns the ready replicas that have the selector's labels and are on one of the frontend's networks, in order of id.
-fn selected<'a>(state: &'a State, frontend: Frontend<'_>, selector: &BTreeMap<String, String>) -> Vec<&'a Replica> {
-    let mut revisions = state.selected_revisions(frontend.namespace, selector);
-    revisions.retain(|revision| {
-        let mut attachments = revision.spec.networks.iter();
-        attachments.any(|(key, one)| frontend.networks.contains_key(&one.name_in(frontend.namespace, key)))
-    });
-    let mut replicas: Vec<&Replica> = Vec::new();
-    for same_service in revisions.chunk_by(|one, other| one.service == other.service) {
-        let ready = state
-            .replicas_of(same_service[0].service)
-            .filter(|one| one.is_endpoint());
-        replicas.extend(ready.filter(|replica| same_service.iter().any(|one| one.number == replica.revision)));
-    }
-    replicas.sort_unstable_by_key(|replica| replica.id);
-    replicas
 }
 
 /// Returns the addresses of the non-terminated replicas, by the networks of their own revision.
@@ -159,10 +155,14 @@ fn hostname(spec: &ServiceSpec, replica: &Replica, node: &Node) -> Option<String
 /// Whether every node needs the frontend's assignment: because it can receive traffic for it, or because it must apply the policy of
 /// the owning service to a port that another frontend publishes.
 pub fn is_routed_everywhere(state: &State, frontend: Frontend<'_>) -> bool {
-    let is_policed_everywhere = |service: &Service| {
-        service.spec.policy.is_some() && state.frontends_selecting(service.id).into_iter().any(publishes)
-    };
+    let is_policed_everywhere =
+        |service: &Service| may_be_policed(service) && state.frontends_selecting(service.id).into_iter().any(publishes);
     publishes(frontend) || ingress::has_rules(state, frontend) || frontend.owner().is_some_and(is_policed_everywhere)
+}
+
+/// Whether the service has a policy, or can get one without being changed.
+pub(super) fn may_be_policed(service: &Service) -> bool {
+    service.spec.policy.is_some() || network_policy::is_pod(service)
 }
 
 fn publishes(frontend: Frontend<'_>) -> bool {
@@ -171,14 +171,23 @@ fn publishes(frontend: Frontend<'_>) -> bool {
     ports.any(|port| port.mode == PortMode::Ingress)
 }
 
+/// Whether the frontend sends traffic to a replica that it selects, provided that the replica's node is ready.
+fn is_served(frontend: Frontend<'_>, replica: &Replica) -> bool {
+    replica.is_endpoint() || (frontend.includes_unready && replica.is_active())
+}
+
 /// Returns the endpoint of a ready replica on a ready node. A node without a lease receives no traffic.
-fn endpoint(state: &State, owner: Option<&Service>, replica: &Replica) -> Option<Endpoint> {
+fn endpoint(state: &State, frontend: Frontend<'_>, replica: &Replica) -> Option<Endpoint> {
+    let owner = frontend.owner();
     Some(Endpoint {
         replica: replica.id,
         node: replica
             .node
-            .filter(|node| replica.is_endpoint() && state.is_ready(*node))?,
-        address: replica.address?,
+            .filter(|node| is_served(frontend, replica) && state.is_ready(*node))?,
+        address: match owner {
+            Some(_) => replica.address?,
+            None => targets::endpoint_address(state, replica)?,
+        },
         slot: replica.slot,
         earlier_ports: owner.and_then(|service| earlier_ports(state, service, replica)),
     })

@@ -1,17 +1,40 @@
 //! Computes a frontend's HTTP ingress configuration and the secrets it needs.
 
-use gantry_model::assignment::{FrontendIngress, PreviousRoute, TrafficSplit};
+use gantry_model::assignment::{FrontendIngress, PreviousRoute, TargetOverride, TrafficSplit};
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service};
-use gantry_model::spec::{DataKind, IngressRule, Protocol, RolloutStrategy, UpstreamProtocol};
+use gantry_model::spec::{DataKind, IngressRule, PortMapping, Protocol, RolloutStrategy, UpstreamProtocol};
 use gantry_model::{DataId, NodeId, ServiceId};
 use gantry_state::{Claimant, Frontend, State};
 
-/// Returns a frontend's ingress configuration, or `None` if no rule leads to it.
-pub fn of(state: &State, frontend: Frontend<'_>) -> Option<FrontendIngress> {
+/// Returns a frontend's ingress configuration, or `None` if no rule leads to it. `mappings` are its ports with resolved targets.
+pub fn of(
+    state: &State,
+    frontend: Frontend<'_>,
+    mappings: &[PortMapping],
+    overrides: &[TargetOverride],
+) -> Option<FrontendIngress> {
     let owner = frontend.owner();
     let routed = owner.filter(|service| own_rules(service).next().is_some());
-    let (mut rules, earlier) = routed.map(|service| routes(state, service)).unwrap_or_default();
-    rules.extend(stored_rules(state, frontend));
+    let (mut rules, mut earlier) = routed.map(|service| routes(state, service)).unwrap_or_default();
+    for mut rule in stored_rules(state, frontend) {
+        // A rule for a port that the frontend does not have gets no backends.
+        if !mappings.is_empty() {
+            let mapping = mappings
+                .iter()
+                .find(|one| one.protocol == Protocol::Tcp && Some(one.port) == rule.port);
+            let name = mapping.and_then(|one| one.target_name.as_ref());
+            let differing = overrides
+                .iter()
+                .filter(|one| one.protocol == Protocol::Tcp && Some(&one.name) == name);
+            earlier.extend(differing.map(|one| PreviousRoute {
+                replica: one.replica,
+                rule: rules.len(),
+                port: one.port,
+            }));
+            rule.port = mapping.map(|one| one.target);
+        }
+        rules.push(rule);
+    }
     (!rules.is_empty()).then(|| {
         let claimants = state.routes_to(frontend).into_iter().chain(owner.map(Claimant::from));
         let orders = claimants.filter_map(Claimant::certificates);
@@ -40,16 +63,10 @@ fn own_rules(service: &Service) -> impl Iterator<Item = &IngressRule> {
     service.spec.ingress.iter().chain(retained)
 }
 
-/// The rules of stored routes for the frontend, with container ports and the newest versions of their secrets. A rule for a port that
-/// the frontend does not have gets no backends.
+/// The rules of stored routes for the frontend, with the newest versions of their secrets.
 fn stored_rules(state: &State, frontend: Frontend<'_>) -> Vec<IngressRule> {
     let resolve = |(_, rule): (_, &IngressRule)| {
         let mut rule = rule.clone();
-        if !frontend.vip_ports.is_empty() {
-            let mut mappings = frontend.vip_ports.iter();
-            let mapping = mappings.find(|one| one.protocol == Protocol::Tcp && Some(one.port) == rule.port);
-            rule.port = mapping.map(|one| one.target);
-        }
         for secret in rule.secrets_mut() {
             let newest = state.data_named(DataKind::Secret, frontend.namespace, &secret.source);
             secret.id = newest.map(|record| record.id);

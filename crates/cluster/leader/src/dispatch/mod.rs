@@ -10,11 +10,13 @@ mod frontends;
 mod hashes;
 mod ingress;
 mod members;
+mod network_policy;
 mod peers;
 mod sent;
 mod set;
 mod shared;
 mod subscriptions;
+mod targets;
 
 pub use acks::Acknowledgements;
 pub use assignments::common_assignment;
@@ -27,3 +29,4 @@ pub use set::AssignmentDelta;
 pub(crate) use set::NodeSet;
 pub(crate) use shared::SharedAssignments;
 pub use subscriptions::{Pending, Subscriptions};
+pub use targets::{endpoint_address, named_port, selected_replicas};

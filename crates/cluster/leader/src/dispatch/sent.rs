@@ -84,6 +84,9 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         vip_ports,
         has_selector,
         one_off_of,
+        target_overrides,
+        external_name,
+        pod_policies,
     } = service;
     (id, namespace, name, members, hosts, one_off_of).hash(hasher);
     // Cluster-assigned IDs need no collision-resistant hash.
@@ -112,6 +115,12 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         has_selector,
     );
     hash_json(serde_json::to_vec(&rest), hasher);
+    if !target_overrides.is_empty() || external_name.is_some() || !pod_policies.is_empty() {
+        hash_json(
+            serde_json::to_vec(&(target_overrides, external_name, pod_policies)),
+            hasher,
+        );
+    }
 }
 
 /// What must be sent to bring a node's assignment up to date.

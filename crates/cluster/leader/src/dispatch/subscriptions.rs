@@ -20,7 +20,9 @@ use gantry_model::{NodeId, ReplicaId, ServiceId};
 use gantry_state::{Change, Claimant, NewEvent, Object, Op, State};
 
 use super::assignments::{changes_peer, changes_set, changes_status, data_keys};
+use super::frontends::may_be_policed;
 use super::ingress;
+use super::network_policy::PolicyNamespaces;
 use super::shared::SharedAssignments;
 use crate::{EVENT_QUARANTINED, record_once};
 
@@ -51,6 +53,7 @@ pub struct Subscriptions {
     state: State,
     /// Assignments shared by many nodes.
     shared: SharedAssignments,
+    policy_namespaces: PolicyNamespaces,
     sessions: IdMap<NodeId, Subscriber>,
     /// The peer position up to which sessions have been woken.
     announced: u64,
@@ -161,6 +164,7 @@ impl Subscriptions {
     /// Resynchronizes from `state` when the changes are unknown. All sessions then need full sets.
     pub fn resync(&mut self, state: State) {
         self.shared = SharedAssignments::of(&state);
+        self.policy_namespaces = PolicyNamespaces::of(&state);
         self.announced = self.shared.peers.end();
         self.state = state;
         for subscriber in self.sessions.values_mut() {
@@ -213,7 +217,10 @@ impl Subscriptions {
             .flatten()
             .map(|one| one.id)
             .collect();
-        frontends.extend(selecting);
+        let policed = self
+            .policy_namespaces
+            .follow([&before, &self.state], changes, &frontends);
+        frontends.extend(selecting.into_iter().chain(policed));
         for service in frontends {
             self.shared.ensure_base_version(&before, service);
             self.shared.invalidate(&AssignmentKey::Frontend(service));
@@ -232,7 +239,7 @@ impl Subscriptions {
                 fanout.all_nodes.extend(secrets.map(AssignmentKey::Data));
                 if let Some(frontend) = state.frontend(*id).filter(|one| one.owner().is_none()) {
                     let behind = state.services_behind(frontend).into_iter();
-                    policed.extend(behind.filter(|one| one.spec.policy.is_some()).map(|one| one.id));
+                    policed.extend(behind.filter(|one| may_be_policed(one)).map(|one| one.id));
                 }
             }
         }

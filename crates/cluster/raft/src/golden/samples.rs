@@ -192,7 +192,17 @@ fn resources() -> Vec<Resource> {
             networks: vec![FrontendNetwork {
                 name: "shop_default".to_string(),
                 aliases: vec!["www".to_string()],
+                address: Some([10, 192, 0, 7].into()),
             }],
+            ports: vec![gantry_model::spec::PortMapping {
+                name: None,
+                protocol: gantry_model::spec::Protocol::Tcp,
+                port: 80,
+                target: 80,
+                target_name: Some("http".to_string()),
+            }],
+            includes_unready: true,
+            external_name: Some("example.com".to_string()),
             ..FrontendSpec::default()
         })),
         Spec::Route(Default::default()),

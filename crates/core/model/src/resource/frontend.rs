@@ -3,10 +3,12 @@
 //! The frontend and route of a service follow its revisions, so they are stored in its record and only served as resources.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
 use super::{ObjectMeta, Resource, Spec};
+use crate::cluster_network::POD_NETWORK;
 use crate::object::{CertificateStatus, Service, ServiceNetwork};
 use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortSpec};
 use crate::{Name, SmallMap, Uid};
@@ -18,7 +20,7 @@ pub const LABEL_SERVICE: &str = "gantry.service";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FrontendSpec {
-    /// The labels that a replica of the same namespace must have.
+    /// The labels that a replica of the same namespace must have. On the pod network it may be empty, and then selects nothing.
     pub selector: BTreeMap<String, String>,
     /// The networks on which the name resolves. A replica must be attached to one of them.
     pub networks: Vec<FrontendNetwork>,
@@ -34,6 +36,12 @@ pub struct FrontendSpec {
     /// The ports to publish on every node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<PortSpec>,
+    /// Whether replicas are endpoints as soon as they are placed, ready or not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub includes_unready: bool,
+    /// If set, the name on the pod network is an alias (CNAME) of this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_name: Option<String>,
     /// Set by the server.
     #[serde(default)]
     pub status: FrontendStatus,
@@ -48,6 +56,9 @@ pub struct FrontendNetwork {
     /// Further DNS names of the frontend on this network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
+    /// The virtual IP, instead of one that the server chooses. It must be in the service pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<Ipv4Addr>,
 }
 
 /// What is allocated to a frontend.
@@ -83,6 +94,24 @@ pub struct RouteRule {
     pub rule: IngressRule,
 }
 
+impl FrontendSpec {
+    /// Returns whether the frontend has a name on the pod network.
+    #[must_use]
+    pub fn is_on_pod_network(&self) -> bool {
+        self.networks.iter().any(|one| one.name == POD_NETWORK)
+    }
+
+    /// Returns whether it needs [`Feature::Kubernetes`](crate::version::Feature::Kubernetes).
+    #[must_use]
+    pub fn uses_kubernetes(&self) -> bool {
+        self.is_on_pod_network()
+            || self.includes_unready
+            || self.external_name.is_some()
+            || self.networks.iter().any(|one| one.address.is_some())
+            || self.ports.iter().any(|one| one.target_name.is_some())
+    }
+}
+
 impl FrontendNetwork {
     /// Returns the equivalent attachment of a service.
     #[must_use]
@@ -90,6 +119,7 @@ impl FrontendNetwork {
         NetworkAttachment {
             network: self.name.clone(),
             aliases: self.aliases.clone(),
+            ipv4_address: self.address,
             ..NetworkAttachment::default()
         }
     }
@@ -113,6 +143,7 @@ impl Service {
         let networks = spec.networks.iter().map(|(key, attachment)| FrontendNetwork {
             name: attachment.name_in(&self.namespace, key),
             aliases: attachment.aliases.clone(),
+            address: None,
         });
         (spec.endpoint_mode != EndpointMode::None).then(|| {
             let frontend = FrontendSpec {
@@ -122,6 +153,8 @@ impl Service {
                 balance: spec.balance,
                 ports: Vec::new(),
                 published: spec.ports.clone(),
+                includes_unready: false,
+                external_name: None,
                 status: FrontendStatus {
                     networks: self.networks.clone(),
                     published: self.ports.clone(),

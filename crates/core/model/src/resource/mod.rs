@@ -8,6 +8,7 @@ mod generic;
 mod meta;
 mod namespace;
 mod network;
+mod network_policy;
 mod rbac;
 mod records;
 mod selector;
@@ -24,6 +25,9 @@ pub use generic::{GenericObject, GenericType};
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota, image_namespace};
 pub use network::{ClusterNetwork, NetworkStatus};
+pub use network_policy::{
+    IpBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule, PodSelector, PortReference,
+};
 pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Rule, Subject, WILDCARD};
 pub use selector::LabelSelector;
 pub use user::{AccessTokenSpec, UserRef, UserSpec};

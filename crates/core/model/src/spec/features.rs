@@ -34,6 +34,12 @@ impl ServiceSpec {
                 self.containers().any(has_absolute_host_name),
             ),
             (Feature::Kubernetes, template.pod.is_some()),
+            (
+                Feature::Kubernetes,
+                self.networks
+                    .values()
+                    .any(|one| one.network == crate::cluster_network::POD_NETWORK),
+            ),
             (Feature::Frontends, self.endpoint_mode == EndpointMode::None),
             (
                 Feature::Kubernetes,

@@ -52,6 +52,10 @@ pub struct PortMapping {
     pub port: u16,
     /// The port inside the container.
     pub target: u16,
+    /// If set, the container port with this name in each replica is used instead of `target`, and a replica without one gets no
+    /// connections. Published ports with the mapping's name and protocol follow it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target_name: Option<String>,
 }
 
 /// Transport protocol.

@@ -7,10 +7,10 @@ use super::object::check_labels;
 use super::service::{IngressRoutes, attachment, ingress_rule, port};
 use crate::limits::{ITEMS_MAX, PORTS_PER_SERVICE_MAX, RULES_MAX};
 use crate::resource::{FrontendSpec, RouteSpec};
-use crate::spec::{EndpointMode, PortMode};
+use crate::spec::{EndpointMode, HostPattern, PortMode};
 
 pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
-    if spec.selector.is_empty() {
+    if spec.selector.is_empty() && !spec.is_on_pod_network() {
         at.key("selector")
             .reject_with("must not be empty", "select one service with gantry.service=NAME");
     }
@@ -21,6 +21,12 @@ pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
     if spec.networks.is_empty() {
         at.key("networks")
             .reject_with("must not be empty", "name a network of the selected services");
+    }
+    if let Some(name) = &spec.external_name
+        && !(matches!(name.parse::<HostPattern>(), Ok(HostPattern::Exact(_))) && spec.is_on_pod_network())
+    {
+        at.key("external_name")
+            .reject("must be a DNS name, and requires the pod network");
     }
     let mut networks = BTreeSet::new();
     at.key("networks").list(&spec.networks, RULES_MAX, |at, network| {
@@ -34,6 +40,9 @@ pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
     at.key("ports").list(&spec.ports, PORTS_PER_SERVICE_MAX, |at, mapping| {
         at.key("port").port(mapping.port);
         at.key("target").port(mapping.target);
+        if let Some(name) = &mapping.target_name {
+            at.key("target_name").identifier(name);
+        }
         if !ports.insert((mapping.protocol, mapping.port)) {
             at.reject(format_args!("duplicate port {}/{}", mapping.port, mapping.protocol));
         }

@@ -227,8 +227,12 @@ fn networks(at: Field<'_>, spec: &ServiceSpec) {
     }
     let has_address =
         |one: &NetworkAttachment| !one.aliases.is_empty() || one.ipv4_address.is_some() || one.ipv6_address.is_some();
+    // The host port of a pod leads to that pod alone.
+    let is_of_frontend = |port: &PortSpec| port.is_exclusive() || spec.template.pod.is_none();
     if spec.endpoint_mode == EndpointMode::None
-        && (!spec.ports.is_empty() || !spec.ingress.is_empty() || spec.networks.values().any(has_address))
+        && (spec.ports.iter().any(is_of_frontend)
+            || !spec.ingress.is_empty()
+            || spec.networks.values().any(has_address))
     {
         at.key("endpoint_mode").reject_with(
             "a service without a frontend cannot have published ports, ingress rules, aliases or static addresses",
@@ -249,6 +253,10 @@ pub(super) fn attachment(at: Field<'_>, attachment: &NetworkAttachment) {
         at.key("network").reject(format_args!(
             "invalid network name '{name}': expected a-z, A-Z, 0-9, '_', '.', '-'"
         ));
+    }
+    let has_options = attachment.internal || attachment.ipv6 || attachment.attachable || attachment.policy.is_some();
+    if name == crate::cluster_network::POD_NETWORK && (has_options || !attachment.aliases.is_empty()) {
+        at.reject("the pod network is shared by all namespaces, so it cannot have aliases, a policy or other options");
     }
     at.key("links").count(attachment.links.len(), ITEMS_MAX);
     at.key("aliases").list(&attachment.aliases, ITEMS_MAX, |at, alias| {

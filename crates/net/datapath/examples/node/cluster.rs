@@ -72,6 +72,9 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        target_overrides: Vec::new(),
+        external_name: None,
+        pod_policies: Vec::new(),
         one_off_of: None,
         hosts: Vec::new(),
     }

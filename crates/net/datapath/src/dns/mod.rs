@@ -178,6 +178,17 @@ async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>) {
                         drop((socket.send_to(&reply, from).await, slot));
                     });
                 }
+                Decision::Follow(alias) => {
+                    let Some(slot) = service.forwards.try_acquire(from.ip()) else {
+                        responses.push((alias.reply(&alias.query.servfail()), from));
+                        continue;
+                    };
+                    let (socket, service) = (Arc::clone(&socket), Arc::clone(service));
+                    forwards.spawn(async move {
+                        let reply = alias.reply(&service.forwarder.resolve(&alias.query).await);
+                        drop((socket.send_to(&reply, from).await, slot));
+                    });
+                }
             }
         }
         datagrams::send(&socket, &responses);
@@ -215,6 +226,10 @@ impl Service {
                     Some(_slot) => self.forwarder.resolve(&query).await,
                     None => query.servfail(),
                 },
+                Decision::Follow(alias) => alias.reply(&match self.forwards.try_acquire(from) {
+                    Some(_slot) => self.forwarder.resolve(&alias.query).await,
+                    None => alias.query.servfail(),
+                }),
             };
             timeout(IDLE_TIMEOUT, write_framed(&mut stream, &reply)).await??;
         }
@@ -232,6 +247,10 @@ impl Service {
             Decision::Forward(query) => match self.forwarder.cached(&query) {
                 Some(reply) => Decision::Reply(reply),
                 None => Decision::Forward(query),
+            },
+            Decision::Follow(alias) => match self.forwarder.cached(&alias.query) {
+                Some(reply) => Decision::Reply(alias.reply(&reply)),
+                None => Decision::Follow(alias),
             },
             decision => decision,
         }

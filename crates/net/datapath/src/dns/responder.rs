@@ -3,15 +3,17 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use gantry_netplan::{SrvTarget, Zone, unmapped_ipv4};
-use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, ResponseCode};
-use hickory_proto::rr::rdata::{A, AAAA, PTR, SRV};
+use gantry_netplan::{ClusterRecord, SrvTarget, Zone, unmapped_ipv4};
+use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as Question, ResponseCode};
+use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
 /// TTL of responses. Short, so that clients soon stop using a removed replica.
 const TTL_SECONDS: u32 = 5;
 /// Maximum UDP response size, below any reasonable MTU (DNS flag day 2020).
 const UDP_BYTES_MAX: u16 = 1232;
+/// Maximum length of a chain of aliases in the cluster domain, which may be a loop.
+const ALIASES_MAX: usize = 8;
 /// Size of the DNS message header (RFC 1035, 4.1.1).
 const HEADER_BYTES: usize = 12;
 
@@ -39,6 +41,32 @@ pub(super) enum Decision {
     Reply(Vec<u8>),
     /// Forward the query to the node's resolvers.
     Forward(Query),
+    /// Forward a query for the target of an alias, and respond to the original one with the result.
+    Follow(Box<Alias>),
+}
+
+/// A query for an alias of a name outside the cluster.
+#[derive(Debug)]
+pub(super) struct Alias {
+    original: Query,
+    /// The CNAME records from the queried name to the target.
+    records: Vec<Record>,
+    /// The query for the target.
+    pub(super) query: Query,
+}
+
+impl Alias {
+    /// Returns the response to the original query, given that for the target. Stub resolvers do not follow a CNAME themselves.
+    pub(super) fn reply(&self, target_reply: &[u8]) -> Vec<u8> {
+        let Ok(target) = Message::from_vec(target_reply) else {
+            return self.original.servfail();
+        };
+        let mut reply = self.original.empty_reply();
+        reply.metadata.response_code = target.metadata.response_code;
+        reply.metadata.truncation = target.metadata.truncation;
+        reply.add_answers(self.records.iter().cloned().chain(target.answers));
+        encode_truncated(reply, self.original.reply_bytes_max())
+    }
 }
 
 impl Query {
@@ -126,6 +154,12 @@ impl Responder {
         if question.query_class() != DNSClass::IN {
             return Decision::Reply(query.error_reply(ResponseCode::NotImp));
         }
+        if let Some(record) = query.name().and_then(|name| zone.cluster_record(source, &name)) {
+            return match record {
+                ClusterRecord::Alias(target) => self.follow(zone, source, query, target),
+                record => Decision::Reply(self.cluster_reply(&query, record)),
+            };
+        }
         if let Some(addresses) = query.name().and_then(|name| zone.lookup(source, &name)) {
             let ipv6_addresses = |addresses: &[Ipv4Addr]| zone.lookup_ipv6(source, addresses);
             return Decision::Reply(self.address_reply(&query, addresses, ipv6_addresses));
@@ -150,6 +184,45 @@ impl Responder {
             return Decision::Reply(query.error_reply(ResponseCode::NXDomain));
         }
         Decision::Forward(query)
+    }
+
+    fn cluster_reply(&self, query: &Query, record: ClusterRecord) -> Vec<u8> {
+        match record {
+            ClusterRecord::Addresses(addresses) => self.address_reply(query, addresses, |_| Vec::new()),
+            ClusterRecord::Srv(targets) => self.srv_reply(query, targets),
+            ClusterRecord::Alias(_) => query.servfail(),
+            ClusterRecord::Missing => query.error_reply(ResponseCode::NXDomain),
+        }
+    }
+
+    /// Follows an alias until a name is no alias or is outside the cluster domain.
+    fn follow(&self, zone: &Zone, source: Ipv4Addr, original: Query, mut target: String) -> Decision {
+        let (mut query, mut records) = (original.clone(), Vec::new());
+        let record = loop {
+            let (Some(question), Some(name)) = (query.message.queries.first_mut(), fqdn(&target)) else {
+                return Decision::Reply(original.servfail());
+            };
+            let data = RData::CNAME(CNAME(name.clone()));
+            records.push(Record::from_rdata(question.name().clone(), TTL_SECONDS, data));
+            if question.query_type() == RecordType::CNAME {
+                break Some(ClusterRecord::Addresses(Vec::new()));
+            }
+            *question = Question::query(name, question.query_type());
+            match zone.cluster_record(source, &target) {
+                Some(ClusterRecord::Alias(next)) if records.len() < ALIASES_MAX => target = next,
+                record => break record,
+            }
+        };
+        query.bytes = encode(&query.message);
+        let alias = Alias {
+            original,
+            records,
+            query,
+        };
+        match record {
+            Some(record) => Decision::Reply(alias.reply(&self.cluster_reply(&alias.query, record))),
+            None => Decision::Follow(Box::new(alias)),
+        }
     }
 
     /// Builds an SRV response in round-robin order, with the targets' addresses as additional records.
@@ -248,7 +321,6 @@ fn encode(reply: &Message) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hickory_proto::op::Query as Question;
     use proptest::prelude::*;
 
     const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 128, 1, 2);
@@ -269,7 +341,7 @@ mod tests {
     fn code(decision: Decision) -> Option<ResponseCode> {
         match decision {
             Decision::Reply(bytes) => Some(Message::from_vec(&bytes).expect("valid message").metadata.response_code),
-            Decision::Drop | Decision::Forward(_) => None,
+            Decision::Drop | Decision::Forward(_) | Decision::Follow(_) => None,
         }
     }
 

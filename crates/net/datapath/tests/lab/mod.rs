@@ -709,6 +709,9 @@ pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> FrontendAssignmen
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        target_overrides: Vec::new(),
+        external_name: None,
+        pod_policies: Vec::new(),
         one_off_of: None,
         hosts: Vec::new(),
     }

@@ -79,6 +79,9 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
+        target_overrides: Vec::new(),
+        external_name: None,
+        pod_policies: Vec::new(),
         one_off_of: None,
         hosts: Vec::new(),
     }
@@ -118,6 +121,7 @@ fn selector_maps_ports_and_adds_no_members() {
         protocol: Protocol::Tcp,
         port: 80,
         target: 8080,
+        target_name: None,
     }];
     let mut before = network();
     before.add_service(workload);

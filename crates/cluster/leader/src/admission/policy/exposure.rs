@@ -41,6 +41,7 @@ pub(super) fn check_service(state: &State, service: &Service, level: PodSecurity
     }
     for frontend in state.stored_claimants(Kind::Frontend, &service.namespace) {
         if let Source::Frontend(spec) = frontend.source
+            && !spec.selector.is_empty()
             && selects(&spec.selector, &service.name, &service.spec.template.labels)
         {
             check_unprotected(state, frontend, level)?;

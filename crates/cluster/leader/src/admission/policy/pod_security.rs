@@ -89,6 +89,9 @@ pub(super) fn exposure_violations(state: &State, claimant: Claimant<'_>, level: 
         endpoint_mode: _,
         balance: _,
         ports: _,
+        includes_unready: _,
+        // It applies to the frontend's own name.
+        external_name: _,
         // Derived from the other fields.
         status: _,
     }) = claimant.source
@@ -372,11 +375,15 @@ impl<'a> Checker<'a> {
             policy: _,
         } = attachment;
         let name = attachment.name_in(self.namespace, key);
-        if !ownership::owns_network(self.state, self.namespace, &name) {
+        // All namespaces share the pod network. Validation denies it the options that would affect other members.
+        let is_shared = name == gantry_model::cluster_network::POD_NETWORK;
+        if !is_shared && !ownership::owns_network(self.state, self.namespace, &name) {
             self.reject(format!("network '{name}' outside the namespace"));
         }
         // A static virtual IP could capture traffic to an address outside the cluster.
-        if ipv4_address.is_some() || ipv6_address.is_some() || subnet.is_some() {
+        let pool = self.state.cluster().map(|cluster| cluster.config.service_pool);
+        let is_harmless = |address| is_shared && pool.is_some_and(|pool| pool.contains(address));
+        if !ipv4_address.is_none_or(is_harmless) || ipv6_address.is_some() || subnet.is_some() {
             self.reject(format!("static address on network '{name}'"));
         }
     }

@@ -1,0 +1,32 @@
+//! The flat network of all pods, its DNS domain, and the address at which pods reach the servers.
+//!
+//! **Invariant:** every name on this network contains the namespace of its owner, so no namespace can take a name of another.
+
+use std::net::Ipv4Addr;
+
+/// The name of the network.
+pub const POD_NETWORK: &str = "cluster.local";
+
+/// The DNS domain of its names.
+pub const CLUSTER_DOMAIN: &str = "cluster.local";
+
+/// The address that every node forwards to a server. It is link-local and the same in every cluster, so that it is in no pool and
+/// in every server's certificate.
+pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 76, 1);
+
+/// The TCP port of [`API_ADDRESS`].
+pub const API_PORT: u16 = 443;
+
+/// The DNS names of [`API_ADDRESS`] that clients verify, the fully qualified one first.
+pub const API_NAMES: [&str; 4] = [
+    "kubernetes.default.svc.cluster.local",
+    "kubernetes.default.svc",
+    "kubernetes.default",
+    "kubernetes",
+];
+
+/// Returns whether a name is one lower-case DNS label. Only such namespaces and frontends have names on the network.
+#[must_use]
+pub fn is_label(name: &str) -> bool {
+    !name.bytes().any(|byte| byte == b'.' || byte.is_ascii_uppercase())
+}

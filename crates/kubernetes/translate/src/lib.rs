@@ -17,6 +17,8 @@ mod nodes;
 
 pub mod operations;
 
+pub mod pod;
+
 pub mod rbac;
 
 pub mod support;

@@ -20,7 +20,10 @@ use gantry_kube_objects::{FieldError, ResourceType, Status};
 use serde_json::Value;
 
 /// The tables, with their headings in the manual.
-const TABLES: &[(&str, &str)] = &[("Configuration and access", include_str!("support/core.txt"))];
+const TABLES: &[(&str, &str)] = &[
+    ("Configuration and access", include_str!("support/core.txt")),
+    ("Pods", include_str!("support/pod.txt")),
+];
 
 static RULES: LazyLock<BTreeMap<(&str, &str), Rule>> = LazyLock::new(|| {
     let rules = TABLES.iter().flat_map(|(_, table)| parse(table));

@@ -23,12 +23,16 @@ pub fn pin(
 ) -> Result<Vec<PendingImage>, ApiError> {
     let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
     let mut pulls: Vec<PendingImage> = Vec::new();
+    let keeps_digests = existing.is_some_and(|old| has_same_pods(old, spec));
     for (image, digest) in spec.images_mut() {
         let image = image.as_str();
         let policy = settings.images.get(image).map(|one| one.policy);
         let mut earlier = existing.into_iter().flat_map(ServiceSpec::images);
         let earlier = earlier.find(|(one, _)| one.as_str() == image);
         *digest = earlier.and_then(|(_, digest)| digest.clone());
+        if keeps_digests && digest.as_deref().is_some_and(|digest| is_held(state, digest)) {
+            continue;
+        }
         let pull = pin_one(state, (image, digest), policy.unwrap_or_default(), (object, now))?;
         if pulls.iter().all(|one| one.image != image) {
             pulls.extend(pull);
@@ -47,6 +51,12 @@ pub fn pin(
     }
     spec.image_pull = settings.into();
     Ok(pulls)
+}
+
+/// In Kubernetes, only a change of the template starts a rollout; scaling must not, even if a tag has moved.
+fn has_same_pods(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let pods = old.template.pod.as_ref().zip(new.template.pod.as_ref());
+    pods.is_some_and(|(old, new)| old.document == new.document) && old.restart_generation == new.restart_generation
 }
 
 /// Describes a pull as a detail of a change.

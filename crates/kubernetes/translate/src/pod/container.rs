@@ -1,0 +1,156 @@
+//! The image, process, ports and resources of a container.
+
+use gantry_kube_objects::Json;
+use gantry_kube_objects::quantity::Quantity;
+use gantry_model::container::PullPolicy;
+use gantry_model::spec::{
+    Container, ContainerPort, ContainerSpec, GenericResource, HealthCheck, HealthTest, PodContainer, Protocol,
+    PullOptions, Resources,
+};
+use gantry_model::{ByteSize, DurationMs, MilliCpu};
+use serde_json::Value;
+
+use super::{Translation, absolute, number, optional_text, seconds};
+
+/// The default of `terminationGracePeriodSeconds`.
+const GRACE_PERIOD_DEFAULT: DurationMs = DurationMs::secs(30);
+
+/// The request from which the CPU weight of a container without one is computed. With the minimum weight, as in Kubernetes, it would
+/// get no CPU time beside a busy Compose service.
+const CPU_WEIGHT_DEFAULT: MilliCpu = MilliCpu(100);
+
+impl Translation<'_> {
+    /// Translates `containers` or `initContainers`.
+    pub(super) fn containers(&mut self, list: &str) -> Vec<Container> {
+        let (all, is_init) = (self.pod.items(list), list == "initContainers");
+        let mut containers = Vec::with_capacity(all.len());
+        for (index, source) in all.iter().enumerate() {
+            let path = format!("{}.{list}[{index}]", self.input.path);
+            let Some(name) = self.name(&path, source) else { continue };
+            let mut container = Container::new(name, process(self.pod, source));
+            container.sidecar = is_init && source.text("restartPolicy") == "Always";
+            if !is_init && source.has("restartPolicy") {
+                self.warn(&format!("{path}.restartPolicy"), "the policy of the pod applies");
+            }
+            if !is_init || container.sidecar {
+                self.ports(source);
+            }
+            self.complete(&path, source, &mut container);
+            containers.push(container);
+        }
+        containers
+    }
+
+    fn complete(&mut self, path: &str, source: &Value, container: &mut Container) {
+        let mut settings = PodContainer::default();
+        self.pull_policy(source.text("image"), source.text("imagePullPolicy"));
+        container.resources = self.resources(path, source);
+        container.probes = self.probes(path, source).into();
+        container.hooks = self.hooks(path, source).into();
+        self.environment(path, source, &mut settings);
+        self.security(path, source, &mut container.spec, &mut settings);
+        self.mounts(path, source, container, &mut settings);
+        if settings != PodContainer::default() {
+            self.settings().containers.insert(container.name.clone(), settings);
+        }
+    }
+
+    /// An image has one policy. If containers differ, the first that is not `IfNotPresent` applies.
+    pub(super) fn pull_policy(&mut self, image: &str, policy: &str) {
+        let policy = match policy {
+            "Always" => PullPolicy::Always,
+            "Never" => PullPolicy::Never,
+            _ => return,
+        };
+        let options = PullOptions {
+            policy,
+            ..PullOptions::default()
+        };
+        self.spec.image_pull.images.entry(image.to_string()).or_insert(options);
+    }
+
+    fn ports(&mut self, source: &Value) {
+        let ports = source.items("ports").iter().filter_map(|port| {
+            Some(ContainerPort {
+                name: port.text("name").to_string(),
+                port: number(port, "containerPort")?,
+                protocol: match port.text("protocol") {
+                    "" | "TCP" => Protocol::Tcp,
+                    "UDP" => Protocol::Udp,
+                    _ => return None,
+                },
+            })
+        });
+        self.settings().ports.extend(ports);
+    }
+
+    fn resources(&mut self, path: &str, source: &Value) -> Resources {
+        let cpu = MilliCpu(request(source, "cpu").unwrap_or(0));
+        let weight = if cpu.0 == 0 { CPU_WEIGHT_DEFAULT } else { cpu };
+        let mut resources = Resources {
+            cpu_limit: limit(source, "cpu").map(MilliCpu),
+            memory_limit: limit(source, "memory").map(ByteSize),
+            cpu_reservation: cpu,
+            memory_reservation: ByteSize(request(source, "memory").unwrap_or(0)),
+            // One core is 1024, within the kernel's bounds.
+            cpu_shares: Some((weight.0.saturating_mul(1024) / 1000).clamp(2, 262_144)),
+            ..Resources::default()
+        };
+        let mut names = source.string_map("resources.limits");
+        names.extend(source.string_map("resources.requests"));
+        for name in names.keys() {
+            let kind = match name.as_str() {
+                "cpu" | "memory" => continue,
+                "ephemeral-storage" => "disk".to_string(),
+                extended if extended.contains('/') => extended.to_string(),
+                other => {
+                    let warning = format!("{other} is neither reserved nor limited");
+                    self.warn(&format!("{path}.resources"), warning);
+                    continue;
+                }
+            };
+            if let Some(value) = request(source, name).filter(|value| *value > 0) {
+                resources.generic_reservations.push(GenericResource { kind, value });
+            }
+        }
+        resources
+    }
+}
+
+fn process(pod: &Value, source: &Value) -> ContainerSpec {
+    let words = |key| Some(source.strings(key)).filter(|words| !words.is_empty());
+    ContainerSpec {
+        image: source.text("image").to_string(),
+        entrypoint: words("command"),
+        command: words("args"),
+        working_dir: optional_text(source, "workingDir").map(|path| absolute(&path)),
+        tty: source.is_true("tty"),
+        stdin_open: source.is_true("stdin"),
+        // Kubernetes ignores the image's.
+        healthcheck: Some(Box::new(HealthCheck::with_defaults(HealthTest::Disabled))),
+        stop_signal: optional_text(source, "lifecycle.stopSignal"),
+        stop_grace_period: Some(seconds(pod, "terminationGracePeriodSeconds").unwrap_or(GRACE_PERIOD_DEFAULT)),
+        writable_layer_limit: limit(source, "ephemeral-storage").map(ByteSize),
+        ..ContainerSpec::default()
+    }
+}
+
+/// Returns a container's limit of a resource, as by [`amount`]. Zero is no limit.
+pub(super) fn limit(container: &Value, resource: &str) -> Option<u64> {
+    amount(resource, &container.at("resources.limits")[resource]).filter(|limit| *limit > 0)
+}
+
+/// Returns a container's request of a resource, which defaults to its limit.
+pub(super) fn request(container: &Value, resource: &str) -> Option<u64> {
+    amount(resource, &container.at("resources.requests")[resource]).or_else(|| limit(container, resource))
+}
+
+/// Returns a quantity in millicores for CPU, and otherwise in whole units.
+pub(super) fn amount(resource: &str, quantity: &Value) -> Option<u64> {
+    let quantity = Quantity::from_json(quantity)?;
+    let amount = match resource {
+        "cpu" => quantity.milli(),
+        _ => quantity.units(),
+    };
+    Some(u64::try_from(amount.max(0)).unwrap_or(u64::MAX))
+}

@@ -1,0 +1,128 @@
+//! Environment variables and the downward API.
+
+use std::collections::BTreeMap;
+
+use gantry_kube_objects::{FieldError, Json};
+use gantry_model::spec::{DataKind, DataReference, EnvFrom, EnvValue, EnvVar, PodContainer, PodField, PodNaming};
+use serde_json::Value;
+
+use super::Translation;
+use super::container::{amount, limit, request};
+
+/// The label and annotation of a pod of an indexed Job.
+const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
+
+impl Translation<'_> {
+    pub(super) fn environment(&mut self, path: &str, container: &Value, settings: &mut PodContainer) {
+        for all in container.items("envFrom") {
+            let source = match all.has("secretRef") {
+                true => reference(DataKind::Secret, all.at("secretRef")),
+                false => reference(DataKind::Config, all.at("configMapRef")),
+            };
+            let prefix = all.text("prefix").to_string();
+            settings.env_from.push(EnvFrom { source, prefix });
+        }
+        for (index, variable) in container.items("env").iter().enumerate() {
+            let from = variable.at("valueFrom");
+            let key = |kind, selector: &Value| EnvValue::Key {
+                source: reference(kind, selector),
+                key: selector.text("key").to_string(),
+            };
+            let value = if from.is_null() {
+                EnvValue::Text(variable.text("value").to_string())
+            } else if from.has("secretKeyRef") {
+                key(DataKind::Secret, from.at("secretKeyRef"))
+            } else if from.has("configMapKeyRef") {
+                key(DataKind::Config, from.at("configMapKeyRef"))
+            } else {
+                EnvValue::Field(self.field(&format!("{path}.env[{index}].valueFrom"), from, container))
+            };
+            let name = variable.text("name").to_string();
+            settings.env.push(EnvVar { name, value });
+        }
+    }
+
+    /// Translates the `fieldRef` or `resourceFieldRef` of `selector`. The latter refers to `container` unless it names another.
+    pub(super) fn field(&mut self, path: &str, selector: &Value, container: &Value) -> PodField {
+        let field = match selector.has("resourceFieldRef") {
+            true => self.resource_field(selector.at("resourceFieldRef"), container),
+            false => self.object_field(selector.text("fieldRef.fieldPath")),
+        };
+        field.unwrap_or_else(|| {
+            let error = FieldError::invalid(path, selector, "refers to nothing that Gantry can provide");
+            self.errors.push(error);
+            PodField::Constant(String::new())
+        })
+    }
+
+    fn object_field(&self, path: &str) -> Option<PodField> {
+        let metadata = self.input.template.at("metadata");
+        let constant = |text: &str| PodField::Constant(text.to_string());
+        let subscript = |map: &str| path.strip_prefix(map)?.strip_prefix("['")?.strip_suffix("']");
+        if let Some(key) = subscript("metadata.labels") {
+            return Some(match key {
+                COMPLETION_INDEX => PodField::Index,
+                key => PodField::Label(key.to_string()),
+            });
+        }
+        if let Some(key) = subscript("metadata.annotations") {
+            return Some(match key {
+                COMPLETION_INDEX => PodField::Index,
+                key => constant(metadata.at("annotations")[key].as_str().unwrap_or_default()),
+            });
+        }
+        let has_uid = matches!(self.input.naming, PodNaming::Fixed(_)) && metadata.has("uid");
+        Some(match path {
+            "metadata.name" => PodField::Name,
+            "metadata.namespace" => constant(self.input.namespace.as_str()),
+            "metadata.uid" if has_uid => constant(metadata.text("uid")),
+            "metadata.uid" => PodField::Uid,
+            "metadata.labels" => PodField::Labels,
+            "metadata.annotations" => PodField::Constant(lines(&metadata.string_map("annotations"))),
+            "spec.nodeName" | "spec.host" => PodField::NodeName,
+            "spec.serviceAccountName" => constant(super::service_account(self.pod)),
+            "status.hostIP" | "status.hostIPs" => PodField::HostIp,
+            "status.podIP" | "status.podIPs" => PodField::PodIp,
+            _ => return None,
+        })
+    }
+
+    fn resource_field(&self, selector: &Value, own: &Value) -> Option<PodField> {
+        let container = match selector.text("containerName") {
+            "" => own,
+            name => {
+                let all = self.pod.items("containers").iter();
+                let mut all = all.chain(self.pod.items("initContainers"));
+                all.find(|one| one.text("name") == name)?
+            }
+        };
+        let (bound, resource) = selector.text("resource").split_once('.')?;
+        let divisor = amount(resource, selector.at("divisor")).filter(|divisor| *divisor > 0);
+        let divisor = divisor.unwrap_or(if resource == "cpu" { 1000 } else { 1 });
+        let value = match bound {
+            "limits" => limit(container, resource),
+            _ => request(container, resource).or(Some(0)),
+        };
+        Some(match (value, resource) {
+            (None, "cpu") => PodField::NodeCpu(divisor),
+            (None, "memory") => PodField::NodeMemory(divisor),
+            (None, "ephemeral-storage") => PodField::NodeDisk(divisor),
+            (value, _) => PodField::Constant(value.unwrap_or(0).div_ceil(divisor).to_string()),
+        })
+    }
+}
+
+/// Translates an object with `name` and `optional`.
+pub(super) fn reference(kind: DataKind, selector: &Value) -> DataReference {
+    DataReference {
+        kind,
+        name: selector.text("name").to_string(),
+        optional: selector.is_true("optional"),
+    }
+}
+
+/// Formats a map as `key="value"` lines.
+fn lines(entries: &BTreeMap<String, String>) -> String {
+    let line = |(key, value): (&String, &String)| format!("{key}={}", Value::from(value.as_str()));
+    entries.iter().map(line).collect::<Vec<_>>().join("\n")
+}

@@ -1,0 +1,179 @@
+//! Translates a pod template into the spec of a service. See `docs/kubernetes/pods.md`.
+//!
+//! The template has been defaulted and validated. Configs and secrets are not read here: the spec refers to them by name.
+
+mod claims;
+mod container;
+mod environment;
+mod probes;
+mod projections;
+mod security;
+#[cfg(test)]
+mod tests;
+mod volumes;
+
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_model::spec::{PodNaming, PodSettings, RestartCondition, RestartPolicy, ServiceSpec};
+use gantry_model::{DurationMs, Name};
+use serde_json::Value;
+
+use crate::{Write, document};
+
+/// The delay before the first restart of a container. It and its maximum are those of the kubelet's
+/// `ReduceDefaultCrashLoopBackOffDecay`.
+const RESTART_DELAY: DurationMs = DurationMs::secs(1);
+const RESTART_DELAY_MAX: DurationMs = DurationMs::secs(60);
+
+/// A pod template and the object that has it.
+#[derive(Debug, Clone)]
+pub struct Input<'a> {
+    /// The namespace of the object.
+    pub namespace: &'a Name,
+    /// Its type.
+    pub resource: &'a ResourceType,
+    /// Its name.
+    pub name: &'a str,
+    /// The template: `metadata` and `spec`.
+    pub template: &'a Value,
+    /// The path of the template's `spec` in the object, such as `spec.template.spec`.
+    pub path: &'a str,
+    /// How the pods are named.
+    pub naming: PodNaming,
+    /// The `volumeClaimTemplates` of a StatefulSet.
+    pub claim_templates: &'a [Value],
+}
+
+/// Returns a spec with everything that follows from a pod template. The caller sets the mode and how it is updated.
+///
+/// # Errors
+/// Fails with 422 if the template has a value that cannot be carried out.
+pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec, Status> {
+    let name = service_account(input.template.at("spec"));
+    let account = document::read(write.state(), "ServiceAccount", input.namespace.as_str(), name);
+    if account.is_none() && name != "default" {
+        write.warn(format!(
+            "ServiceAccount {name:?} does not exist: apply this object again after creating it"
+        ));
+    }
+    let translation = Translation::of(input, &account.unwrap_or_default());
+    if !translation.errors.is_empty() {
+        return Err(Status::invalid(input.resource, input.name, &translation.errors));
+    }
+    for warning in translation.warnings {
+        write.warn(warning);
+    }
+    Ok(translation.spec)
+}
+
+fn service_account(pod: &Value) -> &str {
+    let names = ["serviceAccountName", "serviceAccount"].map(|key| pod.text(key));
+    names.into_iter().find(|name| !name.is_empty()).unwrap_or("default")
+}
+
+/// The containers and volumes of a template, which depend on no state but its service account.
+struct Translation<'a> {
+    input: &'a Input<'a>,
+    /// The `PodSpec`.
+    pod: &'a Value,
+    mounts_token: bool,
+    spec: ServiceSpec,
+    errors: Vec<FieldError>,
+    warnings: Vec<String>,
+}
+
+impl<'a> Translation<'a> {
+    fn of(input: &'a Input<'a>, account: &Value) -> Self {
+        let pod = input.template.at("spec");
+        let automount = [pod, account].map(|one| one.at("automountServiceAccountToken").as_bool());
+        let mut translation = Self {
+            input,
+            pod,
+            mounts_token: automount.into_iter().flatten().next().unwrap_or(true),
+            spec: ServiceSpec::default(),
+            errors: Vec::new(),
+            warnings: Vec::new(),
+        };
+        translation.spec.template.labels = input.template.string_map("metadata.labels");
+        translation.spec.template.pod = Some(Box::new(settings(input)));
+        translation.spec.restart = restart_policy(pod).into();
+        translation.spec.template.containers = translation.containers("containers");
+        translation.spec.template.init_containers = translation.containers("initContainers");
+        translation.share_namespaces();
+        translation.pull_secrets(account);
+        translation
+    }
+
+    fn settings(&mut self) -> &mut PodSettings {
+        self.spec.template.pod.get_or_insert_default()
+    }
+
+    /// As in Kubernetes, those of the service account apply only to a pod that has none.
+    fn pull_secrets(&mut self, account: &Value) {
+        let own = self.pod.items("imagePullSecrets");
+        let secrets = match own {
+            [] => account.items("imagePullSecrets"),
+            own => own,
+        };
+        for secret in secrets.iter().filter(|one| !one.text("name").is_empty()) {
+            match Name::new(secret.text("name")) {
+                Ok(name) => self.spec.image_pull.secrets.push(name),
+                Err(error) => self.warn(&format!("{}.imagePullSecrets", self.input.path), error),
+            }
+        }
+    }
+
+    fn warn(&mut self, path: &str, warning: impl std::fmt::Display) {
+        self.warnings.push(format!("{path}: {warning}"));
+    }
+
+    /// Returns the name of a container or volume.
+    fn name(&mut self, path: &str, named: &Value) -> Option<Name> {
+        let invalid = |error| FieldError::invalid(format!("{path}.name"), named.at("name"), error);
+        let name = Name::new(named.text("name"));
+        name.map_err(|error| self.errors.push(invalid(error))).ok()
+    }
+}
+
+fn settings(input: &Input<'_>) -> PodSettings {
+    let pod = input.template.at("spec");
+    PodSettings {
+        document: input.template.to_string(),
+        naming: input.naming.clone(),
+        service_account: service_account(pod).to_string(),
+        hostname: optional_text(pod, "hostname"),
+        subdomain: optional_text(pod, "subdomain"),
+        service_links: pod.at("enableServiceLinks").as_bool().unwrap_or(true),
+        fs_group: number(pod, "securityContext.fsGroup"),
+        ..PodSettings::default()
+    }
+}
+
+fn restart_policy(pod: &Value) -> RestartPolicy {
+    RestartPolicy {
+        condition: match pod.text("restartPolicy") {
+            "Never" => RestartCondition::None,
+            "OnFailure" => RestartCondition::OnFailure,
+            _ => RestartCondition::Any,
+        },
+        delay: RESTART_DELAY,
+        delay_max: RESTART_DELAY_MAX,
+        ..RestartPolicy::default()
+    }
+}
+
+fn optional_text(value: &Value, path: &str) -> Option<String> {
+    Some(value.text(path).to_string()).filter(|text| !text.is_empty())
+}
+
+fn number<T: TryFrom<i64>>(value: &Value, path: &str) -> Option<T> {
+    T::try_from(value.integer(path)?).ok()
+}
+
+fn seconds(value: &Value, path: &str) -> Option<DurationMs> {
+    number::<u64>(value, path).map(|seconds| DurationMs(seconds.saturating_mul(1000)))
+}
+
+/// Kubernetes resolves a relative path in a container from the root.
+fn absolute(path: &str) -> String {
+    format!("/{}", path.trim_start_matches('/'))
+}

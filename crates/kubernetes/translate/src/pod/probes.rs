@@ -1,0 +1,119 @@
+//! Probes and lifecycle hooks.
+
+use std::collections::BTreeMap;
+
+use gantry_kube_objects::{FieldError, Json};
+use gantry_model::DurationMs;
+use gantry_model::limits::ARGUMENT_BYTES_MAX;
+use gantry_model::spec::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes, expand_variables};
+use serde_json::Value;
+
+use super::{Translation, absolute, number, seconds};
+
+impl Translation<'_> {
+    pub(super) fn probes(&mut self, path: &str, container: &Value) -> Probes {
+        let mut probe = |key: &str| self.probe(&format!("{path}.{key}"), container.at(key), container);
+        Probes {
+            startup: probe("startupProbe"),
+            readiness: probe("readinessProbe"),
+            liveness: probe("livenessProbe"),
+        }
+    }
+
+    pub(super) fn hooks(&mut self, path: &str, container: &Value) -> Hooks {
+        let mut hook = |key: &str| Vec::from_iter(self.hook(&format!("{path}.{key}"), container.at(key), container));
+        Hooks {
+            post_start: hook("lifecycle.postStart"),
+            pre_stop: hook("lifecycle.preStop"),
+        }
+    }
+
+    fn probe(&mut self, path: &str, probe: &Value, container: &Value) -> Option<Probe> {
+        let action = if probe.has("exec") {
+            ProbeAction::Exec(self.command(path, probe, container)?)
+        } else if probe.has("httpGet") {
+            ProbeAction::Http(self.request(path, probe.at("httpGet"), container)?)
+        } else if probe.has("tcpSocket") {
+            let port = self.port(&format!("{path}.tcpSocket"), probe.at("tcpSocket"), container)?;
+            ProbeAction::Tcp { port }
+        } else {
+            ProbeAction::Grpc {
+                port: number(probe, "grpc.port")?,
+                service: probe.text("grpc.service").to_string(),
+            }
+        };
+        let defaults = Probe::with_defaults(action);
+        let duration = |key| seconds(probe, key).filter(|duration| *duration > DurationMs::ZERO);
+        let count = |key| number::<u32>(probe, key).filter(|count| *count > 0);
+        Some(Probe {
+            initial_delay: duration("initialDelaySeconds").unwrap_or(defaults.initial_delay),
+            period: duration("periodSeconds").unwrap_or(defaults.period),
+            timeout: duration("timeoutSeconds").unwrap_or(defaults.timeout),
+            success_threshold: count("successThreshold").unwrap_or(defaults.success_threshold),
+            failure_threshold: count("failureThreshold").unwrap_or(defaults.failure_threshold),
+            action: defaults.action,
+        })
+    }
+
+    /// As in the kubelet, `$(NAME)` stands for the `value` of a variable, which is empty for one with `valueFrom`.
+    fn command(&mut self, path: &str, probe: &Value, container: &Value) -> Option<Vec<String>> {
+        let variables = container.items("env").iter();
+        let variables: BTreeMap<&str, &str> = variables.map(|one| (one.text("name"), one.text("value"))).collect();
+        let mut bytes_left = ARGUMENT_BYTES_MAX;
+        let expand = |word: String| {
+            let word = expand_variables(&word, |name| variables.get(name).copied(), bytes_left)?;
+            bytes_left -= word.len();
+            Some(word)
+        };
+        let command: Option<Vec<String>> = probe.strings("exec.command").into_iter().map(expand).collect();
+        if command.is_none() {
+            let detail = format!("expands to more than {ARGUMENT_BYTES_MAX} bytes");
+            let error = FieldError::forbidden(format!("{path}.exec.command"), detail);
+            self.errors.push(error);
+        }
+        command
+    }
+
+    fn hook(&mut self, path: &str, hook: &Value, container: &Value) -> Option<Hook> {
+        if hook.has("exec") {
+            Some(Hook::Exec(ExecHook {
+                command: hook.strings("exec.command"),
+                ..ExecHook::default()
+            }))
+        } else if hook.has("httpGet") {
+            self.request(path, hook.at("httpGet"), container).map(Hook::Http)
+        } else {
+            seconds(hook, "sleep.seconds").map(Hook::Sleep)
+        }
+    }
+
+    fn request(&mut self, path: &str, request: &Value, container: &Value) -> Option<HttpGet> {
+        let header = |one: &Value| (one.text("name").to_string(), one.text("value").to_string());
+        let encode = |byte: u8| match byte.is_ascii_graphic() {
+            true => char::from(byte).to_string(),
+            false => format!("%{byte:02X}"),
+        };
+        Some(HttpGet {
+            port: self.port(&format!("{path}.httpGet"), request, container)?,
+            path: absolute(request.text("path")).bytes().map(encode).collect(),
+            tls: request.text("scheme") == "HTTPS",
+            headers: request.items("httpHeaders").iter().map(header).collect(),
+        })
+    }
+
+    /// Resolves the `port` of an action: a number, or the name of a port of the same container.
+    fn port(&mut self, path: &str, action: &Value, container: &Value) -> Option<u16> {
+        let named = || {
+            let name = action.at("port").as_str()?;
+            let declared = container.items("ports").iter().find(|one| one.text("name") == name);
+            declared.map_or_else(|| name.parse().ok(), |one| number(one, "containerPort"))
+        };
+        let port = number(action, "port").or_else(named);
+        if port.is_none() {
+            let detail = "the container has no port with this name";
+            let error = FieldError::invalid(format!("{path}.port"), action.at("port"), detail);
+            self.errors.push(error);
+        }
+        port
+    }
+}

@@ -1,0 +1,95 @@
+//! The volumes whose files the node writes: `configMap`, `secret`, `downwardAPI` and `projected`.
+
+use gantry_kube_objects::{FieldError, Json};
+use gantry_model::spec::{DataKind, DataReference, FileSource, PodField, ProjectedFile, Projection};
+use serde_json::Value;
+
+use super::environment::reference;
+use super::{Translation, number};
+
+/// The default of `defaultMode`.
+const MODE_DEFAULT: u32 = 0o644;
+
+/// The ConfigMap with the cluster's CA certificate that Kubernetes puts into every namespace, and its key.
+const ROOT_CA: (&str, &str) = ("kube-root-ca.crt", "ca.crt");
+
+impl Translation<'_> {
+    /// Translates the source of a volume. `kind` is the name of its field.
+    pub(super) fn projection(&mut self, path: &str, kind: &str, volume: &Value) -> Projection {
+        let mode = number(volume, "defaultMode").unwrap_or(MODE_DEFAULT);
+        if kind != "projected" {
+            let files = self.files(path, kind, volume, mode);
+            return Projection { files };
+        }
+        let mut files = Vec::new();
+        for (index, sources) in volume.items("sources").iter().enumerate() {
+            let sources = sources.as_object().into_iter().flatten();
+            for (kind, source) in sources.filter(|(_, source)| !source.is_null()) {
+                files.extend(self.files(&format!("{path}.sources[{index}].{kind}"), kind, source, mode));
+            }
+        }
+        Projection { files }
+    }
+
+    /// Returns the volume that is mounted unless `automountServiceAccountToken` is false.
+    pub(super) fn token_projection(&self) -> Projection {
+        let namespace = PodField::Constant(self.input.namespace.to_string());
+        let files = vec![
+            file("token", MODE_DEFAULT, FileSource::Token),
+            file(ROOT_CA.1, MODE_DEFAULT, FileSource::CaCertificate),
+            file("namespace", MODE_DEFAULT, FileSource::Field(namespace)),
+        ];
+        Projection { files }
+    }
+
+    fn files(&mut self, path: &str, kind: &str, source: &Value, mode: u32) -> Vec<ProjectedFile> {
+        match kind {
+            "configMap" => keys(reference(DataKind::Config, source), source, mode),
+            "secret" => {
+                let mut secret = reference(DataKind::Secret, source);
+                if source.has("secretName") {
+                    secret.name = source.text("secretName").to_string();
+                }
+                keys(secret, source, mode)
+            }
+            "downwardAPI" => {
+                let field = |(index, item): (usize, &Value)| {
+                    let field = self.field(&format!("{path}.items[{index}]"), item, &Value::Null);
+                    item_file(item, mode, FileSource::Field(field))
+                };
+                source.items("items").iter().enumerate().map(field).collect()
+            }
+            "serviceAccountToken" => vec![file(source.text("path"), mode, FileSource::Token)],
+            _ => {
+                let error = FieldError::forbidden(path, "Gantry does not support this type of projection");
+                self.errors.push(error);
+                Vec::new()
+            }
+        }
+    }
+}
+
+fn keys(source: DataReference, volume: &Value, mode: u32) -> Vec<ProjectedFile> {
+    let is_root_ca = source.kind == DataKind::Config && source.name == ROOT_CA.0;
+    let key = |item: &Value| match item.text("key") {
+        key if is_root_ca && key == ROOT_CA.1 => FileSource::CaCertificate,
+        key => FileSource::Key {
+            source: source.clone(),
+            key: key.to_string(),
+        },
+    };
+    match volume.items("items") {
+        [] if is_root_ca => vec![file(ROOT_CA.1, mode, FileSource::CaCertificate)],
+        [] => vec![file("", mode, FileSource::AllKeys(source.clone()))],
+        items => items.iter().map(|item| item_file(item, mode, key(item))).collect(),
+    }
+}
+
+fn item_file(item: &Value, default_mode: u32, source: FileSource) -> ProjectedFile {
+    file(item.text("path"), number(item, "mode").unwrap_or(default_mode), source)
+}
+
+fn file(path: &str, mode: u32, source: FileSource) -> ProjectedFile {
+    let path = path.to_string();
+    ProjectedFile { path, mode, source }
+}

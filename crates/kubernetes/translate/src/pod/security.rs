@@ -1,0 +1,92 @@
+//! Security contexts, and the namespaces that containers share with each other or with the host.
+
+use gantry_kube_objects::{FieldError, Json};
+use gantry_model::spec::{ContainerSpec, Join, JoinKind, JoinSource, NamespaceMode, PodContainer, User, UserNamespace};
+use serde_json::Value;
+
+use super::{Translation, number, optional_text};
+
+impl Translation<'_> {
+    pub(super) fn security(
+        &mut self,
+        path: &str,
+        source: &Value,
+        spec: &mut ContainerSpec,
+        settings: &mut PodContainer,
+    ) {
+        let (pod, own) = (self.pod, source.at("securityContext"));
+        let shared = pod.at("securityContext");
+        let effective = |key: &str| if own.has(key) { own.at(key) } else { shared.at(key) };
+        let group = number::<u32>(effective("runAsGroup"), "");
+        match number::<u32>(effective("runAsUser"), "") {
+            Some(user) => {
+                let (user, group) = (user.to_string(), group.map(|group| group.to_string()));
+                spec.user = Some(Box::new(User { user, group }));
+            }
+            None => settings.run_as_group = group,
+        }
+        settings.run_as_non_root = effective("runAsNonRoot").is_true("");
+        let groups = shared
+            .get("fsGroup")
+            .into_iter()
+            .chain(shared.items("supplementalGroups"));
+        spec.group_add = groups.filter_map(Value::as_u64).map(|id| id.to_string()).collect();
+        spec.privileged = own.is_true("privileged");
+        spec.read_only = own.is_true("readOnlyRootFilesystem");
+        spec.no_new_privileges = own.at("allowPrivilegeEscalation").as_bool() == Some(false);
+        spec.system_paths_unconfined = own.text("procMount") == "Unmasked";
+        spec.cap_add = own.strings("capabilities.add");
+        spec.cap_drop = own.strings("capabilities.drop");
+        spec.apparmor_profile = match effective("appArmorProfile").text("type") {
+            "Unconfined" => Some("unconfined".to_string()),
+            _ => optional_text(effective("appArmorProfile"), "localhostProfile"),
+        };
+        let seccomp = effective("seccompProfile").at("type");
+        spec.seccomp_unconfined = *seccomp == "Unconfined";
+        if *seccomp == "Localhost" {
+            let owner = if own.has("seccompProfile") {
+                path
+            } else {
+                self.input.path
+            };
+            let path = format!("{owner}.securityContext.seccompProfile.type");
+            let error = FieldError::unsupported(path, seccomp, &["RuntimeDefault", "Unconfined"]);
+            self.errors.push(error);
+        }
+        kernel(pod, spec);
+    }
+
+    /// The other containers join the PID namespace of the first, whose init process reaps their orphans.
+    pub(super) fn share_namespaces(&mut self) {
+        if !self.pod.is_true("shareProcessNamespace") {
+            return;
+        }
+        if let [first, others @ ..] = self.spec.template.containers.as_mut_slice() {
+            first.spec.init = true;
+            for other in others {
+                other.joins.push(Join {
+                    source: JoinSource::Container(first.name.clone()),
+                    kind: JoinKind::Pid,
+                });
+            }
+        }
+        if self.spec.template.init_containers.iter().any(|one| one.sidecar) {
+            let path = format!("{}.shareProcessNamespace", self.input.path);
+            self.warn(&path, "sidecars keep their own PID namespace");
+        }
+    }
+}
+
+fn kernel(pod: &Value, spec: &mut ContainerSpec) {
+    if pod.is_true("hostPID") {
+        *spec.pid = NamespaceMode::Host;
+    }
+    if pod.is_true("hostIPC") {
+        *spec.ipc = NamespaceMode::Host;
+    }
+    if pod.at("hostUsers").as_bool() == Some(false) {
+        spec.userns = UserNamespace::Auto { size: None };
+    }
+    let sysctl = |one: &Value| (one.text("name").replace('/', "."), one.text("value").to_string());
+    spec.sysctls = pod.items("securityContext.sysctls").iter().map(sysctl).collect();
+}

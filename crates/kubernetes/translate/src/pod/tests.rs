@@ -1,0 +1,203 @@
+//! Tests of the translation of containers and volumes. `agent/src/replica/pod` tests what nodes resolve.
+
+use gantry_model::spec::{
+    DataKind, EnvValue, FileSource, Hook, MountKind, PodField, ProbeAction, Protocol, RestartCondition,
+};
+use gantry_model::{ByteSize, MilliCpu};
+use serde_json::json;
+
+use super::*;
+
+/// Translates a `PodSpec` whose containers have an image, and returns the errors' paths and the warnings too.
+fn run(mut pod: Value, account: &Value) -> (ServiceSpec, Vec<String>, Vec<String>) {
+    for list in ["containers", "initContainers"] {
+        pod.items_mut(list).iter_mut().for_each(|one| one.set("image", "app"));
+    }
+    let input = Input {
+        namespace: &Name::new("shop").unwrap(),
+        resource: ResourceType::named("StatefulSet"),
+        name: "db",
+        template: &json!({"metadata": {"annotations": {"b": "x\"y", "a": "1"}}, "spec": pod}),
+        path: "spec",
+        naming: PodNaming::default(),
+        claim_templates: &[json!({"metadata": {"name": "state"}})],
+    };
+    let translation = Translation::of(&input, account);
+    let errors = translation.errors.into_iter().map(|error| error.field).collect();
+    (translation.spec, errors, translation.warnings)
+}
+
+fn valid(pod: Value) -> ServiceSpec {
+    let (spec, errors, warnings) = run(pod, &Value::Null);
+    assert_eq!((errors, warnings), (vec![], vec![]));
+    spec.validate().unwrap();
+    spec
+}
+
+fn pod_of(spec: &ServiceSpec) -> &PodSettings {
+    spec.template.pod.as_deref().unwrap()
+}
+
+#[test]
+fn empty_command_runs_that_of_the_image_and_requests_default_to_limits() {
+    let limits = json!({"cpu": "250m", "memory": "64Mi", "ephemeral-storage": "1Gi", "example.com/gpu": "2"});
+    let spec = valid(json!({"restartPolicy": "OnFailure", "containers": [
+        {"name": "a", "command": [], "args": [], "resources": {"limits": limits, "requests": {"cpu": "0.1"}}},
+    ]}));
+    let first = spec.template.first();
+    assert_eq!((&first.spec.entrypoint, &first.spec.command), (&None, &None));
+    assert_eq!(first.spec.stop_grace(), DurationMs::secs(30));
+    assert_eq!(spec.reserved(), (MilliCpu(100), ByteSize::mib(64)));
+    assert_eq!(
+        spec.reserved_generic(),
+        [("disk", 1 << 30), ("example.com/gpu", 2)].into()
+    );
+    assert_eq!(spec.restart.condition, RestartCondition::OnFailure);
+}
+
+#[test]
+fn resource_fields_round_up_and_fall_back_to_the_node() {
+    let variable = |resource: &str, divisor: &str| json!({"name": "X", "valueFrom": {"resourceFieldRef": {"resource": resource, "divisor": divisor}}});
+    let env = [
+        variable("limits.cpu", "0"),
+        variable("limits.cpu", "1m"),
+        variable("limits.memory", "1Mi"),
+        variable("requests.memory", "1"),
+    ];
+    let spec = valid(json!({"containers": [{"name": "a", "env": env, "resources": {"limits": {"cpu": "250m"}}}]}));
+    let values: Vec<_> = pod_of(&spec).containers["a"]
+        .env
+        .iter()
+        .map(|one| one.value.clone())
+        .collect();
+    let constant = |text: &str| PodField::Constant(text.to_string());
+    let expected = [
+        constant("1"),
+        constant("250"),
+        PodField::NodeMemory(1 << 20),
+        constant("0"),
+    ];
+    assert_eq!(values, expected.map(EnvValue::Field));
+}
+
+#[test]
+fn probes_expand_literal_variables_and_hooks_expand_nothing() {
+    let exec = json!({"exec": {"command": ["check", "$(A)-$(B)-$(C)"]}});
+    let spec = valid(json!({"containers": [{
+        "name": "a",
+        "env": [{"name": "A", "value": "1"}, {"name": "B", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
+        "ports": [{"name": "web", "containerPort": 8080}],
+        "livenessProbe": exec,
+        "readinessProbe": {"httpGet": {"port": "web", "path": "is ready"}},
+        "lifecycle": {"postStart": exec, "preStop": {"sleep": {"seconds": 2}}},
+    }]}));
+    let (probes, hooks) = (&spec.template.first().probes, &spec.template.first().hooks);
+    let command = ["check", "1--$(C)"].map(String::from).to_vec();
+    assert_eq!(probes.liveness.as_ref().unwrap().action, ProbeAction::Exec(command));
+    let readiness = &probes.readiness.as_ref().unwrap().action;
+    assert!(matches!(readiness, ProbeAction::Http(get) if get.port == 8080 && get.path == "/is%20ready"));
+    assert!(matches!(&hooks.post_start[0], Hook::Exec(hook) if hook.command[1] == "$(A)-$(B)-$(C)"));
+    assert_eq!(hooks.pre_stop, [Hook::Sleep(DurationMs::secs(2))]);
+}
+
+#[test]
+fn ports_of_sidecars_resolve_and_those_of_init_containers_do_not() {
+    let spec = valid(json!({"containers": [{"name": "a"}], "initContainers": [
+        {"name": "b", "ports": [{"name": "setup", "containerPort": 1}]},
+        {"name": "c", "restartPolicy": "Always", "ports": [{"name": "proxy", "containerPort": 2}]},
+    ]}));
+    let ports = ["setup", "proxy"].map(|name| pod_of(&spec).port_named(name, Protocol::Tcp));
+    assert_eq!(ports, [None, Some(2)]);
+}
+
+#[test]
+fn security_context_of_a_container_overrides_that_of_the_pod() {
+    let spec = valid(json!({
+        "securityContext": {"runAsGroup": 3, "runAsNonRoot": true, "fsGroup": 4, "supplementalGroups": [5]},
+        "containers": [{"name": "a", "securityContext": {"runAsUser": 0, "runAsNonRoot": false}}, {"name": "b"}],
+    }));
+    let first = &spec.template.first().spec;
+    let user = first.user.as_deref().unwrap();
+    assert_eq!((user.user.as_str(), user.group.as_deref()), ("0", Some("3")));
+    assert_eq!(first.group_add, ["4", "5"]);
+    let settings = &pod_of(&spec).containers;
+    assert!(!settings.contains_key("a"));
+    assert_eq!(
+        (settings["b"].run_as_non_root, settings["b"].run_as_group),
+        (true, Some(3))
+    );
+}
+
+#[test]
+fn only_mounted_volumes_are_referenced_and_projections_are_read_only() {
+    let spec = valid(json!({
+        "automountServiceAccountToken": false,
+        "volumes": [
+            {"name": "used", "secret": {"secretName": "tls", "defaultMode": 256}},
+            {"name": "unused", "configMap": {"name": "missing"}},
+            {"name": "info", "downwardAPI": {"items": [{"path": "all", "fieldRef": {"fieldPath": "metadata.annotations"}}]}},
+        ],
+        "containers": [{"name": "a", "volumeMounts": [
+            {"name": "used", "mountPath": "tls", "readOnly": false},
+            {"name": "info", "mountPath": "/info"},
+        ]}],
+    }));
+    let referenced: Vec<_> = spec.referenced_data().collect();
+    assert_eq!(referenced, [(DataKind::Secret, Name::new("tls").unwrap())]);
+    let mount = &spec.template.first().shared_mounts[0];
+    assert_eq!((mount.target.as_str(), mount.read_only), ("/tls", true));
+    let projections = &pod_of(&spec).projections;
+    assert_eq!(projections["used"].files[0].mode, 0o400);
+    let annotations = PodField::Constant("a=\"1\"\nb=\"x\\\"y\"".to_string());
+    assert_eq!(projections["info"].files[0].source, FileSource::Field(annotations));
+}
+
+#[test]
+fn claim_template_gives_each_slot_a_volume() {
+    let spec = valid(json!({
+        "volumes": [{"name": "shared", "persistentVolumeClaim": {"claimName": "files", "readOnly": true}}],
+        "containers": [{"name": "a", "volumeMounts": [
+            {"name": "state", "mountPath": "/state"},
+            {"name": "shared", "mountPath": "/shared"},
+        ]}],
+    }));
+    let volumes: Vec<_> = spec.own_volumes(&Name::new("shop").unwrap()).collect();
+    assert_eq!(volumes, ["shop_state-db.{{.Task.Slot}}", "shop_files"]);
+    let claim = &spec.template.first().spec.mounts[1];
+    assert!(claim.read_only && matches!(claim.kind, MountKind::Volume { no_copy: true, .. }));
+}
+
+#[test]
+fn service_account_supplies_defaults() {
+    let account = json!({"automountServiceAccountToken": false, "imagePullSecrets": [{"name": "shared"}]});
+    let outcome = |pod: Value| {
+        let spec = run(pod, &account).0;
+        (pod_of(&spec).mounts_token(), spec.image_pull.secrets[0].to_string())
+    };
+    let mut pod = json!({"containers": [{"name": "a"}]});
+    assert_eq!(outcome(pod.clone()), (false, "shared".to_string()));
+    pod.set("automountServiceAccountToken", true);
+    pod.set("imagePullSecrets", json!([{"name": "own"}]));
+    assert_eq!(outcome(pod), (true, "own".to_string()));
+}
+
+#[test]
+fn unsupported_values_are_reported_with_their_paths() {
+    let pod = json!({
+        "securityContext": {"seccompProfile": {"type": "Localhost"}},
+        "volumes": [{"name": "disk", "csi": {}}, {"name": "tmp", "emptyDir": {"sizeLimit": "1Gi"}}],
+        "containers": [{
+            "name": "a",
+            "startupProbe": {"tcpSocket": {"port": "absent"}},
+            "volumeMounts": [{"name": "disk", "mountPath": "/a"}, {"name": "tmp", "mountPath": "/b"}],
+        }],
+    });
+    let (_, errors, warnings) = run(pod, &Value::Null);
+    let expected = [
+        "spec.containers[0].startupProbe.tcpSocket.port",
+        "spec.securityContext.seccompProfile.type",
+        "spec.volumes[0].csi",
+    ];
+    assert_eq!(errors, expected);
+    assert!(warnings[0].starts_with("spec.volumes[1].emptyDir.sizeLimit: "));
+}

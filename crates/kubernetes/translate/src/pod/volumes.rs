@@ -1,0 +1,241 @@
+//! Volumes and their mounts. A volume that no container mounts has no effect, as in Kubernetes.
+
+use gantry_kube_objects::{FieldError, Json};
+use gantry_model::spec::{
+    Container, HostPathType, ImageMount, Mount, MountKind, PodContainer, Projection, Propagation, SharedMount,
+    SharedVolume, SubPath, VolumeDevice,
+};
+use gantry_model::{ByteSize, Name};
+use serde_json::Value;
+
+use super::container::amount;
+use super::{Translation, absolute, claims, optional_text};
+
+/// Where client libraries look for the credentials of the service account.
+const TOKEN_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
+/// The size of `/dev/shm`, as in containerd.
+const SHM_SIZE: ByteSize = ByteSize::mib(64);
+
+/// The native form of a volume.
+enum Source {
+    /// A shared volume. That of a projection is always mounted read-only.
+    Shared {
+        name: Name,
+        is_projected: bool,
+    },
+    Host(String, Option<HostPathType>),
+    Volume(MountKind),
+    Image(String),
+}
+
+impl Translation<'_> {
+    pub(super) fn mounts(
+        &mut self,
+        path: &str,
+        source: &Value,
+        container: &mut Container,
+        settings: &mut PodContainer,
+    ) {
+        let mounts = source.items("volumeMounts");
+        for (index, mount) in mounts.iter().enumerate() {
+            let path = format!("{path}.volumeMounts[{index}]");
+            let Some((volume, is_read_only)) = self.volume(&path, mount) else {
+                continue;
+            };
+            if propagation(mount) != Propagation::Rprivate && !matches!(volume, Source::Host(..)) {
+                self.warn(&format!("{path}.mountPropagation"), "applies only to hostPath volumes");
+            }
+            add_mount(mount, volume, is_read_only, container, settings);
+        }
+        let is_free = |target: &str| {
+            let mut targets = mounts.iter().map(|mount| absolute(mount.text("mountPath")));
+            targets.all(|used| used.trim_end_matches('/') != target)
+        };
+        // A volume of the user cannot have a name with a dot.
+        let shared = |name: &str, target: &str, read_only| SharedMount {
+            volume: Name::new(name).expect("a valid name"),
+            target: target.to_string(),
+            read_only,
+        };
+        if self.mounts_token && is_free(TOKEN_DIRECTORY) {
+            let mount = shared("service.account", TOKEN_DIRECTORY, true);
+            self.project(&mount.volume, self.token_projection());
+            container.shared_mounts.push(mount);
+        }
+        let has_peers = self.pod.items("containers").len() + self.pod.items("initContainers").len() > 1;
+        if has_peers && !self.pod.is_true("hostIPC") && is_free("/dev/shm") {
+            let mount = shared("dev.shm", "/dev/shm", false);
+            self.declare(&mount.volume, true, Some(SHM_SIZE));
+            container.shared_mounts.push(mount);
+        }
+    }
+
+    /// Returns the volume of a mount, and whether the volume itself is read-only.
+    fn volume(&mut self, mount_path: &str, mount: &Value) -> Option<(Source, bool)> {
+        let name = self.name(mount_path, mount)?;
+        if let Some(kind) = claims::of_template(self.input, &name) {
+            return Some((Source::Volume(kind), false));
+        }
+        let mut volumes = self.pod.items("volumes").iter().enumerate();
+        let Some((index, volume)) = volumes.find(|(_, volume)| volume.text("name") == name.as_str()) else {
+            let error = FieldError::not_found(format!("{mount_path}.name"), mount.at("name"));
+            self.errors.push(error);
+            return None;
+        };
+        let path = format!("{}.volumes[{index}]", self.input.path);
+        let mut fields = volume.as_object().into_iter().flatten();
+        let found = fields.find(|(key, value)| *key != "name" && !value.is_null());
+        let (kind, source) = found.map_or(("emptyDir", &Value::Null), |(key, value)| (key.as_str(), value));
+        let native = self.source(&format!("{path}.{kind}"), name, kind, source)?;
+        Some((native, source.is_true("readOnly")))
+    }
+
+    fn source(&mut self, path: &str, name: Name, kind: &str, source: &Value) -> Option<Source> {
+        Some(match kind {
+            "emptyDir" | "ephemeral" => {
+                self.empty_dir(path, &name, source);
+                let is_projected = false;
+                Source::Shared { name, is_projected }
+            }
+            "configMap" | "secret" | "downwardAPI" | "projected" => {
+                if !self.settings().projections.contains_key(&name) {
+                    let projection = self.projection(path, kind, source);
+                    self.project(&name, projection);
+                }
+                let is_projected = true;
+                Source::Shared { name, is_projected }
+            }
+            "hostPath" => Source::Host(source.text("path").to_string(), host_path_type(source.text("type"))),
+            "persistentVolumeClaim" => Source::Volume(claims::of_claim(self.input, &name, source.text("claimName"))),
+            "nfs" => Source::Volume(self.nfs(path, name, source)),
+            "image" => {
+                self.pull_policy(source.text("reference"), source.text("pullPolicy"));
+                Source::Image(source.text("reference").to_string())
+            }
+            _ => {
+                let error = FieldError::forbidden(path, "Gantry does not support this type of volume");
+                self.errors.push(error);
+                return None;
+            }
+        })
+    }
+
+    fn empty_dir(&mut self, path: &str, name: &Name, source: &Value) {
+        let size = amount("memory", source.at("sizeLimit")).filter(|size| *size > 0);
+        match source.text("medium") {
+            "Memory" => return self.declare(name, true, size.map(ByteSize)),
+            "" if size.is_some() => self.warn(&format!("{path}.sizeLimit"), "is enforced only for the medium Memory"),
+            "" => {}
+            _ => {
+                let error = FieldError::unsupported(format!("{path}.medium"), source.at("medium"), &["", "Memory"]);
+                self.errors.push(error);
+            }
+        }
+        self.declare(name, false, None);
+    }
+
+    fn nfs(&mut self, path: &str, name: Name, source: &Value) -> MountKind {
+        let server = source.text("server");
+        if server.contains(',') {
+            let error = FieldError::invalid(format!("{path}.server"), source.at("server"), "must not contain ','");
+            self.errors.push(error);
+        }
+        MountKind::Volume {
+            // No claim has a name with capitals.
+            node_name: Some(format!("{}_NFS.{}.{name}", self.input.namespace, self.input.name)),
+            name: Some(name),
+            no_copy: true,
+            subpath: None,
+            device: Some(Box::new(VolumeDevice {
+                kind: "nfs".to_string(),
+                device: format!(":{}", source.text("path")),
+                options: format!("addr={server}"),
+            })),
+        }
+    }
+
+    fn project(&mut self, name: &Name, projection: Projection) {
+        self.declare(name, true, None);
+        self.settings().projections.insert(name.clone(), projection);
+    }
+
+    fn declare(&mut self, name: &Name, memory: bool, size: Option<ByteSize>) {
+        let (volumes, name) = (&mut self.spec.template.volumes, name.clone());
+        if volumes.iter().all(|one| one.name != name) {
+            volumes.push(SharedVolume { name, memory, size });
+        }
+    }
+}
+
+fn add_mount(
+    mount: &Value,
+    source: Source,
+    is_read_only: bool,
+    container: &mut Container,
+    settings: &mut PodContainer,
+) {
+    let (target, read_only) = (
+        absolute(mount.text("mountPath")),
+        is_read_only || mount.is_true("readOnly"),
+    );
+    for (key, expand) in [("subPath", false), ("subPathExpr", true)] {
+        if let Some(path) = optional_text(mount, key) {
+            settings.sub_paths.insert(target.clone(), SubPath { path, expand });
+        }
+    }
+    let kind = match source {
+        Source::Shared { name, is_projected } => {
+            return container.shared_mounts.push(SharedMount {
+                volume: name,
+                target,
+                read_only: read_only || is_projected,
+            });
+        }
+        Source::Image(image) => {
+            return container.spec.image_mounts.push(ImageMount {
+                image,
+                image_digest: None,
+                target,
+                subpath: None,
+            });
+        }
+        Source::Host(source, required) => {
+            settings
+                .host_path_types
+                .extend(required.map(|one| (target.clone(), one)));
+            MountKind::Bind {
+                source,
+                create_host_path: required.is_none(),
+                propagation: propagation(mount),
+            }
+        }
+        Source::Volume(kind) => kind,
+    };
+    container.spec.mounts.push(Mount {
+        target,
+        read_only,
+        kind,
+    });
+}
+
+fn propagation(mount: &Value) -> Propagation {
+    match mount.text("mountPropagation") {
+        "HostToContainer" => Propagation::Rslave,
+        "Bidirectional" => Propagation::Rshared,
+        _ => Propagation::Rprivate,
+    }
+}
+
+fn host_path_type(name: &str) -> Option<HostPathType> {
+    Some(match name {
+        "Directory" => HostPathType::Directory,
+        "DirectoryOrCreate" => HostPathType::DirectoryOrCreate,
+        "File" => HostPathType::File,
+        "FileOrCreate" => HostPathType::FileOrCreate,
+        "Socket" => HostPathType::Socket,
+        "CharDevice" => HostPathType::CharDevice,
+        "BlockDevice" => HostPathType::BlockDevice,
+        _ => return None,
+    })
+}

@@ -2,8 +2,11 @@
 //!
 //! The reference is kube-apiserver 1.34. Out of scope: storage, and what an object makes Gantry do (`gantry-kube-translate`).
 
+pub mod decode;
+pub mod discovery;
 pub mod json;
 pub mod normalize;
+pub mod openapi;
 pub mod quantity;
 pub mod schema;
 

@@ -10,6 +10,8 @@ pub mod openapi;
 pub mod quantity;
 pub mod schema;
 
+pub mod managed;
+pub mod patch;
 pub mod selector;
 
 pub mod status;

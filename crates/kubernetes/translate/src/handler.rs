@@ -146,6 +146,13 @@ pub fn of(resource: &ResourceType) -> &'static dyn Handler {
         "ConfigMap" => &crate::data::ConfigMaps,
         "Secret" => &crate::data::Secrets,
 
+        "Service" => &crate::network::Services,
+        "Endpoints" => &crate::network::EndpointViews::Endpoints,
+        "EndpointSlice" => &crate::network::EndpointViews::Slices,
+        "Ingress" => &crate::network::Ingresses,
+        "IngressClass" => &crate::network::IngressClasses,
+        "NetworkPolicy" => &crate::network::NetworkPolicies,
+
         "Namespace" => &crate::namespaces::Namespaces,
         "Node" => &crate::nodes::Nodes,
         "Role" | "ClusterRole" => &crate::rbac::Roles,

@@ -15,6 +15,8 @@ pub mod namespaces;
 
 mod nodes;
 
+pub mod network;
+
 pub mod operations;
 
 pub mod pod;

@@ -23,6 +23,7 @@ use serde_json::Value;
 const TABLES: &[(&str, &str)] = &[
     ("Configuration and access", include_str!("support/core.txt")),
     ("Pods", include_str!("support/pod.txt")),
+    ("Networking", include_str!("support/network.txt")),
 ];
 
 static RULES: LazyLock<BTreeMap<(&str, &str), Rule>> = LazyLock::new(|| {

@@ -55,13 +55,14 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
             "ServiceAccount {name:?} does not exist: apply this object again after creating it"
         ));
     }
-    let translation = Translation::of(input, &account.unwrap_or_default());
+    let mut translation = Translation::of(input, &account.unwrap_or_default());
     if !translation.errors.is_empty() {
         return Err(Status::invalid(input.resource, input.name, &translation.errors));
     }
     for warning in translation.warnings {
         write.warn(warning);
     }
+    crate::network::attach(write, input, &mut translation.spec)?;
     Ok(translation.spec)
 }
 

@@ -1,0 +1,111 @@
+//! The network settings of a pod template: its network, host ports, resolver and host aliases.
+
+use std::net::IpAddr;
+
+use gantry_kube_objects::{FieldError, Json, Status};
+use gantry_model::Name;
+use gantry_model::cluster_network::{CLUSTER_DOMAIN, POD_NETWORK};
+use gantry_model::spec::{EndpointMode, NetworkAttachment, PortMode, PortSpec, ServiceSpec};
+use serde_json::Value;
+
+use super::{number, protocol_of};
+use crate::Write;
+use crate::pod::Input;
+
+/// Makes a resolver try the search domains first for names with up to four dots, which covers `_PORT._tcp.SERVICE.NAMESPACE.svc`.
+const NDOTS: &str = "ndots:5";
+
+/// Puts the replicas on the pod network or the host's. They have no frontend of their own: Services select them.
+pub(crate) fn attach(write: &mut Write<'_>, input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
+    let pod = input.template.at("spec");
+    spec.endpoint_mode = EndpointMode::None;
+    spec.host_network = pod.is_true("hostNetwork");
+    if !spec.host_network {
+        let attachment = NetworkAttachment {
+            network: POD_NETWORK.to_string(),
+            ..NetworkAttachment::default()
+        };
+        spec.networks
+            .insert(Name::new(POD_NETWORK).map_err(Status::internal)?, attachment);
+        spec.ports = host_ports(input).map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
+    } else if pod.text("dnsPolicy") == "ClusterFirstWithHostNet" {
+        let path = input.path;
+        write.warn(format!(
+            "{path}.dnsPolicy: a pod on the host network uses the node's DNS servers, and cannot resolve Services"
+        ));
+    }
+    let (search, options) = resolver(pod, input.namespace);
+    let aliases = pod.items("hostAliases").iter().flat_map(|alias| {
+        let names = alias.strings("hostnames").into_iter();
+        names.map(move |name| (name, alias.text("ip").to_string()))
+    });
+    let aliases: Vec<(String, String)> = aliases.collect();
+    let subdomain = Some(pod.text("subdomain")).filter(|name| !name.is_empty());
+    let subdomain = subdomain.or_else(|| spec.template.pod.as_ref()?.subdomain.as_deref());
+    let domain = subdomain.map(|name| format!("{name}.{}.svc.{CLUSTER_DOMAIN}", input.namespace));
+    for container in spec.containers_mut() {
+        container.dns = pod.strings("dnsConfig.nameservers");
+        container.dns_search.clone_from(&search);
+        container.dns_opt.clone_from(&options);
+        container.extra_hosts.clone_from(&aliases);
+        container.domainname.clone_from(&domain);
+    }
+    Ok(())
+}
+
+/// Returns the search domains and the options.
+fn resolver(pod: &Value, namespace: &Name) -> (Vec<String>, Vec<String>) {
+    let (mut search, mut options) = (Vec::new(), Vec::new());
+    if !pod.is_true("hostNetwork") && !matches!(pod.text("dnsPolicy"), "None" | "Default") {
+        let own = format!("{namespace}.svc.");
+        search.extend([own.as_str(), "svc.", ""].map(|prefix| format!("{prefix}{CLUSTER_DOMAIN}")));
+        options.push(NDOTS.to_string());
+    }
+    for domain in pod.strings("dnsConfig.searches") {
+        if !search.contains(&domain) {
+            search.push(domain);
+        }
+    }
+    for option in pod.items("dnsConfig.options") {
+        let name = option.text("name");
+        options.retain(|one| one.split(':').next() != Some(name));
+        options.push(match option.text("value") {
+            "" => name.to_string(),
+            value => format!("{name}:{value}"),
+        });
+    }
+    (search, options)
+}
+
+fn host_ports(input: &Input<'_>) -> Result<Vec<PortSpec>, FieldError> {
+    let mut ports = Vec::new();
+    for list in ["containers", "initContainers"] {
+        for (index, container) in input.template["spec"].items(list).iter().enumerate() {
+            for (position, port) in container.items("ports").iter().enumerate() {
+                let (Some(published), Some(target)) = (number(&port["hostPort"]), number(&port["containerPort"]))
+                else {
+                    continue;
+                };
+                let unsupported = || {
+                    let path = format!("{}.{list}[{index}].ports[{position}].protocol", input.path);
+                    FieldError::unsupported(path, &port["protocol"], &["TCP", "UDP"])
+                };
+                ports.push(PortSpec {
+                    target,
+                    published: Some(published),
+                    published_last: None,
+                    protocol: protocol_of(port).ok_or_else(unsupported)?,
+                    mode: PortMode::Host,
+                    host_ip: port
+                        .text("hostIP")
+                        .parse()
+                        .ok()
+                        .filter(|address: &IpAddr| !address.is_unspecified()),
+                    interface: None,
+                    name: None,
+                });
+            }
+        }
+    }
+    Ok(ports)
+}

@@ -1,0 +1,86 @@
+//! Services, Ingresses and NetworkPolicies, and the network settings of pods. See `docs/kubernetes/networking.md`.
+//!
+//! A Service owns a frontend and an Ingress a route, each with the object's name. Out of scope: evaluating NetworkPolicies, which the
+//! dispatcher does from their documents.
+
+mod attach;
+mod endpoints;
+mod ingress;
+mod ingress_class;
+mod part;
+mod policy;
+mod service;
+mod service_view;
+
+use gantry_kube_objects::ResourceType;
+use gantry_model::object::{Node, NodeStatus};
+use gantry_model::spec::Protocol;
+use gantry_state::{Change, Key, Object as Record, State};
+use serde_json::{Value, json};
+
+use crate::{Entry, ObjectKey, document};
+
+pub(crate) use attach::attach;
+pub(crate) use endpoints::EndpointViews;
+pub use endpoints::endpoints_of;
+pub(crate) use ingress::Ingresses;
+pub(crate) use ingress_class::IngressClasses;
+pub(crate) use policy::NetworkPolicies;
+pub(crate) use service::Services;
+
+/// Maximum number of node addresses in a status. Every node accepts the connections.
+const ADDRESSES_MAX: usize = 16;
+
+/// Returns the entry of an object, stored or not. The kinds of this module are rendered by name.
+fn entry(resource: &ResourceType, key: ObjectKey) -> Entry {
+    let source = Key::Resource(document::key_of(resource, &key));
+    Entry { key, source }
+}
+
+/// Parses the `protocol` of a port; `None` for SCTP.
+fn protocol_of(port: &Value) -> Option<Protocol> {
+    match port["protocol"].as_str().unwrap_or_default() {
+        "" | "TCP" => Some(Protocol::Tcp),
+        "UDP" => Some(Protocol::Udp),
+        _ => None,
+    }
+}
+
+const fn protocol_name(protocol: Protocol) -> &'static str {
+    match protocol {
+        Protocol::Tcp => "TCP",
+        Protocol::Udp => "UDP",
+    }
+}
+
+fn number(value: &Value) -> Option<u16> {
+    u16::try_from(value.as_u64()?).ok().filter(|number| *number != 0)
+}
+
+/// Returns the `loadBalancer` status with the addresses of the ready nodes that pass `filter`, and the revision of their last change.
+fn load_balancer_status(state: &State, filter: impl Fn(&Node) -> bool) -> (Value, u64) {
+    let nodes = state
+        .nodes()
+        .filter(|node| node.status == NodeStatus::Ready && filter(node));
+    let address = |node: &Node| {
+        let address: std::net::SocketAddr = node.address.parse().ok()?;
+        Some(json!({"ip": address.ip().to_string()}))
+    };
+    let addresses: Vec<Value> = nodes.filter_map(address).take(ADDRESSES_MAX).collect();
+    let version = state.nodes().map(|node| state.modified(&Key::Node(node.id))).max();
+    let status = if addresses.is_empty() {
+        json!({})
+    } else {
+        json!({"ingress": addresses})
+    };
+    (status, version.unwrap_or_default())
+}
+
+/// Returns whether a change can alter a [`load_balancer_status`].
+fn changes_addresses(change: &Change) -> bool {
+    let [before, after] = [&change.before, &change.after].map(|record| match record.as_deref() {
+        Some(Record::Node(node)) => Some((&node.address, node.status, &node.labels)),
+        _ => None,
+    });
+    before != after || change.key == Key::Cluster
+}

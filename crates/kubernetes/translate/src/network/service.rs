@@ -1,0 +1,347 @@
+//! Services. The cluster IP and the node ports are allocated in the write that stores the object, and become part of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use gantry_env::FreshIds;
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, Spec};
+use gantry_model::spec::{
+    Balance, EndpointMode, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol,
+};
+use gantry_state::{Change, State, Table};
+use serde_json::{Value, json};
+
+use super::part::Part;
+use super::service_view::{self, Origin};
+use super::{changes_addresses, entry, ingress, number, protocol_of};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document};
+
+/// The labels that differ between the pods of one template, which a frontend or a policy cannot select.
+pub(super) const POD_LABELS: [&str; 5] = [
+    "statefulset.kubernetes.io/pod-name",
+    "apps.kubernetes.io/pod-index",
+    "batch.kubernetes.io/job-completion-index",
+    "pod-template-hash",
+    "controller-revision-hash",
+];
+
+pub(crate) struct Services;
+
+impl Handler for Services {
+    fn sources(&self) -> &'static [Source] {
+        &[
+            Source::Resources(Kind::Generic),
+            Source::Resources(Kind::Frontend),
+            Source::Table(Table::Service),
+            Source::Table(Table::Node),
+        ]
+    }
+
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        Origin::of(state, key).map(|_| entry(resource, key.clone()))
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
+        let keys = service_view::keys(state, namespace).into_iter();
+        keys.map(|key| entry(resource, key)).collect()
+    }
+
+    fn render(&self, state: &State, _: &ResourceType, entry: &Entry) -> Option<Object> {
+        service_view::render(state, &entry.key)
+    }
+
+    fn labels<'a>(&self, _: &'a State, _: &Entry) -> Option<&'a BTreeMap<String, String>> {
+        None
+    }
+
+    fn affected(&self, _: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        if changes_addresses(change) {
+            return document::list(after, resource, None);
+        }
+        service_view::key_of(change)
+            .map(|key| entry(resource, key))
+            .into_iter()
+            .collect()
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        subresource: &str,
+        _: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let key = &ObjectKey::of(new);
+        check_writable(write.state(), resource, key)?;
+        if !subresource.is_empty() {
+            return document::put(write, resource, new);
+        }
+        let (part, mut service) = (frontend_of(key), new.clone());
+        let invalid = |error| Status::invalid(resource, &key.name, &[error]);
+        check(write, &service["spec"]).map_err(invalid)?;
+        allocate_node_ports(write, part, &mut service["spec"]).map_err(invalid)?;
+        let mut frontend = translate(&service["spec"]);
+        allocate_address(write, part, &mut frontend, &mut service["spec"])?;
+        if service.text("spec.type") == "LoadBalancer" && !service.has("spec.loadBalancerClass") {
+            publish_load_balancer(write, part, &mut frontend);
+        }
+        // The addresses of the nodes are rendered, not stored. The status of another class belongs to its controller.
+        if !service.has("spec.loadBalancerClass") {
+            service.set("status.loadBalancer", json!({}));
+        }
+        document::put(write, resource, &service)?;
+        part.sync(write, Some(Spec::Frontend(Box::new(frontend))))?;
+        ingress::follow_service(write, key)
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let key = &ObjectKey::of(old);
+        check_writable(write.state(), resource, key)?;
+        document::delete(write, resource, old, options)?;
+        frontend_of(key).release(write)
+    }
+}
+
+pub(super) fn frontend_of(key: &ObjectKey) -> Part<'_> {
+    Part {
+        resource: ResourceType::named("Service"),
+        key,
+        kind: Kind::Frontend,
+    }
+}
+
+fn check_writable(state: &State, resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
+    let reason = match Origin::of(state, key) {
+        None | Some(Origin::Document) => return Ok(()),
+        Some(Origin::Api) => "it is built in".to_string(),
+        Some(Origin::Native(owner)) => format!(
+            "the name belongs to the Gantry {}, which is read-only here: choose another name, or change that with the gantry CLI",
+            owner.object()
+        ),
+    };
+    Err(Status::forbidden(resource, &key.name, reason))
+}
+
+/// Rejects or reports the values that are not carried out.
+fn check(write: &mut Write<'_>, spec: &Value) -> Result<(), FieldError> {
+    if let Some(index) = spec.items("ports").iter().position(|port| protocol_of(port).is_none()) {
+        let (path, value) = (
+            format!("spec.ports[{index}].protocol"),
+            &spec["ports"][index]["protocol"],
+        );
+        return Err(FieldError::unsupported(path, value, &["TCP", "UDP"]));
+    }
+    let ranges = spec.strings("loadBalancerSourceRanges");
+    if !ranges.is_empty() && !ranges.iter().any(|range| range.trim() == "0.0.0.0/0") {
+        let reason = "is not enforced: restrict the clients with the ipBlock of a NetworkPolicy";
+        return Err(FieldError::forbidden("spec.loadBalancerSourceRanges", reason));
+    }
+    let selector = spec.string_map("selector");
+    let wants_ipv6 = spec["ipFamilyPolicy"] == "RequireDualStack" || spec.items("ipFamilies").contains(&json!("IPv6"));
+    if wants_ipv6 && (spec["clusterIP"] != "None" || !selector.is_empty()) {
+        return Err(FieldError::invalid(
+            "spec.ipFamilies",
+            &spec["ipFamilies"],
+            "IPv6 is not configured on this cluster",
+        ));
+    }
+    if selector.is_empty() && spec["type"] != "ExternalName" {
+        write.warn(
+            "spec.selector: a Service without a selector has no endpoints, even if you create EndpointSlices for it",
+        );
+    }
+    for label in POD_LABELS.iter().filter(|label| selector.contains_key(**label)) {
+        write.warn(format!(
+            "spec.selector: only the labels of pod templates are matched, which do not include {label}"
+        ));
+    }
+    if spec["internalTrafficPolicy"] == "Local" {
+        write.warn("spec.internalTrafficPolicy: a node without a ready pod uses the pods of other nodes");
+    }
+    Ok(())
+}
+
+fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, spec: &mut Value) -> Result<(), FieldError> {
+    let is_automatic = spec["type"] == "NodePort"
+        || (spec["type"] == "LoadBalancer" && spec["allocateLoadBalancerNodePorts"] != false);
+    let own = part.stored(write.state()).map(|one| one.metadata.uid.0);
+    let is_free = |protocol: Protocol, port: u16| {
+        write
+            .state()
+            .publishers(protocol, port)
+            .all(|(holder, _)| Some(holder.id.0) == own)
+            && !write.server_ports.contains(&port)
+    };
+    let numbers = spec
+        .items("ports")
+        .iter()
+        .flat_map(|port| [&port["nodePort"], &port["port"]]);
+    let mut used: BTreeSet<u16> = numbers.filter_map(number).collect();
+    for (index, port) in spec.items_mut("ports").iter_mut().enumerate() {
+        let protocol = protocol_of(port).unwrap_or(Protocol::Tcp);
+        let reason = match number(&port["nodePort"]) {
+            Some(requested) if !(PORT_AUTO_MIN..=PORT_AUTO_MAX).contains(&requested) => {
+                format!(
+                    "provided port is not in the valid range. The range of valid ports is {PORT_AUTO_MIN}-{PORT_AUTO_MAX}"
+                )
+            }
+            Some(requested) if !is_free(protocol, requested) => "provided port is already allocated".to_string(),
+            None if is_automatic => {
+                // From a random start, so that concurrent writes rarely conflict and a later request for a low port succeeds.
+                let start = PORT_AUTO_MIN + (write.env.uid().0 % u64::from(PORT_AUTO_MAX - PORT_AUTO_MIN)) as u16;
+                let mut candidates = (start..=PORT_AUTO_MAX).chain(PORT_AUTO_MIN..start);
+                if let Some(free) = candidates.find(|one| is_free(protocol, *one) && used.insert(*one)) {
+                    port.set("nodePort", free);
+                    continue;
+                }
+                "all node ports are allocated".to_string()
+            }
+            Some(_) | None => continue,
+        };
+        return Err(FieldError::invalid(
+            format!("spec.ports[{index}].nodePort"),
+            &port["nodePort"],
+            reason,
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the frontend of a Service with its node ports.
+fn translate(spec: &Value) -> FrontendSpec {
+    let is_alias = spec["type"] == "ExternalName";
+    let mut frontend = FrontendSpec {
+        selector: if is_alias {
+            BTreeMap::new()
+        } else {
+            spec.string_map("selector")
+        },
+        networks: vec![FrontendNetwork {
+            name: POD_NETWORK.to_string(),
+            aliases: Vec::new(),
+            address: spec.text("clusterIP").parse().ok(),
+        }],
+        endpoint_mode: if is_alias || spec["clusterIP"] == "None" {
+            EndpointMode::Dnsrr
+        } else {
+            EndpointMode::Vip
+        },
+        balance: Balance {
+            sticky: spec["sessionAffinity"] == "ClientIP",
+            near: spec["internalTrafficPolicy"] == "Local" || spec["trafficDistribution"] == "PreferSameNode",
+            near_zone: spec.text("trafficDistribution").starts_with("Prefer"),
+        },
+        includes_unready: spec.is_true("publishNotReadyAddresses"),
+        external_name: is_alias.then(|| spec.text("externalName").trim_end_matches('.').to_string()),
+        ..FrontendSpec::default()
+    };
+    for port in spec.items("ports") {
+        let Some(mapping) = mapping(port) else { continue };
+        frontend
+            .published
+            .extend(number(&port["nodePort"]).map(|number| published(&mapping, number)));
+        frontend.ports.push(mapping);
+    }
+    frontend
+}
+
+fn mapping(port: &Value) -> Option<PortMapping> {
+    let text = |key| Some(port.text(key).to_string()).filter(|text| !text.is_empty());
+    let own = number(&port["port"])?;
+    Some(PortMapping {
+        name: text("name"),
+        protocol: protocol_of(port)?,
+        port: own,
+        target: number(&port["targetPort"]).unwrap_or(own),
+        target_name: text("targetPort"),
+    })
+}
+
+fn published(mapping: &PortMapping, number: u16) -> PortSpec {
+    PortSpec {
+        target: mapping.target,
+        published: Some(number),
+        published_last: None,
+        protocol: mapping.protocol,
+        mode: PortMode::Ingress,
+        host_ip: None,
+        interface: None,
+        name: mapping.name.clone(),
+    }
+}
+
+/// Checks the requested cluster IP, or chooses one and sets it in both specs.
+fn allocate_address(
+    write: &Write<'_>,
+    part: Part<'_>,
+    frontend: &mut FrontendSpec,
+    spec: &mut Value,
+) -> Result<(), Status> {
+    if frontend.endpoint_mode != EndpointMode::Vip {
+        return Ok(());
+    }
+    if !spec.text("clusterIP").is_empty() {
+        let Err(reason) = check_address(write.state(), part, spec.text("clusterIP")) else {
+            return Ok(());
+        };
+        let reason = format!("failed to allocate IP {}: {reason}", spec.text("clusterIP"));
+        let error = FieldError::invalid("spec.clusterIPs", &spec["clusterIPs"], reason);
+        return Err(Status::invalid(part.resource, &part.key.name, &[error]));
+    }
+    let admitted = part.admit(write, Spec::Frontend(Box::new(frontend.clone())), None);
+    let address = match admitted.map_err(|error| part.status(&error))?.resource.spec {
+        Spec::Frontend(admitted) => admitted.status.networks.get(POD_NETWORK).and_then(|one| one.vip),
+        _ => None,
+    };
+    let address = address.ok_or_else(|| Status::internal("no cluster IP was allocated"))?;
+    for network in &mut frontend.networks {
+        network.address = Some(address);
+    }
+    spec.set("clusterIP", address.to_string());
+    spec.set("clusterIPs", vec![address.to_string()]);
+    Ok(())
+}
+
+fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String> {
+    let pool = state.cluster().map(|cluster| cluster.config.service_pool);
+    let pool = pool.ok_or("the cluster is not initialized")?;
+    let address = text
+        .parse::<Ipv4Addr>()
+        .ok()
+        .filter(|one| pool.contains(*one) && *one != pool.base());
+    let address = address
+        .ok_or_else(|| format!("the provided IP is not in the valid range. The range of valid IPs is {pool}"))?;
+    let own = part.stored(state).map(|one| one.metadata.uid.0);
+    if state
+        .claimants_of_vip(address.into())
+        .any(|holder| Some(holder.id.0) != own)
+    {
+        return Err("provided IP is already allocated".to_string());
+    }
+    Ok(())
+}
+
+/// Publishes the Service's own ports on all nodes, unless one of them is in use.
+fn publish_load_balancer(write: &mut Write<'_>, part: Part<'_>, frontend: &mut FrontendSpec) {
+    let mut balanced = frontend.clone();
+    let ports = frontend.ports.iter().map(|mapping| published(mapping, mapping.port));
+    balanced
+        .published
+        .extend(ports.filter(|port| !frontend.published.contains(port)));
+    match part.admit(write, Spec::Frontend(Box::new(balanced.clone())), None) {
+        Ok(_) => *frontend = balanced,
+        Err(error) => write.warn(format!(
+            "the load balancer stays pending, because its ports are opened on the nodes: {error}; the next change of this Service \
+             tries again"
+        )),
+    }
+}

@@ -1,0 +1,198 @@
+//! Renders Services: the submitted ones, the frontends of the native API, and the built-in one for the API itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_kube_objects::json::{format_time, from_string_map};
+use gantry_kube_objects::{Json, ResourceType};
+use gantry_model::Name;
+use gantry_model::cluster_network::{API_ADDRESS, API_PORT};
+use gantry_model::resource::{Kind, LABEL_SERVICE};
+use gantry_model::spec::{EndpointMode, PortMapping, PortMode, Protocol};
+use gantry_state::{Backend, Change, Claimant, Frontend, Key, State};
+use serde_json::{Value, json};
+
+use super::part::is_part_of;
+use super::service::frontend_of;
+use super::{entry, load_balancer_status, protocol_name};
+use crate::{Object, ObjectKey, document, uid};
+
+/// Where a Service comes from.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Origin<'a> {
+    /// It was submitted.
+    Document,
+    /// It is `default/kubernetes`.
+    Api,
+    /// It shows a frontend of the native API, or the service that owns one.
+    Native(Claimant<'a>),
+}
+
+impl<'a> Origin<'a> {
+    pub(super) fn of(state: &'a State, key: &ObjectKey) -> Option<Self> {
+        let resource = ResourceType::named("Service");
+        if *key == api_key() {
+            return Some(Self::Api);
+        }
+        if document::stored(state, resource, key).is_some() {
+            return Some(Self::Document);
+        }
+        let claimant = state.claimant(frontend(state, key)?.id)?;
+        let is_abandoned = matches!(claimant.key(), Key::Resource(key) if state.resource(&key).is_some_and(|one| is_part_of(resource, one)));
+        (!is_abandoned).then_some(Self::Native(claimant))
+    }
+}
+
+fn api_key() -> ObjectKey {
+    ObjectKey::new("default", "kubernetes")
+}
+
+/// Returns the frontend with the name of a Service.
+pub(super) fn frontend<'a>(state: &'a State, key: &ObjectKey) -> Option<Frontend<'a>> {
+    state.frontend_named(&Name::new(&key.namespace).ok()?, &Name::new(&key.name).ok()?)
+}
+
+/// Returns the names of the Services of one namespace or of all.
+pub(super) fn keys(state: &State, namespace: Option<&str>) -> BTreeSet<ObjectKey> {
+    let key = |one: Claimant<'_>| ObjectKey::new(one.namespace.as_str(), one.name.as_str());
+    let mut keys: BTreeSet<ObjectKey> = match namespace.map(Name::new) {
+        None => state.all_claimants().map(key).collect(),
+        Some(Ok(namespace)) => {
+            let services = state.services_in(&namespace).map(Claimant::from);
+            services
+                .chain(state.stored_claimants(Kind::Frontend, &namespace))
+                .map(key)
+                .collect()
+        }
+        Some(Err(_)) => BTreeSet::new(),
+    };
+    keys.extend(
+        document::list(state, ResourceType::named("Service"), namespace)
+            .into_iter()
+            .map(|one| one.key),
+    );
+    keys.extend(Some(api_key()).filter(|key| namespace.is_none_or(|namespace| namespace == key.namespace)));
+    keys.retain(|key| Origin::of(state, key).is_some());
+    keys
+}
+
+/// Returns the name of the Service whose document, frontend or native service has changed.
+pub(super) fn key_of(change: &Change) -> Option<ObjectKey> {
+    let record = change.after.as_deref().or(change.before.as_deref())?;
+    match Claimant::of(record) {
+        Some(one) => Some(ObjectKey::new(one.namespace.as_str(), one.name.as_str())),
+        None => document::entry_of(ResourceType::named("Service"), &change.key).map(|one| one.key),
+    }
+}
+
+pub(super) fn render(state: &State, key: &ObjectKey) -> Option<Object> {
+    let resource = ResourceType::named("Service");
+    let mut object = match Origin::of(state, key)? {
+        Origin::Document => document::render(state, resource, &entry(resource, key.clone()))?,
+        Origin::Api => api(state, resource),
+        Origin::Native(claimant) => native(state, resource, claimant)?,
+    };
+    object.value.set_default("status.loadBalancer", json!({}));
+    if object.value.text("spec.type") == "LoadBalancer" && frontend(state, key).is_some_and(is_balanced) {
+        let (status, version) = load_balancer_status(state, |_| true);
+        object.value.set("status.loadBalancer", status);
+        let published_at = state.modified(&Key::Resource(frontend_of(key).resource_key()));
+        object.version = object.version.max(version).max(published_at);
+    }
+    Some(object)
+}
+
+/// Returns whether the nodes publish the frontend's own ports.
+fn is_balanced(frontend: Frontend<'_>) -> bool {
+    frontend.vip_ports.iter().all(|mapping| {
+        let mut published = frontend.published.iter();
+        published.any(|one| (one.protocol, one.published) == (mapping.protocol, Some(mapping.port)))
+    })
+}
+
+fn api(state: &State, resource: &ResourceType) -> Object {
+    let metadata = json!({
+        "name": "kubernetes", "namespace": "default", "uid": uid::of_view(0, "Service"),
+        "labels": {"component": "apiserver", "provider": "kubernetes"},
+    });
+    let mut object = Object::constant(state, resource, metadata);
+    let port = json!({"name": "https", "protocol": "TCP", "port": API_PORT, "targetPort": API_PORT});
+    object.value.set("spec", spec(&API_ADDRESS.to_string(), vec![port]));
+    object
+}
+
+fn spec(address: &str, ports: Vec<Value>) -> Value {
+    let has_node_ports = ports.iter().any(|port| port.has("nodePort"));
+    let mut spec = json!({
+        "clusterIP": address, "clusterIPs": [address], "type": if has_node_ports { "NodePort" } else { "ClusterIP" },
+        "sessionAffinity": "None", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "internalTrafficPolicy": "Cluster",
+    });
+    spec.set_or_omit("ports", ports);
+    spec
+}
+
+fn native(state: &State, resource: &ResourceType, claimant: Claimant<'_>) -> Option<Object> {
+    let (frontend, source) = (claimant.frontend()?, claimant.key());
+    let (native, selector) = match (frontend.backend, &source) {
+        (Backend::Service(service), _) => {
+            let selector = BTreeMap::from([(LABEL_SERVICE.to_string(), service.name.to_string())]);
+            (service.object_meta(), selector)
+        }
+        (Backend::Selector(selector), Key::Resource(key)) => (state.resource(key)?.metadata.clone(), selector.clone()),
+        (Backend::Selector(_), _) => return None,
+    };
+    let vip = frontend.networks.values().find_map(|one| one.vip);
+    let vip = vip.filter(|_| frontend.endpoint_mode == EndpointMode::Vip);
+    let ports = mappings(frontend).iter().map(|one| port(frontend, one)).collect();
+    let mut spec = spec(&vip.map_or_else(|| "None".to_string(), |vip| vip.to_string()), ports);
+    spec.set_or_omit("selector", from_string_map(&selector));
+    if frontend.balance.sticky {
+        spec.set("sessionAffinity", "ClientIP");
+    }
+    let mut metadata = json!({
+        "name": frontend.name.as_str(), "namespace": frontend.namespace.as_str(), "uid": uid::of_view(frontend.id.0, "Service"),
+        "creationTimestamp": format_time(native.created_at.0),
+    });
+    metadata.set_or_omit("labels", from_string_map(&native.labels));
+    let version = state.modified(&source);
+    Some(Object {
+        value: json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata, "spec": spec}),
+        version,
+        written: version,
+    })
+}
+
+/// Returns the ports of a frontend. One that forwards all ports lists those that are published or have an ingress rule.
+pub(super) fn mappings(frontend: Frontend<'_>) -> Vec<PortMapping> {
+    if !frontend.vip_ports.is_empty() {
+        return frontend.vip_ports.to_vec();
+    }
+    let rules = frontend.owner().into_iter().flat_map(|service| &service.spec.ingress);
+    let routed = rules.filter_map(|rule| Some((rule.port?, Protocol::Tcp)));
+    let known: BTreeSet<(u16, Protocol)> = frontend
+        .published
+        .iter()
+        .map(|one| (one.target, one.protocol))
+        .chain(routed)
+        .collect();
+    let mapping = |(port, protocol)| PortMapping {
+        name: Some(format!("{protocol}-{port}")),
+        protocol,
+        port,
+        target: port,
+        target_name: None,
+    };
+    known.into_iter().map(mapping).collect()
+}
+
+fn port(frontend: Frontend<'_>, mapping: &PortMapping) -> Value {
+    let target = mapping
+        .target_name
+        .as_deref()
+        .map_or_else(|| json!(mapping.target), |name| json!(name));
+    let mut port = json!({"protocol": protocol_name(mapping.protocol), "port": mapping.port, "targetPort": target});
+    port.set_or_omit("name", mapping.name.clone());
+    let mut published = frontend.published.iter().filter(|one| one.mode == PortMode::Ingress);
+    let published = published.find(|one| (one.target, one.protocol) == (mapping.target, mapping.protocol));
+    port.set_or_omit("nodePort", published.and_then(|one| one.published));
+    port
+}

@@ -14,6 +14,12 @@ pub mod managed;
 pub mod patch;
 pub mod selector;
 
+pub mod convert;
+pub mod defaults;
+mod rules;
+pub mod strategy;
+pub mod validate;
+
 pub mod status;
 
 pub mod types;

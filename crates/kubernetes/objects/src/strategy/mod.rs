@@ -1,0 +1,222 @@
+//! What the server changes in an object after defaulting and before validation, and how the types differ in writes.
+
+mod service;
+mod warnings;
+
+use serde_json::{Value, json};
+
+use crate::defaults::{self, set_key};
+use crate::json::is_empty;
+use crate::quantity::Quantity;
+use crate::{Json, ResourceType, convert};
+
+/// Prepares an object for creation or, with `old`, for an update of it or of its `status` subresource. Returns warnings for the client.
+///
+/// `old` must be in the same version as `new`, whose UID, name and creation time are already set.
+pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, new: &mut Value) -> Vec<String> {
+    match old {
+        Some(old) if subresource == "status" => {
+            keep_all_but_status(resource, old, new);
+            return Vec::new();
+        }
+        Some(old) if resource.has_subresource("status") => restore(old, new, "status"),
+        None if resource.has_subresource("status") => reset_status(resource, new),
+        _ => {}
+    }
+    match (resource.built_in_kind(), old) {
+        ("Secret", _) => merge_string_data(new),
+        ("Service", _) => service::prepare(old.map(|old| &old["spec"]), new.at_mut("spec")),
+        ("HorizontalPodAutoscaler", _) if resource.version == "v1" => {
+            *new = convert::from_storage(resource, convert::to_storage(resource, new.take()));
+        }
+        ("Job", None) => generate_selector(new),
+        ("Namespace", None) => create_namespace(new),
+        ("Namespace", Some(old)) if subresource != "finalize" => restore(old, new, "spec"),
+        ("PersistentVolumeClaim", None) if !new.has("spec.dataSourceRef.namespace") => {
+            defaults::copy(new, "spec.dataSourceRef", "spec.dataSource");
+            defaults::copy(new, "spec.dataSource", "spec.dataSourceRef");
+        }
+        ("ServiceAccount", _) => {
+            for secret in new.items_mut("secrets") {
+                secret
+                    .as_object_mut()
+                    .into_iter()
+                    .for_each(|fields| fields.retain(|key, _| key == "name"));
+            }
+        }
+        _ => {}
+    }
+    set_generation(resource, old, new);
+    warnings::of(resource, old, new)
+}
+
+/// Returns whether an update without a `resourceVersion` is accepted.
+#[must_use]
+pub fn allows_unconditional_update(resource: &ResourceType) -> bool {
+    let kind = resource.built_in_kind();
+    !matches!(kind, "" | "PodDisruptionBudget" | "Lease" | "CustomResourceDefinition")
+        && !kind.ends_with("WebhookConfiguration")
+}
+
+/// Returns whether an immediate deletion is answered with the object rather than with a `Status`.
+#[must_use]
+pub fn returns_deleted_object(resource: &ResourceType) -> bool {
+    let kinds = "Namespace PersistentVolume PersistentVolumeClaim Pod PodTemplate ResourceQuota Service ServiceAccount StorageClass";
+    kinds.split(' ').any(|kind| kind == resource.built_in_kind())
+}
+
+/// Returns the `status.qosClass` of a Pod with this spec. The requests must have been defaulted.
+#[must_use]
+pub fn qos_class(spec: &Value) -> &'static str {
+    let containers = spec.items("containers").iter().chain(spec.items("initContainers"));
+    let holders: Vec<&Value> = if is_empty(&spec["resources"]) {
+        containers.collect()
+    } else {
+        vec![spec]
+    };
+    let (mut has_any, mut is_guaranteed) = (false, true);
+    for (holder, name) in holders.iter().flat_map(|one| [(one, "cpu"), (one, "memory")]) {
+        let amount = |list: &str| Quantity::from_json(&holder["resources"][list][name]).map_or(0, |one| one.milli());
+        let (request, limit) = (amount("requests"), amount("limits"));
+        has_any |= request > 0 || limit > 0;
+        is_guaranteed &= limit > 0 && request == limit;
+    }
+    match (has_any, is_guaranteed) {
+        (false, _) => "BestEffort",
+        (true, true) => "Guaranteed",
+        (true, false) => "Burstable",
+    }
+}
+
+/// Makes the value at `path` what it is in `old`.
+fn restore(old: &Value, new: &mut Value, path: &str) {
+    match old.at(path) {
+        Value::Null => drop(new.remove_at(path)),
+        value => new.set(path, value.clone()),
+    }
+}
+
+/// Built-in types accept most changes of metadata with their status; custom types accept none.
+fn keep_all_but_status(resource: &ResourceType, old: &Value, new: &mut Value) {
+    let submitted = std::mem::replace(new, old.clone());
+    for path in ["status", "metadata.managedFields", "metadata.resourceVersion"] {
+        restore(&submitted, new, path);
+    }
+    let kind = resource.built_in_kind();
+    if !kind.is_empty() {
+        restore(&submitted, new, "metadata.annotations");
+    }
+    if !matches!(kind, "" | "Deployment") {
+        restore(&submitted, new, "metadata.labels");
+        restore(&submitted, new, "metadata.finalizers");
+    }
+}
+
+fn reset_status(resource: &ResourceType, new: &mut Value) {
+    let status = match resource.built_in_kind() {
+        "" => return drop(new.remove_at("status")),
+        "Node" | "CustomResourceDefinition" => return,
+        "Pod" => json!({"phase": "Pending", "qosClass": qos_class(&new["spec"])}),
+        "Namespace" => json!({"phase": "Active"}),
+        "PersistentVolumeClaim" => json!({"phase": "Pending"}),
+        "PersistentVolume" => {
+            json!({"phase": "Pending", "lastPhaseTransitionTime": new.at("metadata.creationTimestamp")})
+        }
+        "Service" | "Ingress" => json!({"loadBalancer": {}}),
+        "ReplicaSet" | "ReplicationController" => json!({"replicas": 0}),
+        "StatefulSet" => json!({"replicas": 0, "availableReplicas": 0}),
+        "DaemonSet" => {
+            json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0, "numberReady": 0})
+        }
+        "PodDisruptionBudget" => {
+            json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0})
+        }
+        "HorizontalPodAutoscaler" if resource.version == "v1" => json!({"currentReplicas": 0, "desiredReplicas": 0}),
+        "HorizontalPodAutoscaler" => json!({"desiredReplicas": 0, "currentMetrics": null}),
+        _ => json!({}),
+    };
+    new.set("status", status);
+}
+
+fn set_generation(resource: &ResourceType, old: Option<&Value>, new: &mut Value) {
+    let counted: &[&str] = match resource.built_in_kind() {
+        "" | "PriorityClass" => &[],
+        "Deployment" => &["spec", "metadata.annotations"],
+        "PodTemplate" => &["template"],
+        "EndpointSlice" => &["endpoints", "ports", "metadata.labels"],
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => &["webhooks"],
+        "Pod" | "ReplicationController" | "ReplicaSet" | "StatefulSet" | "DaemonSet" | "Job" | "CronJob" => &["spec"],
+        "Ingress" | "IngressClass" | "NetworkPolicy" | "PodDisruptionBudget" | "CustomResourceDefinition" => &["spec"],
+        _ => return old.into_iter().for_each(|old| restore(old, new, "metadata.generation")),
+    };
+    let generation = old.map_or(1, |old| {
+        let mut keys = [old, &*new]
+            .into_iter()
+            .filter_map(Value::as_object)
+            .flat_map(|one| one.keys());
+        let is_changed = match resource.definition {
+            Some(_) => keys.any(|key| key != "metadata" && key != "apiVersion" && old[key] != new[key]),
+            None => counted.iter().any(|path| old.at(path) != new.at(path)),
+        };
+        let previous = old.integer("metadata.generation").unwrap_or(0);
+        previous.saturating_add(is_changed.into())
+    });
+    new.set_or_omit("metadata.generation", generation);
+    if resource.built_in_kind() == "DaemonSet" {
+        set_template_generation(old, new);
+    }
+}
+
+fn set_template_generation(old: Option<&Value>, new: &mut Value) {
+    let key = "deprecated.daemonset.template.generation";
+    let stored = old.unwrap_or(new).at("metadata.annotations")[key].as_str();
+    let stored = stored.and_then(|text| text.parse::<i64>().ok()).unwrap_or(1).max(1);
+    let is_changed = old.is_some_and(|old| old.at("spec.template") != new.at("spec.template"));
+    let generation = stored.saturating_add(is_changed.into());
+    set_key(new, "metadata.annotations", key, generation.to_string().into());
+}
+
+fn merge_string_data(secret: &mut Value) {
+    use base64::prelude::{BASE64_STANDARD, Engine};
+    for (key, text) in secret.string_map("stringData") {
+        set_key(secret, "data", &key, BASE64_STANDARD.encode(text).into());
+    }
+    secret.remove_at("stringData");
+}
+
+fn create_namespace(namespace: &mut Value) {
+    defaults::label_namespace(namespace);
+    let mut finalizers = namespace.strings("spec.finalizers");
+    if !finalizers.iter().any(|one| one == "kubernetes") {
+        finalizers.push("kubernetes".into());
+    }
+    namespace.set("spec.finalizers", finalizers);
+}
+
+/// The labels that select the pods of a Job, each with the field that contains its value. The first is in the selector.
+pub(crate) const JOB_LABELS: [(&str, &str); 4] = [
+    ("batch.kubernetes.io/controller-uid", "metadata.uid"),
+    ("batch.kubernetes.io/job-name", "metadata.name"),
+    ("controller-uid", "metadata.uid"),
+    ("job-name", "metadata.name"),
+];
+
+fn generate_selector(job: &mut Value) {
+    if job.is_true("spec.manualSelector") {
+        return;
+    }
+    let labels = "spec.template.metadata.labels";
+    let is_inherited = job.at("metadata.labels") == job.at(labels);
+    let in_template = JOB_LABELS.map(|label| (labels, label));
+    for (path, (key, source)) in in_template
+        .into_iter()
+        .chain([("spec.selector.matchLabels", JOB_LABELS[0])])
+    {
+        if job.at(path).get(key).is_none() {
+            set_key(job, path, key, job.text(source).into());
+        }
+    }
+    if is_inherited {
+        job.set("metadata.labels", job.at(labels).clone());
+    }
+}

@@ -1,0 +1,136 @@
+//! Warnings about objects that are valid but probably not what was intended.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::quantity::Quantity;
+use crate::validate::formats::is_label;
+use crate::{Json, ResourceType};
+
+/// Maximum number of warnings for one object, which bounds the size of the response headers.
+const WARNINGS_MAX: usize = 32;
+
+/// Node labels that are no longer set, with their replacements.
+const DEPRECATED_LABELS: [(&str, &str); 5] = [
+    ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
+    ("beta.kubernetes.io/os", "kubernetes.io/os"),
+    ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
+    (
+        "failure-domain.beta.kubernetes.io/region",
+        "topology.kubernetes.io/region",
+    ),
+    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
+];
+
+pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Vec<String> {
+    let (kind, mut warnings) = (resource.built_in_kind(), Vec::new());
+    let pod_path = match kind {
+        "Pod" => "spec",
+        "PodTemplate" => "template.spec",
+        "CronJob" => "spec.jobTemplate.spec.template.spec",
+        "Deployment" | "ReplicaSet" | "ReplicationController" | "StatefulSet" | "DaemonSet" | "Job" => {
+            "spec.template.spec"
+        }
+        _ => "",
+    };
+    if !pod_path.is_empty() && old.is_none_or(|old| kind != "Pod" && old.at(pod_path) != new.at(pod_path)) {
+        pod(new.at(pod_path), &mut |text| {
+            warnings.push(format!("{pod_path}.{text}"))
+        });
+    }
+    let names_pods = !pod_path.is_empty() && !matches!(kind, "PodTemplate" | "DaemonSet");
+    if names_pods && old.is_none() && !is_label(new.text("metadata.name")) {
+        warnings.push("metadata.name: the host names of pods are made from it, so a DNS label is recommended".into());
+    }
+    let annotations = new.at("metadata.annotations");
+    match kind {
+        "Service" => service(&new["spec"], &mut |text| warnings.push(format!("spec.{text}"))),
+        "Ingress"
+            if old.is_none()
+                && annotations.get("kubernetes.io/ingress.class").is_some()
+                && !new.has("spec.ingressClassName") =>
+        {
+            warnings.push("annotation \"kubernetes.io/ingress.class\" is deprecated; use spec.ingressClassName".into());
+        }
+        "PersistentVolumeClaim" if is_fractional(new.at("spec.resources.requests.storage")) => {
+            warnings.push("spec.resources.requests[storage]: is not a whole number of bytes".into());
+        }
+        _ => {}
+    }
+    warnings.truncate(WARNINGS_MAX);
+    warnings
+}
+
+/// Returns whether a quantity is not an integer, which for bytes usually means that `m` was written for `M`.
+fn is_fractional(value: &Value) -> bool {
+    Quantity::from_json(value).is_some_and(|amount| amount.milli() % 1000 != 0)
+}
+
+fn service(spec: &Value, warn: &mut impl FnMut(&str)) {
+    if spec["type"] != "ExternalName" && spec.has("externalName") {
+        warn("externalName: is ignored unless spec.type is ExternalName");
+    }
+    if (spec["type"] == "ExternalName" || spec["clusterIP"] == "None") && spec.has("externalIPs") {
+        warn("externalIPs: is ignored for headless and ExternalName Services");
+    }
+    if spec["clusterIP"] == "None" && spec["sessionAffinity"] == "ClientIP" {
+        warn("sessionAffinity: is ignored for headless Services");
+    }
+}
+
+fn pod(spec: &Value, warn: &mut impl FnMut(String)) {
+    for (label, replacement) in DEPRECATED_LABELS
+        .iter()
+        .filter(|(label, _)| spec["nodeSelector"].get(label).is_some())
+    {
+        warn(format!("nodeSelector[{label}]: is deprecated; use {replacement:?}"));
+    }
+    for (list, key) in [("imagePullSecrets", "name"), ("hostAliases", "ip")] {
+        for (index, value) in repeated(spec.items(list), key) {
+            warn(format!("{list}[{index}].{key}: duplicate {key} {value:?}"));
+        }
+    }
+    for (index, constraint) in spec.items("topologySpreadConstraints").iter().enumerate() {
+        if !constraint.has("labelSelector") {
+            warn(format!(
+                "topologySpreadConstraints[{index}].labelSelector: is missing, so no pod is selected"
+            ));
+        }
+    }
+    let (mut numbers, mut names) = (BTreeSet::new(), BTreeSet::new());
+    for list in ["initContainers", "containers"] {
+        for (index, container) in spec.items(list).iter().enumerate() {
+            let mut warn = |text: String| warn(format!("{list}[{index}].{text}"));
+            for (index, name) in repeated(container.items("env"), "name") {
+                warn(format!(
+                    "env[{index}]: hides previous definition of {name:?}, which may be dropped when using apply"
+                ));
+            }
+            for (bound, name) in ["limits", "requests"]
+                .iter()
+                .flat_map(|one| [(one, "memory"), (one, "ephemeral-storage")])
+            {
+                if is_fractional(&container["resources"][bound][name]) {
+                    warn(format!("resources.{bound}[{name}]: is not a whole number of bytes"));
+                }
+            }
+            for (index, port) in container.items("ports").iter().enumerate() {
+                if !numbers.insert((port.integer("containerPort"), port.text("protocol"))) {
+                    warn(format!("ports[{index}]: duplicate port definition"));
+                }
+                if port.has("name") && !names.insert(port.text("name")) {
+                    warn(format!(
+                        "ports[{index}]: duplicate port name; Services and probes use the first"
+                    ));
+                }
+            }
+        }
+    }
+}
+
+/// Returns the index and the value of the items whose field `key` repeats that of an earlier one.
+fn repeated<'a>(items: &'a [Value], key: &str) -> Vec<(usize, &'a str)> {
+    let (mut seen, values) = (BTreeSet::new(), items.iter().map(|item| item.text(key)));
+    values.enumerate().filter(|(_, value)| !seen.insert(*value)).collect()
+}

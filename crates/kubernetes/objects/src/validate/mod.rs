@@ -1,0 +1,208 @@
+//! Validation of objects, with the field paths and reasons of kube-apiserver. The messages are Gantry's.
+//!
+//! The checks of single fields are in the tables `*.txt`, as words that apply from left to right:
+//!
+//! | Word | Meaning |
+//! |---|---|
+//! | `required`, `present` | Neither missing nor empty; not missing. The other words are skipped if this fails. |
+//! | `always` | The other words apply to a missing field too. |
+//! | `immutable` | An update must not change it. |
+//! | `=A,B` | One of these strings. |
+//! | `1..9`, `0..` | An integer in this inclusive range. |
+//! | `unique:name` | The items of the list differ in this field, or as a whole if none is named. |
+//! | `one:a,b` | Exactly one of these fields is set. |
+//! | `Name` | The section of that name, and the code of that name in `pod`, `workloads`, `network` or `other`. |
+//! | other | A format of `formats::problem`. |
+
+mod field;
+pub mod formats;
+mod network;
+mod other;
+mod pod;
+mod schedule;
+mod workloads;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use serde_json::Value;
+
+use self::field::Field;
+use crate::rules::{self, Table};
+use crate::types::Access;
+use crate::{FieldError, Json, ResourceType};
+
+/// Maximum total size of the keys and values of an object's annotations, in bytes.
+const ANNOTATIONS_MAX: usize = 256 << 10;
+
+static TABLE: LazyLock<Table<Vec<&str>>> = LazyLock::new(|| {
+    let text = concat!(include_str!("pod.txt"), include_str!("kinds.txt"));
+    rules::parse(text, |words| words.split(' ').collect())
+});
+
+/// Validates an object that has been defaulted and [prepared](crate::strategy::prepare). `old` is the stored object of an update.
+///
+/// Of custom resources and their definitions, only the metadata is validated.
+#[must_use]
+pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>, new: &Value) -> Vec<FieldError> {
+    let errors = RefCell::default();
+    let object = Field::root(old, new, &errors);
+    if resource.access != Access::Review {
+        identity(resource, &object.get("metadata"));
+        section("Metadata", &object.get("metadata"));
+    }
+    if resource.api_version() == "v1" && resource.kind != "Event" {
+        object
+            .each("metadata.finalizers")
+            .for_each(|finalizer| finalizer.check("finalizer"));
+    }
+    match (resource.built_in_kind(), subresource) {
+        ("", _) => {}
+        (_, "status") => section("Status", &object.get("status")),
+        ("HorizontalPodAutoscaler", _) if resource.version == "v1" => {
+            let stored = crate::convert::to_storage(resource, new.clone());
+            section(&resource.kind, &Field::root(None, &stored, &errors));
+        }
+        ("Event", _) if !resource.group.is_empty() => section("NewEvent", &object),
+        (kind, _) => section(kind, &object),
+    }
+    errors.into_inner()
+}
+
+/// Checks the name, whose format depends on the type.
+fn identity(resource: &ResourceType, metadata: &Field<'_>) {
+    let format = match resource.built_in_kind() {
+        "Namespace" | "StatefulSet" => "label",
+        "Service" => "service-name",
+        "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" | "PodDisruptionBudget" => "segment",
+        "Event" if resource.group.is_empty() => "segment",
+        _ => "subdomain",
+    };
+    let (name, prefix) = (metadata.get("name"), metadata.get("generateName"));
+    if let Some(text) = prefix.value.as_str() {
+        let completed = text.strip_suffix('-').map_or(text.into(), |start| format!("{start}a"));
+        prefix.check_text(format, &completed);
+    }
+    match name.text("") {
+        "" => name.required("name or generateName is required"),
+        _ => name.check(format),
+    }
+}
+
+fn section(name: &str, field: &Field<'_>) {
+    for (path, words) in TABLE.get(name).into_iter().flatten() {
+        visit(field, path, words);
+    }
+    match name {
+        "Labels" => labels(field),
+        "Annotations" => annotations(field),
+        "Metadata" => metadata(field),
+        "Requirement" => requirement(field),
+        _ => [pod::check, workloads::check, network::check, other::check]
+            .iter()
+            .for_each(|check| check(name, field)),
+    }
+}
+
+fn visit(field: &Field<'_>, path: &[Vec<&str>], words: &[&str]) {
+    let Some((keys, rest)) = path.split_first() else {
+        return apply(field, words);
+    };
+    let is_unconditional = matches!(words, ["immutable", ..])
+        || (rest.is_empty() && matches!(words, ["required" | "present" | "always", ..]));
+    for key in keys {
+        if let Some(key) = key.strip_suffix("[]") {
+            field.each(key).for_each(|item| visit(&item, rest, words));
+        } else if is_unconditional || !field.value[key].is_null() {
+            visit(&field.get(key), rest, words);
+        }
+    }
+}
+
+fn apply(field: &Field<'_>, words: &[&str]) {
+    for word in words {
+        match (*word, word.split_once([':', '='])) {
+            ("required", _) if !field.is_object() && crate::json::is_empty(field) => return field.required(""),
+            ("present", _) if field.is_null() => return field.required(""),
+            ("required" | "present" | "always", _) => {}
+            ("immutable", _) => field.immutable(),
+            (_, Some(("unique", key))) => field.unique(key),
+            (_, Some(("one", keys))) => field.exactly_one(&keys.split(',').collect::<Vec<_>>()),
+            (_, Some((_, values))) => field.one_of(&values.split(',').collect::<Vec<_>>()),
+            _ if word.starts_with(char::is_uppercase) => section(word, field),
+            _ => field.check(word),
+        }
+    }
+}
+
+fn labels(labels: &Field<'_>) {
+    for (key, value) in labels.as_object().into_iter().flatten() {
+        labels.check_text("qualified", key);
+        labels.check_text("label-value", value.text(""));
+    }
+}
+
+fn annotations(annotations: &Field<'_>) {
+    let mut size = 0;
+    for (key, value) in annotations.as_object().into_iter().flatten() {
+        annotations.check_text("qualified", &key.to_lowercase());
+        size += key.len() + value.text("").len();
+    }
+    if size > ANNOTATIONS_MAX {
+        annotations.too_long(ANNOTATIONS_MAX);
+    }
+}
+
+fn metadata(metadata: &Field<'_>) {
+    let (owners, finalizers) = (metadata.get("ownerReferences"), metadata.get("finalizers"));
+    for owner in owners.items("") {
+        for key in ["apiVersion", "kind", "name", "uid"] {
+            owners
+                .get(key)
+                .invalid_if(owner.text(key).is_empty(), "must not be empty");
+        }
+    }
+    let controllers = owners.items("").iter().filter(|owner| owner.is_true("controller"));
+    let controllers = controllers.map(|owner| owner.text("uid")).collect::<BTreeSet<_>>();
+    owners.invalid_if(controllers.len() > 1, "only one reference may be the controller");
+    let names: BTreeSet<String> = finalizers.strings("").into_iter().collect();
+    names.iter().for_each(|name| finalizers.check_text("qualified", name));
+    let is_ambiguous = names.contains("orphan") && names.contains("foregroundDeletion");
+    finalizers.invalid_if(is_ambiguous, "orphan and foregroundDeletion exclude each other");
+    if let Some(old) = metadata.old.filter(|old| old.has("deletionTimestamp"))
+        && !names.is_subset(&old.strings("finalizers").into_iter().collect())
+    {
+        finalizers.forbidden("no new finalizers can be added if the object is being deleted");
+    }
+}
+
+/// Checks an item of `matchExpressions`.
+fn requirement(requirement: &Field<'_>) {
+    let values = requirement.get("values");
+    match (requirement.text("operator"), values.items("").len()) {
+        ("In" | "NotIn", 0) => values.required("the operators In and NotIn need values"),
+        ("Exists" | "DoesNotExist", 1..) => values.forbidden("the operators Exists and DoesNotExist take no values"),
+        ("In" | "NotIn" | "Exists" | "DoesNotExist", _) => {}
+        _ => requirement.get("operator").invalid("not a valid selector operator"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_format_in_the_tables_exists() {
+        let keywords = ["required", "present", "always", "immutable"];
+        let words = TABLE.values().flatten().flat_map(|(_, words)| words);
+        let formats = words.filter(|word| !word.contains([':', '=']) && !word.starts_with(char::is_uppercase));
+        for format in formats.filter(|word| !keywords.contains(word)) {
+            assert_ne!(
+                formats::problem(format, &Value::Null).as_deref(),
+                Some(formats::UNKNOWN),
+                "{format}"
+            );
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! The checks of configuration, storage, policy, RBAC, events and webhooks that involve several fields.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::Value;
+
+use super::field::Field;
+use super::formats::is_qualified;
+use crate::Json;
+use crate::json::is_empty;
+use crate::quantity::Quantity;
+
+/// Maximum total size of the values of a ConfigMap or Secret, in bytes.
+const DATA_MAX: usize = 1 << 20;
+/// The greatest priority of a class that is not built in.
+const PRIORITY_MAX: i64 = 1_000_000_000;
+const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
+/// The fields of a PersistentVolume's spec that are not a volume source.
+const VOLUME_FIELDS: &str = "accessModes capacity claimRef mountOptions nodeAffinity persistentVolumeReclaimPolicy storageClassName \
+    volumeAttributesClassName volumeMode";
+/// The resources of a quota that need no prefix, apart from huge pages.
+const QUOTA_RESOURCES: &str = "cpu memory ephemeral-storage requests.cpu requests.memory requests.storage requests.ephemeral-storage \
+    limits.cpu limits.memory limits.ephemeral-storage pods resourcequotas services replicationcontrollers secrets configmaps \
+    persistentvolumeclaims services.nodeports services.loadbalancers";
+const QUOTA_SCOPES: &str =
+    "Terminating NotTerminating BestEffort NotBestEffort PriorityClass CrossNamespacePodAffinity VolumeAttributesClass";
+
+pub(super) fn check(name: &str, field: &Field<'_>) {
+    match name {
+        "ConfigMap" => config_map(field),
+        "Secret" => secret(field),
+        "Node" => taints(field),
+        "Namespace" => {
+            for name in field.strings("spec.finalizers") {
+                ["qualified", "finalizer"]
+                    .iter()
+                    .for_each(|format| field.get("spec.finalizers").check_text(format, &name));
+            }
+        }
+        "ClassName" if !is_empty(field) => field.check("subdomain"),
+        "AccessModes" => {
+            field
+                .each("")
+                .for_each(|mode| mode.reported_at(field).one_of(&ACCESS_MODES));
+            let is_exclusive = field.items("").iter().any(|mode| mode == "ReadWriteOncePod");
+            field.forbidden_if(
+                is_exclusive && field.items("").len() > 1,
+                "ReadWriteOncePod excludes other modes",
+            );
+        }
+        "ClaimSpec" => storage(
+            &field
+                .get("resources.requests")
+                .reported_at(&field.get("resources"))
+                .key("storage"),
+        ),
+        "PersistentVolumeClaim" => claim_update(field),
+        "PersistentVolume" => volume(&field.get("spec")),
+        "StorageClass" => {
+            fixed(field, &["parameters", "provisioner", "reclaimPolicy"]);
+            if !field.text("provisioner").is_empty() {
+                field
+                    .get("provisioner")
+                    .check_text("qualified", &field.text("provisioner").to_lowercase());
+            }
+        }
+        "PriorityClass" => priority_class(field),
+        "ResourceQuota" => quota(&field.get("spec")),
+        "Limit" => limit(field),
+        "Role" | "ClusterRole" => field.each("rules").for_each(|rule| policy_rule(&rule, name == "Role")),
+        "RoleBinding" | "ClusterRoleBinding" => binding(field, name == "RoleBinding"),
+        "Event" if !field.has("eventTime") => {
+            let namespace = field.get("involvedObject.namespace");
+            let differs = field.text("metadata.namespace") != namespace.as_str().unwrap_or("default");
+            namespace.invalid_if(differs, "does not match event.namespace");
+        }
+        "NewEvent" => event(field),
+        "Webhook" => webhook(field),
+        _ => {}
+    }
+}
+
+fn event(event: &Field<'_>) {
+    event.get("eventTime").required_if(event.old.is_none(), "");
+    let (kind, subject) = (
+        event.get("type"),
+        event.get("regarding").reported_at(&event.get("involvedObject")),
+    );
+    kind.invalid_if(
+        !matches!(kind.text(""), "Normal" | "Warning"),
+        "must be Normal or Warning",
+    );
+    subject.immutable();
+    let is_misplaced =
+        !subject.has("namespace") && !matches!(event.text("metadata.namespace"), "default" | "kube-system");
+    subject
+        .get("namespace")
+        .invalid_if(is_misplaced, "does not match event.namespace");
+}
+
+fn fixed(object: &Field<'_>, fields: &[&str]) {
+    for field in fields.iter().map(|path| object.get(path)).filter(Field::is_changed) {
+        field.forbidden("may not be changed in an update");
+    }
+}
+
+/// Checks the keys of the maps of a ConfigMap or Secret, and that an immutable one is unchanged.
+fn data(object: &Field<'_>) {
+    for field in ["immutable", "data", "binaryData"].map(|path| object.get(path)) {
+        field.entries().for_each(|(key, entry)| entry.check_text("key", key));
+        if object.old.is_some_and(|old| old.is_true("immutable")) && field.is_changed() {
+            field.forbidden("field is immutable when `immutable` is set");
+        }
+    }
+}
+
+/// Returns the total size of the values of a map, in bytes.
+fn size(map: &Value, of: impl Fn(&str) -> usize) -> usize {
+    map.as_object()
+        .into_iter()
+        .flatten()
+        .map(|(_, value)| of(value.text("")))
+        .sum()
+}
+
+fn decoded_size(base64: &str) -> usize {
+    base64.trim_end_matches('=').len() * 3 / 4
+}
+
+fn config_map(object: &Field<'_>) {
+    data(object);
+    for (key, entry) in object.get("data").entries() {
+        entry.invalid_if(
+            object["binaryData"].get(key).is_some(),
+            "duplicate of key present in binaryData",
+        );
+    }
+    if size(&object["data"], str::len) + size(&object["binaryData"], decoded_size) > DATA_MAX {
+        object.key("").too_long(DATA_MAX);
+    }
+}
+
+fn secret(secret: &Field<'_>) {
+    data(secret);
+    let data = secret.get("data");
+    if size(&data, decoded_size) > DATA_MAX {
+        data.too_long(DATA_MAX);
+    }
+    let kind = secret.text("type").strip_prefix("kubernetes.io/").unwrap_or_default();
+    let needed: &[&str] = match kind {
+        "dockercfg" => &[".dockercfg"],
+        "dockerconfigjson" => &[".dockerconfigjson"],
+        "basic-auth" if !data.has("username") && !data.has("password") => &["username", "password"],
+        "ssh-auth" => &["ssh-privatekey"],
+        "tls" => &["tls.crt", "tls.key"],
+        _ => &[],
+    };
+    for entry in needed.iter().map(|key| data.key(key)) {
+        let is_json = |bytes: Vec<u8>| serde_json::from_slice::<Value>(&bytes).is_ok_and(|value| value.is_object());
+        if entry.is_null() {
+            entry.required("");
+        } else if kind.starts_with("docker") && !BASE64_STANDARD.decode(entry.text("")).is_ok_and(is_json) {
+            entry.invalid_redacted("must be a JSON object");
+        }
+    }
+    let account = secret
+        .get("metadata.annotations")
+        .key("kubernetes.io/service-account.name");
+    account.required_if(kind == "service-account-token", "");
+}
+
+fn taints(node: &Field<'_>) {
+    let mut seen = std::collections::BTreeSet::new();
+    for taint in node
+        .get("spec.taints")
+        .reported_at(&node.get("metadata.taints"))
+        .each("")
+    {
+        taint.get("key").check("qualified");
+        taint.get("value").check("label-value");
+        super::apply(
+            &taint.get("effect"),
+            &["required", "=NoSchedule,PreferNoSchedule,NoExecute"],
+        );
+        if !seen.insert((taint.value.text("key"), taint.value.text("effect"))) {
+            taint.duplicate();
+        }
+    }
+}
+
+fn storage(size: &Field<'_>) {
+    match Quantity::from_json(size) {
+        None => size.required(""),
+        Some(bytes) => size.invalid_if(bytes.milli() <= 0, "must be greater than zero"),
+    }
+}
+
+fn claim_update(claim: &Field<'_>) {
+    let (spec, size) = (claim.get("spec"), claim.get("spec.resources.requests.storage"));
+    let Some(old) = claim.old else { return };
+    let mut allowed = old["spec"].clone();
+    for field in ["volumeName", "storageClassName"]
+        .into_iter()
+        .filter(|field| spec.has(field))
+    {
+        allowed.set_default(field, spec[field].clone());
+    }
+    if old.text("status.phase") == "Bound" {
+        allowed.set("resources.requests.storage", size.value.clone());
+    }
+    spec.forbidden_if(
+        allowed != *spec,
+        "spec is immutable after creation except resources.requests for bound claims",
+    );
+    let is_smaller = Quantity::from_json(&size) < size.old.and_then(Quantity::from_json);
+    let fits = old.has("status.capacity")
+        && Quantity::from_json(&size) > Quantity::from_json(old.at("status.capacity.storage"));
+    size.forbidden_if(is_smaller && !fits, "field can not be less than status.capacity");
+    spec.get("volumeMode").immutable();
+}
+
+fn volume(spec: &Field<'_>) {
+    let keys = spec.as_object().into_iter().flat_map(|fields| fields.keys());
+    let sources: Vec<&String> = keys
+        .filter(|key| !VOLUME_FIELDS.split(' ').any(|one| one == *key))
+        .collect();
+    match sources[..] {
+        [] => spec.required("must specify a volume type"),
+        _ => spec.exactly_one(&sources),
+    }
+    if spec.has("capacity") {
+        storage(&spec.get("capacity").key("storage"));
+    }
+    spec.get("nodeAffinity")
+        .required_if(spec.has("local"), "a local volume requires node affinity");
+    if sources.iter().any(|source| spec.get(source).is_changed()) {
+        spec.get("persistentvolumesource")
+            .forbidden("the source is immutable after creation");
+    }
+    if spec.old.is_some_and(|old| old.has("nodeAffinity")) {
+        spec.get("nodeAffinity").immutable();
+    }
+}
+
+fn priority_class(class: &Field<'_>) {
+    let (name, value) = (class.get("metadata.name"), class.get("value"));
+    match (name.text(""), value.as_i64().unwrap_or(0)) {
+        ("system-cluster-critical", 2_000_000_000) | ("system-node-critical", 2_000_001_000) => {}
+        (text, _) if text.starts_with("system-") => name.forbidden("the prefix 'system-' is reserved"),
+        (_, number) => value.forbidden_if(number > PRIORITY_MAX, "must be at most 1000000000"),
+    }
+    fixed(class, &["value"]);
+    class.get("preemptionPolicy").immutable();
+}
+
+fn quota(spec: &Field<'_>) {
+    for (name, amount) in spec.get("hard").entries() {
+        let is_standard = QUOTA_RESOURCES.split(' ').any(|one| one == name) || name.contains("hugepages-");
+        let is_known = is_standard || (name.contains('/') && is_qualified(name));
+        amount.invalid_if(!is_known, "must be a standard resource for quota");
+        amount.invalid_if(amount.text("").starts_with('-'), "must be greater than or equal to 0");
+    }
+    let (field, scopes) = (spec.get("scopes"), spec.strings("scopes"));
+    let is_known = |scope: &String| QUOTA_SCOPES.split(' ').any(|one| one == scope);
+    field.invalid_if(!scopes.iter().all(is_known), "unsupported scope");
+    let conflicts = |scope| scopes.contains(&format!("Not{scope}")) && scopes.iter().any(|one| one == scope);
+    field.invalid_if(
+        conflicts("Terminating") || conflicts("BestEffort"),
+        "conflicting scopes",
+    );
+}
+
+fn limit(limit: &Field<'_>) {
+    let kind = limit.text("type");
+    let is_known =
+        matches!(kind, "Pod" | "Container" | "PersistentVolumeClaim") || (kind.contains('/') && is_qualified(kind));
+    limit
+        .get("type")
+        .invalid_if(!is_known, "must be a standard limit type or fully qualified");
+    for field in ["default", "defaultRequest"] {
+        limit
+            .get(field)
+            .forbidden_if(kind == "Pod", "may not be specified when `type` is 'Pod'");
+    }
+    // The lower and the upper bound, and which of them is reported.
+    let order = [
+        ("min", "max", "min"),
+        ("min", "defaultRequest", "defaultRequest"),
+        ("defaultRequest", "max", "defaultRequest"),
+        ("defaultRequest", "default", "defaultRequest"),
+        ("min", "default", "default"),
+        ("default", "max", "default"),
+    ];
+    for (lower, upper, reported) in order {
+        for (name, entry) in limit.get(reported).entries() {
+            let bounds = Quantity::from_json(&limit[lower][name]).zip(Quantity::from_json(&limit[upper][name]));
+            entry.invalid_if(
+                bounds.is_some_and(|(low, high)| low > high),
+                &format!("{lower} is greater than {upper}"),
+            );
+        }
+    }
+    for (_, ratio) in limit.get("maxLimitRequestRatio").entries() {
+        ratio.invalid_if(
+            Quantity::from_json(&ratio).is_some_and(|ratio| ratio.milli() < 1000),
+            "must be at least 1",
+        );
+    }
+}
+
+fn policy_rule(rule: &Field<'_>, is_namespaced: bool) {
+    let urls = rule.get("nonResourceURLs");
+    for field in ["apiGroups", "resources"] {
+        rule.get(field)
+            .required_if(urls.is_null(), "resource rules need at least one");
+    }
+    if !urls.is_null() {
+        urls.invalid_if(is_namespaced, "namespaced rules cannot apply to non-resource URLs");
+        let has_resources = ["apiGroups", "resources", "resourceNames"]
+            .iter()
+            .any(|field| rule.has(field));
+        urls.invalid_if(
+            has_resources,
+            "rules cannot apply to both regular resources and non-resource URLs",
+        );
+    }
+}
+
+fn binding(binding: &Field<'_>, is_namespaced: bool) {
+    let role = binding.get("roleRef");
+    role.invalid_if(role.is_changed(), "cannot change roleRef");
+    for subject in binding.each("subjects") {
+        match subject.text("kind") {
+            "ServiceAccount" => {
+                subject.get("apiGroup").one_of(&[""]);
+                subject.get("namespace").required_if(!is_namespaced, "");
+                if !subject.text("name").is_empty() {
+                    subject.get("name").check("subdomain");
+                }
+            }
+            "User" | "Group" => subject.get("apiGroup").one_of(&["rbac.authorization.k8s.io"]),
+            _ => {}
+        }
+    }
+}
+
+fn webhook(webhook: &Field<'_>) {
+    let (name, versions) = (webhook.get("name"), webhook.get("admissionReviewVersions"));
+    name.invalid_if(
+        !is_empty(&name) && name.text("").split('.').count() < 3,
+        "must be a domain with at least three segments",
+    );
+    let is_supported = versions.items("").iter().any(|one| one == "v1" || one == "v1beta1");
+    versions.invalid_if(
+        !is_supported && !is_empty(&versions),
+        "must include at least one of v1, v1beta1",
+    );
+    let (client, url) = (webhook.get("clientConfig"), webhook.get("clientConfig.url"));
+    if client.has("url") == client.has("service") {
+        client.required("exactly one of url or service is required");
+    } else if let Some(text) = url.as_str() {
+        let host = text.strip_prefix("https://").and_then(|rest| rest.split('/').next());
+        let is_valid = host.is_some_and(|host| !host.is_empty() && !host.contains('@')) && !text.contains(['?', '#']);
+        url.invalid_if(!is_valid, "must be an https URL without user, query or fragment");
+    }
+    for rule in webhook.each("rules") {
+        for list in ["operations", "apiGroups", "apiVersions"].map(|key| rule.get(key)) {
+            let items = list.items("");
+            list.invalid_if(
+                items.len() > 1 && items.iter().any(|one| one == "*"),
+                "'*' must be the only item",
+            );
+        }
+    }
+}

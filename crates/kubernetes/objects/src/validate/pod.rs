@@ -1,0 +1,390 @@
+//! The checks of pods that involve several fields.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::field::Field;
+use super::{requirement, section};
+use crate::Json;
+use crate::quantity::Quantity;
+
+const VARIABLE_FIELDS: &str = "metadata.name metadata.namespace metadata.uid spec.nodeName spec.serviceAccountName status.hostIP \
+    status.hostIPs status.podIP status.podIPs";
+const VOLUME_FIELDS: &str = "metadata.annotations metadata.labels metadata.name metadata.namespace metadata.uid";
+
+pub(super) fn check(name: &str, field: &Field<'_>) {
+    match name {
+        "Pod" => pod(&field.get("spec")),
+        "Template" => template(field, &[]),
+        "Container" => container(field),
+        "Variable" if field.has("valueFrom") => variable(field),
+        "VariableField" => field_path(field, VARIABLE_FIELDS),
+        "VolumeField" => field_path(field, VOLUME_FIELDS),
+        "FieldFiles" => field
+            .each("items")
+            .for_each(|item| section("FieldFile", &item.reported_at(field))),
+        "Volume" => volume(field),
+        "Resources" => resources(field),
+        "Spread" if field.has("minDomains") && field["whenUnsatisfiable"] != "DoNotSchedule" => {
+            field.get("minDomains").invalid("needs whenUnsatisfiable DoNotSchedule")
+        }
+        "Toleration" => toleration(field),
+        "NodeRequirement" if !matches!(field.text("operator"), "Gt" | "Lt") => requirement(field),
+        "NodeRequirement" if field.items("values").len() != 1 => field.get("values").required("must be a single value"),
+        "Profile" => {
+            let (profile, is_local) = (field.get("localhostProfile"), field["type"] == "Localhost");
+            profile.required_if(is_local, "must be set when the type is Localhost");
+            profile.invalid_if(!is_local && !profile.is_null(), "needs the type Localhost");
+        }
+        "Privileges" if field["allowPrivilegeEscalation"] == false => {
+            let is_admin = field.items("capabilities.add").iter().any(|one| one == "CAP_SYS_ADMIN");
+            let detail = "allowPrivilegeEscalation cannot be false with privileged or CAP_SYS_ADMIN";
+            field.invalid_if(field.is_true("privileged") || is_admin, detail);
+        }
+        _ => {}
+    }
+}
+
+fn pod(spec: &Field<'_>) {
+    self::spec(spec, &[]);
+    let Some(old) = spec.old else {
+        return spec
+            .get("ephemeralContainers")
+            .forbidden_if(true, "cannot be set on create");
+    };
+    for list in ["containers", "initContainers"] {
+        if old.items(list).len() != spec.items(list).len() {
+            return spec.get(list).forbidden("pod updates may not add or remove containers");
+        }
+    }
+    let deadline = spec.get("activeDeadlineSeconds");
+    if let Some(previous) = old.integer("activeDeadlineSeconds") {
+        deadline.invalid_if(
+            deadline.as_i64().is_none_or(|new| new > previous),
+            "may only be lowered",
+        );
+    }
+    let identities = |spec: &Value, list: &str| -> BTreeSet<String> {
+        let identity = |item: &Value| {
+            ["name", "key", "operator", "value", "effect"]
+                .map(|key| item.text(key))
+                .join("\n")
+        };
+        spec.items(list).iter().map(identity).collect()
+    };
+    if !identities(old, "tolerations").is_subset(&identities(spec, "tolerations")) {
+        spec.get("tolerations")
+            .forbidden("existing tolerations can not be modified except for tolerationSeconds");
+    }
+    if !identities(spec, "schedulingGates").is_subset(&identities(old, "schedulingGates")) {
+        spec.get("schedulingGates")
+            .forbidden("scheduling gates can only be removed");
+    }
+    if fixed_part(old) != fixed_part(spec) {
+        spec.forbidden(
+            "pod updates may not change fields other than `spec.containers[*].image`, `spec.initContainers[*].image`, \
+             `spec.activeDeadlineSeconds` and `spec.tolerations`",
+        );
+    }
+}
+
+/// Returns the part of a Pod's spec that an update must not change.
+fn fixed_part(spec: &Value) -> Value {
+    let mut spec = spec.clone();
+    for field in ["activeDeadlineSeconds", "tolerations", "schedulingGates"] {
+        spec.remove_at(field);
+    }
+    for list in ["containers", "initContainers"] {
+        spec.items_mut(list)
+            .iter_mut()
+            .for_each(|container| drop(container.remove_at("image")));
+    }
+    spec
+}
+
+/// Checks a pod template, whose containers may also mount `claims`, the claim templates of a StatefulSet.
+pub(super) fn template(template: &Field<'_>, claims: &[Value]) {
+    section("TemplateMetadata", &template.get("metadata").reported_at(template));
+    template
+        .get("spec.ephemeralContainers")
+        .forbidden_if(true, "not allowed in a pod template");
+    spec(&template.get("spec"), claims);
+}
+
+fn spec(spec: &Field<'_>, claims: &[Value]) {
+    section("PodSpec", spec);
+    containers(spec, &volumes(spec, claims));
+    host(spec);
+    if spec.has("os.name") {
+        spec.get("os.name")
+            .reported_at(&spec.get("os"))
+            .one_of(&["linux", "windows"]);
+    }
+    let mut domains = BTreeSet::new();
+    for spread in spec.each("topologySpreadConstraints") {
+        if !domains.insert(["topologyKey", "whenUnsatisfiable"].map(|key| spread.value.text(key))) {
+            spread.get("{topologyKey, whenUnsatisfiable}").duplicate();
+        }
+    }
+    dns(spec);
+}
+
+/// Checks the volumes and returns the names that can be mounted.
+fn volumes<'a>(spec: &Field<'a>, claims: &'a [Value]) -> BTreeSet<&'a str> {
+    let is_valid = |volume: &Field<'a>| {
+        let before = volume.error_count();
+        section("Volume", volume);
+        volume.error_count() == before
+    };
+    let valid = spec
+        .each("volumes")
+        .filter(is_valid)
+        .map(|volume| volume.value.text("name"));
+    valid
+        .chain(claims.iter().map(|claim| claim.text("metadata.name")))
+        .collect()
+}
+
+fn volume(volume: &Field<'_>) {
+    let keys = volume.as_object().into_iter().flat_map(|fields| fields.keys());
+    let mut sources: Vec<&String> = keys.filter(|key| *key != "name").collect();
+    sources.sort_by_key(|key| {
+        ["emptyDir", "hostPath", "secret"]
+            .iter()
+            .position(|first| first == key)
+            .unwrap_or(3)
+    });
+    volume.exactly_one(&sources);
+    let limit = volume.get("emptyDir.sizeLimit");
+    limit.forbidden_if(limit.text("").starts_with('-'), "must not be negative");
+    let mut paths = BTreeSet::new();
+    for source in volume.each("projected.sources") {
+        let mut files = ["secret.items", "configMap.items", "downwardAPI.items"]
+            .iter()
+            .flat_map(|list| source.value.items(list));
+        volume.get("projected").invalid_if(
+            files.any(|file| !paths.insert(file.text("path"))),
+            "conflicting duplicate paths",
+        );
+        source.forbidden_if(
+            source.as_object().is_some_and(|kinds| kinds.len() > 1),
+            "must have only one type",
+        );
+        section("FieldFiles", &source.get("downwardAPI"));
+        if source.has("serviceAccountToken") {
+            source
+                .get("serviceAccountToken.expirationSeconds")
+                .check("600..4294967296");
+            let path = source
+                .get("serviceAccountToken.path")
+                .reported_at(&volume.get("projected.path"));
+            path.required_if(true, "");
+            path.check("file");
+        }
+    }
+}
+
+fn containers(spec: &Field<'_>, volumes: &BTreeSet<&str>) {
+    let mut names = BTreeSet::new();
+    let grace = spec.integer("terminationGracePeriodSeconds").unwrap_or(i64::MAX);
+    for container in spec.each("containers").chain(spec.each("initContainers")) {
+        if !names.insert(container.value.text("name")) {
+            container.get("name").duplicate();
+        }
+        for name in container.each("volumeMounts").map(|mount| mount.get("name")) {
+            if !volumes.contains(name.text("")) {
+                name.not_found();
+            }
+        }
+        for hook in ["lifecycle.postStart.sleep", "lifecycle.preStop.sleep"] {
+            let is_too_long = container
+                .at(hook)
+                .integer("seconds")
+                .is_some_and(|seconds| !(0..=grace).contains(&seconds));
+            container
+                .get(hook)
+                .invalid_if(is_too_long, "must be between 0 and terminationGracePeriodSeconds");
+        }
+    }
+    for container in spec
+        .each("initContainers")
+        .filter(|one| one["restartPolicy"] != "Always")
+    {
+        for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
+            container
+                .get(field)
+                .forbidden_if(true, "may not be set for init containers without restartPolicy=Always");
+        }
+    }
+    for policy in spec
+        .each("initContainers")
+        .map(|one| one.get("restartPolicy"))
+        .filter(|one| !one.is_null())
+    {
+        policy.one_of(&["Always"]);
+    }
+    for container in spec.each("containers") {
+        container
+            .get("restartPolicy")
+            .forbidden_if(true, "may not be set for non-init containers");
+    }
+}
+
+fn container(container: &Field<'_>) {
+    let (mounts, mut paths) = (container.get("volumeMounts"), BTreeSet::new());
+    for mount in mounts.each("") {
+        mount
+            .get("mountPath")
+            .invalid_if(!paths.insert(mount.value.text("mountPath")), "must be unique");
+        let is_ambiguous = mount.has("subPath") && mount.has("subPathExpr");
+        mount
+            .get("subPathExpr")
+            .invalid_if(is_ambiguous, "subPathExpr and subPath are mutually exclusive");
+        let unindexed = mount.reported_at(&mounts);
+        unindexed.get("subPath").check("relative");
+        unindexed.get("subPathExpr").check("relative");
+        let propagation = unindexed.get("mountPropagation");
+        if !propagation.is_null() {
+            propagation.one_of(&["Bidirectional", "HostToContainer", "None"]);
+            let is_denied = *propagation == "Bidirectional" && !container.is_true("securityContext.privileged");
+            propagation.forbidden_if(is_denied, "Bidirectional is available only to privileged containers");
+        }
+    }
+    for source in container.items("envFrom") {
+        let is_ambiguous = source.has("configMapRef") == source.has("secretRef");
+        container
+            .get("envFrom")
+            .invalid_if(is_ambiguous, "must specify either configMapRef or secretRef");
+    }
+    for probe in [
+        "livenessProbe",
+        "readinessProbe",
+        "startupProbe",
+        "lifecycle.postStart",
+        "lifecycle.preStop",
+    ] {
+        for header in container.at(probe).items("httpGet.httpHeaders") {
+            container
+                .get(probe)
+                .get("httpGet.httpHeaders")
+                .check_text("header", header.text("name"));
+        }
+    }
+    let grace = container.get("readinessProbe.terminationGracePeriodSeconds");
+    grace.invalid_if(!grace.is_null(), "must not be set for readiness probes");
+}
+
+fn variable(variable: &Field<'_>) {
+    let source = variable.get("valueFrom");
+    let count = source.as_object().map_or(0, |kinds| kinds.len()) + usize::from(variable.has("value"));
+    if count != 1 || crate::json::is_empty(&source) {
+        source.invalid(
+            "must have exactly one of fieldRef, resourceFieldRef, configMapKeyRef and secretKeyRef, and no value",
+        );
+    }
+}
+
+fn field_path(selector: &Field<'_>, supported: &str) {
+    let path = selector.get("fieldPath");
+    let subscripted = path.text("").strip_suffix("']").and_then(|text| text.split_once("['"));
+    let is_known = [VARIABLE_FIELDS, VOLUME_FIELDS]
+        .iter()
+        .any(|all| all.split(' ').any(|one| *path == one));
+    match subscripted {
+        _ if path.text("").is_empty() => path.required(""),
+        _ if selector["apiVersion"] != "v1" => path.invalid("the apiVersion must be v1"),
+        Some(("metadata.labels", key)) => selector.check_text("qualified", key),
+        Some(("metadata.annotations", key)) => selector.check_text("qualified", &key.to_lowercase()),
+        _ if is_known => path.one_of(&supported.split(' ').collect::<Vec<_>>()),
+        _ => path.invalid(&format!("must be a label, an annotation or one of: {supported}")),
+    }
+}
+
+fn resources(resources: &Field<'_>) {
+    let (limits, requests) = (resources.get("limits"), resources.get("requests"));
+    for (name, amount) in limits.entries().chain(requests.entries()) {
+        let is_standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with("hugepages-");
+        amount.check_text("qualified", name);
+        amount.invalid_if(
+            !is_standard && !name.contains('/'),
+            "must be a standard resource for containers",
+        );
+        amount.invalid_if(amount.text("").starts_with('-'), "must be greater than or equal to 0");
+        let is_fraction = Quantity::from_json(&amount).is_some_and(|amount| amount.milli() % 1000 != 0);
+        amount.invalid_if(is_fraction && name.contains('/'), "must be an integer");
+    }
+    for (name, request) in requests.entries() {
+        let is_exact = name.starts_with("hugepages-") || (name.contains('/') && !name.contains("kubernetes.io/"));
+        let (request, limit) = (request.reported_at(&requests), &limits[name]);
+        match Quantity::from_json(&request)
+            .zip(Quantity::from_json(limit))
+            .map(|(request, limit)| request.cmp(&limit))
+        {
+            None if is_exact => limits.required("the limit must be set for resources that cannot be overcommitted"),
+            Some(order) if is_exact => request.invalid_if(
+                order.is_ne(),
+                &format!("must be equal to {name} limit of {}", limit.text("")),
+            ),
+            Some(order) => request.invalid_if(
+                order.is_gt(),
+                &format!("must be less than or equal to {name} limit of {}", limit.text("")),
+            ),
+            None => {}
+        }
+    }
+}
+
+fn toleration(toleration: &Field<'_>) {
+    let operator = toleration.get("operator");
+    if *operator == "Exists" {
+        operator.invalid_if(
+            toleration.has("value"),
+            "the value must be empty when the operator is Exists",
+        );
+    } else {
+        operator.invalid_if(!toleration.has("key"), "must be Exists when the key is empty");
+        operator.check_text("label-value", toleration.text("value"));
+    }
+    let is_misplaced = toleration.has("tolerationSeconds") && toleration["effect"] != "NoExecute";
+    toleration
+        .get("effect")
+        .invalid_if(is_misplaced, "must be NoExecute when tolerationSeconds is set");
+}
+
+/// Checks what a pod shares with its node.
+fn host(spec: &Field<'_>) {
+    let mut used = BTreeSet::new();
+    for port in spec.each("containers").flat_map(|container| container.each("ports")) {
+        let Some(number) = port.integer("hostPort") else {
+            continue;
+        };
+        if !used.insert((number, port.value.text("protocol"), port.value.text("hostIP"))) {
+            port.get("hostPort").duplicate();
+        }
+        let differs = spec.is_true("hostNetwork") && port["containerPort"] != number;
+        port.get("hostPort")
+            .invalid_if(differs, "must match containerPort when hostNetwork is true");
+    }
+    let is_ambiguous = spec.is_true("hostPID") && spec.is_true("shareProcessNamespace");
+    spec.get("shareProcessNamespace")
+        .invalid_if(is_ambiguous, "cannot be enabled together with hostPID");
+}
+
+fn dns(spec: &Field<'_>) {
+    let config = spec.get("dnsConfig");
+    let (servers, searches) = (config.get("nameservers"), config.get("searches"));
+    let needing = if config.is_null() { &config } else { &servers };
+    needing.required_if(
+        spec["dnsPolicy"] == "None",
+        "a nameserver is needed when dnsPolicy is None",
+    );
+    servers.invalid_if(servers.items("").len() > 3, "must not have more than 3 nameservers");
+    searches.invalid_if(searches.items("").len() > 32, "must not have more than 32 search paths");
+    for search in searches.each("").filter(|search| **search != ".") {
+        search.check_text("subdomain", &search.text("").trim_end_matches('.').replace('_', "a"));
+    }
+    for option in config.each("options").filter(|option| option.text("name").is_empty()) {
+        option.required("the name must not be empty");
+    }
+}

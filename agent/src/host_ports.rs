@@ -158,12 +158,8 @@ impl HostPorts {
                 .iter()
                 .find_map(|one| one.parse().ok())
         };
-        let mut server = (*shared.session_server.borrow()).or_else(known)?;
-        // A packet from a pod cannot be routed to a loopback address.
-        if server.ip().is_loopback() {
-            server.set_ip(network.gateway);
-        }
-        Some(server)
+        let current = *shared.session_server.borrow();
+        current.or_else(known)
     }
 
     fn custom_control_addresses(&self, shared: &Shared) -> BTreeSet<SocketAddr> {

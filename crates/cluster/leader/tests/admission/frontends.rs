@@ -22,7 +22,7 @@ use super::{Cluster, DeleteScope, admission, application, name, spec};
 const ADMIN: bool = true;
 const EDITOR: bool = false;
 
-fn resource(qualified: &str, spec: Value) -> Resource {
+pub(super) fn resource(qualified: &str, spec: Value) -> Resource {
     let (namespace, own) = qualified.split_once('/').expect("a qualified name");
     let spec: Spec = from_value(spec).expect("a valid spec");
     Resource::new(Some(name(namespace)), name(own), spec)
@@ -56,7 +56,7 @@ fn workload(color: &str) -> ServiceSpec {
 }
 
 impl Cluster {
-    fn store(&mut self, resource: &Resource, has_host_access: bool) -> Result<ServiceId, ApiError> {
+    pub(super) fn store(&mut self, resource: &Resource, has_host_access: bool) -> Result<ServiceId, ApiError> {
         let mut admitted = match self.state.resource(&resource.key()) {
             Some(_) => resources::update(&self.state, &self.env, resource, 0)?,
             None => resources::create(&self.state, &self.env, resource)?,
@@ -108,7 +108,7 @@ impl Cluster {
         cluster
     }
 
-    fn assigned(&self, id: ServiceId) -> FrontendAssignment {
+    pub(super) fn assigned(&self, id: ServiceId) -> FrontendAssignment {
         match common_assignment(&self.state, &AssignmentKey::Frontend(id)) {
             Some(Assignment::Frontend(assignment)) => FrontendAssignment::clone(&assignment),
             other => panic!("{other:?}"),
@@ -120,7 +120,7 @@ impl Cluster {
     }
 
     /// Commits a transaction, and returns the assignments that it makes pending for a node.
-    fn pending_after(&mut self, transaction: &Transaction, node: NodeId) -> BTreeSet<AssignmentKey> {
+    pub(super) fn pending_after(&mut self, transaction: &Transaction, node: NodeId) -> BTreeSet<AssignmentKey> {
         let mut subscriptions = Subscriptions::of(self.state.clone());
         subscriptions.open(node);
         let (_, changes) = self.state.apply(self.state.revision() + 1, 1, transaction);

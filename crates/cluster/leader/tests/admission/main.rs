@@ -5,6 +5,7 @@ mod frontends;
 mod limits;
 mod migrations;
 mod objects;
+mod pod_network;
 mod policy;
 mod pulls;
 mod suspend;

@@ -11,6 +11,8 @@ mod part;
 mod policy;
 mod service;
 mod service_view;
+#[cfg(test)]
+mod tests;
 
 use gantry_kube_objects::ResourceType;
 use gantry_model::object::{Node, NodeStatus};

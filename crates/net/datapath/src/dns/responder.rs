@@ -375,6 +375,44 @@ mod tests {
         assert!(matches!(decide(CLIENT, b"short"), Decision::Drop));
     }
 
+    #[test]
+    fn an_external_name_is_answered_with_the_addresses_of_its_target() {
+        let mut zone = zone();
+        let client = gantry_netplan::Client {
+            namespace: "shop".parse().expect("valid name"),
+            networks: [gantry_model::cluster_network::POD_NETWORK.to_string()].into(),
+            links: Default::default(),
+            confined: false,
+        };
+        zone.clients.insert(CLIENT, client);
+        for (name, target) in [("pay", "example.org"), ("loop", "loop.shop.svc.cluster.local")] {
+            let frontend = serde_json::json!({
+                "id": gantry_model::ServiceId(1), "namespace": "shop", "name": name, "endpoint_mode": "dnsrr", "external_name": target,
+            });
+            let frontend = serde_json::from_value(frontend).expect("valid frontend");
+            zone.cluster_frontends
+                .insert(format!("{name}.shop"), std::sync::Arc::new(frontend));
+        }
+        let responder = Responder::default();
+        let decide = |name: &str| {
+            let query = Query::decode(
+                &packet(&format!("{name}.shop.svc.cluster.local."), RecordType::A),
+                Transport::Udp,
+            );
+            responder.respond(&zone, CLIENT, query.expect("a query"))
+        };
+        assert_eq!(code(decide("loop")), Some(ResponseCode::ServFail));
+        assert_eq!(code(decide("missing")), Some(ResponseCode::NXDomain));
+        let Decision::Follow(alias) = decide("pay") else {
+            panic!("the target is not queried");
+        };
+        let upstream = responder.address_reply(&alias.query, vec![Ipv4Addr::new(192, 0, 2, 1)], |_| Vec::new());
+        let reply = Message::from_vec(&alias.reply(&upstream)).expect("valid message");
+        let types: Vec<RecordType> = reply.answers.iter().map(Record::record_type).collect();
+        assert_eq!(types, [RecordType::CNAME, RecordType::A]);
+        assert_eq!(reply.queries[0].name().to_string(), "pay.shop.svc.cluster.local.");
+    }
+
     proptest! {
         #[test]
         fn arbitrary_packets_do_not_panic(packet in proptest::collection::vec(any::<u8>(), 0..600)) {

@@ -1,6 +1,7 @@
 //! Example-based tests of the rules, names and warnings that services produce.
 
 mod dns;
+mod pods;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,0 +1,192 @@
+//! Named ports, network policies and Pod Security on the pod network.
+
+use gantry_leader::admission::policy::check_write;
+use gantry_leader::admission::{self, resources};
+use gantry_model::assignment::AssignmentKey;
+use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::object::{NodeFacts, Replica};
+use gantry_model::phase::{Observed, Phase};
+use gantry_model::resource::{GenericObject, NamespaceSpec, NetworkPolicy, Resource, Spec};
+use gantry_model::spec::{Application, EndpointMode, NetworkAttachment, PodSettings, ServiceSpec};
+use gantry_model::{Bytes64, NodeId, ReplicaId, Timestamp};
+use gantry_state::{Object, Op, Transaction};
+use serde_json::{Value, from_value, json};
+
+use super::frontends::resource;
+use super::{Cluster, application, name, spec};
+
+/// A pod template with the label `app` and a port named `main`.
+fn pod(app: &str, port: u16) -> ServiceSpec {
+    let mut spec = spec();
+    let attachment = NetworkAttachment {
+        network: POD_NETWORK.to_string(),
+        ..NetworkAttachment::default()
+    };
+    spec.endpoint_mode = EndpointMode::None;
+    spec.networks = [(name(POD_NETWORK), attachment)].into();
+    spec.template.labels = [("app".to_string(), app.to_string())].into();
+    spec.template.pod = Some(Box::new(PodSettings {
+        service_account: "default".to_string(),
+        ports: from_value(json!([{"name": "main", "port": port, "protocol": "tcp"}])).expect("valid ports"),
+        ..PodSettings::default()
+    }));
+    spec
+}
+
+fn policy(spec: Value) -> Resource {
+    let generic = GenericObject {
+        generic_type: NetworkPolicy::first_key("").generic_type.expect("it is generic"),
+        body: Bytes64(json!({ "spec": spec }).to_string().into_bytes()),
+    };
+    Resource::new(Some(name("shop")), name("policy"), Spec::Generic(generic))
+}
+
+impl Cluster {
+    /// Runs replica 1 of `db`.
+    fn with_db() -> Self {
+        let mut cluster = Self::new();
+        cluster.add_node(NodeFacts::default());
+        cluster.run_pod(1, "db", pod("db", 5432), true);
+        cluster
+    }
+
+    /// Applies a spec, and runs a replica of it at 10.128.1.(10 + `number`).
+    fn run_pod(&mut self, number: u8, service: &str, spec: ServiceSpec, ready: bool) {
+        self.apply(&application(&[(service, spec)]));
+        let (id, stored) = (ReplicaId(number.into()), self.service(service));
+        let replica = json!({
+            "id": id, "service": stored.id, "namespace": "shop", "service_name": service,
+            "slot": { "index": number }, "revision": stored.revision, "created_at": 0,
+        });
+        let assign = Op::Assign {
+            replica: id,
+            node: NodeId(1),
+            address: [10, 128, 1, 10 + number].into(),
+            explanation: None,
+        };
+        let observed = Observed {
+            phase: Phase::Running,
+            ready,
+            ..Observed::default()
+        };
+        let replica: Replica = from_value(replica).expect("a valid replica");
+        let ops = vec![
+            Op::put(Object::Replica(replica)),
+            assign,
+            Op::Observe { replica: id, observed },
+        ];
+        self.commit(&Transaction::new(Timestamp(1), ops));
+    }
+
+    fn db_policies(&self) -> Value {
+        json!(self.assigned(self.service("db").id).pod_policies)
+    }
+}
+
+#[test]
+fn a_named_port_is_resolved_in_each_revision() {
+    let mut cluster = Cluster::with_db();
+    cluster.run_pod(2, "db", pod("db", 6432), true);
+    cluster.run_pod(3, "db", pod("db", 6432), false);
+    let mut spec = json!({
+        "selector": {"app": "db"}, "networks": [{"name": POD_NETWORK}],
+        "ports": [{"protocol": "tcp", "port": 80, "target": 80, "target_name": "main"}],
+    });
+    for (includes_unready, expected) in [(false, &[5432, 6432][..]), (true, &[5432, 6432, 6432])] {
+        spec["includes_unready"] = includes_unready.into();
+        let id = cluster.store(&resource("shop/db", json!({ "frontend": spec })), false);
+        let assigned = cluster.assigned(id.expect("an editor may use the pod network"));
+        let ports: Vec<u16> = assigned
+            .mapped_backends(&assigned.vip_ports[0])
+            .map(|(_, port)| port)
+            .collect();
+        assert_eq!(ports, expected);
+    }
+}
+
+#[test]
+fn a_policy_follows_the_labels_of_each_replica() {
+    let mut cluster = Cluster::with_db();
+    let rule = json!({"from": [{"podSelector": {"matchLabels": {"app": "web"}}}], "ports": [{"port": "main"}]});
+    let stored = policy(json!({"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [rule]}));
+    cluster.store(&stored, false).expect("it is valid");
+    assert_eq!(
+        cluster.db_policies()[0]["ingress"],
+        json!([]),
+        "a rule without matching peers allows nothing"
+    );
+
+    cluster.run_pod(2, "web", pod("web", 80), true);
+    assert_eq!(
+        cluster.db_policies()[0]["ingress"],
+        json!([{"from": ["shop/web"], "ports": ["5432/tcp"]}])
+    );
+    cluster.run_pod(3, "web", pod("other", 80), true);
+    assert_eq!(
+        cluster.db_policies()[0]["ingress"][0]["from"],
+        json!(["10.128.1.12/32"])
+    );
+
+    cluster.run_pod(4, "db", pod("open", 5432), true);
+    let policies = cluster.db_policies();
+    assert_eq!(
+        (&policies[0]["ingress"], &policies[1]["addresses"]),
+        (&Value::Null, &json!(["10.128.1.11"]))
+    );
+}
+
+#[test]
+fn nodes_get_the_new_policy_when_a_peer_appears_or_its_namespace_is_labeled() {
+    let mut cluster = Cluster::with_db();
+    let key = AssignmentKey::Frontend(cluster.service("db").id);
+    let rule = json!({"from": [{"namespaceSelector": {"matchLabels": {"team": "a"}}}]});
+    let created = resources::create(&cluster.state, &cluster.env, &policy(json!({"ingress": [rule]})));
+    assert!(
+        cluster
+            .pending_after(&created.expect("it is valid").transaction, NodeId(1))
+            .contains(&key)
+    );
+
+    let bank = Application {
+        namespace: name("bank"),
+        ..application(&[("api", pod("api", 80))])
+    };
+    let applied = admission::apply(&cluster.state, &cluster.env, &bank, false).expect("it is valid");
+    assert!(cluster.pending_after(&applied.transaction, NodeId(1)).contains(&key));
+    assert_eq!(cluster.db_policies()[0]["ingress"], json!([]));
+
+    let mut namespace = Resource::new(None, name("bank"), Spec::Namespace(NamespaceSpec::default()));
+    namespace.metadata.labels.insert("team".to_string(), "a".to_string());
+    let created = resources::create(&cluster.state, &cluster.env, &namespace).expect("it is valid");
+    assert!(cluster.pending_after(&created.transaction, NodeId(1)).contains(&key));
+    assert_eq!(cluster.db_policies()[0]["ingress"], json!([{"from": ["bank/api"]}]));
+}
+
+#[test]
+fn a_rule_that_allows_everything_needs_no_policy_and_a_malformed_policy_allows_nothing() {
+    let mut cluster = Cluster::with_db();
+    let open = policy(json!({"policyTypes": ["Ingress", "Egress"], "ingress": [{}], "egress": [{}]}));
+    cluster.store(&open, false).expect("it is valid");
+    assert_eq!(cluster.db_policies(), json!([]));
+    cluster
+        .store(&policy(json!({"ingress": 7})), false)
+        .expect("the native API does not read the body");
+    assert_eq!(
+        cluster.db_policies(),
+        json!([{"addresses": [], "ingress": [], "egress": []}])
+    );
+}
+
+#[test]
+fn an_editor_may_join_the_pod_network_but_not_configure_it() {
+    let cluster = Cluster::new();
+    let admit = |spec| {
+        let mut decision = admission::apply(&cluster.state, &cluster.env, &application(&[("web", spec)]), false)?;
+        check_write(&cluster.state, &mut decision.transaction, false)
+    };
+    assert_eq!(admit(pod("web", 80)), Ok(()));
+    let mut internal = pod("web", 80);
+    internal.networks.values_mut().for_each(|one| one.internal = true);
+    let error = admit(internal).expect_err("it would cut off all pods");
+    assert!(error.reason.contains("shared by all namespaces"), "{error}");
+}

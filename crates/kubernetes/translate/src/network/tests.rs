@@ -1,0 +1,207 @@
+//! Services and Ingresses, from a write to their frontends, routes and views.
+
+use gantry_auth::Principal;
+use gantry_env::{Env, Seeded};
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::Timestamp;
+use gantry_model::object::{ClusterConfig, ClusterRecord, RootCertificate};
+use gantry_model::resource::{Kind, ResourceKey, Spec};
+use gantry_model::spec::IngressRule;
+use gantry_state::{Op, Outcome, State, Transaction};
+use serde_json::{Value, json};
+
+use crate::{DeleteOptions, ObjectKey, Write, operations, uid};
+
+struct Cluster {
+    state: State,
+    env: Seeded,
+    warnings: Vec<String>,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let record = ClusterRecord {
+            name: "test".to_string(),
+            created_at: Timestamp(1),
+            keys: Default::default(),
+            root: RootCertificate {
+                certificate_pem: String::new(),
+                key_pem: String::new(),
+            },
+            config: ClusterConfig::default(),
+            subnets_allocated: 0,
+            last_backup_at: None,
+            recovery: None,
+            tunnels: Default::default(),
+        };
+        let (mut state, env) = (State::default(), Seeded::new(1, Timestamp(1)));
+        state.apply(1, 1, &Transaction::new(env.now(), vec![Op::put(record)]));
+        let warnings = Vec::new();
+        Self { state, env, warnings }
+    }
+
+    fn write<T>(&mut self, step: impl FnOnce(&mut Write<'_>) -> Result<T, Status>) -> Result<T, Status> {
+        let principal = Principal::admin("test");
+        let mut write = Write::new(&self.state, &self.env, &principal, &[]);
+        let result = step(&mut write)?;
+        let (transaction, warnings) = write.finish();
+        let (outcome, _) = self.state.apply(self.state.revision() + 1, 1, &transaction);
+        assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
+        self.warnings = warnings;
+        Ok(result)
+    }
+
+    fn create(&mut self, kind: &str, name: &str, mut object: Value) -> Result<Value, Status> {
+        let resource = ResourceType::named(kind);
+        object.set("kind", kind);
+        object.set("apiVersion", resource.api_version());
+        object.set("metadata.namespace", "default");
+        object.set("metadata.name", name);
+        object.set("metadata.uid", uid::generate(&self.env));
+        self.write(|write| Ok(operations::put(write, resource, "", None, &object)?.value))
+    }
+
+    fn service(&mut self, name: &str, mut spec: Value) -> Result<Value, Status> {
+        spec.set("selector", json!({"app": name}));
+        spec.set_default("ports", json!([{"name": "web", "port": 8080, "targetPort": "http"}]));
+        self.create("Service", name, json!({ "spec": spec }))
+    }
+
+    fn spec(&self, kind: Kind, name: &str) -> Option<&Spec> {
+        Some(&self.state.resource(&ResourceKey::new(kind, "default", name))?.spec)
+    }
+
+    fn rules(&self, name: &str) -> Vec<&IngressRule> {
+        match self.spec(Kind::Route, name) {
+            Some(Spec::Route(route)) => route.rules.iter().map(|one| &one.rule).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    #[track_caller]
+    fn assert_warned(&self, text: &str) {
+        assert!(
+            self.warnings.iter().any(|one| one.contains(text)),
+            "{:?}",
+            self.warnings
+        );
+    }
+}
+
+fn ingress(port: Value) -> Value {
+    let backend = json!({"service": {"name": "web", "port": port}});
+    let paths = json!([{"path": "/api", "pathType": "Exact", "backend": backend}]);
+    json!({"spec": {
+        "rules": [{"host": "shop.test", "http": {"paths": paths}}], "defaultBackend": backend,
+        "tls": [{"hosts": ["*.test"], "secretName": "later"}],
+    }})
+}
+
+#[test]
+fn address_and_node_port_are_allocated_once_and_freed_by_a_deletion() {
+    let mut cluster = Cluster::new();
+    let web = cluster
+        .service("web", json!({"type": "NodePort"}))
+        .expect("it is valid");
+    let (address, port) = (web.at("spec.clusterIP"), &web["spec"]["ports"][0]);
+    let Some(Spec::Frontend(frontend)) = cluster.spec(Kind::Frontend, "web") else {
+        panic!("no frontend");
+    };
+    assert_eq!(
+        json!(frontend.status.networks.values().find_map(|one| one.vip)),
+        *address
+    );
+    assert_eq!(json!(frontend.status.published[0].published), port["nodePort"]);
+
+    let same = json!({"type": "NodePort", "clusterIP": address, "ports": [port]});
+    for (spec, text) in [
+        (json!({"clusterIP": address}), "provided IP is already allocated"),
+        (json!({"clusterIP": "192.0.2.1"}), "not in the valid range"),
+        (same.clone(), "provided port is already allocated"),
+    ] {
+        let error = cluster.service("other", spec).expect_err(text);
+        assert!(error.code == 422 && error.message.contains(text), "{error}");
+    }
+    let deleted = cluster
+        .write(|write| operations::delete(write, ResourceType::named("Service"), &web, &DeleteOptions::default()));
+    assert_eq!(deleted, Ok(None));
+    assert_eq!(
+        cluster
+            .service("other", same)
+            .expect("both are free")
+            .at("spec.clusterIP"),
+        address
+    );
+}
+
+#[test]
+fn a_load_balancer_whose_port_is_in_use_stays_pending() {
+    let mut cluster = Cluster::new();
+    for (name, published) in [("first", 2), ("second", 1)] {
+        cluster
+            .service(name, json!({"type": "LoadBalancer"}))
+            .expect("it is valid");
+        let frontend = cluster.spec(Kind::Frontend, name);
+        assert!(
+            matches!(frontend, Some(Spec::Frontend(one)) if one.status.published.len() == published),
+            "{frontend:?}"
+        );
+    }
+    cluster.assert_warned("port 8080/tcp is already published by frontend default/first");
+}
+
+#[test]
+fn an_ingress_gets_the_named_port_of_a_service_that_is_created_later() {
+    let mut cluster = Cluster::new();
+    cluster
+        .create("Ingress", "site", ingress(json!({"name": "web"})))
+        .expect("it is valid");
+    cluster.service("web", json!({})).expect("it is valid");
+    let rules = cluster.rules("site").into_iter();
+    let rules: Vec<_> = rules
+        .map(|one| (one.to_string(), one.port, one.tls.is_some()))
+        .collect();
+    assert_eq!(
+        rules,
+        ["shop.test=/api", "shop.test/"].map(|text| (text.to_string(), Some(8080), true))
+    );
+}
+
+#[test]
+fn an_ingress_for_another_controller_is_not_exposed() {
+    let mut cluster = Cluster::new();
+    let mut internal = ingress(json!({"number": 80}));
+    internal.set(
+        "metadata.annotations",
+        json!({"nginx.ingress.kubernetes.io/auth-url": "http://login"}),
+    );
+    assert_eq!(
+        cluster
+            .create("Ingress", "site", internal.clone())
+            .map_err(|error| error.code),
+        Err(422)
+    );
+    internal.set("spec.ingressClassName", "nginx");
+    cluster.create("Ingress", "site", internal).expect("it is only stored");
+    cluster.assert_warned("does not serve class \"nginx\"");
+    assert!(cluster.rules("site").is_empty());
+}
+
+#[test]
+fn the_endpoints_of_a_service_are_listed_and_cannot_be_deleted() {
+    let mut cluster = Cluster::new();
+    cluster
+        .service("web", json!({"clusterIP": "None"}))
+        .expect("it is valid");
+    let names = |kind| -> Vec<String> {
+        let entries = operations::list(&cluster.state, ResourceType::named(kind), Some("default"));
+        entries.into_iter().map(|one| one.key.name).collect()
+    };
+    assert_eq!(names("Service"), ["kubernetes", "web"]);
+    assert_eq!([names("Endpoints"), names("EndpointSlice")], [["web"], ["web-0"]]);
+    let resource = ResourceType::named("EndpointSlice");
+    let slice = operations::get(&cluster.state, resource, &ObjectKey::new("default", "web-0")).expect("it is listed");
+    assert_eq!(slice.value["metadata"]["labels"]["kubernetes.io/service-name"], "web");
+    let deleted = cluster.write(|write| operations::delete(write, resource, &slice.value, &DeleteOptions::default()));
+    assert_eq!(deleted.map_err(|error| error.code), Err(403));
+}

@@ -1,0 +1,175 @@
+//! The names, named ports, policies and API address of the pod network.
+
+use gantry_model::assignment::{PodPolicy, ReplicaHost, TargetOverride};
+use gantry_model::cluster_network::{API_ADDRESS, POD_NETWORK};
+use gantry_model::spec::PortMapping;
+use gantry_netplan::{ClusterRecord, SrvTarget};
+
+use super::*;
+
+/// A frontend whose port 80 leads to the port named `http`: 8080 in the local endpoint, and 9090 in the remote one.
+fn frontend(id: u64, namespace: &str, text: &str) -> FrontendAssignment {
+    let mut frontend = service(id, namespace, text, &[POD_NETWORK]);
+    frontend.has_selector = true;
+    frontend.vip_ports = vec![PortMapping {
+        name: Some("web".to_string()),
+        protocol: Protocol::Tcp,
+        port: 80,
+        target: 8080,
+        target_name: Some("http".to_string()),
+    }];
+    frontend.target_overrides = vec![TargetOverride {
+        replica: ReplicaId(3),
+        protocol: Protocol::Tcp,
+        name: "http".to_string(),
+        port: Some(9090),
+    }];
+    frontend
+}
+
+#[test]
+fn cluster_names_resolve_for_pods_of_every_namespace() {
+    let (mut network, client) = with_client(network(), "bank", &[POD_NETWORK]);
+    let (local, remote) = (endpoint(LOCAL, 2), endpoint(REMOTE, 3));
+    let (mut db, mut alias) = (frontend(8, "shop", "db"), frontend(9, "shop", "pay"));
+    db.endpoint_mode = EndpointMode::Dnsrr;
+    db.hosts = vec![ReplicaHost {
+        replica: local.replica,
+        address: local.address,
+        slot: local.slot,
+        hostname: Some("db-0".to_string()),
+    }];
+    alias.external_name = Some("example.com".to_string());
+    [frontend(7, "shop", "web"), db, alias]
+        .into_iter()
+        .for_each(|one| network.add_service(one));
+    let zone = network.plan().zone;
+    let target = |name: &str, address, port| SrvTarget {
+        name: format!("{name}.shop.svc.cluster.local"),
+        address,
+        port,
+    };
+    let vip = Ipv4Addr::new(10, 192, 0, 7);
+    let headless = vec![
+        target("db-0.db", local.address, 8080),
+        target("10-128-2-3.db", remote.address, 9090),
+    ];
+    for (name, expected) in [
+        ("WEB.shop.svc", ClusterRecord::Addresses(vec![vip])),
+        (
+            "db.shop.svc",
+            ClusterRecord::Addresses(vec![local.address, remote.address]),
+        ),
+        ("db-0.db.shop.svc", ClusterRecord::Addresses(vec![local.address])),
+        ("10-128-2-3.db.shop.svc", ClusterRecord::Addresses(vec![remote.address])),
+        (
+            "_web._tcp.web.shop.svc",
+            ClusterRecord::Srv(vec![target("web", vip, 80)]),
+        ),
+        ("_web._tcp.db.shop.svc", ClusterRecord::Srv(headless)),
+        ("pay.shop.svc", ClusterRecord::Alias("example.com".to_string())),
+        ("kubernetes.default.svc", ClusterRecord::Addresses(vec![API_ADDRESS])),
+        ("db-1.db.shop.svc", ClusterRecord::Missing),
+        ("web.bank.svc", ClusterRecord::Missing),
+    ] {
+        assert_eq!(
+            zone.cluster_record(client, &format!("{name}.cluster.local.")),
+            Some(expected),
+            "{name}"
+        );
+    }
+    assert_eq!(
+        zone.reverse_lookup(client, vip).as_deref(),
+        Some("web.shop.svc.cluster.local")
+    );
+}
+
+#[test]
+fn a_namespace_takes_no_name_outside_its_own_domain() {
+    let (mut pods, client) = with_client(network(), "bank", &[POD_NETWORK]);
+    for (id, namespace, text) in [
+        (7, "com", "example"),
+        (8, "evil", "example.com"),
+        (9, "db.shop", "db-0"),
+        (10, "Shop", "db"),
+    ] {
+        pods.add_service(frontend(id, namespace, text));
+    }
+    let zone = pods.plan().zone;
+    for name in ["example", "example.com", "alias"] {
+        assert_eq!(
+            (zone.lookup(client, name), zone.cluster_record(client, name)),
+            (None, None),
+            "{name}"
+        );
+    }
+    for name in ["db-0.db.shop.svc.cluster.local", "db.shop.svc.cluster.local"] {
+        assert_eq!(
+            zone.cluster_record(client, name),
+            Some(ClusterRecord::Missing),
+            "{name}"
+        );
+    }
+    let (mut other, client) = with_client(network(), "com", &["com_default"]);
+    other.add_service(frontend(7, "com", "example"));
+    assert_eq!(
+        other
+            .plan()
+            .zone
+            .cluster_record(client, "example.com.svc.cluster.local"),
+        None
+    );
+}
+
+#[test]
+fn a_named_port_leads_to_each_endpoints_own_number() {
+    let (mut before, mut web) = (network(), frontend(7, "shop", "web"));
+    web.ports = vec![PortSpec {
+        name: Some("web".to_string()),
+        ..port(30080, PortMode::Ingress)
+    }];
+    before.add_service(web.clone());
+    let rules = rules_of(&before, "t");
+    for key in ["10.192.0.7 . tcp . 80", "tcp . 30080"] {
+        for target in ["0 : 10.128.1.2 . 8080", "1 : 10.128.2.3 . 9090"] {
+            assert!(rules.contains(&format!("{key} . {target}")), "{key} {target}: {rules}");
+        }
+    }
+    let mut after = before.clone();
+    web.endpoints.push(endpoint(REMOTE, 4));
+    after.add_service(web.clone());
+    assert_eq!(after.plan_after(&before, &before.plan()), after.plan());
+
+    web.target_overrides[0].port = None;
+    after.add_service(web);
+    assert!(!after.plan().endpoints().contains(&endpoint(REMOTE, 3).address));
+}
+
+#[test]
+fn pods_of_an_earlier_revision_keep_their_own_policy() {
+    let (mut network, mut db) = (network(), service(7, "shop", "db", &[POD_NETWORK]));
+    let outside = PolicyRule {
+        from: vec![PolicyPeer::Net("192.0.2.0/24".parse().expect("a network"))],
+        ports: Vec::new(),
+    };
+    let (local, remote) = (endpoint(LOCAL, 2).address, endpoint(REMOTE, 3).address);
+    db.pod_policies = vec![
+        PodPolicy {
+            egress: Some(vec![outside]),
+            ..PodPolicy::default()
+        },
+        PodPolicy {
+            addresses: vec![remote],
+            ingress: Some(Vec::new()),
+            egress: None,
+        },
+    ];
+    network.add_service(db);
+    let sets = network.plan().ruleset.sets;
+    let keys = |set: &str| sets[set].elements.keys().copied().collect::<Vec<_>>();
+    assert_eq!(
+        [keys("limited"), keys("policed")],
+        [[Key::Address(local)], [Key::Address(remote)]]
+    );
+    assert!(rules_of(&network, "t").contains("ip daddr 192.0.2.0/24 return"));
+}

@@ -37,8 +37,8 @@ pub fn assignment(
             .then(|| shared.assignment(state, key))?,
         AssignmentKey::Peer(id) => (*id != node).then(|| shared.assignment(state, key))?,
         AssignmentKey::Data(id) => {
-            let used = replicas_on(state, node)
-                .any(|replica| spec_of(state, replica).is_some_and(|spec| spec.mounted_data().any(|used| used == *id)));
+            state.data(*id)?;
+            let used = replicas_on(state, node).any(|replica| data_keys(state, replica).contains(key));
             let is_served = || {
                 ingress::runs_on(state, node)
                     && shared.everywhere().any(|one| ingress::secrets(state, one).contains(id))
@@ -127,7 +127,9 @@ pub fn data_keys(state: &State, replica: &Replica) -> Vec<AssignmentKey> {
     let Some(spec) = spec_of(state, replica) else {
         return Vec::new();
     };
-    spec.mounted_data().map(AssignmentKey::Data).collect()
+    let referenced = spec.referenced_data();
+    let current = referenced.filter_map(|(kind, name)| Some(state.data_named(kind, &replica.namespace, &name)?.id));
+    spec.mounted_data().chain(current).map(AssignmentKey::Data).collect()
 }
 
 fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {

@@ -35,6 +35,9 @@ pub fn assignment_hashes(
             continue;
         };
         data.extend(revision.data.iter().copied().map(AssignmentKey::Data));
+        let referenced = revision.referenced.iter();
+        let current = referenced.filter_map(|(kind, name)| state.data_named(*kind, &replica.namespace, name));
+        data.extend(current.map(|record| AssignmentKey::Data(record.id)));
         if replica.node == Some(node) && replica.address.is_some() {
             let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.needs_metrics);
             hashes.push((AssignmentKey::Replica(replica.id), mark.into()));

@@ -12,6 +12,7 @@ mod ingress;
 mod members;
 mod network_policy;
 mod peers;
+mod referrers;
 mod sent;
 mod set;
 mod shared;

@@ -187,7 +187,8 @@ mod tests {
     use gantry_model::id_map::mix;
     use gantry_model::object::{Node, Replica, Service};
     use gantry_model::phase::{Desired, Observed, Phase};
-    use gantry_model::{ReplicaId, ServiceId, Timestamp};
+    use gantry_model::resource::{DataObject, Resource, Spec};
+    use gantry_model::{DataId, ReplicaId, ServiceId, Timestamp};
     use gantry_state::{Change, Key, Object, Op, Transaction};
     use serde_json::{Value, from_value, json};
 
@@ -524,6 +525,51 @@ mod tests {
             assert_eq!(held, whole(state), "step {step}");
         }
         assert_eq!(deltas_sent, 40);
+    }
+
+    #[test]
+    fn node_has_only_the_current_version_of_what_its_pods_refer_to() {
+        let secret = |name: &str, id: u64| {
+            let data = DataObject {
+                version: Some(DataId(id)),
+                ..DataObject::default()
+            };
+            Resource::new("a".parse().ok(), name.parse().expect("a name"), Spec::Secret(data))
+        };
+        let pod = json!({"containers": {"main": {"env_from": [{"source": {"kind": "secret", "name": "key"}}]}}});
+        let template = json!({"containers": [{"name": "main", "spec": {"image": "i"}}], "pod": pod});
+        let revision = json!({
+            "service": ServiceId(1), "number": 1, "created_at": 0, "cause": "apply",
+            "spec": {"mode": {"replicated": {"replicas": 1}}, "template": template},
+        });
+        let revision = put(Object::Revision(from_value(revision).expect("a revision")));
+        let mut state = State::default();
+        let mut subscriptions = Subscriptions::of(state.clone());
+        subscriptions.open(HERE);
+        let mut set = fresh(&state);
+        let steps = [
+            (vec![node(1, "ready"), service(1, &[], &json!([])), revision], None),
+            (vec![replica(1, 1), assign(1, 1)], None),
+            (vec![Op::put(secret("key", 1)), Op::put(secret("other", 2))], Some(1)),
+            (vec![Op::put(secret("key", 3))], Some(3)),
+            (vec![Op::Delete(Key::Resource(secret("key", 3).key()))], None),
+            (vec![Op::put(secret("key", 4))], Some(4)),
+            (
+                vec![Op::put(secret("key", 5)), Op::Delete(Key::Replica(ReplicaId(1)))],
+                None,
+            ),
+        ];
+        for (index, (ops, expected)) in (1..).zip(steps) {
+            let changes = apply(&mut state, index, ops);
+            subscriptions.changed(state.clone(), &changes);
+            next(&mut set, &mut subscriptions);
+            let held = set.sent.keys().filter(|key| matches!(key, AssignmentKey::Data(_)));
+            assert!(
+                held.eq(expected.map(|id| AssignmentKey::Data(DataId(id)))),
+                "step {index}"
+            );
+            assert_eq!(set.sent, fresh(&state).sent, "step {index}");
+        }
     }
 
     #[test]

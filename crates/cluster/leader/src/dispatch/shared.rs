@@ -8,7 +8,8 @@ use std::sync::Arc;
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendDelta};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::panic::contain;
-use gantry_model::{DataId, NodeId, ServiceId};
+use gantry_model::spec::DataKind;
+use gantry_model::{DataId, Name, NodeId, ServiceId};
 use gantry_state::{Change, Claimant, Key, NewEvent, State};
 
 use super::assignments::{changes_peer, common_assignment};
@@ -16,6 +17,7 @@ use super::cache::Cache;
 use super::frontends::is_routed_everywhere;
 use super::members::{Members, Networks};
 use super::peers::Peers;
+use super::referrers::Referrers;
 use super::sent::HashedAssignment;
 use crate::EVENT_QUARANTINED;
 
@@ -33,6 +35,8 @@ pub struct RevisionSummary {
     pub needs_metrics: bool,
     /// The configs and secrets that its replicas mount.
     pub data: Box<[DataId]>,
+    /// Those of which they use the current version.
+    pub referenced: Box<[(DataKind, Name)]>,
 }
 
 /// Shared assignments, and the indexes used to compute them.
@@ -50,6 +54,8 @@ pub struct SharedAssignments {
     everywhere: BTreeSet<ServiceId>,
     /// Network membership, maintained by [`super::Subscriptions`].
     pub members: Members,
+    /// The revisions that refer to configs and secrets by name.
+    pub referrers: Referrers,
     /// Assignments that could not be built. They are retried when their object changes.
     failed: BTreeSet<AssignmentKey>,
     /// The events of those failures and of quarantined nodes, until they are taken.
@@ -61,6 +67,7 @@ impl SharedAssignments {
     pub fn of(state: &State) -> Self {
         let mut shared = Self {
             members: Members::of(state),
+            referrers: Referrers::of(state),
             ..Self::default()
         };
         let frontends = state.all_claimants().filter_map(Claimant::frontend);
@@ -118,6 +125,7 @@ impl SharedAssignments {
             let summary = RevisionSummary {
                 needs_metrics: spec.needs_replica_metrics(),
                 data: spec.mounted_data().collect(),
+                referenced: spec.referenced_data().collect::<BTreeSet<_>>().into_iter().collect(),
             };
             self.revisions.insert(key, summary);
         }
@@ -168,6 +176,7 @@ impl SharedAssignments {
         }
         if let Key::Revision(service, number) = change.key {
             self.revisions.remove(&(service, number));
+            self.referrers.changed(change);
         }
         if let Key::Data(id) = change.key {
             self.invalidate(&AssignmentKey::Data(id));

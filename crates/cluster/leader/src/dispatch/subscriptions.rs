@@ -292,13 +292,26 @@ impl Subscriptions {
             (Some(Object::Cluster(_)), _) | (_, Some(Object::Cluster(_))) => {
                 fanout.all_nodes.insert(AssignmentKey::Node);
             }
-            // No replica uses a new config or secret yet.
-            (None, Some(Object::Data(data))) => note_secret(state, data, fanout),
+            // No revision is pinned to a new config or secret yet.
+            (None, Some(Object::Data(data))) => self.note_data(state, data, fanout),
             (Some(Object::Data(data)), _) => {
-                note_secret(state, data, fanout);
+                self.note_data(state, data, fanout);
                 fanout.all_nodes.insert(AssignmentKey::Data(data.id));
             }
             _ => {}
+        }
+    }
+
+    /// Pods use the newest version, so they get it and no longer need the others.
+    fn note_data(&self, state: &State, data: &DataRecord, fanout: &mut ChangeFanout) {
+        note_secret(state, data, fanout);
+        for node in self.shared.referrers.nodes(state, data) {
+            let newest = [&self.state, state].map(|one| one.data_named(data.kind, &data.namespace, &data.name));
+            let keys = newest
+                .into_iter()
+                .flatten()
+                .map(|record| AssignmentKey::Data(record.id));
+            fanout.of(node).keys.extend(keys);
         }
     }
 
@@ -322,6 +335,10 @@ impl Subscriptions {
         if desired(before) != desired(after) {
             pending.keys.insert(AssignmentKey::Replica(replica.id));
             pending.keys.extend(data_keys(state, replica));
+        }
+        if after.is_none() {
+            // Its revision may be gone too, or a newer version may have replaced the one that the node has.
+            pending.keys.extend(data_keys(&self.state, replica));
         }
     }
 

@@ -203,6 +203,34 @@ fn editor_can_only_delete_a_protected_service_without_volumes() {
 }
 
 #[test]
+fn editor_cannot_create_or_delete_a_secret_that_a_protected_pod_refers_to() {
+    let mut cluster = Cluster::new();
+    let mut agent = privileged();
+    let variables = serde_json::json!({"env_from": [{"source": {"kind": "secret", "name": "used"}}]});
+    let pod = serde_json::json!({"containers": {"main": variables}});
+    agent.template.pod = serde_json::from_value(pod).expect("valid settings");
+    cluster.write("agent", agent, ADMIN).expect("the secret need not exist");
+    let secret = |text: &str, id| {
+        let data = gantry_model::resource::DataObject {
+            version: Some(gantry_model::DataId(id)),
+            ..Default::default()
+        };
+        Resource::new(Some(name("shop")), name(text), Spec::Secret(data))
+    };
+    let as_editor = |state: &State, op| check_write(state, &mut Transaction::new(Timestamp(1), vec![op]), EDITOR);
+    as_editor(&cluster.state, Op::put(secret("other", 1))).expect("no pod refers to it");
+    let created = as_editor(&cluster.state, Op::put(secret("used", 2)));
+    assert_fails(created, ErrorCode::Denied, "used by protected");
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(secret("used", 2))]));
+    let deletion = Op::Delete(gantry_state::Key::Resource(secret("used", 2).key()));
+    assert_fails(
+        as_editor(&cluster.state, deletion),
+        ErrorCode::Denied,
+        "used by protected",
+    );
+}
+
+#[test]
 fn editor_cannot_run_a_one_off_command_as_a_protected_service() {
     let mut cluster = Cluster::new();
     cluster.write("agent", privileged(), ADMIN).expect("admins are exempt");

@@ -52,6 +52,10 @@ struct Writes<'a> {
 pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access: bool) -> Result<(), ApiError> {
     state.check_features(transaction)?;
     state.check_agents_support(transaction)?;
+    if !has_host_access {
+        let mut ops = transaction.ops.iter();
+        ops.try_for_each(|op| protected::check_data_deletion(state, op))?;
+    }
     let mut rewritten = Vec::new();
     for (namespace, writes) in writes_by_namespace(state, &transaction.ops) {
         let settings = state.namespace(namespace);

@@ -7,7 +7,7 @@ use gantry_model::object::{RolloutKind, RolloutState, Service};
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_state::State;
+use gantry_state::{Key, Op, State};
 
 use super::pod_security::{exposure_violations, violations};
 use super::{Writes, ownership};
@@ -48,6 +48,33 @@ pub(super) fn check_deletions(state: &State, level: PodSecurityLevel, writes: &W
         {
             let reason = format!("is protected, and deleting it would expose volume {volume}");
             return Err(ApiError::new(ErrorCode::Denied, service.object(), reason).hint(HINT));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `op` deletes a config or secret that a protected pod refers to. Unlike a pinned one, it can be deleted while in use.
+pub(super) fn check_data_deletion(state: &State, op: &Op) -> Result<(), ApiError> {
+    let Op::Delete(Key::Resource(key)) = op else {
+        return Ok(());
+    };
+    let Some(stored) = state.resource(key) else {
+        return Ok(());
+    };
+    let (Some((kind, _)), Some(namespace)) = (stored.data(), &stored.metadata.namespace) else {
+        return Ok(());
+    };
+    let (level, deleted) = (
+        super::enforced_level(state, namespace, false),
+        (kind, stored.metadata.name.clone()),
+    );
+    let refers = |spec: &&ServiceSpec| spec.referenced_data().any(|one| one == deleted);
+    let pods = state.services_in(namespace);
+    for service in pods.filter(|service| !service.deleting && service.spec.template.pod.is_some()) {
+        if live_specs(state, service, None).iter().any(refers) && check(state, service, level, None).is_err() {
+            let object = format!("{} {namespace}/{}", kind_name(kind), deleted.1);
+            let reason = format!("is used by protected {}", service.object());
+            return Err(ApiError::new(ErrorCode::Denied, object, reason).hint(HINT));
         }
     }
     Ok(())
@@ -103,9 +130,9 @@ pub(super) fn check_dependencies(
             continue;
         }
         let specs = live_specs(state, service, None);
-        let shared = specs
-            .iter()
-            .find_map(|spec| shared_volume(namespace, spec, &mounted).or_else(|| shared_data(state, spec, &replaced)));
+        let shared = specs.iter().find_map(|spec| {
+            shared_volume(namespace, spec, &mounted).or_else(|| shared_data(state, namespace, spec, &replaced))
+        });
         if let Some(object) = shared
             && check(state, service, level, None).is_err()
         {
@@ -139,13 +166,20 @@ fn shared_volume(namespace: &Name, spec: &ServiceSpec, mounted: &[String]) -> Op
     mounted.iter().find(is_used).map(|volume| format!("volume {volume}"))
 }
 
-fn shared_data(state: &State, spec: &ServiceSpec, replaced: &BTreeSet<(DataKind, &Name)>) -> Option<String> {
+fn shared_data(
+    state: &State,
+    namespace: &Name,
+    spec: &ServiceSpec,
+    replaced: &BTreeSet<(DataKind, &Name)>,
+) -> Option<String> {
     let certificates = spec.ingress.iter().flat_map(|rule| rule.secrets());
     let ids = spec.mounted_data().chain(certificates.filter_map(|secret| secret.id));
-    let mut used = ids.filter_map(|id| state.data(id));
-    let record = used.find(|record| replaced.contains(&(record.kind, &record.name)))?;
-    let kind = kind_name(record.kind);
-    Some(format!("{kind} {}/{}", record.namespace, record.name))
+    let pinned = ids
+        .filter_map(|id| state.data(id))
+        .map(|record| (record.kind, record.name.clone()));
+    let mut names = pinned.chain(spec.referenced_data());
+    let (kind, name) = names.find(|(kind, name)| replaced.contains(&(*kind, name)))?;
+    Some(format!("{} {namespace}/{name}", kind_name(kind)))
 }
 
 /// Returns the specs that the service runs or that an automatic rollback can return to, and that of `revision`.

@@ -287,7 +287,11 @@ impl Core {
         self.withheld = None;
         // The update may have renewed the lease.
         self.has_lease = self.shared.lease.is_held();
-        self.shared.cluster_view.store(Arc::new(ClusterView::of(&self.set)));
+        let view = Arc::new(ClusterView::of(&self.set));
+        let before = self.shared.cluster_view.swap(Arc::clone(&view));
+        if delta.complete || view.changes_pods_of(&before) {
+            self.shared.pod_data.send_replace(true);
+        }
         // Publish before notifying the workers, so that the bridge is ready sooner when they attach.
         self.publish_network();
         if delta.complete && self.is_recovered {

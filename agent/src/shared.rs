@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
-use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment};
+use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment, PodAssignment};
 use gantry_model::object::DataRecord;
 use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
@@ -46,6 +46,8 @@ pub struct Shared {
     pub evictions: watch::Sender<BTreeMap<ReplicaId, String>>,
     /// The number of in-place restarts that were requested of each replica.
     pub restarts: watch::Sender<BTreeMap<ReplicaId, u64>>,
+    /// Whether a leader has sent a set. Notifies whenever a config, a secret or the assignment of a pod changes in `cluster_view`.
+    pub pod_data: watch::Sender<bool>,
     /// The one-off commands that start with a client attached.
     pub one_offs: OneOffs,
     /// Notified when the host firewall changes, since it may now drop inbound traffic.
@@ -67,6 +69,8 @@ pub struct ClusterView {
     pub node: Option<NodeAssignment>,
     /// Configs and secrets.
     pub data: Arc<BTreeMap<DataId, DataRecord>>,
+    /// The latest assignments of the pods.
+    pub pods: BTreeMap<ReplicaId, Arc<PodAssignment>>,
     /// Services that this node can route to.
     pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// The other nodes.
@@ -88,12 +92,23 @@ impl ClusterView {
         Self {
             node: set.node().cloned(),
             data: Arc::clone(set.data()),
+            pods: set
+                .replicas()
+                .filter_map(|one| Some((one.id, one.pod.clone()?)))
+                .collect(),
             services: set.services().clone(),
             peers: set.peers().clone(),
             measured: measured.map(|replica| replica.id).collect(),
             running: running.map(|replica| (replica.id, Arc::clone(&replica.spec))).collect(),
             is_leased: set.replicas().any(|replica| replica.spec.is_leased()),
         }
+    }
+
+    /// Returns whether something that a pod of `before` can refer to may have changed.
+    #[must_use]
+    pub fn changes_pods_of(&self, before: &Self) -> bool {
+        let differs = |(id, old): (&ReplicaId, &Arc<PodAssignment>)| self.pods.get(id).is_some_and(|new| new != old);
+        !Arc::ptr_eq(&self.data, &before.data) || before.pods.iter().any(differs)
     }
 
     /// Returns the services that autoscale on request rate, keyed by their name in ingress reports.

@@ -34,6 +34,7 @@ use super::{NamedVolume, ReadyMount, ReadySource, VolumeOwner, Volumes, blocking
 
 pub(crate) use device::MountGuard;
 use device::Mounts;
+pub(crate) use ephemeral::open_if_unused;
 
 /// File with a volume's labels, stored next to its data directory.
 const LABELS: &str = "labels.json";

@@ -2,6 +2,7 @@
 
 pub(crate) mod files;
 mod joins;
+mod pod;
 mod prepare;
 mod project_files;
 pub(crate) mod template;

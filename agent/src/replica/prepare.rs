@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
+use gantry_model::cluster_network::CLUSTER_DOMAIN;
 use gantry_model::spec::{
     Container, ContainerSpec, JoinKind, JoinSource, Mount, MountKind, Propagation, anonymous_prefix,
 };
@@ -15,6 +16,7 @@ use gantry_model::{DurationMs, Name};
 use gantry_runtime::LaunchOptions;
 
 use super::files::{self, DataError, HostInfo};
+use super::pod::Pod;
 use super::template::TemplateContext;
 use super::{joins, project_files};
 use crate::disk::Record;
@@ -24,6 +26,20 @@ use crate::drivers::{
 use crate::facts::host_name;
 use crate::pressure::oom_score_adj;
 use crate::shared::Shared;
+
+/// Why a container cannot start.
+pub(super) enum PrepareError {
+    /// It counts as a failed start.
+    Failed(Failure),
+    /// The container of a pod waits for this reason, such as a missing config, for as long as it takes.
+    Blocked(String),
+}
+
+impl From<Failure> for PrepareError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
 
 /// Waits until no replica of a deleted service of the same name uses the slot's data. The leader orders all other successions, but it
 /// forgets the replicas of a service that is deleted while their node is unreachable.
@@ -49,15 +65,15 @@ pub(super) async fn prepare_container(
     shared: &Arc<Shared>,
     item: &ReplicaAssignment,
     target: &Container,
-) -> Result<LaunchSpec, Failure> {
+) -> Result<LaunchSpec, PrepareError> {
     let (required, supported) = (item.required_version, shared.versions);
     if required > supported.max {
-        return Err(Failure {
+        return Err(PrepareError::Failed(Failure {
             reason: format!(
                 "its spec requires cluster version {required}, but the agent supports {supported}: upgrade the agent"
             ),
             retryable: false,
-        });
+        }));
     }
     await_deleted_predecessor(shared, item).await;
     let id = item.spec.template.container_id(item.id, &target.name);
@@ -71,7 +87,7 @@ pub(super) async fn prepare_container(
         mut container,
         image,
         mut mounts,
-    } = content(shared, item, target, &node).await?;
+    } = pod_content(shared, item, target, &node).await?;
     container
         .oom_score_adj
         .get_or_insert_with(|| oom_score_adj(&target.resources));
@@ -110,6 +126,25 @@ struct Content {
     container: ContainerSpec,
     image: ReadyImage,
     mounts: Vec<ReadyMount>,
+}
+
+/// Like [`content`], with what a pod adds to it.
+async fn pod_content(
+    shared: &Arc<Shared>,
+    item: &ReplicaAssignment,
+    target: &Container,
+    node: &NodeAssignment,
+) -> Result<Content, PrepareError> {
+    if let Some(pod) = Pod::of(shared, item) {
+        pod.prepare_sources(target).await?;
+    }
+    let mut content = content(shared, item, target, node).await?;
+    // Fetching the image may have taken long, so the variables come from newer assignments.
+    if let Some(pod) = Pod::of(shared, item) {
+        let (spec, user) = (&mut content.container, &content.image.config.user);
+        content.mounts = pod.complete(target, spec, user, content.mounts).await?;
+    }
+    Ok(content)
 }
 
 /// Prepares the image and all mounts of a container, including those that it inherits.
@@ -448,7 +483,8 @@ fn expand(
 /// Containers on the host network also use the host's hostname.
 fn default_hostname(item: &ReplicaAssignment) -> String {
     let of_node = item.spec.host_network.then(|| host_name().ok()).flatten();
-    of_node.unwrap_or_else(|| item.id.to_string())
+    let of_pod = || Some(item.spec.template.pod.as_ref()?.host_name(item.id, item.slot));
+    of_node.or_else(of_pod).unwrap_or_else(|| item.id.to_string())
 }
 
 /// Attaches the replica to the cluster network. A replica without networks gets the host's (`network_mode: host`) or an
@@ -475,6 +511,12 @@ fn files(
     hostname: &str,
 ) -> Result<Vec<InjectedFile>, Failure> {
     let own = |path| std::fs::read_to_string(path).unwrap_or_default();
+    // The domain of a pod appears only in `/etc/hosts`, where `hostname -f` finds it.
+    let mut container = Cow::Borrowed(container);
+    if let Some(subdomain) = item.spec.template.pod.as_ref().and_then(|pod| pod.subdomain.as_ref()) {
+        container.to_mut().domainname = Some(format!("{subdomain}.{}.svc.{CLUSTER_DOMAIN}", item.namespace));
+    }
+    let container = &*container;
     let host_info = HostInfo {
         hostname,
         address: (!item.spec.networks.is_empty()).then_some(item.address),

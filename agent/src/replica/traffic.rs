@@ -25,7 +25,7 @@ pub(super) enum DrainStatus {
     Busy(Connections),
 }
 
-/// Returns the TCP ports that the service publishes or that the ingress sends requests to. The replica is ready when it
+/// Returns the TCP ports that the service publishes, that a pod declares or that the ingress sends requests to. The replica is ready when it
 /// listens on them.
 pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     if item.spec.networks.is_empty() {
@@ -34,7 +34,9 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     let ports = item.spec.ports.iter();
     let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
     let ingress = item.spec.ingress.iter().filter_map(|rule| rule.port);
-    tcp.map(|port| port.target).chain(ingress).collect()
+    let declared = item.spec.template.pod.iter().flat_map(|pod| &pod.ports);
+    let declared = declared.filter(|one| one.protocol == Protocol::Tcp).map(|one| one.port);
+    tcp.map(|port| port.target).chain(ingress).chain(declared).collect()
 }
 
 /// Waits until the replica listens on all `ports` and returns `None`, or returns a new warning about the ports that are

@@ -17,7 +17,7 @@ use gantry_lifecycle::{
 };
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
-use gantry_model::spec::RestartCondition;
+use gantry_model::spec::{CONFIG_ERROR, RestartCondition};
 use gantry_model::{ApiError, ReplicaId, Timestamp};
 use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::{Mutex, watch};
@@ -25,9 +25,9 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::joins;
-use super::prepare::prepare_container;
+use super::prepare::{PrepareError, prepare_container};
 use super::traffic::{self, DrainStatus};
+use super::{joins, pod};
 use crate::disk::{ImageMetadata, Record};
 use crate::drivers::{LaunchSpec, blocking, volumes};
 use crate::limits::{SHUTDOWN_GRACE, WORKER_RECOVERY_WAIT};
@@ -63,6 +63,8 @@ pub(crate) struct Worker {
     inbox: watch::Receiver<Option<Command>>,
     evictions: watch::Receiver<BTreeMap<ReplicaId, String>>,
     restarts: watch::Receiver<BTreeMap<ReplicaId, u64>>,
+    /// The changes since the worker was created.
+    pod_data: watch::Receiver<bool>,
     /// The last of `restarts` that was handled.
     restarted: Option<u64>,
     shutdown: CancellationToken,
@@ -90,6 +92,9 @@ pub(crate) struct Worker {
 /// The result of a background task.
 enum Outcome {
     Prepared(usize, Result<Arc<LaunchSpec>, Failure>),
+    /// With the reason, and the changes since the preparation began.
+    Blocked(usize, String, watch::Receiver<bool>),
+    Unblocked(usize),
     Event(Option<Event>),
     Drain(DrainStatus),
 }
@@ -137,6 +142,7 @@ impl Worker {
             handover: has_client.then(|| shared.one_offs.register(record.item.id)),
             evictions: shared.evictions.subscribe(),
             restarts: shared.restarts.subscribe(),
+            pod_data: shared.pod_data.subscribe(),
             restarted: None,
             shared,
             record,
@@ -178,6 +184,7 @@ impl Worker {
         // A recovered container may have exited already, and the shim that would report it may be blocked on disk I/O.
         (0..self.record.machine.containers().len()).for_each(|index| self.watch_process(index));
         self.watch_client();
+        self.watch_projections();
         self.run_queued();
         loop {
             let wake = self.select().await;
@@ -235,6 +242,12 @@ impl Worker {
                 }
             }
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),
+            Wake::Task(Ok(Outcome::Blocked(index, reason, changes))) => self.on_blocked(index, &reason, changes),
+            Wake::Task(Ok(Outcome::Unblocked(index))) => {
+                if self.record.machine.containers()[index].is_preparing() {
+                    self.prepare(index);
+                }
+            }
             Wake::Task(Ok(Outcome::Event(Some(event)))) => self.step(event),
             Wake::Task(Ok(Outcome::Drain(status))) => self.on_drain_status(status),
             Wake::Task(Err(error)) if !error.is_cancelled() => {
@@ -271,6 +284,15 @@ impl Worker {
             Err(failure) => ContainerEvent::PrepareFailed(failure),
         };
         self.step(Event::Container(index, event));
+    }
+
+    fn on_blocked(&mut self, index: usize, reason: &str, mut changes: watch::Receiver<bool>) {
+        let event = ContainerEvent::PrepareBlocked(format!("{CONFIG_ERROR}{reason}"));
+        self.step(Event::Container(index, event));
+        self.tasks.spawn(async move {
+            let _ = tokio::time::timeout(pod::RETRY_INTERVAL.to_std(), changes.changed()).await;
+            Outcome::Unblocked(index)
+        });
     }
 
     fn on_drain_status(&mut self, status: DrainStatus) {
@@ -330,6 +352,20 @@ impl Worker {
         }
     }
 
+    /// Keeps the projected volumes of a pod up to date until it is released.
+    fn watch_projections(&mut self) {
+        let settings = self.record.item.spec.template.pod.as_ref();
+        let is_live = matches!(self.record.machine.state(), State::Active | State::Stopping { .. });
+        if is_live && settings.is_some_and(|settings| !settings.projections.is_empty()) {
+            let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
+            let (changes, lock) = (self.pod_data.clone(), Arc::clone(&self.prepare_lock));
+            self.spawn(async move {
+                pod::follow_changes(&shared, &item, changes, &lock).await;
+                None
+            });
+        }
+    }
+
     fn is_idle(&self) -> bool {
         self.current.is_none() && self.queue.is_empty()
     }
@@ -384,6 +420,7 @@ impl Worker {
         let handover = self.handover_of(index);
         self.tasks.spawn(async move {
             let guard = lock.lock().await;
+            let changes = shared.pod_data.subscribe();
             let span = tracing::debug_span!(
                 target: SPAN_TARGET,
                 "prepare container",
@@ -395,7 +432,9 @@ impl Worker {
             drop(guard);
             let launch = match (launch, handover) {
                 (Ok(launch), Some(handover)) => handover.wait_for_client().await.map(|()| launch),
-                (launch, _) => launch,
+                (Ok(launch), None) => Ok(launch),
+                (Err(PrepareError::Failed(failure)), _) => Err(failure),
+                (Err(PrepareError::Blocked(reason)), _) => return Outcome::Blocked(index, reason, changes),
             };
             Outcome::Prepared(index, launch.map(Arc::new))
         });

@@ -75,6 +75,7 @@ impl Fixture {
             evictions: Default::default(),
             one_offs: Default::default(),
             restarts: Default::default(),
+            pod_data: Default::default(),
             has_session: Default::default(),
             session_server: Default::default(),
             standalone: Default::default(),

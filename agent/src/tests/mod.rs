@@ -6,6 +6,7 @@ mod core;
 mod harness;
 mod leases;
 mod names;
+mod pods;
 mod probes;
 mod real;
 mod session;

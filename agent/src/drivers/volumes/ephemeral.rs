@@ -4,7 +4,8 @@
 //! may be mounted among the other mount points.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use gantry_lifecycle::Failure;
@@ -23,9 +24,7 @@ pub(super) fn ensure(
 ) -> Result<PathBuf, Failure> {
     let path = ensure_dir(dir.join(volume.name.as_str()))?;
     if !volume.memory {
-        // The containers may run as different users.
-        fs::set_permissions(&path, Permissions::from_mode(0o777))
-            .map_err(|error| io_failure("change the mode of", &path, &error))?;
+        open_if_unused(&path).map_err(|error| io_failure("change the mode of", &path, &error))?;
         return Ok(path);
     }
     let size = volume.size.map(|size| format!(",size={}", size.0)).unwrap_or_default();
@@ -35,6 +34,15 @@ pub(super) fn ensure(
         options: format!("nosuid,nodev,mode=777{size}"),
     };
     Ok(mounts.ready(&mount_name(replica, volume.name.as_str()), &device)?.0)
+}
+
+/// Lets containers of any user write to a volume, unless one of them has taken it over or has added files.
+pub(crate) fn open_if_unused(volume: &Path) -> io::Result<()> {
+    let status = fs::metadata(volume)?;
+    if status.uid() != nix::unistd::geteuid().as_raw() || fs::read_dir(volume)?.next().is_some() {
+        return Ok(());
+    }
+    fs::set_permissions(volume, Permissions::from_mode(status.mode() | 0o777))
 }
 
 /// Frees the replica's volumes in memory.

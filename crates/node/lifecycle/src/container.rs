@@ -89,6 +89,8 @@ impl ContainerMachine {
             ContainerEvent::Paused(is_paused) => self.is_paused = is_paused && self.has_process(),
             ContainerEvent::Prepared { image_health } => actions.extend(self.on_prepared(image_health, policy)),
             ContainerEvent::PrepareFailed(failure) => self.on_prepare_failed(failure, policy, now),
+            ContainerEvent::PrepareBlocked(reason) if self.is_preparing() => self.message = reason,
+            ContainerEvent::PrepareBlocked(_) => {}
             ContainerEvent::Started { attempt, .. }
             | ContainerEvent::StartFailed { attempt, .. }
             | ContainerEvent::Exiting { attempt }
@@ -147,6 +149,12 @@ impl ContainerMachine {
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.goal == Goal::Run
+    }
+
+    /// Returns whether the machine waits for the result of a preparation.
+    #[must_use]
+    pub fn is_preparing(&self) -> bool {
+        self.stage == Stage::Preparing { retry_at: None }
     }
 
     /// Returns whether the container runs and is not being stopped.
@@ -304,7 +312,7 @@ impl ContainerMachine {
     }
 
     fn on_prepared(&mut self, image_health: Option<HealthCheck>, policy: &ContainerPolicy) -> Option<ContainerAction> {
-        if self.stage != (Stage::Preparing { retry_at: None }) {
+        if !self.is_preparing() {
             return None;
         }
         self.health_check = policy.health_check(image_health);

@@ -152,6 +152,8 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
             policy.restart.window = DurationMs::ZERO;
         }
     }
+    // A pod stays on its node, and its containers are restarted there.
+    policy.counts_starts |= spec.template.pod.is_some();
     if role == Role::Init {
         // The time that fencing allows for a shutdown does not include init containers.
         policy.stop_grace = DurationMs::ZERO;

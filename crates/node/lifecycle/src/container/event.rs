@@ -84,6 +84,8 @@ pub enum ContainerEvent {
     },
     /// Preparation failed.
     PrepareFailed(Failure),
+    /// Preparation waits for the given reason, without a limit, and the owner of the machine repeats it.
+    PrepareBlocked(String),
     /// The container's init process has executed its program.
     Started {
         /// The start attempt.

@@ -8,7 +8,7 @@ use crate::policy::{ContainerPolicy, Role};
 
 impl ContainerMachine {
     pub(super) fn on_prepare_failed(&mut self, failure: Failure, policy: &ContainerPolicy, now: Timestamp) {
-        if self.stage == (Stage::Preparing { retry_at: None }) {
+        if self.is_preparing() {
             self.retry_or_reject(failure, policy, now);
         }
     }

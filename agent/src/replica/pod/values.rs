@@ -1,0 +1,315 @@
+//! Resolves the variables, files and user of a pod from the node's assignments. This module is pure.
+//!
+//! An error is the reason why a container cannot start yet. It never quotes a value.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::Ipv4Addr;
+
+use gantry_model::Bytes64;
+use gantry_model::assignment::{PodAssignment, PodCredentials, ReplicaAssignment};
+use gantry_model::cluster_network::{API_ADDRESS, API_PORT, POD_NETWORK};
+use gantry_model::limits::ARGUMENT_BYTES_MAX;
+use gantry_model::object::DataRecord;
+use gantry_model::spec::{
+    ContainerSpec, DataKind, DataReference, EnvValue, FileSource, MountedSize, PodContainer, PodField, PodNaming,
+    PodSettings, PortMapping, ProjectedFile, Projection, Protocol, User, expand_variables, pod_uid,
+};
+
+use crate::shared::ClusterView;
+
+/// Total size of the variables and arguments of a container: what `execve(2)` accepts with the default stack limit.
+const PROCESS_BYTES_MAX: usize = 2 << 20;
+
+/// The files of a volume by path: mode and content.
+pub(super) type Files = BTreeMap<String, (u32, Bytes64)>;
+
+/// What a pod can refer to.
+#[derive(Clone, Copy)]
+pub(super) struct Values<'a> {
+    pub(super) item: &'a ReplicaAssignment,
+    pub(super) pod: &'a PodSettings,
+    pub(super) view: &'a ClusterView,
+    /// False between a reboot and the first session, when a secret that the node lacks may exist.
+    pub(super) knows_secrets: bool,
+}
+
+/// The variables of a container so far.
+#[derive(Default)]
+struct Variables {
+    values: BTreeMap<String, String>,
+    /// The size of everything that was added or expanded.
+    bytes: usize,
+}
+
+impl<'a> Values<'a> {
+    /// Sets the environment of a container, and expands the variables in its command line.
+    pub(super) fn resolve_process(&self, settings: &PodContainer, spec: &mut ContainerSpec) -> Result<(), String> {
+        let mut variables = Variables::default();
+        self.service_links(&mut variables)?;
+        for (name, value) in spec.environment.iter() {
+            value.iter().try_for_each(|value| variables.set(name, value))?;
+        }
+        for all in &settings.env_from {
+            for (key, value) in self.record(&all.source)?.iter().flat_map(|record| record.data.iter()) {
+                if let Some(text) = as_text(value) {
+                    variables.set(&format!("{}{key}", all.prefix), text)?;
+                }
+            }
+        }
+        for variable in &settings.env {
+            if let Some(value) = self.variable(&variable.value, &variables)? {
+                variables.set(&variable.name, &value)?;
+            }
+        }
+        for word in [&mut spec.entrypoint, &mut spec.command]
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            *word = variables.expand(word)?;
+            variables.count(word.len())?;
+        }
+        let resolved = variables.values.into_iter().map(|(name, value)| (name, Some(value)));
+        spec.environment.extend(resolved);
+        Ok(())
+    }
+
+    /// Returns a number that changes with the result of [`Self::files`], and reveals nothing about a secret.
+    pub(super) fn version(&self, projection: &Projection) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for source in projection.files.iter().filter_map(|file| file.source.reference()) {
+            let id = self.record(source).map(|found| found.map(|record| record.id));
+            id.hash(&mut hasher);
+        }
+        let is_credential = |file: &ProjectedFile| matches!(file.source, FileSource::Token | FileSource::CaCertificate);
+        if let Some(credentials) = self
+            .credentials()
+            .filter(|_| projection.files.iter().any(is_credential))
+        {
+            (&credentials.token, &credentials.ca_certificate).hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+
+    /// Returns the files of a volume.
+    pub(super) fn files(&self, projection: &Projection) -> Result<Files, String> {
+        let (mut files, mut size) = (Files::new(), MountedSize::default());
+        for file in &projection.files {
+            let mut add = |path: &str, content: &Bytes64| {
+                let counted = size.add_files(&[(path.to_string(), content)]);
+                counted.map_err(|reason| format!("a volume {reason}"))?;
+                files.insert(path.to_string(), (file.mode, content.clone()));
+                Ok::<(), String>(())
+            };
+            match (&file.source, self.credentials()) {
+                (FileSource::AllKeys(source), _) => {
+                    for (key, content) in self.record(source)?.iter().flat_map(|record| record.data.iter()) {
+                        add(key, content)?;
+                    }
+                }
+                (FileSource::Key { source, key }, _) => {
+                    if let Some(content) = self.key(source, key)? {
+                        add(&file.path, content)?;
+                    }
+                }
+                (FileSource::Field(field), _) => add(&file.path, &Bytes64(self.field(field).into_bytes()))?,
+                (FileSource::Token, Some(credentials)) if credentials.token.0.is_empty() => {
+                    return Err("the service account token has not reached this node yet".to_string());
+                }
+                (FileSource::Token, Some(credentials)) => add(&file.path, &credentials.token)?,
+                (FileSource::CaCertificate, Some(credentials)) => {
+                    add(&file.path, &Bytes64(credentials.ca_certificate.clone().into_bytes()))?;
+                }
+                (FileSource::Token | FileSource::CaCertificate, None) => {}
+            }
+        }
+        Ok(files)
+    }
+
+    fn variable(&self, value: &EnvValue, earlier: &Variables) -> Result<Option<String>, String> {
+        match value {
+            EnvValue::Text(text) => earlier.expand(text).map(Some),
+            EnvValue::Field(field) => Ok(Some(self.field(field))),
+            EnvValue::Key { source, key } => {
+                let not_text = || format!("key {key} of {} is not text", describe(source));
+                let text = |value: &Bytes64| as_text(value).map(str::to_string).ok_or_else(not_text);
+                self.key(source, key)?.map(text).transpose()
+            }
+        }
+    }
+
+    /// Returns the newest version of a config or secret. The node has older ones if other replicas are pinned to them.
+    fn record(&self, source: &DataReference) -> Result<Option<&'a DataRecord>, String> {
+        let versions = self.view.data.values().filter(|record| {
+            record.kind == source.kind && record.name.as_str() == source.name && record.namespace == self.item.namespace
+        });
+        match versions.max_by_key(|record| record.version) {
+            None if source.kind == DataKind::Secret && !self.knows_secrets => {
+                Err(format!("{} has not reached this node yet", describe(source)))
+            }
+            None if !source.optional => Err(format!("{} not found", describe(source))),
+            found => Ok(found),
+        }
+    }
+
+    fn key(&self, source: &DataReference, key: &str) -> Result<Option<&'a Bytes64>, String> {
+        match self.record(source)?.and_then(|record| record.data.get(key)) {
+            None if !source.optional => Err(format!("{} has no key {key}", describe(source))),
+            found => Ok(found),
+        }
+    }
+
+    fn assigned(&self) -> Option<&'a PodAssignment> {
+        let latest = self.view.pods.get(&self.item.id);
+        latest.or(self.item.pod.as_ref()).map(|assigned| &**assigned)
+    }
+
+    fn credentials(&self) -> Option<&'a PodCredentials> {
+        self.assigned()?.credentials.as_ref()
+    }
+
+    fn field(&self, field: &PodField) -> String {
+        let item = self.item;
+        let host_ip = || Some(self.assigned()?.host_ip?.to_string());
+        let amount = |divisor: &u64, of: fn(&PodAssignment) -> u64| {
+            Some(of(self.assigned()?).div_ceil((*divisor).max(1)).to_string())
+        };
+        let line = |(key, value): (String, String)| format!("{key}={}", serde_json::Value::from(value));
+        let value = match field {
+            PodField::Constant(text) => Some(text.clone()),
+            PodField::Name => Some(self.pod.pod_name(item.id, item.slot)),
+            PodField::Uid => Some(pod_uid(item.id)),
+            PodField::Index => self.pod.naming.index(item.slot).map(|index| index.to_string()),
+            PodField::Label(key) => self.labels().remove(key),
+            PodField::Labels => Some(self.labels().into_iter().map(line).collect::<Vec<_>>().join("\n")),
+            PodField::NodeName => self.view.node.as_ref().map(|node| node.name.clone()),
+            PodField::HostIp => host_ip(),
+            PodField::PodIp if item.spec.host_network => host_ip(),
+            PodField::PodIp => Some(item.address.to_string()),
+            PodField::NodeCpu(divisor) => amount(divisor, |node| node.node_cpu.0),
+            PodField::NodeMemory(divisor) => amount(divisor, |node| node.node_memory.0),
+            PodField::NodeDisk(divisor) => amount(divisor, |node| node.node_disk.0),
+        };
+        value.unwrap_or_default()
+    }
+
+    fn labels(&self) -> BTreeMap<String, String> {
+        let mut labels = self.item.spec.template.labels.clone();
+        if let PodNaming::Ordinal { .. } = self.pod.naming {
+            let own = [
+                ("statefulset.kubernetes.io/pod-name", PodField::Name),
+                ("apps.kubernetes.io/pod-index", PodField::Index),
+            ];
+            labels.extend(own.map(|(key, field)| (key.to_string(), self.field(&field))));
+        }
+        labels
+    }
+
+    /// A headless service has no virtual IP, and so no variables.
+    fn service_links(&self, variables: &mut Variables) -> Result<(), String> {
+        let api = PortMapping {
+            name: Some("https".to_string()),
+            protocol: Protocol::Tcp,
+            port: API_PORT,
+            target: API_PORT,
+        };
+        variables.link("kubernetes", API_ADDRESS, &[api])?;
+        if !self.pod.service_links {
+            return Ok(());
+        }
+        let frontends = self.view.services.values();
+        for frontend in frontends.filter(|one| one.namespace == self.item.namespace) {
+            if let Some(address) = frontend.networks.get(POD_NETWORK).and_then(|network| network.vip) {
+                variables.link(frontend.name.as_str(), address, &frontend.vip_ports)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Variables {
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let bytes = name.len() + 1 + value.len();
+        if bytes > ARGUMENT_BYTES_MAX {
+            return Err(format!("variable {name} exceeds {ARGUMENT_BYTES_MAX} bytes"));
+        }
+        self.values.insert(name.to_string(), value.to_string());
+        self.count(bytes)
+    }
+
+    fn count(&mut self, bytes: usize) -> Result<(), String> {
+        self.bytes += bytes;
+        if self.bytes > PROCESS_BYTES_MAX {
+            return Err(format!("the variables and arguments exceed {PROCESS_BYTES_MAX} bytes"));
+        }
+        Ok(())
+    }
+
+    fn expand(&self, text: &str) -> Result<String, String> {
+        let expanded = expand_variables(
+            text,
+            |name| self.values.get(name).map(String::as_str),
+            ARGUMENT_BYTES_MAX,
+        );
+        expanded.ok_or_else(|| format!("a variable or argument expands to more than {ARGUMENT_BYTES_MAX} bytes"))
+    }
+
+    /// Adds the variables of a service, including those of Docker's links.
+    fn link(&mut self, service: &str, address: Ipv4Addr, ports: &[PortMapping]) -> Result<(), String> {
+        let Some(first) = ports.first() else { return Ok(()) };
+        let mut set = |suffix: &str, value: &dyn std::fmt::Display| {
+            let name = format!("{service}_{suffix}").to_ascii_uppercase().replace('-', "_");
+            self.set(&name, &value.to_string())
+        };
+        let url = |port: &PortMapping| format!("{}://{address}:{}", port.protocol, port.port);
+        set("SERVICE_HOST", &address)?;
+        set("SERVICE_PORT", &first.port)?;
+        set("PORT", &url(first))?;
+        for port in ports {
+            if let Some(name) = &port.name {
+                set(&format!("SERVICE_PORT_{name}"), &port.port)?;
+            }
+            let stem = format!("PORT_{}_{}", port.port, port.protocol);
+            set(&stem, &url(port))?;
+            set(&format!("{stem}_PROTO"), &port.protocol)?;
+            set(&format!("{stem}_PORT"), &port.port)?;
+            set(&format!("{stem}_ADDR"), &address)?;
+        }
+        Ok(())
+    }
+}
+
+/// Applies `runAsGroup` to the image's user, and enforces `runAsNonRoot`, on which Pod Security relies.
+pub(super) fn resolve_user(settings: &PodContainer, spec: &mut ContainerSpec, image_user: &str) -> Result<(), String> {
+    let of_image = image_user.split(':').next().filter(|user| !user.is_empty());
+    let user = spec.user.as_ref().map(|own| own.user.as_str()).or(of_image);
+    let user = user.unwrap_or("0").to_string();
+    match user.parse::<u32>() {
+        _ if !settings.run_as_non_root => {}
+        // To setresuid(2), -1 means no change.
+        Ok(0 | u32::MAX) => return Err("runAsNonRoot is set, and the container would run as root".to_string()),
+        Ok(_) => {}
+        Err(_) => {
+            return Err(format!(
+                "runAsNonRoot is set, and user '{user}' is not numeric: set runAsUser"
+            ));
+        }
+    }
+    if let Some(group) = settings.run_as_group {
+        let group = Some(group.to_string());
+        spec.user = Some(Box::new(User { user, group }));
+    }
+    Ok(())
+}
+
+fn as_text(value: &Bytes64) -> Option<&str> {
+    std::str::from_utf8(&value.0).ok().filter(|text| !text.contains('\0'))
+}
+
+fn describe(source: &DataReference) -> String {
+    match source.kind {
+        DataKind::Config => format!("configmap \"{}\"", source.name),
+        DataKind::Secret => format!("secret \"{}\"", source.name),
+    }
+}

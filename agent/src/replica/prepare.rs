@@ -522,20 +522,21 @@ fn files(
         address: (!item.spec.networks.is_empty()).then_some(item.address),
         gateway: node.subnet.address(1).unwrap_or_else(|| node.subnet.base()),
     };
-    // A pod that names DNS servers and does not search the cluster domain has no use for the node's server.
-    let has_own_resolvers = item.spec.template.pod.is_some()
-        && !container.dns.is_empty()
-        && !container
-            .dns_search
-            .iter()
-            .any(|one| one.ends_with(gantry_model::cluster_network::CLUSTER_DOMAIN));
+    let is_pod = item.spec.template.pod.is_some();
+    let searches_cluster = container.dns_search.iter().any(|one| one.ends_with(CLUSTER_DOMAIN));
     let mut files = match item.spec.host_network {
-        true => files::resolution_of_node(container, hostname, (&own("/etc/hosts"), &own("/etc/resolv.conf"))),
-        false if has_own_resolvers => files::resolution_with(
-            container,
-            host_info,
-            crate::engine::resolver::resolv_conf("", container, None),
-        ),
+        true => {
+            let mut container = container.clone();
+            if is_pod && searches_cluster {
+                container.dns.insert(0, host_info.gateway.to_string());
+            }
+            files::resolution_of_node(&container, hostname, (&own("/etc/hosts"), &own("/etc/resolv.conf")))
+        }
+        // Only the node's DNS server resolves the cluster domain. A pod that does not search it uses its own servers alone.
+        false if is_pod && !searches_cluster && !container.dns.is_empty() => {
+            let resolv_conf = crate::engine::resolver::resolv_conf("", container, None);
+            files::resolution_with(container, host_info, resolv_conf)
+        }
         false => files::resolution(container, host_info),
     };
     let data = files::data(container, &shared.cluster_view.load().data).map_err(|error| Failure {

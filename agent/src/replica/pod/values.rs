@@ -213,6 +213,7 @@ impl<'a> Values<'a> {
             protocol: Protocol::Tcp,
             port: API_PORT,
             target: API_PORT,
+            target_name: None,
         };
         variables.link("kubernetes", API_ADDRESS, &[api])?;
         if !self.pod.service_links {

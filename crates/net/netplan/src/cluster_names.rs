@@ -30,9 +30,13 @@ impl Zone {
     /// its domain.
     #[must_use]
     pub fn cluster_record(&self, source: Ipv4Addr, name: &str) -> Option<ClusterRecord> {
-        self.clients
+        let is_member = self
+            .clients
             .get(&source)
-            .filter(|client| client.networks.contains(POD_NETWORK))?;
+            .is_some_and(|client| client.networks.contains(POD_NETWORK));
+        if !is_member && self.pod_gateway != Some(source) {
+            return None;
+        }
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let labels: Vec<&str> = name
             .strip_suffix(CLUSTER_DOMAIN)?

@@ -36,6 +36,8 @@ pub struct Zone {
     pub hostnames: OrdMap<(String, String, ServiceId), HostEntry>,
     /// The frontends of the pod network, by `NAME.NAMESPACE`.
     pub cluster_frontends: OrdMap<String, Arc<FrontendAssignment>>,
+    /// The address from which pods on the host network send their queries, if the node has pods.
+    pub pod_gateway: Option<Ipv4Addr>,
     /// The owners of cluster addresses, for reverse lookups.
     pub owners: AddressOwners,
     /// The cluster's pools. Reverse lookups inside them are never forwarded.
@@ -222,6 +224,7 @@ impl Zone {
     pub(crate) fn build(network: &NodeNetwork) -> Self {
         let mut zone = Self {
             pools: vec![network.replica_pool, network.service_pool],
+            pod_gateway: network.host.api_server.map(|_| network.gateway),
             ..Self::default()
         };
         let internal = isolation::internal_networks(network);

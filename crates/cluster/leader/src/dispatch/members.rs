@@ -3,10 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::id_map::IdMap;
 use gantry_model::object::{Node, Replica};
 use gantry_model::{NodeId, ServiceId, SmallMap, Text};
 use gantry_state::{Claimant, Frontend, State};
+
+use super::targets::is_host_pod;
 
 /// An interned network name, valid while the network has members. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -123,7 +126,12 @@ impl Members {
     pub fn join(&mut self, id: ServiceId, record: Option<Frontend<'_>>) -> Vec<NodeId> {
         let (presence, index) = (self.services.entry(id).or_default(), &mut self.index);
         let nodes: Vec<NodeId> = presence.nodes.0.keys().copied().collect();
-        let names = record.iter().flat_map(|one| one.networks.keys());
+        // A pod on the host network uses the names and virtual IPs of the pod network through its node.
+        let is_guest = |one: &Frontend<'_>| {
+            one.owner().is_some_and(|service| is_host_pod(&service.spec)) && !one.networks.contains_key(POD_NETWORK)
+        };
+        let names = record.iter().flat_map(|one| one.networks.keys()).map(String::as_str);
+        let names = names.chain(record.filter(is_guest).map(|_| POD_NETWORK));
         let before = std::mem::replace(&mut presence.networks, names.map(|name| index.id(name)).collect());
         for &network in presence.networks.iter().filter(|one| !before.contains(one)) {
             index.edit(network, |network| network.services.insert(id));

@@ -9,14 +9,13 @@ use gantry_model::spec::{EndpointMode, NetworkAttachment, PortMode, PortSpec, Se
 use serde_json::Value;
 
 use super::{number, protocol_of};
-use crate::Write;
 use crate::pod::Input;
 
 /// Makes a resolver try the search domains first for names with up to four dots, which covers `_PORT._tcp.SERVICE.NAMESPACE.svc`.
 const NDOTS: &str = "ndots:5";
 
 /// Puts the replicas on the pod network or the host's. They have no frontend of their own: Services select them.
-pub(crate) fn attach(write: &mut Write<'_>, input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
+pub(crate) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
     let pod = input.template.at("spec");
     spec.endpoint_mode = EndpointMode::None;
     spec.host_network = pod.is_true("hostNetwork");
@@ -28,11 +27,6 @@ pub(crate) fn attach(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Servic
         spec.networks
             .insert(Name::new(POD_NETWORK).map_err(Status::internal)?, attachment);
         spec.ports = host_ports(input).map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
-    } else if pod.text("dnsPolicy") == "ClusterFirstWithHostNet" {
-        let path = input.path;
-        write.warn(format!(
-            "{path}.dnsPolicy: a pod on the host network uses the node's DNS servers, and cannot resolve Services"
-        ));
     }
     let (search, options) = resolver(pod, input.namespace);
     let aliases = pod.items("hostAliases").iter().flat_map(|alias| {
@@ -40,15 +34,11 @@ pub(crate) fn attach(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Servic
         names.map(move |name| (name, alias.text("ip").to_string()))
     });
     let aliases: Vec<(String, String)> = aliases.collect();
-    let subdomain = Some(pod.text("subdomain")).filter(|name| !name.is_empty());
-    let subdomain = subdomain.or_else(|| spec.template.pod.as_ref()?.subdomain.as_deref());
-    let domain = subdomain.map(|name| format!("{name}.{}.svc.{CLUSTER_DOMAIN}", input.namespace));
     for container in spec.containers_mut() {
         container.dns = pod.strings("dnsConfig.nameservers");
         container.dns_search.clone_from(&search);
         container.dns_opt.clone_from(&options);
         container.extra_hosts.clone_from(&aliases);
-        container.domainname.clone_from(&domain);
     }
     Ok(())
 }
@@ -56,7 +46,12 @@ pub(crate) fn attach(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Servic
 /// Returns the search domains and the options.
 fn resolver(pod: &Value, namespace: &Name) -> (Vec<String>, Vec<String>) {
     let (mut search, mut options) = (Vec::new(), Vec::new());
-    if !pod.is_true("hostNetwork") && !matches!(pod.text("dnsPolicy"), "None" | "Default") {
+    let is_cluster_first = match pod.text("dnsPolicy") {
+        "None" | "Default" => false,
+        "ClusterFirstWithHostNet" => true,
+        _ => !pod.is_true("hostNetwork"),
+    };
+    if is_cluster_first {
         let own = format!("{namespace}.svc.");
         search.extend([own.as_str(), "svc.", ""].map(|prefix| format!("{prefix}{CLUSTER_DOMAIN}")));
         options.push(NDOTS.to_string());

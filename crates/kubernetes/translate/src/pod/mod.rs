@@ -62,7 +62,7 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
     for warning in translation.warnings {
         write.warn(warning);
     }
-    crate::network::attach(write, input, &mut translation.spec)?;
+    crate::network::attach(input, &mut translation.spec)?;
     Ok(translation.spec)
 }
 

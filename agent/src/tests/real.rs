@@ -2,6 +2,8 @@
 //!
 //! Only the server is fake. Each test creates and removes its own cgroups and directories.
 
+mod pods;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;

@@ -153,6 +153,15 @@ impl std::ops::Add for Quantity {
     }
 }
 
+impl std::ops::Neg for Quantity {
+    type Output = Self;
+
+    fn neg(self) -> Self {
+        let nano = self.nano.saturating_neg();
+        Self { nano, ..self }
+    }
+}
+
 impl PartialEq for Quantity {
     fn eq(&self, other: &Self) -> bool {
         self.nano == other.nano

@@ -1,0 +1,95 @@
+//! CustomResourceDefinitions and the validation of custom resources. Pruning and defaults are in `normalize`.
+
+mod budget;
+mod cel;
+mod definition;
+mod formats;
+mod rules;
+mod structural;
+mod values;
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+pub use definition::{name_conflicts, prepare_definition};
+
+use crate::schema::version_of;
+use crate::types::Access;
+use crate::{FieldError, Json, ResourceType};
+
+/// Returns the versions that a definition serves, the storage version first.
+#[must_use]
+pub fn types_of(definition: &Arc<Value>) -> Vec<ResourceType> {
+    let spec = definition.at("spec");
+    let mut versions: Vec<_> = spec
+        .items("versions")
+        .iter()
+        .filter(|one| one.is_true("served"))
+        .collect();
+    versions.sort_by_key(|one| !one.is_true("storage"));
+    let resource = |version: &Value| {
+        let subresources = ["status", "scale"]
+            .into_iter()
+            .filter(|name| version.at("subresources").has(name));
+        ResourceType {
+            group: spec.text("group").into(),
+            version: version.text("name").into(),
+            kind: spec.text("names.kind").into(),
+            plural: spec.text("names.plural").into(),
+            is_namespaced: spec.text("scope") == "Namespaced",
+            access: Access::ReadWrite,
+            short_names: spec.strings("names.shortNames"),
+            categories: spec.strings("names.categories"),
+            subresources: subresources.map(String::from).collect(),
+            definition: Some(Arc::clone(definition)),
+        }
+    };
+    versions.into_iter().map(resource).collect()
+}
+
+/// Validates a normalized custom resource against its schema and its rules. A value that an update leaves unchanged is accepted
+/// even if the schema no longer allows it. The cost is bounded: an object that exceeds the bound is invalid.
+#[must_use]
+pub fn validate(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Vec<FieldError> {
+    let Some(definition) = &resource.definition else {
+        return Vec::new();
+    };
+    let version = version_of(definition, &resource.version);
+    let mut errors = values::validate(
+        version.at("schema.openAPIV3Schema"),
+        "",
+        old,
+        new,
+        &mut budget::Budget::default(),
+    );
+    for key in ["specReplicasPath", "statusReplicasPath"] {
+        let path = version.at("subresources.scale").text(key);
+        let is_count = new
+            .integer(path)
+            .is_some_and(|count| (0..=i64::from(i32::MAX)).contains(&count));
+        if !path.is_empty() && new.has(path) && !is_count {
+            errors.push(FieldError::invalid(
+                path,
+                new.at(path),
+                "should be a non-negative integer",
+            ));
+        }
+    }
+    errors
+}
+
+fn join(path: &str, name: &str) -> String {
+    let separator = if path.is_empty() { "" } else { "." };
+    format!("{path:.1024}{separator}{name:.256}")
+}
+
+fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
+/// Returns the schema of a field or of a map's value, or null.
+fn property<'a>(schema: &'a Value, name: &str) -> &'a Value {
+    let values = schema.get("additionalProperties").filter(|one| one.is_object());
+    schema["properties"].get(name).or(values).unwrap_or(&Value::Null)
+}

@@ -1,0 +1,214 @@
+//! The rules of `x-kubernetes-validations`. A rule that cannot be evaluated makes the object invalid.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use serde_json::Value;
+
+use super::budget::Budget;
+use super::cel::{self, Program};
+use super::{join, property};
+use crate::{FieldError, Json};
+
+/// Longest result of a `messageExpression` in bytes, as in kube-apiserver.
+const MESSAGE_BYTES_MAX: usize = 5 * 1024;
+/// The values of `reason`.
+const REASONS: [&str; 4] = [
+    "FieldValueDuplicate",
+    "FieldValueForbidden",
+    "FieldValueInvalid",
+    "FieldValueRequired",
+];
+
+/// A value with its schema and its place in the object.
+#[derive(Clone)]
+pub(super) struct Site<'a> {
+    pub(super) schema: &'a Value,
+    pub(super) path: String,
+    pub(super) old: Option<&'a Value>,
+    pub(super) value: &'a Value,
+    /// Whether it or one of its parents equals its old value.
+    pub(super) is_unchanged: bool,
+}
+
+impl<'a> Site<'a> {
+    pub(super) fn child(&self, schema: &'a Value, path: String, old: Option<&'a Value>, value: &'a Value) -> Self {
+        Self {
+            schema,
+            path,
+            old,
+            value,
+            is_unchanged: self.is_unchanged,
+        }
+    }
+
+    /// Returns the path as errors have it.
+    pub(super) fn field(&self) -> &str {
+        if self.path.is_empty() { "<nil>" } else { &self.path }
+    }
+}
+
+/// Evaluates the rules of all sites, until the budget is exhausted.
+pub(super) fn evaluate<'a>(sites: &'a [Site<'a>], budget: &'a mut Budget) -> impl Iterator<Item = FieldError> {
+    let mut rules = Rules {
+        budget,
+        programs: BTreeMap::new(),
+    };
+    sites
+        .iter()
+        .map_while(move |site| (!rules.budget.is_exhausted()).then(|| rules.site(site)))
+        .flatten()
+}
+
+struct Rules<'a> {
+    budget: &'a mut Budget,
+    programs: BTreeMap<&'a str, Rc<Program>>,
+}
+
+impl<'a> Rules<'a> {
+    fn site(&mut self, site: &Site<'a>) -> Vec<FieldError> {
+        let mut inputs = None;
+        let failed = |rule: &'a Value| {
+            self.rule(site, rule, &mut inputs).unwrap_or_else(|error| {
+                let detail = format!("{error:.1024} evaluating rule: {:.1024}", rule.text("rule").trim());
+                Some(FieldError::invalid(site.field(), site.schema.at("type"), detail))
+            })
+        };
+        site.schema
+            .items("x-kubernetes-validations")
+            .iter()
+            .filter_map(failed)
+            .take(100)
+            .collect()
+    }
+
+    /// `inputs` keeps the converted values for the site's other rules.
+    fn rule(
+        &mut self,
+        site: &Site<'a>,
+        rule: &'a Value,
+        inputs: &mut Option<cel::Inputs>,
+    ) -> Result<Option<FieldError>, String> {
+        let program = self.program(rule.text("rule"), site.schema)?;
+        let (old, is_optional) = (site.old.filter(|old| !old.is_null()), rule.is_true("optionalOldSelf"));
+        let applies = if program.uses_old_self {
+            old.is_some() || is_optional
+        } else {
+            !site.is_unchanged
+        };
+        if !applies {
+            return Ok(None);
+        }
+        let inputs = match inputs {
+            Some(inputs) => inputs,
+            None => inputs.insert(cel::Inputs::new(site.schema, site.value, old, self.budget)?),
+        };
+        inputs.is_old_optional = is_optional;
+        if program.test(inputs, self.budget)? {
+            return Ok(None);
+        }
+        let source = rule["messageExpression"].as_str();
+        let computed = source.and_then(|source| self.program(source, site.schema).ok()?.text(inputs, self.budget));
+        let computed =
+            computed.filter(|text| !text.trim().is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n'));
+        let message = computed.or_else(|| rule["message"].as_str().map(String::from));
+        let message = message.unwrap_or_else(|| format!("failed rule: {}", rule.text("rule").trim()));
+        Ok(Some(failure(
+            site,
+            rule,
+            &format!("{:.MESSAGE_BYTES_MAX$}", message.trim()),
+        )))
+    }
+
+    fn program(&mut self, source: &'a str, schema: &Value) -> Result<Rc<Program>, String> {
+        self.budget.charge(1 + source.len() / 64)?;
+        if let Some(program) = self.programs.get(source) {
+            return Ok(Rc::clone(program));
+        }
+        let program = Rc::new(Program::compile(source, schema, self.budget)?);
+        Ok(Rc::clone(self.programs.entry(source).or_insert(program)))
+    }
+}
+
+fn failure(site: &Site<'_>, rule: &Value, message: &str) -> FieldError {
+    let path = follow(site.schema, &site.path, rule.text("fieldPath")).filter(|path| !path.is_empty());
+    let field = path.as_deref().unwrap_or(site.field());
+    match rule.text("reason") {
+        "FieldValueForbidden" => FieldError::forbidden(field, message),
+        "FieldValueRequired" => FieldError::required(field, message),
+        "FieldValueDuplicate" => FieldError::duplicate(field, site.schema.at("type")),
+        _ if site.value.is_object() || site.value.is_array() => {
+            FieldError::new(field, "FieldValueInvalid", "Invalid value", message)
+        }
+        _ => FieldError::invalid(field, site.value, message),
+    }
+}
+
+/// Appends a `fieldPath` such as `.a['b.c']` to `path`; `None` if the schema has no such field.
+fn follow(mut schema: &Value, path: &str, mut rest: &str) -> Option<String> {
+    let mut path = path.to_string();
+    while !rest.is_empty() {
+        let name;
+        (name, rest) = match rest.strip_prefix('.') {
+            Some(after) => after.split_at(after.find(['.', '[']).unwrap_or(after.len())),
+            None => rest.strip_prefix("['")?.split_once("']")?,
+        };
+        path = if schema.has("properties") {
+            join(&path, name)
+        } else {
+            format!("{path}[{name}]")
+        };
+        schema = Some(property(schema, name)).filter(|found| !found.is_null())?;
+    }
+    Some(path)
+}
+
+/// Checks a rule of a definition. `has_old_value` is false inside a list whose items have no keys.
+pub(super) fn check(
+    rule: &Value,
+    schema: &Value,
+    path: &str,
+    has_old_value: bool,
+    budget: &mut Budget,
+) -> Vec<FieldError> {
+    let invalid = |key: &str, detail: &str| FieldError::invalid(join(path, key), &rule[key], detail);
+    let mut errors = Vec::new();
+    match Program::compile(rule.text("rule"), schema, budget) {
+        _ if rule.text("rule").trim().is_empty() => {
+            errors.push(FieldError::required(join(path, "rule"), "rule is not specified"))
+        }
+        Err(error) => errors.push(invalid("rule", &format!("compilation failed: {error}"))),
+        Ok(program) if program.uses_old_self && !has_old_value => {
+            errors.push(invalid(
+                "rule",
+                "oldSelf cannot be used on the uncorrelatable portion of the schema",
+            ));
+        }
+        Ok(program) if !program.uses_old_self && rule.has("optionalOldSelf") => {
+            errors.push(invalid(
+                "optionalOldSelf",
+                "may not be set if oldSelf is not used in rule",
+            ));
+        }
+        Ok(_) => {}
+    }
+    if let Some(Err(error)) = rule["messageExpression"]
+        .as_str()
+        .map(|source| Program::compile(source, schema, budget))
+    {
+        errors.push(invalid(
+            "messageExpression",
+            &format!("messageExpression compilation failed: {error}"),
+        ));
+    }
+    if rule.text("message").trim().contains(['\r', '\n']) {
+        errors.push(invalid("message", "must not contain line breaks"));
+    }
+    if rule.has("reason") && !REASONS.contains(&rule.text("reason")) {
+        errors.push(FieldError::unsupported(join(path, "reason"), &rule["reason"], &REASONS));
+    }
+    if follow(schema, "", rule.text("fieldPath")).is_none() {
+        errors.push(invalid("fieldPath", "must be a valid path"));
+    }
+    errors
+}

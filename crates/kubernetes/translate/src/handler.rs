@@ -69,6 +69,9 @@ pub enum Propagation {
     Orphan,
 }
 
+/// Renders the entries of one state.
+pub type Renderer<'a> = Box<dyn FnMut(&Entry) -> Option<Object> + Send + 'a>;
+
 /// The behavior of a kind. The default methods store objects as documents without any effect.
 pub trait Handler: Sync {
     /// Returns everything that the other read methods depend on.
@@ -89,6 +92,11 @@ pub trait Handler: Sync {
     /// Returns an object; `None` if it does not exist in this state, which need not be the one that the entry is from.
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         document::render(state, resource, entry)
+    }
+
+    /// Returns a function that is like [`Self::render`], but may share work between the objects of a list.
+    fn renderer<'a>(&'a self, state: &'a State, resource: &'a ResourceType) -> Renderer<'a> {
+        Box::new(move |entry| self.render(state, resource, entry))
     }
 
     /// Returns the labels of an object if that is much cheaper than rendering it, so that a selector can skip it.
@@ -135,7 +143,7 @@ pub trait Handler: Sync {
 }
 
 /// The handler of custom resources and of other kinds that are only stored.
-struct Stored;
+pub(crate) struct Stored;
 
 impl Handler for Stored {}
 
@@ -145,6 +153,14 @@ pub fn of(resource: &ResourceType) -> &'static dyn Handler {
     match resource.built_in_kind() {
         "ConfigMap" => &crate::data::ConfigMaps,
         "Secret" => &crate::data::Secrets,
+
+        "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicationController" | "Job" | "CronJob" => {
+            &crate::workloads::Workloads
+        }
+        "ReplicaSet" => &crate::workloads::REPLICA_SETS,
+        "ControllerRevision" => &crate::workloads::CONTROLLER_REVISIONS,
+        "Pod" => &crate::workloads::pods::Pods,
+        "PriorityClass" => &crate::workloads::priority::PriorityClasses,
 
         "Service" => &crate::network::Services,
         "Endpoints" => &crate::network::EndpointViews::Endpoints,

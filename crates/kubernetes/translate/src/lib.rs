@@ -29,6 +29,8 @@ pub mod uid;
 
 pub mod version;
 
+pub mod workloads;
+
 mod write;
 
 pub use collector::collect;

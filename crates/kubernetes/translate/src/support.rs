@@ -22,6 +22,7 @@ use serde_json::Value;
 /// The tables, with their headings in the manual.
 const TABLES: &[(&str, &str)] = &[
     ("Configuration and access", include_str!("support/core.txt")),
+    ("Workloads", include_str!("support/workloads.txt")),
     ("Pods", include_str!("support/pod.txt")),
     ("Networking", include_str!("support/network.txt")),
 ];

@@ -5,6 +5,7 @@
 mod claims;
 mod container;
 mod environment;
+mod placement;
 mod probes;
 mod projections;
 mod security;
@@ -62,6 +63,7 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
     for warning in translation.warnings {
         write.warn(warning);
     }
+    placement::apply(write, input, &mut translation.spec)?;
     crate::network::attach(input, &mut translation.spec)?;
     Ok(translation.spec)
 }

@@ -1,0 +1,102 @@
+//! Deletes or evicts the pod of a replica. The replica is drained and stopped, and its service replaces it.
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::object::{Node, Replica, Service};
+use gantry_model::phase::Desired;
+use gantry_reconcile::eviction_blocker;
+use gantry_state::{Key, Op, State};
+use serde_json::json;
+
+use super::{is_orphan, pods, service};
+use crate::{DeleteOptions, Write};
+
+/// Fails with 429, which clients retry, while the service's disruption budget forbids stopping the replica.
+pub(super) fn check_budget(
+    state: &State,
+    resource: &ResourceType,
+    name: &str,
+    replica: &Replica,
+) -> Result<(), Status> {
+    let Some(why) = eviction_blocker(state, replica) else {
+        return Ok(());
+    };
+    let message = "Cannot evict pod as it would violate the pod's disruption budget.";
+    let mut status = Status::new(429, "TooManyRequests", message).about(resource, name);
+    status
+        .details
+        .set("causes", json!([{"reason": "DisruptionBudget", "message": why}]));
+    Err(status)
+}
+
+/// Stops the replica of a pod that is not stored.
+pub(super) fn stop(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    replica: &Replica,
+    options: &DeleteOptions,
+) -> Result<(), Status> {
+    let state = write.state().clone();
+    let Some(service) = state.service(replica.service) else {
+        return Ok(());
+    };
+    let is_other = |one: &Replica| one.id != replica.id && one.desired == Desired::Run && pods::is_visible(&state, one);
+    let is_last = !state.replicas_of(service.id).any(is_other);
+    if is_last && (service.deleting || is_orphan(service)) {
+        return service::delete(write, resource, service, options.grace_period_seconds);
+    }
+    if options.grace_period_seconds.is_some() {
+        write.warn("the grace period of the request is ignored: the pod stops with that of its template");
+    }
+    if replica.desired > Desired::Run || service.deleting {
+        return Ok(());
+    }
+    if is_orphan(service) && replica.is_active() {
+        let name = &service.name;
+        write.warn(format!(
+            "this pod is replaced although it has no owner: `gantry service rm {name}` deletes all of them"
+        ));
+    }
+    let op = if options.is_eviction && should_relocate(&state, service, replica) {
+        Op::Relocate {
+            replica: replica.id,
+            reason: Some("its pod was evicted".to_string()),
+        }
+    } else {
+        Op::SetDesiredState {
+            replica: replica.id,
+            // A replica that is not ready now may be by the time this is committed.
+            desired: if replica.holds_resources() {
+                Desired::Drain
+            } else {
+                Desired::Stop
+            },
+            reason: if options.is_eviction {
+                "its pod was evicted"
+            } else {
+                "its pod was deleted"
+            }
+            .into(),
+        }
+    };
+    // Writing the service makes concurrent evictions conflict, and subjects this to the rules for protected services.
+    write.depend_on(Key::Service(service.id));
+    write.depend_on(Key::Replica(replica.id));
+    write.add_ops(vec![op, Op::put(service.clone())])
+}
+
+/// Whether the replica is the last one that serves, on a node that is being drained, so that its successor should start first.
+fn should_relocate(state: &State, service: &Service, replica: &Replica) -> bool {
+    let spec = &service.spec;
+    let may_move = replica.slot.index().is_some() && !spec.mode.is_job() && !spec.is_exclusive() && !spec.is_pinned();
+    let is_cordoned = replica
+        .node
+        .and_then(|id| state.node(id))
+        .is_some_and(|node| !node.is_schedulable());
+    let stays = |one: &Replica| one.id != replica.id && one.is_endpoint() && one.relocation_reason().is_none();
+    may_move
+        && is_cordoned
+        && replica.is_endpoint()
+        && replica.relocation.is_none()
+        && state.nodes().any(Node::is_schedulable)
+        && !state.replicas_of(service.id).any(stays)
+}

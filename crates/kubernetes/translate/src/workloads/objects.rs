@@ -1,0 +1,167 @@
+//! The handler of the objects that own a service.
+
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_model::object::{Service, Suspension};
+use gantry_model::resource::Kind;
+use gantry_model::spec::Mode;
+use gantry_state::{Change, Key, State, Table};
+use serde_json::Value;
+
+use super::template::{self, ANNOTATION_REVISION};
+use super::{entry, identity, kind_by_mode, put_document, service, service_of, services, status, views};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document};
+
+/// Deployments, StatefulSets, DaemonSets, ReplicationControllers, Jobs and CronJobs.
+pub(crate) struct Workloads;
+
+impl Handler for Workloads {
+    fn sources(&self) -> &'static [Source] {
+        &[
+            Source::Resources(Kind::Generic),
+            Source::Table(Table::Service),
+            Source::Table(Table::Status),
+            Source::Table(Table::Revision),
+            Source::Table(Table::Replica),
+        ]
+    }
+
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        let view = || service_of(state, resource, key).map(|_| entry(resource, &key.namespace, key.name.as_str()));
+        document::find(state, resource, key).or_else(view)
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
+        let views = services(state, namespace).filter(|one| views::is_view(one) && kind_by_mode(one) == resource.kind);
+        let views = views.map(|one| entry(resource, one.namespace.as_str(), one.name.as_str()));
+        let mut entries = document::list(state, resource, namespace);
+        entries.extend(views.filter(|view| state.get(&view.source).is_none()));
+        entries
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let service = service_of(state, resource, &entry.key);
+        let stored = document::render(state, resource, entry);
+        let mut object = stored.or_else(|| service.map(|service| views::render(state, resource, service)))?;
+        if let Some(service) = service {
+            show_native_changes(&mut object.value, resource, service);
+            let keys = [Key::Service(service.id), Key::Status(service.id)].into_iter();
+            let keys = keys.chain(status::runs(state, service).map(|run| Key::Service(run.id)));
+            object.version = keys.map(|key| state.modified(&key)).fold(object.version, u64::max);
+            // The service also changes with its rollout, which must not make every update conflict.
+            object.written = object
+                .written
+                .max(state.modified(&Key::Revision(service.id, service.revision)));
+        }
+        let status = status::of(state, &object.value, service);
+        object.value.set("status", status);
+        Some(object)
+    }
+
+    fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        let (Key::Service(id) | Key::Status(id)) = change.key else {
+            return document::entry_of(resource, &change.key).into_iter().collect();
+        };
+        let services = [before, after].into_iter().flat_map(|state| {
+            let service = state.service(id);
+            service
+                .into_iter()
+                .chain(service.and_then(|run| state.service(run.owner?)))
+        });
+        let entries = services.filter_map(|service| {
+            let (kind, name, _) = identity(service);
+            (kind == resource.kind).then(|| entry(resource, service.namespace.as_str(), name.as_str()))
+        });
+        let mut entries: Vec<Entry> = entries.collect();
+        entries.dedup();
+        entries
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        subresource: &str,
+        old: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let key = ObjectKey::of(new);
+        let existing = service_of(write.state(), resource, &key).cloned();
+        if let (Some(service), None) = (&existing, document::stored(write.state(), resource, &key)) {
+            return match subresource {
+                "scale" => service::scale(write, resource, service, new),
+                _ => Err(views::read_only(resource, service)),
+            };
+        }
+        check_ordinals(resource, old, new)?;
+        let mut stored = new.clone();
+        if resource.kind == "Deployment" {
+            let mut annotations = stored.string_map("metadata.annotations");
+            annotations.remove(ANNOTATION_REVISION);
+            stored.set_or_omit(
+                "metadata.annotations",
+                gantry_kube_objects::json::from_string_map(&annotations),
+            );
+        }
+        put_document(write, resource, subresource, &stored)?;
+        match existing.filter(|one| subresource == "scale" && one.spec.autoscale.is_none() && !one.deleting) {
+            Some(service) => service::scale(write, resource, &service, new),
+            None => service::put(write, resource, new),
+        }
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let key = ObjectKey::of(old);
+        let is_stored = document::stored(write.state(), resource, &key).is_some();
+        match service_of(write.state(), resource, &key)
+            .filter(|_| !is_stored)
+            .cloned()
+        {
+            Some(run) if run.owner.is_some() => service::delete(write, resource, &run, None),
+            Some(service) => Err(views::read_only(resource, &service)),
+            None => service::delete_with_object(write, resource, old, options),
+        }
+    }
+}
+
+/// Shows what the autoscaler and the native API may have changed since the object was stored.
+fn show_native_changes(object: &mut Value, resource: &ResourceType, service: &Service) {
+    let (kind, spec) = (resource.kind.as_str(), &service.spec);
+    if let Mode::Replicated { replicas } = spec.mode {
+        object.set("spec.replicas", replicas);
+    }
+    if let Some(cron) = &spec.cron {
+        object.set("spec.suspend", cron.suspend);
+    } else if kind == "Job" && object.integer("spec.parallelism") != Some(0) {
+        object.set("spec.suspend", service.suspension == Some(Suspension::Stopped));
+    }
+    let Some(current) = template::of_spec(spec) else { return };
+    if kind == "Deployment" {
+        let revision = template::revision_number(spec).to_string();
+        template::set_entry(object, "metadata.annotations", ANNOTATION_REVISION, revision);
+    }
+    let path = if kind == "CronJob" {
+        "spec.jobTemplate.spec.template"
+    } else {
+        "spec.template"
+    };
+    let current = template::without_hash(kind, current);
+    if !object.is_true("spec.paused") && current != template::without_hash(kind, object.at(path).clone()) {
+        object.set(path, current);
+    }
+}
+
+/// Slots count from the first ordinal, so a change would rename every pod and leave its volumes behind.
+fn check_ordinals(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Result<(), Status> {
+    let path = "spec.ordinals.start";
+    if old.is_none_or(|old| old.integer(path).unwrap_or(0) == new.integer(path).unwrap_or(0)) {
+        return Ok(());
+    }
+    let error = FieldError::forbidden(path, "cannot be changed in Gantry");
+    Err(Status::invalid(resource, new.text("metadata.name"), &[error]))
+}

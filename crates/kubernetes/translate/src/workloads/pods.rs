@@ -1,0 +1,397 @@
+//! Pods: views of replicas, and submitted pods, each of which owns a service with one replica.
+//!
+//! A generated name ends with the replica's id. The name of a submitted pod or of an ordinal is shared by successive replicas, and
+//! stands for the one that may still run.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::{Json, ResourceType, Status, defaults};
+use gantry_model::object::{Replica, Service};
+use gantry_model::phase::{Desired, Phase};
+use gantry_model::resource::Kind;
+use gantry_model::spec::{PodNaming, ServiceSpec, pod_uid};
+use gantry_model::{ServiceId, Timestamp};
+use gantry_state::{Change, Key, Object as Record, State, Table};
+use serde_json::{Value, json};
+
+use super::template::{self, set_entry};
+use super::{
+    entry, eviction, identity, is_orphan, pod_status, put_document, revisions, service, service_of, services, views,
+};
+use crate::handler::Renderer;
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
+
+/// The handler of pods.
+pub(crate) struct Pods;
+
+/// What the pods of one revision have in common, by service and revision.
+type Prototypes = BTreeMap<(ServiceId, u32), Value>;
+
+/// Returns the replica of a pod.
+#[must_use]
+pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> Option<&'a Replica> {
+    let (resource, key) = (ResourceType::named("Pod"), ObjectKey::new(namespace, pod_name));
+    if document::stored(state, resource, &key).is_some() {
+        return current(state, state.replicas_of(service_of(state, resource, &key)?.id));
+    }
+    let (prefix, suffix) = pod_name.rsplit_once('-').unwrap_or((pod_name, ""));
+    let is_named = |one: &&Replica| is_visible(state, one) && name_of(state, one) == pod_name;
+    let by_id = suffix.parse().ok().and_then(|id| state.replica(id));
+    if let Some(replica) = by_id.filter(|one| one.namespace.as_str() == namespace).filter(is_named) {
+        return Some(replica);
+    }
+    let ordinal = suffix.parse::<u64>().ok();
+    let candidates =
+        service::named_after(state, namespace, pod_name).chain(service::named_after(state, namespace, prefix));
+    let replicas = candidates.flat_map(|service| {
+        let naming = service.spec.template.pod.as_ref().map(|pod| &pod.naming);
+        let may_match = move |one: &&Replica| match naming {
+            Some(PodNaming::Fixed(_)) => true,
+            Some(naming @ PodNaming::Ordinal { .. }) => naming.index(one.slot) == ordinal,
+            Some(PodNaming::Generated { .. }) | None => false,
+        };
+        state.replicas_of(service.id).filter(may_match)
+    });
+    state.replica(current(state, replicas.filter(is_named))?.id)
+}
+
+/// Returns the name of a replica's pod.
+#[must_use]
+pub fn name_of(state: &State, replica: &Replica) -> String {
+    match naming_of(state, replica) {
+        Some(naming) => naming.pod_name(replica.id, replica.slot),
+        None => format!("{}-{}", replica.service_name, replica.id),
+    }
+}
+
+/// Returns the uid of a replica's pod, unless that was submitted; see [`uid_in`].
+#[must_use]
+pub fn uid_of(replica: &Replica) -> String {
+    pod_uid(replica.id)
+}
+
+/// Returns the uid of a replica's pod. A submitted pod has its own.
+#[must_use]
+pub fn uid_in(state: &State, replica: &Replica) -> String {
+    match state.service(replica.service).map(identity) {
+        Some(("Pod", _, own)) => uid::format(own),
+        _ => uid_of(replica),
+    }
+}
+
+/// Returns whether a replica appears as a pod: until it has stopped on request, and after it has ended by itself.
+#[must_use]
+pub fn is_visible(state: &State, replica: &Replica) -> bool {
+    let Some(service) = state.service(replica.service) else {
+        return false;
+    };
+    match replica.observed.phase {
+        _ if replica.desired > Desired::Run || service.deleting => replica.holds_resources(),
+        Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => true,
+        Phase::Completed | Phase::Failed | Phase::Rejected => replica.revision == service.revision,
+        Phase::Stopped | Phase::Lost => false,
+    }
+}
+
+pub(super) fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {
+    Some(&state.revision_of(replica.service, replica.revision)?.spec)
+}
+
+/// A shared name must lead back to the service, which it does not in a copy of the spec such as a one-off command.
+fn naming_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a PodNaming> {
+    let naming = &spec_of(state, replica)?.template.pod.as_ref()?.naming;
+    match naming {
+        PodNaming::Generated { .. } => Some(naming),
+        PodNaming::Ordinal { prefix: name, .. } | PodNaming::Fixed(name) => {
+            service::is_named_after(&replica.service_name, name).then_some(naming)
+        }
+    }
+}
+
+/// Selects among replicas of one name: the oldest that is alive, preferably on a reachable node, or else the latest.
+fn current<'a>(state: &State, replicas: impl Iterator<Item = &'a Replica>) -> Option<&'a Replica> {
+    replicas.max_by_key(|one| {
+        let is_alive = !one.observed.phase.is_terminal();
+        let is_reachable = is_alive && one.node.is_none_or(|node| state.is_ready(node));
+        (
+            is_reachable,
+            is_alive,
+            Reverse(is_alive.then_some(one.created_at)),
+            one.created_at,
+        )
+    })
+}
+
+fn entry_of(state: &State, resource: &ResourceType, replica: &Replica) -> Entry {
+    let (namespace, name) = (replica.namespace.as_str(), name_of(state, replica));
+    match naming_of(state, replica) {
+        Some(PodNaming::Ordinal { .. } | PodNaming::Fixed(_)) => entry(resource, namespace, name),
+        Some(PodNaming::Generated { .. }) | None => Entry {
+            key: ObjectKey::new(namespace, name),
+            source: Key::Replica(replica.id),
+        },
+    }
+}
+
+impl Handler for Pods {
+    fn sources(&self) -> &'static [Source] {
+        &[
+            Source::Resources(Kind::Generic),
+            Source::Table(Table::Service),
+            Source::Table(Table::Revision),
+            Source::Table(Table::Replica),
+            Source::Table(Table::Node),
+        ]
+    }
+
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        let view = || replica_named(state, &key.namespace, &key.name).map(|replica| entry_of(state, resource, replica));
+        document::find(state, resource, key).or_else(view)
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
+        let replicas = services(state, namespace).flat_map(|service| state.replicas_of(service.id));
+        let mut entries = document::list(state, resource, namespace);
+        entries.extend(
+            replicas
+                .filter(|one| is_visible(state, one))
+                .map(|one| entry_of(state, resource, one)),
+        );
+        entries.sort_unstable();
+        entries.dedup();
+        entries
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        render(state, resource, entry, &mut Prototypes::new())
+    }
+
+    fn renderer<'a>(&'a self, state: &'a State, resource: &'a ResourceType) -> Renderer<'a> {
+        let mut prototypes = Prototypes::new();
+        Box::new(move |entry| render(state, resource, entry, &mut prototypes))
+    }
+
+    fn labels<'a>(&self, state: &'a State, entry: &Entry) -> Option<&'a BTreeMap<String, String>> {
+        match &entry.source {
+            Key::Resource(key) => state.resource(key).map(|stored| &stored.metadata.labels),
+            Key::Replica(id) => {
+                let template = &spec_of(state, state.replica(*id)?)?.template;
+                template.pod.as_ref().map(|_| &template.labels)
+            }
+            _ => None,
+        }
+    }
+
+    fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        let shown = |service: &Service| {
+            (
+                service.revision,
+                service.deleting,
+                service.pull.clone(),
+                service.metadata.owners.clone(),
+            )
+        };
+        let replicas: Vec<&Replica> = match (change.before.as_deref(), change.after.as_deref()) {
+            (Some(Record::Replica(replica)), _) => return vec![entry_of(before, resource, replica)],
+            (_, Some(Record::Replica(replica))) => return vec![entry_of(after, resource, replica)],
+            (Some(Record::Service(old)), Some(Record::Service(new))) if shown(old) != shown(new) => {
+                after.replicas_of(new.id).collect()
+            }
+            (Some(Record::Node(old)), Some(Record::Node(new))) if old.status != new.status => {
+                after.replicas_on(new.id).collect()
+            }
+            _ => return document::entry_of(resource, &change.key).into_iter().collect(),
+        };
+        replicas.into_iter().map(|one| entry_of(after, resource, one)).collect()
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        subresource: &str,
+        old: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let key = ObjectKey::of(new);
+        if let Some(old) = old {
+            if document::stored(write.state(), resource, &key).is_none() {
+                let why =
+                    "a pod that was not submitted itself cannot be changed in Gantry: change its template instead";
+                return Err(Status::forbidden(resource, &key.name, why));
+            }
+            for path in ["metadata.labels", "spec.tolerations"]
+                .into_iter()
+                .filter(|path| old.at(path) != new.at(path))
+            {
+                write.warn(format!(
+                    "{path}: Services, NetworkPolicies and the scheduler keep using the values that the pod was created with"
+                ));
+            }
+        }
+        put_document(write, resource, subresource, new)?;
+        service::put(write, resource, new)
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let (state, key) = (write.state().clone(), ObjectKey::of(old));
+        let replica = replica_named(&state, &key.namespace, &key.name);
+        if let Some(replica) = replica.filter(|_| options.is_eviction) {
+            eviction::check_budget(&state, resource, &key.name, replica)?;
+        }
+        match replica.filter(|_| document::stored(&state, resource, &key).is_none()) {
+            Some(replica) => eviction::stop(write, resource, replica, options),
+            None => service::delete_with_object(write, resource, old, options),
+        }
+    }
+}
+
+fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mut Prototypes) -> Option<Object> {
+    let replica = match entry.source {
+        Key::Replica(id) => state.replica(id).filter(|one| is_visible(state, one)),
+        _ => replica_named(state, &entry.key.namespace, &entry.key.name),
+    };
+    let mut object = match document::render(state, resource, entry) {
+        Some(submitted) => submitted,
+        None => view(state, replica?, &entry.key.name, prototypes)?,
+    };
+    let Some(replica) = replica else {
+        let phase = if object.value.has("metadata.deletionTimestamp") {
+            "Failed"
+        } else {
+            "Pending"
+        };
+        object.value.set("status.phase", phase);
+        return Some(object);
+    };
+    let (service, node) = (
+        state.service(replica.service)?,
+        replica.node.and_then(|id| state.node(id)),
+    );
+    if let Some(node) = node {
+        object.value.set("spec.nodeName", node.name.as_str());
+    }
+    let status = pod_status::of(service, spec_of(state, replica)?, replica, node);
+    object.value.set("status", status);
+    let shows_service = service.deleting || replica.node.is_none();
+    let down = replica.node.filter(|node| !state.is_ready(*node)).map(Key::Node);
+    let keys = [
+        Some(Key::Replica(replica.id)),
+        shows_service.then_some(Key::Service(service.id)),
+        down,
+    ];
+    object.version = keys
+        .iter()
+        .flatten()
+        .map(|key| state.modified(key))
+        .fold(object.version, u64::max);
+    Some(object)
+}
+
+/// Renders the metadata and spec of a pod that is not stored.
+fn view(state: &State, replica: &Replica, name: &str, prototypes: &mut Prototypes) -> Option<Object> {
+    let (service, spec) = (state.service(replica.service)?, spec_of(state, replica)?);
+    let prototype = prototypes.entry((service.id, replica.revision));
+    let mut pod = prototype.or_insert_with(|| prototype_of(service, spec)).clone();
+    pod.set("metadata.name", name);
+    pod.set("metadata.uid", uid_in(state, replica));
+    pod.set("metadata.creationTimestamp", format_time(replica.created_at.0));
+    if replica.desired > Desired::Run || service.deleting {
+        let requested_at = replica.desired_since.get().or(service.metadata.deleted_at);
+        let grace = spec.shutdown_time();
+        let due: Timestamp = requested_at.unwrap_or(service.updated_at).after(grace);
+        pod.set("metadata.deletionTimestamp", format_time(due.0));
+        pod.set("metadata.deletionGracePeriodSeconds", grace.0 / 1000);
+    }
+    if let Some(naming @ PodNaming::Ordinal { .. }) = naming_of(state, replica) {
+        add_ordinal(&mut pod, spec, name, naming.index(replica.slot).unwrap_or(0));
+    }
+    Some(Object {
+        value: pod,
+        version: 0,
+        written: 0,
+    })
+}
+
+fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
+    let mut template = views::pod_template(service.name.as_str(), spec);
+    let metadata = json!({"name": "", "namespace": service.namespace.as_str()});
+    let mut pod =
+        json!({"kind": "Pod", "apiVersion": "v1", "metadata": metadata, "spec": template.at_mut("spec").take()});
+    for path in ["metadata.labels", "metadata.annotations"] {
+        pod.set_or_omit(path, template.at_mut(path).take());
+    }
+    pod.set("metadata.generation", 1);
+    if let Some((kind, name, uid)) = controller(service, spec) {
+        pod.set("metadata.generateName", format!("{name}-"));
+        pod.set(
+            "metadata.ownerReferences",
+            vec![document::owner_reference(kind, &name, &uid)],
+        );
+    }
+    if let Some(settings) = &spec.template.pod {
+        pod.set_or_omit("spec.serviceAccountName", settings.service_account.as_str());
+        pod.set_or_omit("spec.subdomain", settings.subdomain.clone());
+    }
+    defaults::apply(ResourceType::named("Pod"), &mut pod);
+    pod
+}
+
+/// Returns the kind, name and uid of the object that controls the pods of a revision.
+fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, String, String)> {
+    let (kind, name, owner) = identity(service);
+    if kind == "Pod" || is_orphan(service) {
+        return None;
+    }
+    match template::hash_of(kind, spec).filter(|_| kind == "Deployment" && spec.template.pod.is_some()) {
+        Some(hash) => {
+            let (name, uid) = revisions::name_and_uid(service, hash);
+            Some(("ReplicaSet", name, uid))
+        }
+        None => Some((kind, name.to_string(), uid::format(owner))),
+    }
+}
+
+/// Adds what distinguishes a pod of a StatefulSet or of an indexed Job.
+fn add_ordinal(pod: &mut Value, spec: &ServiceSpec, name: &str, ordinal: u64) {
+    pod.set_default("spec.hostname", name);
+    if spec.mode.is_job() {
+        for path in ["metadata.labels", "metadata.annotations"] {
+            set_entry(
+                pod,
+                path,
+                "batch.kubernetes.io/job-completion-index",
+                ordinal.to_string(),
+            );
+        }
+        return;
+    }
+    set_entry(pod, "metadata.labels", "statefulset.kubernetes.io/pod-name", name);
+    set_entry(
+        pod,
+        "metadata.labels",
+        "apps.kubernetes.io/pod-index",
+        ordinal.to_string(),
+    );
+    // A mount without a volume is that of a claim template.
+    let mut volumes = pod.items("spec.volumes").to_vec();
+    let containers = pod
+        .items("spec.containers")
+        .iter()
+        .chain(pod.items("spec.initContainers"));
+    for mount in containers.flat_map(|container| container.items("volumeMounts")) {
+        let volume = mount.text("name");
+        if volumes.iter().all(|one| one.text("name") != volume) {
+            volumes.push(json!({"name": volume, "persistentVolumeClaim": {"claimName": format!("{volume}-{name}")}}));
+        }
+    }
+    pod.set_or_omit("spec.volumes", volumes);
+}

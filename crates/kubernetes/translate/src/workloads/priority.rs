@@ -1,0 +1,131 @@
+//! PriorityClasses, and the native priority that their values stand for.
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::spec::PRIORITY_MAX;
+use gantry_state::State;
+use serde_json::{Value, json};
+
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, operations, uid};
+
+/// The classes that every Kubernetes cluster has.
+const BUILT_IN: [(&str, i64); 2] = [
+    ("system-cluster-critical", 2_000_000_000),
+    ("system-node-critical", 2_000_001_000),
+];
+
+/// The handler of PriorityClasses.
+pub(crate) struct PriorityClasses;
+
+/// Returns the class of this name, or for an empty name the default class, if it exists.
+pub(crate) fn class(state: &State, name: &str) -> Option<Value> {
+    if name.is_empty() {
+        let all = document::read_all(state, "PriorityClass", None).into_iter();
+        return all
+            .filter(|one| one.is_true("globalDefault"))
+            .min_by_key(|one| one.integer("value"));
+    }
+    operations::get(state, ResourceType::named("PriorityClass"), &ObjectKey::new("", name)).map(|found| found.value)
+}
+
+/// Maps a value to the smaller native range without reversing any order. Values up to 100 are kept, and larger ones keep their
+/// first two digits.
+pub(crate) fn native(value: i64) -> i32 {
+    let (mut digits, mut decades) = (value.unsigned_abs(), 0);
+    while digits >= 100 {
+        (digits, decades) = (digits / 10, decades + 1);
+    }
+    let is_node_critical = value >= BUILT_IN[1].1;
+    let magnitude = i32::try_from(digits + 90 * decades + u64::from(is_node_critical)).unwrap_or(PRIORITY_MAX);
+    magnitude.min(PRIORITY_MAX) * if value < 0 { -1 } else { 1 }
+}
+
+fn built_in(name: &str) -> Option<i64> {
+    BUILT_IN.iter().find(|(own, _)| *own == name).map(|(_, value)| *value)
+}
+
+fn check_is_submitted(resource: &ResourceType, object: &Value) -> Result<(), Status> {
+    let name = object.text("metadata.name");
+    match built_in(name) {
+        Some(_) => Err(Status::forbidden(
+            resource,
+            name,
+            "a system priority class cannot be changed",
+        )),
+        None => Ok(()),
+    }
+}
+
+impl Handler for PriorityClasses {
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        let constant = built_in(&key.name).map(|_| super::entry(resource, "", key.name.as_str()));
+        constant.or_else(|| document::find(state, resource, key))
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
+        let mut entries = document::list(state, resource, namespace);
+        entries.retain(|entry| built_in(&entry.key.name).is_none());
+        entries.extend(BUILT_IN.map(|(name, _)| super::entry(resource, "", name)));
+        entries
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let name = entry.key.name.as_str();
+        let Some(value) = built_in(name) else {
+            return document::render(state, resource, entry);
+        };
+        let mut object = Object::constant(state, resource, json!({"name": name, "uid": uid::of_view(0, name)}));
+        object.value.set("value", value);
+        object.value.set("preemptionPolicy", "PreemptLowerPriority");
+        Some(object)
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        _: &str,
+        _: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        check_is_submitted(resource, new)?;
+        document::put(write, resource, new)
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        check_is_submitted(resource, old)?;
+        document::delete(write, resource, old, options)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn common_values_keep_their_order() {
+        let values = [
+            -2_147_483_648,
+            -1000,
+            -10,
+            0,
+            1,
+            99,
+            100,
+            1000,
+            1100,
+            1_000_000,
+            1_000_000_000,
+            BUILT_IN[0].1,
+            BUILT_IN[1].1,
+        ];
+        let mapped = values.map(native);
+        assert!(mapped.is_sorted_by(|lower, higher| lower < higher), "{mapped:?}");
+        assert_eq!(mapped[2..7], [-10, 0, 1, 99, 100]);
+    }
+}

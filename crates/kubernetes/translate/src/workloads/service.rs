@@ -1,0 +1,175 @@
+//! Writes and deletes the service of a workload.
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_leader::admission::{self, Decision, DeleteScope, suspend};
+use gantry_model::limits::truncate;
+use gantry_model::object::{Service, Suspension};
+use gantry_model::resource::Resource;
+use gantry_model::spec::Mode;
+use gantry_model::{ApiError, Name};
+use gantry_state::State;
+use serde_json::Value;
+
+use super::spec::{self, Workload};
+use super::{is_orphan, service_of};
+use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, status_of};
+
+/// Length of the part of an object's name in a derived name, which also has two hyphens and a uid of 13 characters.
+const STEM_LENGTH_MAX: usize = 48;
+
+/// Creates or updates the service of a stored object.
+pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value) -> Result<(), Status> {
+    let (state, key) = (write.state().clone(), ObjectKey::of(object));
+    let stored = document::stored(&state, resource, &key).filter(|one| one.metadata.deleted_at.is_none());
+    let Some((stored, namespace)) = stored.and_then(|one| Some((one, one.metadata.namespace.as_ref()?))) else {
+        return Ok(());
+    };
+    let existing = service_of(&state, resource, &key).or_else(|| adoptable(&state, resource, &key));
+    // The object of a service that is being deleted is about to follow it.
+    if existing.map_or(object.is_true("spec.paused"), |service| service.deleting) {
+        return Ok(());
+    }
+    let name = existing.map_or_else(|| free_name(&state, namespace, stored), |service| service.name.clone());
+    let workload = Workload {
+        resource,
+        object,
+        namespace,
+        service_name: &name,
+        existing,
+    };
+    let spec = workload.translate(write)?;
+    let application = admission::application_of(write.state(), namespace, &name, &spec);
+    let owner = document::as_owner(stored);
+    let decision = admission::apply_workload(write.state(), write.env, &application, &owner, write.server_ports);
+    add(write, resource, &key.name, decision)?;
+    let is_stopped = existing.is_some_and(|service| service.suspension == Some(Suspension::Stopped));
+    if resource.kind == "Job" && spec::is_suspended(object) != is_stopped {
+        let change = if is_stopped { suspend::start } else { suspend::stop };
+        let decision = change(write.state(), write.env, namespace, &[name]);
+        add(write, resource, &key.name, decision)?;
+    }
+    Ok(())
+}
+
+/// Sets the replica count of a service to that of `object`.
+pub(super) fn scale(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    service: &Service,
+    object: &Value,
+) -> Result<(), Status> {
+    let replicas = spec::number(object, "spec.replicas").unwrap_or(1);
+    let decision = admission::scale(write.state(), write.env, service, replicas);
+    add(write, resource, object.text("metadata.name"), decision)
+}
+
+/// Deletes a stored object together with its service, so that the caller's Pod Security exemption applies to that.
+pub(super) fn delete_with_object(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    old: &Value,
+    options: &DeleteOptions,
+) -> Result<(), Status> {
+    let (key, kind) = (ObjectKey::of(old), resource.kind.as_str());
+    let service = service_of(write.state(), resource, &key).cloned();
+    let default = matches!(kind, "Job" | "ReplicationController").then_some(Propagation::Orphan);
+    let options = DeleteOptions {
+        propagation: options.propagation.or(default),
+        ..*options
+    };
+    document::delete(write, resource, old, &options)?;
+    let remains = document::stored(write.state(), resource, &key).is_some();
+    let is_kept = match options.propagation {
+        _ if kind == "Pod" => false,
+        Some(Propagation::Orphan) if kind == "CronJob" => {
+            write.warn("the Jobs of a CronJob are deleted with it, whatever the propagation policy");
+            false
+        }
+        Some(Propagation::Orphan) => true,
+        Some(Propagation::Foreground) => false,
+        Some(Propagation::Background) | None => remains,
+    };
+    match service.filter(|_| !is_kept) {
+        Some(service) => delete(
+            write,
+            resource,
+            &service,
+            options.grace_period_seconds.filter(|_| kind == "Pod"),
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Deletes a service. `grace_seconds` replaces the grace period of its replicas.
+pub(super) fn delete(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    service: &Service,
+    grace_seconds: Option<u64>,
+) -> Result<(), Status> {
+    let (state, names) = (write.state(), vec![service.name.clone()]);
+    let seconds = grace_seconds.map(|seconds| u32::try_from(seconds).unwrap_or(u32::MAX));
+    let mut decision = admission::delete(state, write.env, &service.namespace, &DeleteScope::Named(names.clone()));
+    if let Ok(decision) = &mut decision {
+        suspend::set_stop_timeout(state, decision, &service.namespace, &names, seconds);
+    }
+    add(write, resource, service.name.as_str(), decision)
+}
+
+/// Iterates over the services whose names are, or are derived from, that of an object.
+pub(super) fn named_after<'a>(
+    state: &'a State,
+    namespace: &'a str,
+    name: &str,
+) -> impl Iterator<Item = &'a Service> + use<'a> {
+    let exact = state.services_from(namespace, name).next();
+    let exact = exact.filter(|service| service.namespace.as_str() == namespace && service.name.as_str() == name);
+    let stem = stem(name);
+    let derived = state.services_from(namespace, &stem);
+    let derived =
+        derived.take_while(move |one| one.namespace.as_str() == namespace && one.name.as_str().starts_with(&stem));
+    exact.into_iter().chain(derived)
+}
+
+/// Whether [`named_after`] finds the service.
+pub(super) fn is_named_after(service: &Name, name: &str) -> bool {
+    service.as_str() == name || service.as_str().starts_with(&stem(name))
+}
+
+fn stem(name: &str) -> String {
+    format!("{}--", truncate(name, STEM_LENGTH_MAX))
+}
+
+fn free_name(state: &State, namespace: &Name, stored: &Resource) -> Name {
+    let (name, uid) = (stored.metadata.name.as_str(), stored.metadata.uid);
+    let own = Name::new(name)
+        .ok()
+        .filter(|own| state.service_named(namespace, own).is_none());
+    own.unwrap_or_else(|| Name::new(format!("{}{uid}", stem(name))).expect("a prefix of a name and an id are a name"))
+}
+
+/// Returns the service that an earlier object of this name and kind has orphaned, as when a StatefulSet is recreated to change an
+/// immutable field. A Job adopts nothing, because it would count as having run.
+fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey) -> Option<&'a Service> {
+    let is_alike = |service: &Service| match (resource.kind.as_str(), service.spec.mode) {
+        ("StatefulSet", Mode::Replicated { .. }) => service.spec.stateful.is_some(),
+        ("Deployment" | "ReplicaSet" | "ReplicationController", Mode::Replicated { .. }) => {
+            service.spec.stateful.is_none()
+        }
+        ("DaemonSet", Mode::Global) => true,
+        _ => false,
+    };
+    // A stem of full length may be that of another name.
+    let is_certain = |service: &Service| key.name.len() < STEM_LENGTH_MAX || service.name.as_str() == key.name;
+    let mut candidates = named_after(state, &key.namespace, &key.name);
+    candidates.find(|one| is_orphan(one) && !one.deleting && is_alike(one) && is_certain(one))
+}
+
+fn add(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    name: &str,
+    decision: Result<Decision, ApiError>,
+) -> Result<(), Status> {
+    write.add_decision(decision.map_err(|error| status_of(resource, name, &error))?)
+}

@@ -1,0 +1,324 @@
+//! The statuses of workloads, from the stored status of their services.
+//!
+//! **Invariant:** `observedGeneration` lags while that status does, so that no client takes old counts for the result of its write.
+
+use std::collections::BTreeSet;
+
+use gantry_kube_objects::Json;
+use gantry_kube_objects::json::format_time;
+use gantry_model::object::{
+    ConditionKind, ConditionReason, Replica, ReplicaCounts, Service, ServiceStatus, Suspension,
+};
+use gantry_model::phase::Phase;
+use gantry_model::spec::Replacement;
+use gantry_model::{DurationMs, Timestamp, Uid};
+use gantry_reconcile::available_at;
+use gantry_state::State;
+use serde_json::{Value, json};
+
+use super::template;
+use crate::uid;
+
+/// A service with its stored status.
+struct Progress<'a> {
+    state: &'a State,
+    object: &'a Value,
+    service: &'a Service,
+    status: Option<&'a ServiceStatus>,
+    counts: ReplicaCounts,
+}
+
+/// Returns the status of a workload. It has no service if it was created paused or is being deleted.
+pub(super) fn of(state: &State, object: &Value, service: Option<&Service>) -> Value {
+    let kind = object.text("kind");
+    let generation = object.integer("metadata.generation").unwrap_or(1);
+    let Some(service) = service else {
+        return match kind {
+            "Job" | "CronJob" => json!({}),
+            "DaemonSet" => daemon_set(ReplicaCounts::default(), 0),
+            _ => json!({"observedGeneration": generation, "replicas": 0}),
+        };
+    };
+    let status = state.status_of(service.id);
+    let progress = Progress {
+        state,
+        object,
+        service,
+        status,
+        counts: status.map(|one| one.replicas).unwrap_or_default(),
+    };
+    let mut value = match kind {
+        "Job" => return progress.job(),
+        "CronJob" => return progress.cron_job(),
+        "Deployment" => progress.deployment(),
+        "StatefulSet" => progress.stateful_set(),
+        "DaemonSet" => daemon_set(progress.counts, progress.available()),
+        _ => replica_set(progress.counts.active, progress.counts.ready, progress.available()),
+    };
+    value.set_or_omit(
+        "observedGeneration",
+        generation.saturating_sub(i64::from(!progress.is_current())),
+    );
+    value
+}
+
+/// Iterates over the runs of a cron job; over nothing for another service.
+pub(super) fn runs<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Service> {
+    let others = service
+        .spec
+        .cron
+        .as_ref()
+        .map(|_| state.services_in(&service.namespace));
+    others
+        .into_iter()
+        .flatten()
+        .filter(move |one| one.owner == Some(service.id))
+}
+
+/// Counts the selected replicas that have been ready for `minReadySeconds`. There is no clock here, so that is certain only once the
+/// service has converged or something later has been recorded.
+pub(super) fn count_available(state: &State, service: &Service, is_selected: impl Fn(&Replica) -> bool) -> u32 {
+    let status = state.status_of(service.id);
+    let has_converged = status.is_some_and(ServiceStatus::is_converged);
+    let recorded = state
+        .replicas_of(service.id)
+        .flat_map(|one| [Some(one.observed.at), one.desired_since.get()]);
+    let recorded = recorded
+        .flatten()
+        .chain(status.iter().flat_map(|one| &one.conditions).map(|one| one.since));
+    let latest = recorded
+        .chain(service.rollout.as_ref().and_then(|one| one.ended_at))
+        .max();
+    let is_available = |one: &&Replica| has_converged || available_at(&service.spec, one) <= latest;
+    let ready = state
+        .replicas_of(service.id)
+        .filter(|one| one.is_endpoint() && is_selected(one));
+    count(ready.filter(is_available))
+}
+
+pub(super) fn count<T>(items: impl Iterator<Item = T>) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
+}
+
+pub(super) fn replica_set(active: u32, ready: u32, available: u32) -> Value {
+    let mut status = json!({"replicas": active});
+    status.set_or_omit("fullyLabeledReplicas", active);
+    status.set_or_omit("readyReplicas", ready);
+    status.set_or_omit("availableReplicas", available);
+    status
+}
+
+fn daemon_set(counts: ReplicaCounts, available: u32) -> Value {
+    let ReplicaCounts {
+        active, ready, updated, ..
+    } = counts;
+    // A cordoned node keeps its pod, but is not among the desired slots. A surge has a second pod on some nodes.
+    let desired = counts.desired.max(updated).max(active - updated.min(active));
+    let mut status = json!({
+        "currentNumberScheduled": active.min(desired),
+        "numberMisscheduled": 0,
+        "desiredNumberScheduled": desired,
+        "numberReady": ready.min(desired),
+    });
+    status.set_or_omit("updatedNumberScheduled", updated);
+    // While an old pod still serves, the availability of its successor is unknown.
+    let available = available.saturating_sub(active.saturating_sub(desired)).min(desired);
+    status.set_or_omit("numberAvailable", available);
+    status.set_or_omit("numberUnavailable", desired - available);
+    status
+}
+
+/// Returns a condition with the name of the field that records its last update.
+fn condition((kind, status): (&str, &str), reason: &str, message: &str, at: Timestamp, updated: &str) -> Value {
+    let at = format_time(at.0);
+    json!({"type": kind, "status": status, updated: at, "lastTransitionTime": at, "reason": reason, "message": message})
+}
+
+impl Progress<'_> {
+    fn is_current(&self) -> bool {
+        self.status
+            .is_some_and(|one| one.observed_generation == self.service.generation())
+    }
+
+    fn is_rolling(&self) -> bool {
+        self.service.rollout.as_ref().is_some_and(|one| one.is_open())
+    }
+
+    fn since(&self, kind: ConditionKind) -> Timestamp {
+        let condition = self.status.and_then(|one| one.condition(kind));
+        condition.map_or(self.service.created_at, |one| one.since)
+    }
+
+    fn available(&self) -> u32 {
+        let update = &self.service.spec.update;
+        if update.limits.is_none() || update.monitor == DurationMs::ZERO {
+            return self.counts.ready;
+        }
+        count_available(self.state, self.service, |_| true).min(self.counts.ready)
+    }
+
+    fn deployment(&self) -> Value {
+        let (counts, available) = (self.counts, self.available());
+        let desired = self.service.spec.mode.slots().unwrap_or(0);
+        let mut status = json!({});
+        status.set_or_omit("replicas", counts.active);
+        status.set_or_omit("updatedReplicas", if self.is_current() { counts.updated } else { 0 });
+        status.set_or_omit("readyReplicas", counts.ready);
+        status.set_or_omit("availableReplicas", available);
+        status.set_or_omit(
+            "unavailableReplicas",
+            counts.active.max(desired).saturating_sub(available),
+        );
+        let limits = self.service.spec.update.limits;
+        let rolling = limits.filter(|limits| limits.replacement == Replacement::Rolling);
+        let tolerated = rolling.map_or(0, |limits| limits.unavailable(desired as usize));
+        let is_available = available as usize + tolerated >= desired as usize;
+        let (holds, reason, message) = match is_available {
+            true => (
+                "True",
+                "MinimumReplicasAvailable",
+                "Deployment has minimum availability.",
+            ),
+            false => (
+                "False",
+                "MinimumReplicasUnavailable",
+                "Deployment does not have minimum availability.",
+            ),
+        };
+        let since = self.since(ConditionKind::Available);
+        let availability = condition(("Available", holds), reason, message, since, "lastUpdateTime");
+        let is_complete = counts.active == desired && counts.updated == desired && available >= desired;
+        let has_deadline = self.is_rolling() || !is_available || counts.ready == 0;
+        let (holds, reason) = match self.is_current() {
+            _ if self.object.is_true("spec.paused") => ("Unknown", "DeploymentPaused"),
+            true if is_complete => ("True", "NewReplicaSetAvailable"),
+            true if has_deadline && self.is_late() => ("False", "ProgressDeadlineExceeded"),
+            _ => ("True", "ReplicaSetUpdated"),
+        };
+        let since = self.since(ConditionKind::Converged);
+        let progress = condition(("Progressing", holds), reason, self.message(), since, "lastUpdateTime");
+        status.set("conditions", vec![availability, progress]);
+        status
+    }
+
+    fn is_late(&self) -> bool {
+        let failed = self.status.and_then(|one| one.condition(ConditionKind::Failed));
+        failed.is_some_and(|one| {
+            matches!(
+                one.reason,
+                ConditionReason::ProgressDeadlineExceeded | ConditionReason::ImagePullFailed
+            )
+        })
+    }
+
+    fn message(&self) -> &str {
+        let Some(status) = self.status else { return "created" };
+        let failed = status.condition(ConditionKind::Failed);
+        failed.map_or(status.summary.as_str(), |one| one.message.as_str())
+    }
+
+    fn stateful_set(&self) -> Value {
+        let (service, counts) = (self.service, self.counts);
+        let label = |spec: &gantry_model::spec::ServiceSpec| {
+            let key = template::hash_label("StatefulSet")?;
+            spec.template.labels.get(key).cloned()
+        };
+        let updated = if self.is_current() { counts.updated } else { 0 };
+        let rollout = service.rollout.as_ref().filter(|_| self.is_rolling());
+        let from = rollout.and_then(|rollout| self.state.revision_of(service.id, rollout.from));
+        let (update, current) = (label(&service.spec), label(from.map_or(&service.spec, |one| &one.spec)));
+        let mut status = json!({"replicas": counts.active, "availableReplicas": self.available(), "collisionCount": 0});
+        status.set_or_omit("readyReplicas", counts.ready);
+        let old = counts.active.saturating_sub(updated);
+        status.set_or_omit("currentReplicas", if current == update { updated } else { old });
+        status.set_or_omit("updatedReplicas", updated);
+        status.set_or_omit("currentRevision", current);
+        status.set_or_omit("updateRevision", update);
+        status
+    }
+
+    fn job(&self) -> Value {
+        let (service, job) = (self.service, &self.service.job);
+        let ended = job.ended.as_ref().filter(|_| job.revision == service.revision);
+        let replicas = || {
+            self.state
+                .replicas_of(service.id)
+                .filter(|one| one.revision == service.revision)
+        };
+        let completed = replicas().filter(|one| one.observed.phase == Phase::Completed);
+        let completed: BTreeSet<_> = completed.map(|one| one.slot).collect();
+        let failed = count(replicas().filter(|one| one.observed.phase == Phase::Failed));
+        // With `OnFailure`, the backoff limit stops the pod that kept restarting.
+        let gave_up = ended.is_some_and(|end| end.failure.is_some());
+        let counts = if ended.is_some() {
+            ReplicaCounts::default()
+        } else {
+            self.counts
+        };
+        let mut status = json!({"ready": counts.ready, "terminating": 0, "uncountedTerminatedPods": {}});
+        status.set_or_omit("active", counts.active);
+        status.set_or_omit("succeeded", count(completed.iter()));
+        status.set_or_omit("failed", failed.max(u32::from(gave_up)));
+        status.set_or_omit("startTime", job.started_at.map(|at| format_time(at.0)));
+        status.set_or_omit(
+            "completionTime",
+            ended.filter(|_| !gave_up).map(|end| format_time(end.at.0)),
+        );
+        if self.object.text("spec.completionMode") == "Indexed" {
+            status.set_or_omit(
+                "completedIndexes",
+                ranges(completed.iter().filter_map(|slot| slot.index())),
+            );
+        }
+        status.set_or_omit("conditions", self.job_conditions());
+        status
+    }
+
+    fn job_conditions(&self) -> Vec<Value> {
+        let (service, job) = (self.service, &self.service.job);
+        let holding = |kind, reason, message, at| condition((kind, "True"), reason, message, at, "lastProbeTime");
+        let Some(end) = job.ended.as_ref().filter(|_| job.revision == service.revision) else {
+            let suspended = holding("Suspended", "JobSuspended", "Job suspended", service.updated_at);
+            return Vec::from_iter((service.suspension == Some(Suspension::Stopped)).then_some(suspended));
+        };
+        let due = job
+            .started_at
+            .zip(service.spec.job.deadline)
+            .map(|(at, deadline)| at.after(deadline));
+        let (kinds, reason, message) = match &end.failure {
+            None => (
+                ["SuccessCriteriaMet", "Complete"],
+                "CompletionsReached",
+                "all pods have succeeded",
+            ),
+            Some(why) if due.is_some_and(|due| due <= end.at) => {
+                (["FailureTarget", "Failed"], "DeadlineExceeded", why.as_str())
+            }
+            Some(why) => (["FailureTarget", "Failed"], "BackoffLimitExceeded", why.as_str()),
+        };
+        kinds.map(|kind| holding(kind, reason, message, end.at)).into()
+    }
+
+    fn cron_job(&self) -> Value {
+        let active = runs(self.state, self.service).filter(|run| !run.deleting && run.job.ended.is_none());
+        let reference = |run: &Service| {
+            let (namespace, name, uid) = (run.namespace.as_str(), run.name.as_str(), uid::format(Uid(run.id.0)));
+            json!({"kind": "Job", "namespace": namespace, "name": name, "uid": uid, "apiVersion": "batch/v1"})
+        };
+        let (mut status, job) = (json!({}), &self.service.job);
+        status.set_or_omit("active", active.map(reference).collect::<Value>());
+        status.set_or_omit("lastScheduleTime", job.last_due.map(|at| format_time(at.0)));
+        status.set_or_omit("lastSuccessfulTime", job.last_success.map(|at| format_time(at.0)));
+        status
+    }
+}
+
+/// Formats ascending numbers as `0-2,4,5`.
+fn ranges(numbers: impl Iterator<Item = u32>) -> String {
+    let numbers: Vec<u32> = numbers.collect();
+    let runs = numbers.chunk_by(|left, right| left + 1 == *right).map(|run| match run {
+        [first, _, .., last] => format!("{first}-{last}"),
+        short => short.iter().map(u32::to_string).collect::<Vec<_>>().join(","),
+    });
+    runs.collect::<Vec<_>>().join(",")
+}

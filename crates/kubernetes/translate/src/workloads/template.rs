@@ -1,0 +1,144 @@
+//! The pod template of a revision, and the history that `kubectl rollout` reads.
+//!
+//! The revision number and annotations of the history are labels of the service's spec, which each revision retains. That number is
+//! not the native one: an undo reuses the native revision, so that its replicas stay, and moves it to the end of the history.
+
+use std::collections::BTreeMap;
+use std::hash::Hasher;
+
+use gantry_kube_objects::Json;
+use gantry_kube_objects::json::from_string_map;
+use gantry_model::object::Service;
+use gantry_model::spec::ServiceSpec;
+use gantry_state::State;
+use serde_json::Value;
+
+/// The annotation with the revision of a Deployment or ReplicaSet.
+pub(super) const ANNOTATION_REVISION: &str = "deployment.kubernetes.io/revision";
+
+const ANNOTATION_CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
+const ANNOTATION_LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+const LABEL_REVISION: &str = "gantry.kubernetes.revision";
+const LABEL_ANNOTATIONS: &str = "gantry.kubernetes.annotations";
+
+/// Maximum size in bytes of the annotations that a revision retains. Of larger ones, it retains only the change cause.
+const ANNOTATIONS_BYTES_MAX: usize = 16 << 10;
+
+/// The characters of a hash, as in Kubernetes: they spell no words.
+const HASH_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
+const HASH_LENGTH: usize = 10;
+
+/// Returns the label that tells the revisions of a kind apart, if it has a history.
+pub(super) fn hash_label(kind: &str) -> Option<&'static str> {
+    match kind {
+        "Deployment" => Some("pod-template-hash"),
+        "StatefulSet" | "DaemonSet" => Some("controller-revision-hash"),
+        _ => None,
+    }
+}
+
+/// Returns the hash of a revision's template. The label of a StatefulSet has its name before the hash.
+pub(super) fn hash_of<'a>(kind: &str, spec: &'a ServiceSpec) -> Option<&'a str> {
+    spec.template.labels.get(hash_label(kind)?)?.rsplit('-').next()
+}
+
+/// Returns the template that a spec was made from, with the hash label.
+pub(super) fn of_spec(spec: &ServiceSpec) -> Option<Value> {
+    let template: Value = serde_json::from_str(&spec.template.pod.as_ref()?.document).ok()?;
+    template.is_object().then_some(template)
+}
+
+/// Removes the hash label from a template.
+pub(super) fn without_hash(kind: &str, mut template: Value) -> Value {
+    let labels = template.existing_mut("metadata.labels").and_then(Value::as_object_mut);
+    if let (Some(labels), Some(key)) = (labels, hash_label(kind)) {
+        labels.shift_remove(key);
+    }
+    template
+}
+
+/// Returns a submitted template with the hash label. One that a retained revision has is returned exactly as it was then.
+pub(super) fn with_hash(
+    state: &State,
+    service: Option<&Service>,
+    (kind, name): (&str, &str),
+    submitted: &Value,
+) -> Value {
+    let mut template = without_hash(kind, submitted.clone());
+    let retained = service.into_iter().flat_map(|service| {
+        let earlier = state.revisions_of(service.id).map(|revision| &revision.spec);
+        std::iter::once(&service.spec).chain(earlier)
+    });
+    let mut retained = retained.filter_map(|spec| of_spec(spec));
+    if let Some(known) = retained.find(|one| without_hash(kind, one.clone()) == template) {
+        return known;
+    }
+    if let Some(key) = hash_label(kind) {
+        let hash = hash(&template);
+        let value = if kind == "StatefulSet" {
+            format!("{name}-{hash}")
+        } else {
+            hash
+        };
+        set_entry(&mut template, "metadata.labels", key, value);
+    }
+    template
+}
+
+/// Sets a key, which may contain dots, of the map at `path`.
+pub(super) fn set_entry(object: &mut Value, path: &str, key: &str, value: impl Into<Value>) {
+    let map = object.at_mut(path);
+    if !map.is_object() {
+        *map = Value::Null;
+    }
+    map[key] = value.into();
+}
+
+/// Records the revision number and annotations of `object` in the spec that it was translated to.
+pub(super) fn record_history(state: &State, service: Option<&Service>, object: &Value, spec: &mut ServiceSpec) {
+    let kind = object.text("kind");
+    let number = match service {
+        Some(service) if hash_of(kind, &service.spec) == hash_of(kind, spec) => revision_number(&service.spec),
+        Some(service) => {
+            let numbers = state.revisions_of(service.id).map(|one| revision_number(&one.spec));
+            numbers.max().unwrap_or(0).saturating_add(1)
+        }
+        None => 1,
+    };
+    spec.labels.insert(LABEL_REVISION.to_string(), number.to_string());
+    let mut annotations = object.string_map("metadata.annotations");
+    annotations.retain(|key, _| key != ANNOTATION_LAST_APPLIED && !key.starts_with("deployment.kubernetes.io/"));
+    let size = |all: &BTreeMap<String, String>| from_string_map(all).to_string().len();
+    if size(&annotations) > ANNOTATIONS_BYTES_MAX {
+        annotations.retain(|key, value| key == ANNOTATION_CHANGE_CAUSE && value.len() < ANNOTATIONS_BYTES_MAX);
+    }
+    if !annotations.is_empty() {
+        let text = from_string_map(&annotations).to_string();
+        spec.labels.insert(LABEL_ANNOTATIONS.to_string(), text);
+    }
+}
+
+/// Returns the position of a spec in the history.
+pub(super) fn revision_number(spec: &ServiceSpec) -> u32 {
+    let label = spec.labels.get(LABEL_REVISION);
+    label.and_then(|number| number.parse().ok()).unwrap_or(1)
+}
+
+/// Returns the annotations that the object had while this spec was current.
+pub(super) fn annotations(spec: &ServiceSpec) -> BTreeMap<String, String> {
+    let label = spec.labels.get(LABEL_ANNOTATIONS);
+    label
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default()
+}
+
+fn hash(template: &Value) -> String {
+    let mut hasher = fnv::FnvHasher::default();
+    hasher.write(template.to_string().as_bytes());
+    let base = HASH_ALPHABET.len() as u64;
+    let rests = std::iter::successors(Some(hasher.finish()), |rest| Some(rest / base));
+    let digits = rests
+        .take(HASH_LENGTH)
+        .map(|rest| HASH_ALPHABET[(rest % base) as usize]);
+    digits.map(char::from).collect()
+}

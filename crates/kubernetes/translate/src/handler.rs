@@ -171,6 +171,7 @@ pub fn of(resource: &ResourceType) -> &'static dyn Handler {
 
         "Namespace" => &crate::namespaces::Namespaces,
         "Node" => &crate::nodes::Nodes,
+        "Event" => &crate::events::Events,
         "Role" | "ClusterRole" => &crate::rbac::Roles,
         "RoleBinding" | "ClusterRoleBinding" => &crate::rbac::Bindings,
 

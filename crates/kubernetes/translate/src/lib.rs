@@ -9,6 +9,8 @@ mod data;
 
 pub mod document;
 
+pub mod events;
+
 pub mod handler;
 
 pub mod namespaces;

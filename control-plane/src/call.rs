@@ -2,8 +2,8 @@
 //!
 //! **Invariant:** a task without a call has no exemption, so a handler that moves a write to another task cannot weaken admission.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_model::audit::AuditRecord;
@@ -29,6 +29,8 @@ pub struct Call {
     pub audit: Option<AuditRecord>,
     /// The namespace in the call's audit record; `None` if the call is only audited when it is denied.
     pub audited_namespace: Option<String>,
+    /// The name of the object that the call creates, if that was unknown when it was authorized.
+    pub created_name: Mutex<String>,
     /// The replica to which a call of `Engine` is confined, with the namespace in which it was authorized.
     pub replica: Option<(Name, ReplicaId)>,
     /// Whether the audit record has been committed.
@@ -67,13 +69,28 @@ impl Call {
         }
     }
 
+    /// Sets the name of the object that the call creates.
+    pub(crate) fn set_created_name(&self, name: &str) {
+        name.clone_into(&mut self.created_name.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Gives a record without a name that of the created object.
+    pub(crate) fn name_target(&self, record: &mut AuditRecord) {
+        if record.name.is_empty() {
+            let created = self.created_name.lock().unwrap_or_else(PoisonError::into_inner);
+            record.name.clone_from(&created);
+        }
+    }
+
     /// Adds the audit record to the call's first write, so that both are committed atomically.
     pub(crate) fn attach_record(&self, transaction: &mut Transaction) {
         if let Some(record) = &self.audit
             && !transaction.ops.is_empty()
             && !self.is_recorded.load(Ordering::Relaxed)
         {
-            transaction.ops.push(Op::Audit(Box::new(record.clone())));
+            let mut record = record.clone();
+            self.name_target(&mut record);
+            transaction.ops.push(Op::Audit(Box::new(record.bounded())));
         }
     }
 }

@@ -5,7 +5,7 @@
 //! components follow its change feed.
 //!
 //! The modules have no import cycles (`cargo xtask tidy`). From the bottom up: `audit`, `call`, `find`, `term_state` and `context`;
-//! `access`; the writes that several services share (`identities`, `node_images`); `registry` and `term`; `session`; `grpc`; `server`.
+//! `access`; the writes that several services share (`identities`, `node_images`); `registry` and `term`; `session`; `grpc`; `kubernetes`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
 //!
@@ -26,6 +26,7 @@ mod identities;
 mod init;
 mod join;
 mod keys;
+mod kubernetes;
 mod leadership;
 mod memory;
 mod metrics;

@@ -150,11 +150,9 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
-            paths: crate::http::paths(&context).merge(metrics::paths(
-                &context,
-                credentials.clone(),
-                config.data_dir.clone(),
-            )),
+            paths: crate::http::paths(&context)
+                .merge(crate::kubernetes::paths(&context))
+                .merge(metrics::paths(&context, credentials.clone(), config.data_dir.clone())),
         },
         stop.clone(),
     ));

@@ -3,15 +3,25 @@
 use std::sync::Arc;
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
+use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_raft::{FeedError, Update};
+use gantry_raft::Topic;
 use gantry_rpc::status::from_error;
-use gantry_state::{Change, State, Table};
+use gantry_state::{State, Table};
 use tonic::Status;
 
 use super::identity::Credential;
 use super::requests::Requirement;
 use crate::context::Context;
+
+/// The objects that authentication and authorization read.
+const ACCESS_TOPICS: &[Topic] = &[
+    Topic::Resources(Kind::User),
+    Topic::Resources(Kind::AccessToken),
+    Topic::Resources(Kind::Role),
+    Topic::Resources(Kind::RoleBinding),
+    Topic::Table(Table::Identity),
+];
 
 /// The privileges of an authorized call that its handler depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +32,7 @@ pub struct Grant {
 
 /// Checks that the principal has every permission of the requirement.
 pub fn authorize(state: &State, principal: &Principal, requirement: &Requirement) -> Result<Grant, Status> {
-    if principal.is_in(GROUP_MASTERS) {
+    if principal.is_in(GROUP_MASTERS) && requirement.impersonation.is_none() {
         return Ok(Grant {
             has_host_access: true,
             is_shared_only: false,
@@ -30,7 +40,7 @@ pub fn authorize(state: &State, principal: &Principal, requirement: &Requirement
     }
     let authorizer = Authorizer::new(state.rbac());
     let mut is_shared_only = false;
-    for permission in requirement.permissions.iter().filter(|_| !requirement.is_self_service) {
+    for (principal, permission) in requirement.checks(principal) {
         let authorized = authorizer.authorize(principal, permission);
         authorized.map_err(|problem| from_error(&problem))?;
         if permission.scope == Scope::Shared {
@@ -41,12 +51,13 @@ pub fn authorize(state: &State, principal: &Principal, requirement: &Requirement
     }
     let host_access = Attributes::new(verb::USE, resource::HOST_ACCESS, Scope::Cluster);
     Ok(Grant {
-        has_host_access: authorizer.allows(principal, &host_access),
+        has_host_access: authorizer.allows(requirement.acting(principal), &host_access),
         is_shared_only,
     })
 }
 
-/// A user's call that stays open.
+/// A call that stays open.
+#[derive(Clone)]
 pub struct OpenCall {
     pub context: Arc<Context>,
     pub credential: Credential,
@@ -57,26 +68,18 @@ pub struct OpenCall {
 impl OpenCall {
     /// Completes when the call would no longer be admitted with the same privileges, and returns the reason.
     pub async fn until_denied(self) -> Status {
-        let (mut state, mut feed) = self.context.raft.watch_from();
+        let history = self.context.raft.resource_history();
+        let (mut changed, mut applied) = (history.subscribe(ACCESS_TOPICS), self.context.raft.revision());
         loop {
-            let valid_for = match self.check(&state) {
+            let recorded = history.revision();
+            drop(applied.wait_for(|revision| *revision >= recorded).await);
+            let valid_for = match self.check(&self.context.raft.state()) {
                 Ok(valid_for) => valid_for,
                 Err(status) => return status,
             };
-            drop(state);
-            let changed = async {
-                loop {
-                    match feed.next().await {
-                        Ok(Update::Changes { changes, .. }) if !changes.iter().any(affects_access) => {}
-                        Ok(_) | Err(FeedError::Lagged) => return true,
-                        Err(FeedError::Closed) => return false,
-                    }
-                }
-            };
-            if matches!(tokio::time::timeout(valid_for, changed).await, Ok(false)) {
+            if matches!(tokio::time::timeout(valid_for, changed.changed()).await, Ok(Err(_))) {
                 return from_error(&ApiError::new(ErrorCode::Unavailable, "server", "is shutting down"));
             }
-            (state, feed) = self.context.raft.watch_from();
         }
     }
 
@@ -97,8 +100,4 @@ impl OpenCall {
         let object = format!("user {}", identity.principal.name);
         Err(from_error(&ApiError::new(ErrorCode::Denied, object, reason)))
     }
-}
-
-fn affects_access(change: &Change) -> bool {
-    matches!(change.key.table(), Table::Resource | Table::Identity)
 }

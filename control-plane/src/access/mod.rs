@@ -1,10 +1,12 @@
-//! The access layer: authenticates, authorizes and audits every gRPC call of a server. See `docs/design/access-control.md`.
+//! The access layer: authenticates, authorizes and audits every gRPC call and Kubernetes request of a server.
+//! See `docs/design/access-control.md`.
 //!
-//! **Invariant:** a call reaches its handler only through an entry of `table`, and no body is read for an unauthenticated caller.
+//! **Invariant:** a gRPC call reaches its handler only through an entry of `table`, and no body is read for an unauthenticated caller.
 //! Out of scope: keeping results inside the authorized namespace (`grpc`), and Pod Security (`Context::commit`).
 
 mod body;
 mod grant;
+mod http;
 mod identity;
 mod registry;
 mod replicas;
@@ -12,8 +14,8 @@ mod requests;
 mod scrape;
 mod table;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -30,6 +32,7 @@ use gantry_rpc::Caller;
 use gantry_rpc::status::from_error;
 use gantry_state::State;
 use gantry_telemetry::{SPAN_TARGET, continue_trace};
+use hyper::HeaderMap;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 use tracing::{Instrument, Span, field};
@@ -39,11 +42,13 @@ use crate::context::{Context, Instruments};
 use crate::find;
 use grant::{Grant, OpenCall};
 use identity::{Credential, Identity};
-use requests::Requirement;
-use table::{Audit, Method, Rule};
+use table::{Method, Rule};
 
+pub use http::{HttpCall, Refusal, token_holder};
 pub use identity::certified;
+pub use requests::{Impersonation, Requirement};
 pub use scrape::{authorize_agent_scrape, authorize_scrape};
+pub use table::Audit;
 
 /// Concurrent linearizable reads for credentials that the local state does not know. Any client can cause them.
 const UNKNOWN_CREDENTIAL_READS_MAX: usize = 8;
@@ -53,15 +58,13 @@ const ADMIN_AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the routes of a server: `services` behind the access layer, and `registry`, which authorizes its own requests.
 pub fn protect(context: &Arc<Context>, services: Router, registry: Router) -> Router {
-    let layer = Arc::new(Layer {
-        context: context.clone(),
-        unknown_credential_reads: Semaphore::new(UNKNOWN_CREDENTIAL_READS_MAX),
-    });
+    let layer = Arc::new(Layer::new(context));
     let registry = registry.route_layer(from_fn_with_state(context.clone(), registry::audit));
     services.layer(from_fn_with_state(layer, intercept)).merge(registry)
 }
 
-struct Layer {
+/// Decides which calls are admitted.
+pub struct Layer {
     context: Arc<Context>,
     unknown_credential_reads: Semaphore,
 }
@@ -121,6 +124,14 @@ fn call_span(method: &'static str, request: &Request) -> Span {
 }
 
 impl Layer {
+    /// Creates the layer of one API.
+    pub fn new(context: &Arc<Context>) -> Self {
+        Self {
+            context: context.clone(),
+            unknown_credential_reads: Semaphore::new(UNKNOWN_CREDENTIAL_READS_MAX),
+        }
+    }
+
     async fn serve(
         &self,
         method: Option<Method>,
@@ -139,10 +150,7 @@ impl Layer {
             }
             auditor.describe(&method.rule.requirement());
         }
-        let credential = Credential::of(caller.peer.as_ref(), request.headers())?;
-        let identity = self.authenticate(&credential).await?;
-        auditor.record.user.clone_from(&identity.principal.name);
-        auditor.record.credential = credential.id();
+        let (credential, identity) = self.identify(caller, request.headers(), auditor).await?;
         let method = method.ok_or_else(|| unknown_method(&identity))?;
         check_role(&method.rule, caller, &identity)?;
 
@@ -161,6 +169,21 @@ impl Layer {
             grant,
         };
         self.run(&method, admitted, (request, next), auditor).await
+    }
+
+    /// Authenticates the caller, and names it in the audit record.
+    async fn identify(
+        &self,
+        caller: &Caller,
+        headers: &HeaderMap,
+        auditor: &mut Auditor,
+    ) -> Result<(Credential, Identity), Status> {
+        let credential = Credential::of(caller.peer.as_ref(), headers)?;
+        let identity = self.authenticate(&credential).await?;
+        caller.authenticated.cancel();
+        auditor.record.user.clone_from(&identity.principal.name);
+        auditor.record.credential = credential.id();
+        Ok((credential, identity))
     }
 
     /// Authenticates on the local state, and again on a linearizable view before it rejects a user.
@@ -222,6 +245,33 @@ impl Layer {
         state.map_err(|error| from_error(&error.into()))
     }
 
+    /// Starts an authorized call. Returns it with the check that applies if it stays open.
+    async fn begin(&self, admitted: Admitted, auditor: &mut Auditor) -> Result<(Arc<Call>, OpenCall), Status> {
+        let (principal, grant) = (&admitted.identity.principal, admitted.grant);
+        if auditor.audit == Audit::Before {
+            auditor.record_now(principal).await?;
+        }
+        let call = Arc::new(Call {
+            principal: admitted.requirement.acting(principal).clone(),
+            credential: admitted.credential.id(),
+            has_host_access: grant.has_host_access,
+            is_shared_only: grant.is_shared_only,
+            audit: (auditor.audit == Audit::Write).then(|| auditor.record.clone().bounded()),
+            audited_namespace: (auditor.audit != Audit::Read).then(|| auditor.record.namespace.clone()),
+            created_name: Mutex::default(),
+            replica: admitted.requirement.replica.clone(),
+            is_recorded: AtomicBool::new(false),
+        });
+        auditor.call = Some(call.clone());
+        let open = OpenCall {
+            context: self.context.clone(),
+            credential: admitted.credential,
+            requirement: admitted.requirement,
+            grant,
+        };
+        Ok((call, open))
+    }
+
     /// Runs the handler of an authorized call.
     async fn run(
         &self,
@@ -230,30 +280,10 @@ impl Layer {
         (request, next): (Request, Next),
         auditor: &mut Auditor,
     ) -> Result<Response, Status> {
-        let (principal, grant) = (admitted.identity.principal, admitted.grant);
-        if auditor.audit == Audit::Before {
-            auditor.record_now(&principal).await?;
-        }
-        let call = Arc::new(Call {
-            principal,
-            credential: admitted.credential.id(),
-            has_host_access: grant.has_host_access,
-            is_shared_only: grant.is_shared_only,
-            audit: (auditor.audit == Audit::Write).then(|| auditor.record.clone().bounded()),
-            audited_namespace: (auditor.audit != Audit::Read).then(|| auditor.record.namespace.clone()),
-            replica: admitted.requirement.replica.clone(),
-            is_recorded: AtomicBool::new(false),
-        });
-        auditor.call = Some(call.clone());
-        if !method.is_stream || !admitted.credential.is_user() {
+        let (call, open) = self.begin(admitted, auditor).await?;
+        if !method.is_stream || !open.credential.is_user() {
             return Ok(call.scope(next.run(request)).await);
         }
-        let open = OpenCall {
-            context: self.context.clone(),
-            credential: admitted.credential,
-            requirement: admitted.requirement,
-            grant,
-        };
         let lost = open.until_denied().boxed().shared();
         let request = request.map(|inner| body::guard_request(inner, lost.clone()));
         let response = tokio::select! {
@@ -401,6 +431,9 @@ impl Drop for Auditor {
         };
         if is_due {
             self.record.outcome = outcome;
+            if let Some(call) = call {
+                call.name_target(&mut self.record);
+            }
             self.context.audit_later(std::mem::take(&mut self.record).bounded());
         }
     }

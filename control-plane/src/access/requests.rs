@@ -11,7 +11,7 @@ use gantry_auth::resource::{
     REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
-use gantry_auth::{Attributes, Scope};
+use gantry_auth::{Attributes, Principal, Scope};
 use gantry_leader::admission::data_references;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
@@ -40,6 +40,17 @@ pub struct Requirement {
     pub is_self_service: bool,
     /// The replica to which a call of `Engine` is confined.
     pub replica: Option<(Name, ReplicaId)>,
+    /// The user that the caller acts as, who must have the permissions instead.
+    pub impersonation: Option<Impersonation>,
+}
+
+/// A caller's request to act as another user.
+#[derive(Debug, Clone)]
+pub struct Impersonation {
+    /// That user.
+    pub principal: Principal,
+    /// What the caller needs for it.
+    pub permissions: Vec<Attributes>,
 }
 
 pub type Derived = Result<Requirement, ApiError>;
@@ -51,6 +62,22 @@ impl Requirement {
             permissions: vec![permission],
             ..Self::default()
         }
+    }
+
+    /// Returns the principal as which `caller` makes the call.
+    pub fn acting<'a>(&'a self, caller: &'a Principal) -> &'a Principal {
+        self.impersonation.as_ref().map_or(caller, |other| &other.principal)
+    }
+
+    /// Returns each permission with the principal that must have it.
+    pub fn checks<'a>(&'a self, caller: &'a Principal) -> impl Iterator<Item = (&'a Principal, &'a Attributes)> {
+        let (own, acting) = (
+            self.impersonation.iter().flat_map(|other| &other.permissions),
+            self.acting(caller),
+        );
+        let needed = self.permissions.iter().filter(move |_| !self.is_self_service);
+        own.map(move |one| (caller, one))
+            .chain(needed.map(move |one| (acting, one)))
     }
 
     fn new(verb: &str, resource: &str, scope: Scope) -> Self {

@@ -32,7 +32,9 @@ impl Cost {
     /// with host access, who can stop a server anyway.
     pub(crate) fn of_caller() -> Self {
         let is_trusted = |call: Arc<Call>| {
-            call.has_host_access || call.principal.is_in(GROUP_MASTERS) || call.principal.name.starts_with("system:")
+            call.has_host_access
+                || call.principal.is_in(GROUP_MASTERS)
+                || call.principal.name.starts_with("system:node:")
         };
         if Call::current().is_none_or(is_trusted) {
             Self::Low

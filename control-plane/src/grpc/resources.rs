@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use gantry_auth::Authorizer;
 use gantry_env::Env;
+use gantry_kube_objects::ResourceType;
+use gantry_kube_translate::{ObjectKey, document};
 use gantry_leader::admission::resources::{self, Admitted};
 use gantry_leader::admission::{Decision, frontends};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
@@ -92,6 +94,7 @@ impl ResourcesService {
         let mut response = api::Resource::default();
         let decide = |state: &State| -> Result<Decision, ApiError> {
             let admitted = admit(state)?;
+            reject_document(state, &admitted.resource.key())?;
             response = encode(state, &admitted.resource);
             Ok(Decision {
                 transaction: admitted.transaction,
@@ -148,6 +151,27 @@ impl Resources for ResourcesService {
 
 fn create(state: &State, env: &dyn Env, requested: &Resource, _version: u64) -> Result<Admitted, ApiError> {
     resources::create(state, env, requested)
+}
+
+/// Rejects a write to a generic resource that stores a Kubernetes object, which would bypass its validation and webhooks.
+/// Leases have no effect.
+fn reject_document(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
+    let Some(generic) = &key.generic_type else {
+        return Ok(());
+    };
+    let is_document = match document::built_in_type(generic) {
+        Some(built_in) => built_in.kind != "Lease",
+        None => {
+            let definitions = ResourceType::named("CustomResourceDefinition");
+            let name = ObjectKey::new("", format!("{}.{}", generic.kind, generic.group));
+            document::stored(state, definitions, &name).is_some()
+        }
+    };
+    if !is_document {
+        return Ok(());
+    }
+    let problem = ApiError::new(ErrorCode::Invalid, key.to_string(), "is a Kubernetes object");
+    Err(problem.hint("change it through the Kubernetes API"))
 }
 
 /// The permission to write a secret does not include reading it.

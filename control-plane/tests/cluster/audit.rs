@@ -18,7 +18,7 @@ const ANONYMOUS: &str = "system:anonymous";
 
 impl Cluster {
     /// Returns all records of a user, reading small pages.
-    async fn audit(&self, user: &str) -> Vec<AuditRecord> {
+    pub async fn audit(&self, user: &str) -> Vec<AuditRecord> {
         let mut request = ListAuditRecordsRequest {
             user: user.into(),
             page_size: 40,

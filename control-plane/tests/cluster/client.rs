@@ -13,6 +13,7 @@ use gantry_proto::api::role_binding::RoleRef;
 use gantry_proto::api::{self, Kind, Resource, TokenType};
 use gantry_rpc::{Credentials, RetryPolicy, ServerPool};
 use http_body_util::Full;
+use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -53,18 +54,23 @@ impl Client {
     pub async fn call(&self, path: &str, message: &[u8]) -> Status {
         let length = u32::try_from(message.len()).expect("a small message");
         let frame = [&[0_u8][..], &length.to_be_bytes()[..], message].concat();
-        let mut request = http::Request::post(path)
+        let request = http::Request::post(path)
             .header("content-type", "application/grpc")
             .header("te", "trailers");
+        let response = self.send(request, Body::new(Full::new(Bytes::from(frame)))).await;
+        Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(""))
+    }
+
+    /// Sends any HTTP request with the client's credential.
+    pub async fn send(&self, mut request: http::request::Builder, body: Body) -> http::Response<Body> {
         if let Some(token) = &self.bearer {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        let body = tonic::body::Body::new(Full::new(Bytes::from(frame)));
         let request = request.body(body).expect("a valid request");
+        let url = request.uri().clone();
         let response = tokio::time::timeout(DEADLINE, self.channel.clone().oneshot(request)).await;
-        let response = response.unwrap_or_else(|_| panic!("{path} did not respond"));
-        let response = response.unwrap_or_else(|error| panic!("{path} failed: {error:?}"));
-        Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(""))
+        let response = response.unwrap_or_else(|_| panic!("{url} did not respond"));
+        response.unwrap_or_else(|error| panic!("{url} failed: {error:?}"))
     }
 
     pub async fn create(&self, resource: Resource) -> Result<Resource, Status> {

@@ -3,6 +3,7 @@
 mod agent;
 mod audit;
 mod client;
+mod kubernetes;
 mod membership;
 mod objects;
 mod permissions;

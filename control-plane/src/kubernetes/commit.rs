@@ -1,0 +1,143 @@
+//! Commits the write of one object.
+//!
+//! **Invariant:** a write that was prepared from a rendering of the object commits only if no client has written the object since.
+
+use std::time::Duration;
+
+use gantry_kube_objects::{Json, Status};
+use gantry_kube_translate::{Object, ObjectKey, Write, operations, status_of};
+use gantry_leader::admission::Decision;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_state::State;
+
+use super::request::Request;
+use super::response::{cluster_error, retryable};
+use crate::context::Cost;
+
+/// How often a write is prepared again because another one changed its object first.
+pub const ATTEMPTS_MAX: usize = 64;
+
+/// How long a write waits for the cluster to accept it, such as for a deleted predecessor to stop. kubectl gives up after 32 s.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// Interval between the attempts during that time.
+const WAIT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A write that has passed validation.
+pub struct Commit<'a> {
+    pub request: &'a Request,
+    /// The rendering that it was prepared from; `None` for a creation.
+    pub old: Option<&'a Object>,
+    pub key: &'a ObjectKey,
+    pub is_dry_run: bool,
+    pub cost: Cost,
+}
+
+/// The result of a commit that did not fail.
+pub enum Outcome {
+    /// The object afterwards, if it exists. Its version is 0 after a dry run of its creation.
+    Done(Option<Object>),
+    /// The object has changed, so the write must be prepared again.
+    Stale,
+}
+
+/// How the last decision of an attempt ended.
+enum Decided {
+    /// The object, the revision of the state that was decided on, and the warnings.
+    Accepted(Option<Object>, u64, Vec<String>),
+    Stale,
+    Refused(Status),
+}
+
+impl Commit<'_> {
+    /// Commits what `step` adds to a write. `step` returns the object as it will read back.
+    pub async fn run<F>(&self, step: F) -> Result<Outcome, Status>
+    where
+        F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status>,
+    {
+        let env = &self.request.context.env;
+        let started = env.monotonic().to_std();
+        loop {
+            match self.attempt(&step).await? {
+                Decided::Accepted(object, _, warnings) => {
+                    self.request.warn(warnings);
+                    return Ok(Outcome::Done(object));
+                }
+                Decided::Stale => return Ok(Outcome::Stale),
+                Decided::Refused(status) if status.code != 503 => return Err(status),
+                Decided::Refused(status) if env.monotonic().to_std() > started + WAIT_MAX => {
+                    return Err(retryable(status));
+                }
+                Decided::Refused(_) => tokio::time::sleep(WAIT_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn attempt<F>(&self, step: &F) -> Result<Decided, Status>
+    where
+        F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status>,
+    {
+        let (context, principal) = (&self.request.context, &self.request.call.principal);
+        let (ports, mut decided) = (context.server_ports(), Decided::Stale);
+        let declined = ApiError::new(ErrorCode::Invalid, "", "");
+        let decide = |state: &State| {
+            let mut write = Write::new(state, context.env.as_ref(), principal, &ports);
+            decided = match self.is_current(state).then(|| step(&mut write)) {
+                None => Decided::Stale,
+                Some(Err(status)) => Decided::Refused(status),
+                Some(Ok(object)) => {
+                    let (transaction, warnings) = write.finish();
+                    decided = Decided::Accepted(object, state.revision(), warnings);
+                    let changes = Vec::new();
+                    return Ok(Decision { transaction, changes });
+                }
+            };
+            Err(declined.clone())
+        };
+        let committed = context.commit_at_cost(self.cost, self.is_dry_run, decide).await;
+        match (committed, &mut decided) {
+            (Ok(committed), Decided::Accepted(Some(object), decided_at, _)) if object.version > *decided_at => {
+                let previous = self.old.map_or(0, |old| old.version);
+                object.version = if self.is_dry_run { previous } else { committed.revision };
+            }
+            (Err(problem), _) if problem != declined => return Err(self.failure(problem)),
+            _ => {}
+        }
+        Ok(decided)
+    }
+
+    fn is_current(&self, state: &State) -> bool {
+        self.old.is_none_or(|old| {
+            let current = operations::get(state, self.request.resource(), self.key);
+            current.is_some_and(|current| {
+                current.written == old.written && current.value.at("metadata.uid") == old.value.at("metadata.uid")
+            })
+        })
+    }
+
+    /// Converts an error of Pod Security, a quota or Raft.
+    fn failure(&self, problem: ApiError) -> Status {
+        let (resource, name) = (self.request.resource(), &self.key.name);
+        match problem.code {
+            ErrorCode::Conflict => Status::conflict(resource, name, problem),
+            ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Internal => cluster_error(problem),
+            ErrorCode::Invalid
+            | ErrorCode::NotFound
+            | ErrorCode::AlreadyExists
+            | ErrorCode::Denied
+            | ErrorCode::Exhausted => status_of(resource, name, &problem),
+        }
+    }
+}
+
+/// Returns the error for a write that is based on an outdated object.
+pub fn modified(request: &Request, name: &str) -> Status {
+    let why = "the object has been modified; please apply your changes to the latest version and try again";
+    Status::conflict(request.resource(), name, why)
+}
+
+/// Returns whether a client that has this version of an object has seen every write to it. Changes of a derived status do not count.
+pub fn is_latest(version: &str, object: &Object, state: &State) -> bool {
+    let decoded = gantry_kube_translate::version::decode(version);
+    decoded.is_some_and(|(revision, _)| (object.written..=state.revision()).contains(&revision))
+}

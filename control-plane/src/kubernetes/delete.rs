@@ -1,0 +1,216 @@
+//! Deletions of objects and collections, and evictions.
+
+use axum::body::Body;
+use axum::response::Response;
+use gantry_kube_objects::normalize::normalize;
+use gantry_kube_objects::schema::Schemas;
+use gantry_kube_objects::{FieldError, Json, Status, decode, strategy};
+use gantry_kube_translate::{DeleteOptions, Object, ObjectKey, Propagation, operations, version};
+use gantry_state::State;
+use hyper::header::CONTENT_TYPE;
+use serde_json::{Value, json};
+
+use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
+use super::format::Format;
+use super::input::is_dry_run;
+use super::read::respond;
+use super::request::{Request, cost_of, read_body};
+use super::response::{self, invalid_options};
+use super::selection::Selection;
+use crate::context::Cost;
+
+const OPTIONS: &str = "DeleteOptions";
+
+/// The options of a request.
+#[derive(Clone)]
+struct Deletion {
+    options: DeleteOptions,
+    is_dry_run: bool,
+    /// The required `uid` and `resourceVersion`, if any.
+    preconditions: Value,
+}
+
+/// Deletes one object.
+pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
+    let (format, key) = (Format::of(request)?, request.target.key());
+    let deletion = Deletion::new(request, &decode_body(request, body, ("v1", OPTIONS)).await?)?;
+    let (old, remaining) = deletion.run(request, &key).await?;
+    if remaining.is_some() || strategy::returns_deleted_object(request.resource()) {
+        return Ok(respond(
+            request,
+            format,
+            200,
+            request.served.present(remaining.unwrap_or(old)),
+        ));
+    }
+    let (mut status, resource) = (success(), request.resource());
+    status.set("details.name", key.name);
+    status.set_or_omit("details.group", resource.group.as_str());
+    status.set("details.kind", resource.plural.as_str());
+    status.set("details.uid", old.value.text("metadata.uid"));
+    Ok(response::json(200, &status))
+}
+
+/// Deletes the selected objects one after the other, and returns them. It stops at the first error.
+pub async fn collection(request: &Request, body: Body) -> Result<Response, Status> {
+    let (resource, selection) = (request.resource(), Selection::of(request)?);
+    if request.query.integer("limit")?.is_some_and(|limit| limit > 0) || !request.query.text("continue").is_empty() {
+        return Err(Status::bad_request(
+            "limit and continue are not supported when deleting a collection",
+        ));
+    }
+    let mut deletion = Deletion::new(request, &decode_body(request, body, ("v1", OPTIONS)).await?)?;
+    if deletion.preconditions.has("uid") || deletion.preconditions.has("resourceVersion") {
+        return Err(Status::bad_request(
+            "preconditions are not supported when deleting a collection",
+        ));
+    }
+    let state = request.linearizable().await?;
+    let (mut list, field) = Format::Object.list(resource);
+    list.set("metadata.resourceVersion", version::encode(state.revision()));
+    let select = || Ok(selection.take(&mut selection.cursor(state, &ObjectKey::default()), usize::MAX));
+    let mut items = Vec::new();
+    for object in request.compute(Cost::High, select).await? {
+        // An object that has replaced a selected one may not match.
+        deletion.preconditions.set("uid", object.text("metadata.uid"));
+        match deletion.run(request, &ObjectKey::of(&object)).await {
+            Err(status) if status.code != 404 && !status.message.contains(UID_MISMATCH) => return Err(status),
+            _ => items.push(Format::Object.item(resource, object, 0)),
+        }
+    }
+    list.set(field, items);
+    Ok(response::json(200, &list))
+}
+
+/// Deletes a pod unless a disruption budget forbids it.
+pub async fn evict(request: &Request, body: Body) -> Result<Response, Status> {
+    let eviction = decode_body(request, body, ("policy/v1", "Eviction")).await?;
+    if eviction.text("metadata.name") != request.target.name {
+        return Err(Status::bad_request(
+            "name in URL does not match name in Eviction object",
+        ));
+    }
+    let mut deletion = Deletion::new(request, eviction.at("deleteOptions"))?;
+    deletion.options.is_eviction = true;
+    deletion.run(request, &request.target.key()).await?;
+    let mut status = success();
+    status.set("code", 201);
+    Ok(response::json(201, &status))
+}
+
+const UID_MISMATCH: &str = "does not match the UID in record";
+
+impl Deletion {
+    /// Reads each option from the body or else from the query.
+    fn new(request: &Request, body: &Value) -> Result<Self, Status> {
+        let (query, field) = (&request.query, "propagationPolicy");
+        let orphans = body.at("orphanDependents").as_bool().or(query.flag("orphanDependents"));
+        let propagation = match (body.at(field).as_str().or(query.get(field)), orphans) {
+            (None, None) => None,
+            (Some("Orphan"), None) | (None, Some(true)) => Some(Propagation::Orphan),
+            (Some("Background"), None) | (None, Some(false)) => Some(Propagation::Background),
+            (Some("Foreground"), None) => Some(Propagation::Foreground),
+            (Some(other), None) => {
+                let cause =
+                    FieldError::unsupported(field, &other.into(), &["Foreground", "Background", "Orphan", "nil"]);
+                return Err(invalid_options(OPTIONS, cause));
+            }
+            (Some(policy), Some(_)) => {
+                let cause = FieldError::invalid(
+                    field,
+                    &policy.into(),
+                    "orphanDependents and deletionPropagation cannot be both set",
+                );
+                return Err(invalid_options(OPTIONS, cause));
+            }
+        };
+        let grace = body
+            .integer("gracePeriodSeconds")
+            .or(query.integer("gracePeriodSeconds")?);
+        let dry_run = body
+            .items("dryRun")
+            .iter()
+            .filter_map(Value::as_str)
+            .chain(query.all("dryRun"));
+        Ok(Self {
+            options: DeleteOptions {
+                propagation,
+                // kube-apiserver takes a negative period for one second.
+                grace_period_seconds: grace.map(|seconds| u64::try_from(seconds).unwrap_or(1)),
+                is_eviction: false,
+            },
+            is_dry_run: is_dry_run(OPTIONS, dry_run)?,
+            preconditions: body.at("preconditions").clone(),
+        })
+    }
+
+    /// Returns the object as it was, and as it is if it remains until its deletion completes.
+    async fn run(&self, request: &Request, key: &ObjectKey) -> Result<(Object, Option<Object>), Status> {
+        for _ in 0..ATTEMPTS_MAX {
+            let state = request.linearizable().await?;
+            let old = request.find(&state, key)?;
+            self.check_preconditions(request, &state, &old)?;
+            // Mutating and validating admission belong here.
+            let commit = Commit {
+                request,
+                old: Some(&old),
+                key,
+                is_dry_run: self.is_dry_run,
+                cost: Cost::of_caller(),
+            };
+            let outcome = commit
+                .run(|write| operations::delete(write, request.resource(), &old.value, &self.options))
+                .await?;
+            if let Outcome::Done(remaining) = outcome {
+                return Ok((old, remaining));
+            }
+        }
+        Err(modified(request, &key.name))
+    }
+
+    fn check_preconditions(&self, request: &Request, state: &State, old: &Object) -> Result<(), Status> {
+        let (stored_uid, stored_version) = (old.value.text("metadata.uid"), version::encode(old.version));
+        let why = match (
+            self.preconditions.at("uid").as_str(),
+            self.preconditions.at("resourceVersion").as_str(),
+        ) {
+            (Some(uid), _) if uid != stored_uid => format!(
+                "the UID in the precondition ({uid:.256}) {UID_MISMATCH} ({stored_uid}). The object might have been deleted and then \
+                 recreated"
+            ),
+            (_, Some(version)) if !is_latest(version, old, state) => format!(
+                "the ResourceVersion in the precondition ({version:.256}) does not match the ResourceVersion in record \
+                 ({stored_version}). The object might have been modified"
+            ),
+            _ => return Ok(()),
+        };
+        Err(Status::conflict(
+            request.resource(),
+            old.value.text("metadata.name"),
+            why,
+        ))
+    }
+}
+
+/// Returns the body, or null if it is empty. Clients send it in many API versions, which do not differ.
+async fn decode_body(request: &Request, body: Body, (api_version, kind): (&str, &str)) -> Result<Value, Status> {
+    let bytes = read_body(body).await?;
+    if bytes.trim_ascii().is_empty() {
+        return Ok(Value::Null);
+    }
+    let decode = || {
+        let mut value = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
+        if !["", kind].contains(&value.text("kind")) {
+            return Err(Status::bad_request(format!("the body must be a {kind} object")));
+        }
+        let schemas = Schemas::of_kind(api_version, kind).expect("the kind is built in");
+        let unknown = normalize(schemas.root(), &mut value)?;
+        request.warn(unknown.iter().map(|path| format!("unknown field {path:?}")));
+        Ok(value)
+    };
+    request.compute(cost_of(&bytes), decode).await
+}
+
+fn success() -> Value {
+    json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"})
+}

@@ -1,0 +1,128 @@
+//! The representations of objects that a client can ask for. All are JSON.
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use hyper::header::ACCEPT;
+use serde_json::{Value, json};
+
+use super::request::Request;
+
+const META_VERSION: &str = "meta.k8s.io/v1";
+
+/// A representation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// Whole objects.
+    Object,
+    /// `PartialObjectMetadata`.
+    Metadata,
+    /// The rows of a `Table`, with this much of their objects.
+    Table(Included),
+}
+
+/// The values of `includeObject`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Included {
+    None,
+    Metadata,
+    Object,
+}
+
+impl Format {
+    /// Returns the first supported representation in the `Accept` header.
+    pub fn of(request: &Request) -> Result<Self, Status> {
+        let included = match request.query.text("includeObject") {
+            "None" => Included::None,
+            "" | "Metadata" => Included::Metadata,
+            "Object" => Included::Object,
+            other => {
+                return Err(Status::bad_request(format!(
+                    "unrecognized includeObject value: {other:?}"
+                )));
+            }
+        };
+        let supported = request.header(ACCEPT).split(',').find_map(|range| {
+            let parts: Vec<&str> = range.split(';').map(str::trim).collect();
+            let is_json = matches!(*parts.first()?, "" | "*/*" | "application/*" | "application/json");
+            let is_meta = parts.contains(&"g=meta.k8s.io") && parts.contains(&"v=v1");
+            match parts.iter().find_map(|part| part.strip_prefix("as=")) {
+                _ if !is_json => None,
+                None => Some(Self::Object),
+                Some("PartialObjectMetadata" | "PartialObjectMetadataList") if is_meta => Some(Self::Metadata),
+                Some("Table") if is_meta && request.target.subresource != "scale" => Some(Self::Table(included)),
+                Some(_) => None,
+            }
+        });
+        let message = "only the following media types are accepted: application/json";
+        supported.ok_or_else(|| Status::new(406, "NotAcceptable", message))
+    }
+
+    /// Returns one object, for a response or a watch event.
+    pub fn single(self, resource: &ResourceType, object: Value, now_ms: u64) -> Value {
+        match self {
+            Self::Object => object,
+            Self::Metadata => metadata_of(object),
+            Self::Table(_) => {
+                let (mut table, field) = self.list(resource);
+                table.set("metadata.resourceVersion", object.text("metadata.resourceVersion"));
+                table.set(field, vec![self.item(resource, object, now_ms)]);
+                table
+            }
+        }
+    }
+
+    /// Returns a list without its metadata and items, and the field for the items.
+    pub fn list(self, resource: &ResourceType) -> (Value, &'static str) {
+        match self {
+            Self::Object => {
+                let declared = resource
+                    .definition
+                    .as_deref()
+                    .and_then(|one| one.at("spec.names.listKind").as_str());
+                let kind = declared.map_or_else(|| format!("{}List", resource.kind), String::from);
+                (json!({"kind": kind, "apiVersion": resource.api_version()}), "items")
+            }
+            Self::Metadata => (
+                json!({"kind": "PartialObjectMetadataList", "apiVersion": META_VERSION}),
+                "items",
+            ),
+            Self::Table(_) => {
+                let columns = json!([{"name": "Name", "type": "string", "format": "name", "description": "", "priority": 0}]);
+                (
+                    json!({"kind": "Table", "apiVersion": META_VERSION, "columnDefinitions": columns}),
+                    "rows",
+                )
+            }
+        }
+    }
+
+    /// Returns one item of a list.
+    pub fn item(self, resource: &ResourceType, mut object: Value, _now_ms: u64) -> Value {
+        match self {
+            Self::Object => {
+                if resource.definition.is_none() {
+                    object.remove_at("kind");
+                    object.remove_at("apiVersion");
+                }
+                object
+            }
+            Self::Metadata => metadata_of(object),
+            Self::Table(included) => {
+                let mut row = Value::Null;
+                row.set("cells", json!([object.text("metadata.name")]));
+                let included = match included {
+                    Included::None => Value::Null,
+                    Included::Metadata => metadata_of(object),
+                    Included::Object => object,
+                };
+                row.set("object", included);
+                row
+            }
+        }
+    }
+}
+
+fn metadata_of(mut object: Value) -> Value {
+    let mut partial = json!({"kind": "PartialObjectMetadata", "apiVersion": META_VERSION});
+    partial.set("metadata", object.at_mut("metadata").take());
+    partial
+}

@@ -1,0 +1,149 @@
+//! Renders and encodes the events of a type once for all of its watchers on this server.
+//!
+//! **Invariant:** a hub never waits for a watcher. Its log is a bounded cache, and a watcher that is behind it reads the history itself.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use gantry_kube_translate::events;
+use gantry_state::State;
+use tokio::sync::watch;
+
+use super::catalog::Served;
+use super::history::{self, Batch};
+use crate::context::Context;
+
+/// Encoded size of the events that a log keeps besides the newest ones.
+const LOG_BYTES_MAX: usize = 1 << 20;
+
+/// The running hubs, by API version and plural.
+#[derive(Default)]
+pub struct Hubs(Mutex<BTreeMap<(String, String), Weak<Hub>>>);
+
+/// A handle that keeps a hub running.
+pub struct Hub(watch::Receiver<Log>);
+
+/// The recent events of a type.
+#[derive(Default)]
+pub struct Log {
+    /// The log has all events after this revision and up to `reached`.
+    start: u64,
+    reached: u64,
+    batches: VecDeque<Arc<Batch>>,
+    bytes: usize,
+}
+
+impl Hubs {
+    /// Returns the hub of a type, and starts it if necessary.
+    pub fn join(&self, context: &Arc<Context>, served: &Arc<Served>) -> Arc<Hub> {
+        let key = (served.resource.api_version(), served.resource.plural.clone());
+        let mut hubs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = hubs.get(&key).and_then(Weak::upgrade);
+        if let Some(hub) = running.filter(|hub| hub.0.has_changed().is_ok()) {
+            return hub;
+        }
+        hubs.retain(|_, hub| hub.strong_count() > 0);
+        let state = context.raft.state();
+        let (sender, receiver) = watch::channel(Log::starting_at(state.revision()));
+        let sequence = (served.resource.built_in_kind() == "Event").then(|| last_event(&state));
+        tokio::spawn(run(context.clone(), served.clone(), sender, sequence));
+        let hub = Arc::new(Hub(receiver));
+        hubs.insert(key, Arc::downgrade(&hub));
+        hub
+    }
+}
+
+impl Hub {
+    /// Returns a receiver that is notified of new events, and closed when the server stops.
+    pub fn subscribe(&self) -> watch::Receiver<Log> {
+        self.0.clone()
+    }
+}
+
+impl Log {
+    fn starting_at(revision: u64) -> Self {
+        Self {
+            start: revision,
+            reached: revision,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the events after a revision, and the revision that they lead to; `None` if the log starts later.
+    pub fn after(&self, revision: u64) -> Option<(Vec<Arc<Batch>>, u64)> {
+        let first = self.batches.partition_point(|batch| batch.revision <= revision);
+        (revision >= self.start).then(|| {
+            (
+                self.batches.range(first..).cloned().collect(),
+                self.reached.max(revision),
+            )
+        })
+    }
+
+    /// Returns whether there are new events.
+    fn append(&mut self, batches: Vec<Arc<Batch>>, reached: u64) -> bool {
+        self.reached = reached;
+        if batches.is_empty() {
+            return false;
+        }
+        while self.bytes > LOG_BYTES_MAX
+            && let Some(oldest) = self.batches.pop_front()
+        {
+            self.bytes -= oldest.bytes();
+            self.start = oldest.revision;
+        }
+        self.bytes += batches.iter().map(|batch| batch.bytes()).sum::<usize>();
+        self.batches.extend(batches);
+        true
+    }
+}
+
+/// Follows the history until the last watcher has left or the server stops. The cluster's own events are not in the history, so
+/// a hub of events also follows those after `sequence`.
+async fn run(context: Arc<Context>, served: Arc<Served>, log: watch::Sender<Log>, mut sequence: Option<u64>) {
+    let history = context.raft.resource_history();
+    let mut changed = history.subscribe(&history::topics(&served.resource));
+    let mut applied = context.raft.revision();
+    loop {
+        let recorded = history.revision();
+        drop(applied.wait_for(|revision| *revision >= recorded).await);
+        if !advance(&context, &served, &context.raft.state(), &log, &mut sequence) {
+            changed.mark_changed();
+            tokio::task::yield_now().await;
+        }
+        tokio::select! {
+            biased;
+            () = log.closed() => return,
+            result = changed.changed() => if result.is_err() { return },
+            result = applied.changed(), if sequence.is_some() => if result.is_err() { return },
+        }
+    }
+}
+
+/// Appends the next events, and returns whether the log has reached the state.
+fn advance(
+    context: &Context,
+    served: &Served,
+    state: &State,
+    log: &watch::Sender<Log>,
+    sequence: &mut Option<u64>,
+) -> bool {
+    let revision = log.borrow().reached;
+    let Ok((mut batches, reached)) = history::events_after(context, &served.resource, state, revision) else {
+        log.send_replace(Log::starting_at(state.revision()));
+        return true;
+    };
+    let is_complete = reached >= state.revision();
+    if let Some(sequence) = sequence.as_mut().filter(|_| is_complete) {
+        let recorded = events::since(state, std::mem::replace(sequence, last_event(state)));
+        batches.extend(
+            (!recorded.is_empty()).then(|| Arc::new(history::compare(&served.resource, None, state, recorded))),
+        );
+    }
+    log.send_if_modified(|log| log.append(batches, reached));
+    is_complete
+}
+
+fn last_event(state: &State) -> u64 {
+    state.events().next_back().map_or(0, |event| event.sequence)
+}

@@ -1,0 +1,152 @@
+//! The Kubernetes API over HTTP. See `docs/kubernetes/api.md`.
+//!
+//! **Invariant:** only `/version` and `/livez` are served without the access layer. A request is authorized by its URL, before its type
+//! is looked up or its body is read.
+//! Out of scope: what objects look like (`gantry-kube-objects`) and what they make the cluster do (`gantry-kube-translate`).
+
+mod catalog;
+mod commit;
+mod delete;
+mod discovery;
+mod format;
+mod history;
+mod hub;
+mod input;
+mod permissions;
+mod read;
+mod request;
+mod response;
+mod reviews;
+mod route;
+mod scale;
+mod selection;
+mod watch;
+mod write;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request as HttpRequest, State};
+use axum::response::Response;
+use axum::routing::{any, get};
+use gantry_kube_objects::Status;
+use gantry_kube_objects::types::Access;
+use gantry_rpc::Caller;
+
+use self::catalog::Catalog;
+use self::hub::Hubs;
+use self::request::Request;
+use self::route::{Query, Target, Verb};
+use crate::access::{HttpCall, Layer};
+use crate::context::Context;
+
+/// The Kubernetes API of one server. It has no tasks and holds no objects while it is unused.
+struct Api {
+    context: Arc<Context>,
+    access: Layer,
+    catalog: Catalog,
+    hubs: Hubs,
+}
+
+/// Returns the route table.
+pub fn paths(context: &Arc<Context>) -> Router {
+    let api = Arc::new(Api {
+        context: context.clone(),
+        access: Layer::new(context),
+        catalog: Catalog::default(),
+        hubs: Hubs::default(),
+    });
+    let mut router = Router::new()
+        .route("/livez", get(|| async { "ok\n" }))
+        .route("/version", get(|| async { discovery::version() }))
+        .route("/version/", get(|| async { discovery::version() }));
+    for root in ["/api", "/apis", "/openapi"] {
+        for rest in ["", "/", "/{*rest}"] {
+            router = router.route(&format!("{root}{rest}"), any(serve));
+        }
+    }
+    router.with_state(api)
+}
+
+async fn serve(State(api): State<Arc<Api>>, http: HttpRequest) -> Response {
+    let served = Box::pin(api.serve(http)).await;
+    served.unwrap_or_else(|status| response::error(&status))
+}
+
+impl Api {
+    async fn serve(&self, http: HttpRequest) -> Result<Response, Status> {
+        let started_us = self.context.env.monotonic_us();
+        let caller = http.extensions().get::<Caller>().cloned();
+        let caller = caller.ok_or_else(|| Status::internal("the request has no caller"))?;
+        let query = Query::parse(http.uri().query().unwrap_or_default())?;
+        let target = Target::parse(http.method(), http.uri().path(), &query)?;
+        let (requirement, audit) = permissions::requirement(target.as_ref(), &query, http.headers())?;
+        let method = match &requirement.impersonation {
+            Some(other) => format!("kubernetes/{} as {}", http.method(), other.principal.name),
+            None => format!("kubernetes/{}", http.method()),
+        };
+        let admitted = self
+            .access
+            .admit((&caller, http.headers()), &method, requirement, audit)
+            .await;
+        let admitted = admitted.map_err(permissions::refused)?;
+        let handling = async {
+            match target {
+                Some(target) => self.serve_resource(&admitted, target, query, http).await,
+                None => discovery::serve(self, http.into_parts().0).await,
+            }
+        };
+        let response = admitted.call.clone().scope(handling).await;
+        let response = response.unwrap_or_else(|status| response::error(&status));
+        let code = admitted.finish(response.status());
+        let elapsed_us = self.context.env.monotonic_us().saturating_sub(started_us);
+        self.context.instruments.record_call("kubernetes", code, elapsed_us);
+        Ok(response)
+    }
+
+    async fn serve_resource(
+        &self,
+        admitted: &HttpCall,
+        target: Target,
+        query: Query,
+        http: HttpRequest,
+    ) -> Result<Response, Status> {
+        let served = self.catalog.resolve(&self.context, &target).await?;
+        target.check(&served.resource)?;
+        let request = Request {
+            context: self.context.clone(),
+            call: admitted.call.clone(),
+            served,
+            target,
+            query,
+            headers: http.headers().clone(),
+            warnings: Default::default(),
+        };
+        let response = self.dispatch(&request, admitted, http).await;
+        let response = response.unwrap_or_else(|status| response::error(&status));
+        Ok(response::with_warnings(response, &request.take_warnings()))
+    }
+
+    async fn dispatch(&self, request: &Request, admitted: &HttpCall, http: HttpRequest) -> Result<Response, Status> {
+        let (target, resource) = (&request.target, request.resource());
+        match (resource.access, target.subresource.as_str(), target.verb) {
+            (Access::Review, "", Verb::Create) => reviews::create(request, http.into_body()).await,
+            (Access::ReadWrite, "" | "status" | "scale", Verb::Get) => read::get(request).await,
+            (Access::ReadWrite, "", Verb::List) => read::list(request).await,
+            (Access::ReadWrite, "", Verb::Watch) => watch::start(request, &self.hubs, admitted.until_denied()).await,
+            (Access::ReadWrite, "", Verb::Create) if target.name.is_empty() => {
+                write::serve(request, http.into_body()).await
+            }
+            (Access::ReadWrite, "" | "status" | "scale", Verb::Update | Verb::Patch) => {
+                write::serve(request, http.into_body()).await
+            }
+            (Access::ReadWrite, "", Verb::Delete) => delete::one(request, http.into_body()).await,
+            (Access::ReadWrite, "", Verb::DeleteCollection) if resource.built_in_kind() != "Namespace" => {
+                delete::collection(request, http.into_body()).await
+            }
+            (_, "eviction", Verb::Create) => delete::evict(request, http.into_body()).await,
+
+            _ => Err(response::method_not_allowed()),
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! The permissions that a request needs, in Kubernetes' own groups, resources and verbs.
+
+use gantry_auth::{Attributes, GROUP_AUTHENTICATED, Principal, Scope, verb};
+use gantry_kube_objects::types::Access;
+use gantry_kube_objects::{Json, ResourceType, Status};
+use hyper::HeaderMap;
+
+use super::response::cluster_error;
+use super::route::{Query, Target, Verb};
+use crate::access::{Audit, Impersonation, Refusal, Requirement};
+
+const IMPERSONATE_USER: &str = "impersonate-user";
+const IMPERSONATE_GROUP: &str = "impersonate-group";
+
+/// Returns what a request needs and when it is audited. Without a target, any user may make it.
+pub fn requirement(
+    target: Option<&Target>,
+    query: &Query,
+    headers: &HeaderMap,
+) -> Result<(Requirement, Audit), Status> {
+    let (mut requirement, audit) = match target {
+        Some(target) => of_target(target, query),
+        None => (Requirement::default(), Audit::Read),
+    };
+    requirement.impersonation = impersonation(headers)?;
+    Ok((requirement, audit))
+}
+
+fn of_target(target: &Target, query: &Query) -> (Requirement, Audit) {
+    let built_in = ResourceType::find(&target.group, &target.version, &target.plural);
+    let review = built_in.filter(|resource| resource.access == Access::Review);
+    let (verb, audit) = match (target.subresource.as_str(), target.verb) {
+        // A WebSocket starts with GET, and a role that reads everything must not run commands.
+        ("attach" | "exec" | "portforward", _) => (verb::CREATE, Audit::Before),
+        (_, Verb::Get | Verb::List | Verb::Watch) => (target.verb.as_str(), Audit::Read),
+        _ if review.is_some() => (target.verb.as_str(), Audit::Read),
+        _ => (target.verb.as_str(), Audit::Write),
+    };
+    let resource = with_subresource(&target.plural, &target.subresource);
+    let mut requirement = Requirement::of(permission(
+        verb,
+        &target.group,
+        &resource,
+        &target.namespace,
+        &target.name,
+    ));
+    requirement.is_self_service = review.is_some_and(|review| review.kind.starts_with("Self"));
+    let has_dry_run = matches!(target.subresource.as_str(), "" | "status" | "scale" | "eviction");
+    requirement.is_dry_run = has_dry_run && query.get("dryRun").is_some();
+    (requirement, audit)
+}
+
+/// Returns a resource in the form of RBAC rules, such as `pods/log`.
+pub fn with_subresource(plural: &str, subresource: &str) -> String {
+    match subresource {
+        "" => plural.to_string(),
+        _ => format!("{plural}/{subresource}"),
+    }
+}
+
+/// Returns one permission. A binding in a namespace grants nothing on cluster-scoped objects, except reading that namespace.
+pub fn permission(verb: &str, group: &str, resource: &str, namespace: &str, name: &str) -> Attributes {
+    let plural = resource.split_once('/').map_or(resource, |(plural, _)| plural);
+    let mut types = ResourceType::built_in().iter();
+    let is_cluster_scoped = types.any(|one| !one.is_namespaced && one.plural == plural && one.group == group);
+    let namespace = match (group, plural, verb) {
+        ("", "namespaces", verb::GET) => name,
+        _ if is_cluster_scoped => "",
+        _ => namespace,
+    };
+    Attributes {
+        api_group: group.to_string(),
+        ..Attributes::new(verb, resource, Scope::of(namespace)).named(name)
+    }
+}
+
+fn impersonation(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
+    let mut names = headers.keys().map(|name| name.as_str());
+    if let Some(name) =
+        names.find(|name| name.starts_with("impersonate-") && ![IMPERSONATE_USER, IMPERSONATE_GROUP].contains(name))
+    {
+        return Err(Status::bad_request(format!("the header {name} is not supported")));
+    }
+    let values = |name: &'static str| {
+        let texts = headers
+            .get_all(name)
+            .into_iter()
+            .map(|value| value.to_str().ok().filter(|text| !text.is_empty()));
+        let texts: Option<Vec<&str>> = texts.collect();
+        texts.ok_or_else(|| Status::bad_request(format!("the header {name} is invalid")))
+    };
+    let (users, groups) = (values(IMPERSONATE_USER)?, values(IMPERSONATE_GROUP)?);
+    match (users.as_slice(), groups.is_empty()) {
+        ([], true) => Ok(None),
+        ([user], _) => Ok(Some(impersonate(user, &groups))),
+        _ => Err(Status::bad_request("impersonation requires exactly one user")),
+    }
+}
+
+fn impersonate(user: &str, groups: &[&str]) -> Impersonation {
+    let needs =
+        |resource: &str, namespace: &str, name: &str| permission(verb::IMPERSONATE, "", resource, namespace, name);
+    let account = user
+        .strip_prefix("system:serviceaccount:")
+        .and_then(|rest| rest.split_once(':'));
+    let mut permissions = vec![match account {
+        Some((namespace, name)) => needs("serviceaccounts", namespace, name),
+        None => needs("users", "", user),
+    }];
+    permissions.extend(groups.iter().map(|group| needs("groups", "", group)));
+    let mut groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
+    if let Some((namespace, _)) = account.filter(|_| groups.is_empty()) {
+        groups = vec![
+            "system:serviceaccounts".to_string(),
+            format!("system:serviceaccounts:{namespace}"),
+        ];
+    }
+    if user != Principal::anonymous().name && !groups.iter().any(|group| group == GROUP_AUTHENTICATED) {
+        groups.push(GROUP_AUTHENTICATED.to_string());
+    }
+    let name = user.to_string();
+    Impersonation {
+        principal: Principal { name, groups },
+        permissions,
+    }
+}
+
+/// Returns the error for a request that was not admitted.
+pub fn refused(refusal: Refusal) -> Status {
+    match refusal {
+        Refusal::Unauthenticated(problem) => Status::new(401, "Unauthorized", problem.to_string()),
+        Refusal::Forbidden(user, permission) => forbidden(&user, &permission),
+        Refusal::Other(problem) => cluster_error(problem),
+    }
+}
+
+/// Returns the error for a missing permission, in the words of kube-apiserver, which scripts match.
+pub fn forbidden(user: &str, permission: &Attributes) -> Status {
+    let (verb, group, resource, name) = (
+        &permission.verb,
+        &permission.api_group,
+        &permission.resource,
+        &permission.name,
+    );
+    let plural = resource.split_once('/').map_or(resource.as_str(), |(plural, _)| plural);
+    let mut object = [plural, group.as_str()].join(".").trim_end_matches('.').to_string();
+    if !name.is_empty() {
+        object = format!("{object} {name:?}");
+    }
+    let scope = match permission.scope.namespace() {
+        "" => "at the cluster scope".to_string(),
+        namespace => format!("in the namespace {namespace:?}"),
+    };
+    let message = format!(
+        "{object} is forbidden: User {user:?} cannot {verb} resource {resource:?} in API group {group:?} {scope}"
+    );
+    let mut status = Status::new(403, "Forbidden", message);
+    status.details.set_or_omit("name", name.as_str());
+    status.details.set_or_omit("group", group.as_str());
+    status.details.set("kind", plural);
+    status
+}

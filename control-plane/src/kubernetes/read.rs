@@ -1,0 +1,188 @@
+//! Gets and lists.
+//!
+//! **Invariant:** all pages of a list show one version, and any server can serve them. A page is rendered while the client reads it, so
+//! it is never in memory as a whole.
+
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures::stream;
+use gantry_kube_objects::{FieldError, Json, Status};
+use gantry_kube_translate::{ObjectKey, version};
+use serde_json::{Value, json};
+
+use super::format::Format;
+use super::history::{self, requested_revision};
+use super::request::Request;
+use super::response::{self, append, invalid_options};
+use super::scale;
+use super::selection::{BATCH_MAX, Cursor, Selection};
+use crate::context::Cost;
+
+/// Returns one object, or its scale.
+pub async fn get(request: &Request) -> Result<Response, Status> {
+    let format = Format::of(request)?;
+    let state = history::not_older_than(request, requested_revision(request)?).await?;
+    let object = request.find(&state, &request.target.key())?;
+    Ok(respond(request, format, 200, request.served.present(object)))
+}
+
+/// Returns the response with an object, or with its scale if that is the target.
+pub fn respond(request: &Request, format: Format, code: u16, object: Value) -> Response {
+    let resource = request.resource();
+    let object = match request.target.subresource.as_str() {
+        "scale" => scale::of(resource, &object),
+        _ => object,
+    };
+    response::json(
+        code,
+        &format.single(resource, object, request.context.env.now().millis()),
+    )
+}
+
+/// Returns one page of a list.
+pub async fn list(request: &Request) -> Result<Response, Status> {
+    let (format, selection) = (Format::of(request)?, Selection::of(request)?);
+    let limit = request
+        .query
+        .integer("limit")?
+        .and_then(|limit| usize::try_from(limit).ok());
+    let limit = limit.filter(|limit| *limit > 0);
+    let (revision, is_exact, after) = position(request, limit.is_some())?;
+    let state = history::not_older_than(request, revision).await?;
+    let past = revision.filter(|revision| is_exact && *revision < state.revision());
+    let open = || {
+        let state = match past {
+            Some(revision) => history::rewind(&request.context, request.resource(), state, revision)?.0,
+            None => state,
+        };
+        Ok(selection.cursor(state, &after))
+    };
+    let cursor = request.compute(Cost::of_caller(), open).await?;
+    let page = Page {
+        selection,
+        cursor,
+        format,
+        now_ms: request.context.env.now().millis(),
+        room: limit.unwrap_or(usize::MAX),
+        last: None,
+    };
+    let head = page.head();
+    Ok(response::stream(stream::unfold(
+        Some((page, head)),
+        |next| async move {
+            let (mut page, mut buffer) = next?;
+            let is_complete = loop {
+                let is_complete = page.fill(&mut buffer);
+                if !is_complete {
+                    tokio::task::yield_now().await;
+                }
+                if is_complete || !buffer.is_empty() {
+                    break is_complete;
+                }
+            };
+            Some((Bytes::from(buffer), (!is_complete).then(|| (page, Vec::new()))))
+        },
+    )))
+}
+
+/// Returns the requested revision, whether the list must show exactly that one, and the key after which the page starts.
+fn position(request: &Request, has_limit: bool) -> Result<(Option<u64>, bool, ObjectKey), Status> {
+    let (revision, token) = (requested_revision(request)?, request.query.text("continue"));
+    let forbidden = |field: &str, why: &str| Err(invalid_options("ListOptions", FieldError::forbidden(field, why)));
+    let field = "resourceVersionMatch";
+    let is_exact = match request.query.text(field) {
+        _ if request.query.get("sendInitialEvents").is_some() => {
+            return forbidden("sendInitialEvents", "sendInitialEvents is forbidden for list");
+        }
+        "" => has_limit,
+        _ if request.query.text("resourceVersion").is_empty() || !token.is_empty() => {
+            return forbidden(
+                field,
+                "resourceVersionMatch requires resourceVersion, and is forbidden with continue",
+            );
+        }
+        "Exact" if revision.is_none() => {
+            return forbidden(
+                field,
+                "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"",
+            );
+        }
+        "Exact" => true,
+        "NotOlderThan" => false,
+        other => {
+            let cause = FieldError::unsupported(field, &other.into(), &["Exact", "NotOlderThan", ""]);
+            return Err(invalid_options("ListOptions", cause));
+        }
+    };
+    if token.is_empty() {
+        return Ok((revision, is_exact, ObjectKey::default()));
+    }
+    if revision.is_some() {
+        return Err(Status::bad_request(
+            "specifying resource version is not allowed when using continue",
+        ));
+    }
+    let decoded = URL_SAFE_NO_PAD.decode(token).ok();
+    let parsed = decoded.and_then(|bytes| serde_json::from_slice::<(u64, String, String)>(&bytes).ok());
+    let (revision, namespace, name) = parsed.ok_or_else(|| Status::bad_request("invalid continue token"))?;
+    Ok((Some(revision), true, ObjectKey { namespace, name }))
+}
+
+/// A page that is being written. Its metadata follows its items, because it depends on them.
+struct Page {
+    selection: Selection,
+    cursor: Cursor,
+    format: Format,
+    now_ms: u64,
+    /// How many more items it may have.
+    room: usize,
+    /// The key of the last item.
+    last: Option<ObjectKey>,
+}
+
+impl Page {
+    /// Returns the text before the first item.
+    fn head(&self) -> Vec<u8> {
+        let ((list, field), mut buffer) = (self.format.list(&self.selection.served.resource), Vec::new());
+        append(&mut buffer, &list);
+        buffer.pop();
+        buffer.extend_from_slice(format!(",\"{field}\":[").as_bytes());
+        buffer
+    }
+
+    /// Appends the next items, and returns whether that completed the page.
+    fn fill(&mut self, buffer: &mut Vec<u8>) -> bool {
+        for object in self.selection.take(&mut self.cursor, self.room.min(BATCH_MAX)) {
+            if self.last.replace(ObjectKey::of(&object)).is_some() {
+                buffer.push(b',');
+            }
+            append(
+                buffer,
+                &self.format.item(&self.selection.served.resource, object, self.now_ms),
+            );
+            self.room -= 1;
+        }
+        let is_complete = self.room == 0 || self.cursor.remaining() == 0;
+        if is_complete {
+            buffer.extend_from_slice(b"],\"metadata\":");
+            append(buffer, &self.metadata());
+            buffer.extend_from_slice(b"}\n");
+        }
+        is_complete
+    }
+
+    fn metadata(&self) -> Value {
+        let (revision, remaining) = (self.cursor.state.revision(), self.cursor.remaining());
+        let mut metadata = json!({"resourceVersion": version::encode(revision)});
+        if let Some(last) = self.last.as_ref().filter(|_| remaining > 0) {
+            let token = json!([revision, last.namespace, last.name]).to_string();
+            metadata.set("continue", URL_SAFE_NO_PAD.encode(token));
+            if self.selection.labels.is_everything() && self.selection.fields.is_everything() {
+                metadata.set("remainingItemCount", remaining);
+            }
+        }
+        metadata
+    }
+}

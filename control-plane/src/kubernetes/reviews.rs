@@ -1,0 +1,137 @@
+//! Access reviews and token reviews. They store nothing, and return the submitted object with a status.
+
+use axum::body::Body;
+use axum::response::Response;
+use gantry_auth::{Authorizer, GROUP_AUTHENTICATED, GROUP_MASTERS, Principal, Scope};
+use gantry_kube_objects::normalize::normalize;
+use gantry_kube_objects::{FieldError, Json, Status, decode};
+use gantry_model::resource::Rule;
+use gantry_state::State;
+use hyper::header::CONTENT_TYPE;
+use serde_json::{Value, json};
+
+use super::input::set_type;
+use super::permissions::{permission, with_subresource};
+use super::request::{Request, cost_of, read_body};
+use super::response;
+use crate::access::token_holder;
+
+/// The paths other than those of objects that every user may get, with everything below them.
+const OPEN_PATHS: [&str; 7] = ["/api", "/apis", "/healthz", "/livez", "/openapi", "/readyz", "/version"];
+
+/// Answers a review.
+pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
+    let (bytes, resource) = (read_body(body).await?, request.resource());
+    let state = request.linearizable().await?;
+    let answer = || {
+        let mut review = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
+        set_type(&mut review, &resource.api_version(), &resource.kind)?;
+        let unknown = normalize(request.served.schema(), &mut review)?;
+        request.warn(unknown.iter().map(|path| format!("unknown field {path:?}")));
+        let status = status(request, &state, review.at("spec"));
+        review.set(
+            "status",
+            status.map_err(|cause| Status::invalid(resource, "", &[cause]))?,
+        );
+        Ok(response::json(201, &review))
+    };
+    request.compute(cost_of(&bytes), answer).await
+}
+
+fn status(request: &Request, state: &State, spec: &Value) -> Result<Value, FieldError> {
+    let (caller, authorizer) = (&request.call.principal, Authorizer::new(state.rbac()));
+    match request.resource().kind.as_str() {
+        "SelfSubjectReview" => Ok(json!({"userInfo": user_info(caller)})),
+        "SelfSubjectRulesReview" => Ok(rules(&authorizer, caller, spec.text("namespace"))),
+        "SelfSubjectAccessReview" => access(&authorizer, caller, spec),
+        "TokenReview" => Ok(token(request, state, spec)),
+        _ => access(&authorizer, &subject(request, spec)?, spec),
+    }
+}
+
+/// Returns the user that an access review is about. A local one is confined to its namespace.
+fn subject(request: &Request, spec: &Value) -> Result<Principal, FieldError> {
+    let (namespace, asked) = (&request.target.namespace, spec.at("resourceAttributes.namespace"));
+    if !namespace.is_empty() && asked.as_str() != Some(namespace.as_str()) {
+        return Err(FieldError::invalid(
+            "spec.resourceAttributes.namespace",
+            asked,
+            "must match metadata.namespace",
+        ));
+    }
+    let (name, mut groups) = (spec.text("user").to_string(), spec.strings("groups"));
+    if name.is_empty() && groups.is_empty() {
+        return Err(FieldError::invalid(
+            "spec.user",
+            &"".into(),
+            "at least one of user or group must be specified",
+        ));
+    }
+    // Bindings apply only to this group, which a review of a user usually omits.
+    if name != Principal::anonymous().name {
+        groups.push(GROUP_AUTHENTICATED.to_string());
+    }
+    Ok(Principal { name, groups })
+}
+
+fn access(authorizer: &Authorizer<'_>, principal: &Principal, spec: &Value) -> Result<Value, FieldError> {
+    let (asked, other) = (spec.at("resourceAttributes"), spec.at("nonResourceAttributes"));
+    let is_allowed = match (asked.is_null(), other.is_null()) {
+        (false, true) => {
+            let resource = with_subresource(asked.text("resource"), asked.text("subresource"));
+            let needed = permission(
+                asked.text("verb"),
+                asked.text("group"),
+                &resource,
+                asked.text("namespace"),
+                asked.text("name"),
+            );
+            authorizer.allows(principal, &needed)
+        }
+        (true, false) => {
+            let is_below = |root: &&str| {
+                other
+                    .text("path")
+                    .strip_prefix(*root)
+                    .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            };
+            principal.is_in(GROUP_MASTERS) || (other.text("verb") == "get" && OPEN_PATHS.iter().any(is_below))
+        }
+        _ => {
+            let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+            return Err(FieldError::invalid("spec.resourceAttributes", asked, why));
+        }
+    };
+    Ok(json!({"allowed": is_allowed}))
+}
+
+fn rules(authorizer: &Authorizer<'_>, principal: &Principal, namespace: &str) -> Value {
+    let encode = |rule: &Rule| {
+        let mut encoded = json!({"verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": rule.resources});
+        encoded.set_or_omit("resourceNames", rule.resource_names.clone());
+        encoded
+    };
+    let mut rules: Vec<Value> = authorizer
+        .rules(principal, &Scope::of(namespace))
+        .into_iter()
+        .map(encode)
+        .collect();
+    if principal.is_in(GROUP_MASTERS) {
+        rules.push(json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
+    }
+    let paths = json!({"verbs": ["get"], "nonResourceURLs": OPEN_PATHS});
+    json!({"resourceRules": rules, "nonResourceRules": [paths], "incomplete": false})
+}
+
+/// A user's token is valid only for this API, so it fails a review that asks for audiences.
+fn token(request: &Request, state: &State, spec: &Value) -> Value {
+    let holder = token_holder(state, spec.text("token"), request.context.env.now());
+    match holder.filter(|_| spec.items("audiences").is_empty()) {
+        Some(holder) => json!({"authenticated": true, "user": user_info(&holder)}),
+        None => json!({"user": {}, "error": "invalid bearer token"}),
+    }
+}
+
+fn user_info(principal: &Principal) -> Value {
+    json!({"username": principal.name, "groups": principal.groups})
+}

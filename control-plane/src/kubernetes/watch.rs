@@ -1,0 +1,293 @@
+//! Watches.
+//!
+//! **Invariant:** a watch is a position in the history. It sends every selected change after that position in order, or ends with an
+//! error; a client that reads too slowly falls out of the history instead of filling a queue.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::Response;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{FutureExt, stream};
+use gantry_kube_objects::{FieldError, Json, Status};
+use gantry_kube_translate::{ObjectKey, version};
+use gantry_model::{ApiError, ErrorCode};
+use serde_json::{Value, json};
+use tokio::time::{Interval, MissedTickBehavior, Sleep};
+
+use super::format::Format;
+use super::history::{self, Batch, Encoded, Event};
+use super::hub::{Hub, Hubs, Log};
+use super::request::Request;
+use super::response::{self, append, cluster_error, invalid_options};
+use super::selection::{BATCH_MAX, Cursor, Selection};
+use crate::context::{Context, Cost};
+
+/// Interval of bookmarks, and of the check that this server has a quorum.
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Duration of a watch without `timeoutSeconds`. kube-apiserver takes between half of this and all of it.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
+
+/// Size at which events are passed to the connection.
+const CHUNK_BYTES: usize = 64 << 10;
+
+struct Watch {
+    context: Arc<Context>,
+    selection: Selection,
+    format: Format,
+    /// Every selected change up to this revision has been sent or is in `pending`.
+    revision: u64,
+    /// The rest of the initial state.
+    initial: Option<Cursor>,
+    /// Whether a bookmark follows the initial state.
+    marks_initial_end: bool,
+    sends_bookmarks: bool,
+    pending: VecDeque<Arc<Batch>>,
+    /// The number of handled events of the first pending batch.
+    handled: usize,
+    /// The revision of the type's definition when the watch started.
+    defined_at: u64,
+    log: tokio::sync::watch::Receiver<Log>,
+    _hub: Arc<Hub>,
+    bookmarks: Interval,
+    timeout: Pin<Box<Sleep>>,
+    denied: BoxFuture<'static, ApiError>,
+}
+
+/// Starts a watch that lasts until `denied` completes at most.
+pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, ApiError>) -> Result<Response, Status> {
+    let (format, selection, query) = (Format::of(request)?, Selection::of(request)?, &request.query);
+    let (requested, sends_initial) = (history::requested_revision(request)?, sends_initial_events(request)?);
+    let seconds = query
+        .integer("timeoutSeconds")?
+        .and_then(|seconds| u32::try_from(seconds).ok());
+    let timeout = seconds
+        .filter(|seconds| *seconds > 0)
+        .map(|seconds| Duration::from_secs(seconds.into()));
+    let hub = hubs.join(&request.context, &request.served);
+    let state = history::not_older_than(request, requested).await?;
+    let (mut revision, defined_at) = (state.revision(), request.served.defined_at(&state));
+    let mut initial = None;
+    if sends_initial.unwrap_or(requested.is_none()) {
+        let open = || Ok(selection.cursor(state, &ObjectKey::default()));
+        initial = Some(request.compute(Cost::of_caller(), open).await?);
+    } else {
+        revision = requested.unwrap_or(revision);
+    }
+    let mut bookmarks = tokio::time::interval(BOOKMARK_INTERVAL);
+    bookmarks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    bookmarks.reset();
+    let watch = Box::new(Watch {
+        context: request.context.clone(),
+        selection,
+        format,
+        revision,
+        initial,
+        marks_initial_end: sends_initial == Some(true),
+        sends_bookmarks: query.is_true("allowWatchBookmarks"),
+        pending: VecDeque::new(),
+        handled: 0,
+        defined_at,
+        log: hub.subscribe(),
+        _hub: hub,
+        bookmarks,
+        timeout: Box::pin(tokio::time::sleep(timeout.unwrap_or(TIMEOUT_DEFAULT))),
+        denied,
+    });
+    let call = request.call.clone();
+    Ok(response::stream(stream::unfold(Some(watch), move |watch| {
+        call.clone().scope(step(watch))
+    })))
+}
+
+fn sends_initial_events(request: &Request) -> Result<Option<bool>, Status> {
+    let field = "resourceVersionMatch";
+    let why = match (request.query.flag("sendInitialEvents"), request.query.text(field)) {
+        (None, "") => return Ok(None),
+        (Some(flag), "NotOlderThan") => return Ok(Some(flag)),
+        (None, _) => "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
+        (Some(_), _) => "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
+    };
+    Err(invalid_options("ListOptions", FieldError::forbidden(field, why)))
+}
+
+/// Returns the next part of the response, and the watch unless that part is its last.
+async fn step(watch: Option<Box<Watch>>) -> Option<(Bytes, Option<Box<Watch>>)> {
+    let (mut watch, mut buffer) = (watch?, Vec::new());
+    while buffer.is_empty() {
+        match watch.advance(&mut buffer).await {
+            Ok(true) => {}
+            Ok(false) => return None,
+            Err(status) => {
+                write_event(&mut buffer, "ERROR", |buffer| append(buffer, &status.to_json()));
+                return Some((buffer.into(), None));
+            }
+        }
+    }
+    Some((buffer.into(), Some(watch)))
+}
+
+impl Watch {
+    /// Writes some events, or waits until there may be some. Returns whether the watch continues.
+    async fn advance(&mut self, buffer: &mut Vec<u8>) -> Result<bool, Status> {
+        if let Some(reason) = (&mut self.denied).now_or_never() {
+            return end(reason);
+        }
+        if self.initial.is_some() {
+            self.write_initial(buffer);
+            tokio::task::yield_now().await;
+            return Ok(true);
+        }
+        if !self.pending.is_empty() {
+            self.write_pending(buffer);
+            return Ok(true);
+        }
+        if (&mut self.timeout).now_or_never().is_some() {
+            return Ok(false);
+        }
+        if self.bookmarks.tick().now_or_never().is_some() {
+            return self.bookmark(buffer).await;
+        }
+        if self.fetch().await? {
+            return Ok(true);
+        }
+        tokio::select! {
+            reason = &mut self.denied => end(reason),
+            () = &mut self.timeout => Ok(false),
+            changed = self.log.changed() => Ok(changed.is_ok()),
+            _ = self.bookmarks.tick() => self.bookmark(buffer).await,
+        }
+    }
+
+    /// Moves the next events to `pending`, and returns whether more may be available at once.
+    async fn fetch(&mut self) -> Result<bool, Status> {
+        let cached = self.log.borrow_and_update().after(self.revision);
+        let is_behind = cached.is_none();
+        let (batches, reached) = match cached {
+            Some(cached) => cached,
+            None => {
+                let (context, resource, revision) = (&*self.context, &self.selection.served.resource, self.revision);
+                let read = || {
+                    Ok(history::events_after(
+                        context,
+                        resource,
+                        &context.raft.state(),
+                        revision,
+                    ))
+                };
+                context
+                    .isolation
+                    .run(Cost::of_caller(), read)
+                    .await
+                    .map_err(cluster_error)??
+            }
+        };
+        self.pending.extend(batches);
+        self.revision = reached;
+        Ok(is_behind || !self.pending.is_empty())
+    }
+
+    fn write_initial(&mut self, buffer: &mut Vec<u8>) {
+        let Some(mut cursor) = self.initial.take() else { return };
+        for object in self.selection.take(&mut cursor, BATCH_MAX) {
+            self.write_object(buffer, "ADDED", object);
+        }
+        if cursor.remaining() > 0 {
+            self.initial = Some(cursor);
+        } else if self.marks_initial_end {
+            let mut bookmark = self.bookmark_object();
+            bookmark.set("metadata.annotations", json!({"k8s.io/initial-events-end": "true"}));
+            self.write_object(buffer, "BOOKMARK", bookmark);
+        }
+    }
+
+    fn write_pending(&mut self, buffer: &mut Vec<u8>) {
+        while buffer.len() < CHUNK_BYTES
+            && let Some(batch) = self.pending.front()
+        {
+            if let Some(event) = batch.events.get(self.handled) {
+                self.write_change(buffer, event);
+                self.handled += 1;
+            } else {
+                self.pending.pop_front();
+                self.handled = 0;
+            }
+        }
+    }
+
+    /// An object that enters or leaves the selection is added or deleted.
+    fn write_change(&self, buffer: &mut Vec<u8>, event: &Event) {
+        let selection = &self.selection;
+        let is_selected = |object: &&Encoded| {
+            selection.includes(&event.key)
+                && selection.labels.matches_json(&object.labels)
+                && (selection.fields.is_everything() || selection.fields.matches(object.value()))
+        };
+        let (kind, object) = match (
+            event.before.as_ref().filter(is_selected),
+            event.after.as_ref().filter(is_selected),
+        ) {
+            (None, None) => return,
+            (None, Some(after)) => ("ADDED", after),
+            (Some(_), Some(after)) => ("MODIFIED", after),
+            (Some(before), None) => ("DELETED", before),
+        };
+        match self.format {
+            Format::Object => write_event(buffer, kind, |buffer| buffer.extend_from_slice(&object.json)),
+            Format::Metadata | Format::Table(_) => self.write_object(buffer, kind, object.value().clone()),
+        }
+    }
+
+    fn write_object(&self, buffer: &mut Vec<u8>, kind: &str, object: Value) {
+        let now_ms = self.context.env.now().millis();
+        let formatted = self.format.single(&self.selection.served.resource, object, now_ms);
+        write_event(buffer, kind, |buffer| append(buffer, &formatted));
+    }
+
+    /// Ends the watch if its type has changed or this server is cut off from the majority, so that the client opens another.
+    async fn bookmark(&mut self, buffer: &mut Vec<u8>) -> Result<bool, Status> {
+        let served = self.selection.served.clone();
+        let state = self.context.raft.linearizable().await;
+        if !state.is_ok_and(|state| served.defined_at(&state) == self.defined_at) {
+            return Ok(false);
+        }
+        let history = self.context.raft.resource_history();
+        // The history is written just before the state is published.
+        let published = *self.context.raft.revision().borrow();
+        if let Some((changes, reached)) = history.after(&history::topics(&served.resource), self.revision, 1)
+            && changes.is_empty()
+        {
+            self.revision = self.revision.max(reached.min(published));
+        }
+        if self.sends_bookmarks {
+            self.write_object(buffer, "BOOKMARK", self.bookmark_object());
+        }
+        Ok(true)
+    }
+
+    fn bookmark_object(&self) -> Value {
+        let (resource, version) = (&self.selection.served.resource, version::encode(self.revision));
+        json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": {"resourceVersion": version}})
+    }
+}
+
+/// A server that stops ends its watches without an error, so that clients resume them instead of listing again.
+fn end(reason: ApiError) -> Result<bool, Status> {
+    if reason.code == ErrorCode::Unavailable {
+        Ok(false)
+    } else {
+        Err(cluster_error(reason))
+    }
+}
+
+fn write_event(buffer: &mut Vec<u8>, kind: &str, write_object: impl FnOnce(&mut Vec<u8>)) {
+    for part in ["{\"type\":\"", kind, "\",\"object\":"] {
+        buffer.extend_from_slice(part.as_bytes());
+    }
+    write_object(buffer);
+    buffer.extend_from_slice(b"}\n");
+}

@@ -1,6 +1,6 @@
 //! The representations of objects that a client can ask for. All are JSON.
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, ResourceType, Status, table};
 use hyper::header::ACCEPT;
 use serde_json::{Value, json};
 
@@ -86,7 +86,7 @@ impl Format {
                 "items",
             ),
             Self::Table(_) => {
-                let columns = json!([{"name": "Name", "type": "string", "format": "name", "description": "", "priority": 0}]);
+                let columns = table::columns(resource);
                 (
                     json!({"kind": "Table", "apiVersion": META_VERSION, "columnDefinitions": columns}),
                     "rows",
@@ -96,7 +96,7 @@ impl Format {
     }
 
     /// Returns one item of a list.
-    pub fn item(self, resource: &ResourceType, mut object: Value, _now_ms: u64) -> Value {
+    pub fn item(self, resource: &ResourceType, mut object: Value, now_ms: u64) -> Value {
         match self {
             Self::Object => {
                 if resource.definition.is_none() {
@@ -108,7 +108,7 @@ impl Format {
             Self::Metadata => metadata_of(object),
             Self::Table(included) => {
                 let mut row = Value::Null;
-                row.set("cells", json!([object.text("metadata.name")]));
+                row.set("cells", table::cells(resource, &object, now_ms));
                 let included = match included {
                     Included::None => Value::Null,
                     Included::Metadata => metadata_of(object),

@@ -14,6 +14,7 @@ pub mod schema;
 pub mod managed;
 pub mod patch;
 pub mod selector;
+pub mod table;
 
 pub mod convert;
 pub mod defaults;

@@ -155,6 +155,8 @@ pub enum Command {
     /// Manage this machine's contexts
     #[command(subcommand)]
     Context(commands::context::Command),
+    /// Print a kubeconfig with your credentials, for kubectl and Helm
+    Kubeconfig,
     /// Validate a manifest offline
     Check(commands::check::CheckArgs),
     /// Create or update resources from a manifest
@@ -257,6 +259,7 @@ impl Command {
     pub const fn takes_namespace(&self) -> bool {
         match self {
             Self::Check(_)
+            | Self::Kubeconfig
             | Self::Apply(_)
             | Self::Plan(_)
             | Self::Delete(_)

@@ -16,7 +16,7 @@ const GROUPS: [(&str, &str); 7] = [
         "config container context cron frontend image ingress namespace network registry route secret service system volume",
     ),
     ("Cluster Commands", "agent cluster dev doctor events node server"),
-    ("Access Commands", "audit auth login logout role user"),
+    ("Access Commands", "audit auth kubeconfig login logout role user"),
     (
         "Container Commands",
         "attach commit cp create diff export inspect kill pause port rename restart rm start stats stop top unpause update wait",

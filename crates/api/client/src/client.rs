@@ -4,6 +4,7 @@ mod access;
 mod cluster;
 mod events;
 mod keys;
+mod kubernetes;
 mod objects;
 mod servers;
 mod watch;
@@ -23,6 +24,7 @@ use tonic::{Response, Status, Streaming};
 
 pub use self::cluster::ProjectDirectory;
 pub use self::events::EventWatch;
+pub use self::kubernetes::{KubernetesRequest, KubernetesResponse};
 pub use self::objects::{Listed, Query};
 pub use self::watch::{Update, Watch};
 use crate::context::{self, Config, Context};

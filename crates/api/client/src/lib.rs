@@ -26,7 +26,10 @@ mod context;
 mod engine;
 mod error;
 
-pub use client::{Client, EventWatch, Listed, ProjectDirectory, Query, Update, Watch, diagnose, stream_problem};
+pub use client::{
+    Client, EventWatch, KubernetesRequest, KubernetesResponse, Listed, ProjectDirectory, Query, Update, Watch,
+    diagnose, stream_problem,
+};
 pub use context::{Config, Context, named};
 pub use engine::{AGENT_RUN_DIR, Engine};
 pub use error::file_error;

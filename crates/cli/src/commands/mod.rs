@@ -28,6 +28,7 @@ pub mod frontend;
 mod identity;
 pub mod image;
 pub mod ingress;
+pub mod kubeconfig;
 pub mod login;
 pub mod logs;
 mod manifest;

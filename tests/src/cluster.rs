@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::{CommandOutput, Lab, Process, busybox_rootfs, until};
 
 /// Timeout for test commands, so that a hung command fails its test instead of blocking the suite.
-const COMMAND_SECONDS_MAX: &str = "120";
+pub(crate) const COMMAND_SECONDS_MAX: &str = "120";
 
 /// The size and lease of a test cluster.
 #[derive(Debug, Clone, Copy)]

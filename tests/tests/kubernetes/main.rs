@@ -1,0 +1,3 @@
+//! Unmodified Kubernetes clients against real clusters.
+
+mod kubeconfig;

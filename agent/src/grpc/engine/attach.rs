@@ -60,7 +60,7 @@ struct AttachTarget {
     runtime: Arc<dyn Runtime>,
     /// For a standalone container: its state, and its exit count at attach time.
     view: Option<(watch::Receiver<ContainerView>, u64)>,
-    /// Whether this client started the container and owns its stdin, which then closes when the client disconnects.
+    /// Whether this client owns the container's stdin, which then closes when the client disconnects.
     owns_stdin: bool,
     /// Set if this client started a one-off command.
     handover: Option<Arc<Handover>>,
@@ -188,11 +188,16 @@ async fn existing(
         id: target.id,
         runtime: Arc::new(target.containers),
         view: None,
-        owns_stdin: false,
+        owns_stdin: start.stdin_once,
         handover: None,
     };
     let attached = session.runtime.attach(target.id, start.stdin).await?;
-    let container = service.engine.inspect(&target.id.to_string())?.to_proto();
+    // In `NAMESPACE/ID/CONTAINER`, the container may have another id than its replica.
+    let replica = match start.container.split('/').collect::<Vec<_>>()[..] {
+        [_, id, _] => id.to_string(),
+        _ => target.id.to_string(),
+    };
+    let container = service.engine.inspect(&replica)?.to_proto();
     let message = output(attach_output::Output::Container(container));
     drop(sender.send(Ok(message)).await);
     Ok((session, Some(attached)))

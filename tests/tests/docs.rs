@@ -2,6 +2,7 @@
 //!
 //! A guide's `yaml` blocks are saved as `compose.yaml` and its `dockerfile` blocks as `Dockerfile`. Its `sh` blocks run on
 //! a node. Blocks tagged `sh no-run` are skipped here; `crates/cli/src/manual.rs` parses their commands.
+//! Blocks tagged `yaml kubernetes` are only checked.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -139,7 +140,7 @@ fn follow(guide: &str, agents: usize, images: &[(&str, &str)]) {
                 let output = run_script(&cluster, &project, code);
                 assert_eq!(output.code, 0, "{guide}:\n{code}\n{}\n{}", output.out, output.err);
             }
-            "sh no-run" | "json" | "" => {}
+            "sh no-run" | "yaml kubernetes" | "json" | "" => {}
             _ => panic!("{guide}: unknown block tag '{tag}'"),
         }
     }
@@ -157,7 +158,7 @@ fn manifests_are_valid() {
             continue;
         }
         let page = fs::read_to_string(&path).expect("the page is readable");
-        for (_, code) in code_blocks(&page).filter(|(tag, _)| *tag == "yaml") {
+        for (_, code) in code_blocks(&page).filter(|(tag, _)| ["yaml", "yaml kubernetes"].contains(tag)) {
             fs::write(&manifest, code).expect("the manifest can be written");
             let output = Command::new(binary())
                 .args(["check", "--strict", "-f"])

@@ -157,9 +157,9 @@ pub enum Command {
     Context(commands::context::Command),
     /// Print a kubeconfig with your credentials, for kubectl and Helm
     Kubeconfig,
-    /// Validate a manifest offline
+    /// Validate a Compose file or Kubernetes manifests offline
     Check(commands::check::CheckArgs),
-    /// Create or update resources from a manifest
+    /// Create or update resources from a Compose file or Kubernetes manifests
     Apply(commands::apply::ApplyArgs),
     /// Preview the changes and replica placement of an apply
     Plan(commands::plan::PlanArgs),

@@ -178,7 +178,8 @@ mod tests {
     fn documented_commands_parse() {
         let mut count = 0;
         let list = |directory| fs::read_dir(directory).expect("the directory is readable");
-        for entry in list(docs()).chain(list(docs().join("operations"))) {
+        let directories = ["", "kubernetes", "operations"].map(|name| docs().join(name));
+        for entry in directories.into_iter().flat_map(list) {
             let path = entry.expect("the entry is readable").path();
             if path.is_dir() {
                 continue;

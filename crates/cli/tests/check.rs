@@ -213,3 +213,81 @@ fn completion_scripts_are_generated() {
         assert!(stdout(&output).contains("gantry"), "{shell}");
     }
 }
+
+const POD: &str = "\
+apiVersion: v1
+kind: Pod
+metadata:
+  name: web
+spec:
+  containers:
+    - name: web
+      image: web:v1
+";
+
+#[test]
+fn kubernetes_errors_are_located_in_their_document() {
+    let cases = [
+        ("image:", "imagee:", "pods.yaml:18:7", "unknown field"),
+        ("- name: web", "- name: Web", "pods.yaml:17:7", "RFC 1123 label"),
+        ("web:v1", "[web]", "pods.yaml:18:7", "cannot unmarshal"),
+        ("apiVersion: v1", "apiVersion: apps/v1", "pods.yaml:11:1", "use v1"),
+        ("kind: Pod", "kind: Pod: a", "pods.yaml:12:", "error"),
+        ("\n  name: web", "\n  name: first", "pods.yaml:14:3", "more than once"),
+    ];
+    for (valid, invalid, location, message) in cases {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let first = POD.replace("\n  name: web", "\n  name: first");
+        let text = format!("{first}---\n---\n{}", POD.replace(valid, invalid));
+        std::fs::write(dir.path().join("pods.yaml"), text).expect("written");
+        let output = gantry(dir.path(), &["check", "-f", "pods.yaml"]);
+        let errors = stderr(&output);
+        assert_eq!(output.status.code(), Some(1), "{errors}");
+        assert!(
+            errors.contains(location) && errors.contains(message),
+            "{invalid}: {errors}"
+        );
+    }
+}
+
+#[test]
+fn kubernetes_directory_with_a_list_is_valid_despite_warnings() {
+    let list = r#"{"apiVersion": "v1", "kind": "List", "items": [
+{"apiVersion": "example.com/v1", "kind": "Price", "metadata": {"name": "tea"}},
+{"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}],
+  "externalIPs": ["192.0.2.1"]}}]}"#;
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let pod = format!("{POD}      image: web:v2\n");
+    for (name, text) in [("list.json", list), ("pod.yml", &pod), ("README.md", "{")] {
+        std::fs::write(dir.path().join(name), text).expect("written");
+    }
+    let output = gantry(dir.path(), &["check", "-f", "."]);
+    let warnings = stderr(&output);
+    assert_eq!(stdout(&output), "the manifests are valid: 3 objects\n", "{warnings}");
+    for expected in [
+        "list.json:4:3",
+        "pod.yml:9:7",
+        "spec.externalIPs is stored, but",
+        "Price tea: not checked",
+    ] {
+        assert!(warnings.contains(expected), "{warnings}");
+    }
+}
+
+#[test]
+fn both_formats_are_read_from_a_pipe() {
+    let dir = project(VALID);
+    std::fs::write(dir.path().join("pod.yaml"), POD).expect("written");
+    for (file, summary) in [
+        ("compose.yaml", "shop is valid"),
+        ("pod.yaml", "the manifests are valid"),
+    ] {
+        for pipe in ["-", "/dev/stdin"] {
+            let script = format!("cat {file} | \"$0\" check --project-directory . -f {pipe}");
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &script, env!("CARGO_BIN_EXE_gantry")]);
+            let output = shell.current_dir(dir.path()).output().expect("the shell runs");
+            assert!(stdout(&output).starts_with(summary), "{script}: {}", stderr(&output));
+        }
+    }
+}

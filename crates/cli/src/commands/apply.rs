@@ -20,7 +20,7 @@ use self::ensure_images::{ImageArgs, Step};
 use super::build::Mode;
 use super::follow::{self, WaitArgs};
 use super::manifest::{self, Manifest, ManifestArgs};
-use super::{names, volume};
+use super::{kubernetes, names, volume};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::output;
@@ -116,6 +116,10 @@ impl Prepared {
 
 /// Applies the manifest.
 pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
+    let options = [[("--prune", args.prune)].as_slice(), &args.images.given()].concat();
+    if let Some(manifest) = kubernetes::read(global, &args.manifest, &options)? {
+        return manifest.apply(global, &args.wait).await;
+    }
     let prepared = prepare(global, manifest::read(global, &args.manifest)?, args.images).await?;
     let (client, application) = prepared.upload(global, Mode::Auto).await?;
     let reply = client.apply(&application, args.prune).await?;
@@ -134,6 +138,9 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
 /// Deletes the services of the manifest, or the services given as arguments.
 pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
     let of_manifest = args.services.is_empty() && !args.all;
+    if of_manifest && let Some(manifest) = kubernetes::read(global, &args.manifest, &[("--volumes", args.volumes)])? {
+        return manifest.delete(global, &args.wait).await;
+    }
     let loaded = if of_manifest {
         Some(manifest::inspect(global, &args.manifest)?)
     } else {
@@ -255,7 +262,7 @@ pub(super) fn changes_json(changes: &[Change]) -> Vec<Value> {
         .collect()
 }
 
-const fn action_name(action: Action) -> &'static str {
+pub(super) const fn action_name(action: Action) -> &'static str {
     match action {
         Action::Unspecified => "unknown",
         Action::Create => "create",
@@ -266,7 +273,7 @@ const fn action_name(action: Action) -> &'static str {
     }
 }
 
-const fn sign(action: Action) -> &'static str {
+pub(super) const fn sign(action: Action) -> &'static str {
     match action {
         Action::Unspecified => "?",
         Action::Create => "+",

@@ -24,6 +24,9 @@ pub struct CheckArgs {
 
 /// Validates the manifest and prints its errors or the resulting application.
 pub fn run(global: &Global, args: &CheckArgs) -> Outcome {
+    if let Some(manifest) = super::kubernetes::read(global, &args.manifest, &[])? {
+        return manifest.check(global);
+    }
     let read = if args.strict { manifest::read } else { manifest::inspect };
     let Manifest {
         application,

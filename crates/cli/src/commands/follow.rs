@@ -25,7 +25,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct WaitArgs {
     /// Wait for the services to reach their desired state, showing progress
     #[arg(long)]
-    wait: bool,
+    pub(super) wait: bool,
     /// Maximum time to wait
     #[arg(long, value_name = "DURATION", default_value = "10m", requires = "wait")]
     pub(super) timeout: DurationMs,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
 use gantry_compose::limits::DOCUMENT_BYTES_MAX;
@@ -61,17 +62,42 @@ impl ManifestArgs {
         !self.files.is_empty()
     }
 
+    /// Returns the files given with `--file`.
+    pub fn files(&self) -> &[PathBuf] {
+        &self.files
+    }
+
+    /// Returns the names of the given options that describe a Compose project.
+    pub fn project_options(&self) -> impl Iterator<Item = &'static str> {
+        let options = [
+            ("--project-name", self.project_name.is_some()),
+            ("--project-directory", self.project_directory.is_some()),
+            ("--env-file", !self.env_file.is_empty()),
+            ("--profile", !self.profile.is_empty()),
+        ];
+        options
+            .into_iter()
+            .filter_map(|(name, is_given)| is_given.then_some(name))
+    }
+
     /// Returns the project name given with `--project-name` or `COMPOSE_PROJECT_NAME`.
     pub fn project_name(&self) -> Option<&str> {
         self.project_name.as_deref()
     }
 }
 
+/// The content of the pipes that were read. A manifest is read to detect its format, and again to load it.
+static PIPES: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+
 /// The files of this machine, and standard input.
 pub struct DiskFiles;
 
 impl Files for DiskFiles {
     fn read(&self, path: &Path) -> Result<Vec<u8>, io::Error> {
+        let pipes = || PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bytes) = pipes().get(path).cloned() {
+            return Ok(bytes);
+        }
         let file: Box<dyn io::Read> = if path.as_os_str() == STDIN {
             Box::new(io::stdin())
         } else {
@@ -80,6 +106,9 @@ impl Files for DiskFiles {
         // The limit guards against reading a device or the wrong file.
         let mut bytes = Vec::new();
         file.take(DOCUMENT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+        if path.as_os_str() == STDIN || !path.is_file() {
+            pipes().insert(path.to_path_buf(), bytes.clone());
+        }
         Ok(bytes)
     }
 

@@ -29,6 +29,7 @@ mod identity;
 pub mod image;
 pub mod ingress;
 pub mod kubeconfig;
+mod kubernetes;
 pub mod login;
 pub mod logs;
 mod manifest;

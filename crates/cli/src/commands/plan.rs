@@ -44,6 +44,15 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
         output::object(global.output, "plan", &json, || impacts_text(&reply.removal_impacts))?;
         return Ok(());
     }
+    let options = [
+        ("--prune", args.prune),
+        ("--what-if", args.what_if),
+        ("--without", !args.without.is_empty()),
+    ];
+    let options = [options.as_slice(), &args.images.given()].concat();
+    if let Some(manifest) = super::kubernetes::read(global, &args.manifest, &options)? {
+        return manifest.plan(global).await;
+    }
     let prepared = prepare(global, manifest::read(global, &args.manifest)?, args.images).await?;
     preview(global, prepared, request(args)).await
 }

@@ -50,6 +50,18 @@ pub struct ImageArgs {
     pub with_registry_auth: bool,
 }
 
+impl ImageArgs {
+    /// Returns the name of each option, and whether it is given.
+    pub const fn given(&self) -> [(&'static str, bool); 4] {
+        [
+            ("--build", self.build),
+            ("--no-build", self.no_build),
+            ("--pull", self.pull.is_some()),
+            ("--with-registry-auth", self.with_registry_auth),
+        ]
+    }
+}
+
 /// The images available in the cluster.
 #[derive(Debug, Default)]
 pub struct ClusterImages {

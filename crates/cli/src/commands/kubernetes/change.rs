@@ -1,0 +1,105 @@
+//! What an apply or a deletion does to one object.
+
+use gantry_proto::api::change::Action;
+use serde_json::{Value, json};
+
+use super::objects::Object;
+use crate::commands::apply::{action_name, sign};
+
+/// The fields that the server writes.
+const IGNORED: [&str; 4] = [
+    "metadata.generation",
+    "metadata.managedFields",
+    "metadata.resourceVersion",
+    "status",
+];
+
+/// Maximum number of characters of a value that are shown.
+const VALUE_CHARS_MAX: usize = 200;
+
+/// The change of one object.
+#[derive(Debug)]
+pub struct Change<'a> {
+    /// The object.
+    pub object: &'a Object,
+    /// What happens to it.
+    pub action: Action,
+    /// One line per changed field.
+    pub details: Vec<String>,
+}
+
+impl<'a> Change<'a> {
+    /// Compares the stored object, if there is one, with the result of the apply.
+    pub fn between(object: &'a Object, live: Option<&Value>, new: &Value) -> Self {
+        let mut details = Vec::new();
+        if let Some(live) = live {
+            compare("", (live, new), object.built_in_kind() == "Secret", &mut details);
+        }
+        let action = match live {
+            None => Action::Create,
+            Some(_) if details.is_empty() => Action::Unchanged,
+            Some(_) => Action::Update,
+        };
+        Self {
+            object,
+            action,
+            details,
+        }
+    }
+
+    /// Formats the change like those of a Compose project.
+    pub fn text(&self) -> String {
+        let is_unchanged = self.action == Action::Unchanged;
+        let note = if is_unchanged { " (unchanged)" } else { "" };
+        let details: String = self.details.iter().map(|line| format!("    {line}\n")).collect();
+        format!("{} {}{note}\n{details}", sign(self.action), self.object.title())
+    }
+
+    /// Returns the change for `--output json`.
+    pub fn json(&self) -> Value {
+        json!({
+            "action": action_name(self.action), "kind": self.object.kind(), "namespace": self.object.namespace,
+            "name": self.object.name(), "details": self.details,
+        })
+    }
+}
+
+fn compare(path: &str, (old, new): (&Value, &Value), is_secret: bool, lines: &mut Vec<String>) {
+    if old == new || IGNORED.contains(&path) {
+        return;
+    }
+    match (old, new) {
+        (Value::Object(before), Value::Object(after)) => {
+            let added = after.keys().filter(|key| !before.contains_key(*key));
+            for key in before.keys().chain(added) {
+                let path = format!("{path}{}{key}", if path.is_empty() { "" } else { "." });
+                compare(&path, (&old[key], &new[key]), is_secret, lines);
+            }
+        }
+        (Value::Array(before), Value::Array(after)) => {
+            for index in 0..before.len().max(after.len()) {
+                compare(
+                    &format!("{path}[{index}]"),
+                    (&old[index], &new[index]),
+                    is_secret,
+                    lines,
+                );
+            }
+        }
+        // Annotations may contain a copy of the data.
+        _ if is_secret => lines.push(format!("{path}: (value hidden)")),
+        _ => lines.push(format!("{path}: {} -> {}", show(old), show(new))),
+    }
+}
+
+fn show(value: &Value) -> String {
+    let text = match value {
+        Value::Null => "(none)".to_string(),
+        Value::String(text) if !text.is_empty() && !text.contains(char::is_control) => text.clone(),
+        other => other.to_string(),
+    };
+    match text.char_indices().nth(VALUE_CHARS_MAX) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text,
+    }
+}

@@ -1,0 +1,236 @@
+//! Parses manifests into objects, and validates them as a server would if they were new.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use gantry_kube_objects::decode::yaml_documents;
+use gantry_kube_objects::normalize::normalize;
+use gantry_kube_objects::schema::Schemas;
+use gantry_kube_objects::types::{Access, split_api_version};
+use gantry_kube_objects::{Json as _, ResourceType, Status, convert, custom, defaults, strategy, validate};
+use gantry_kube_translate::{support, uid};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use super::report::{Origin, Report};
+
+/// The characters that are encoded in a segment of a URL.
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
+
+/// An object of a manifest.
+#[derive(Debug)]
+pub struct Object {
+    /// Where it is written.
+    pub origin: Origin,
+    /// The name of its type in URLs; empty until the type is known.
+    pub plural: String,
+    /// Its namespace; empty if it is cluster-scoped.
+    pub namespace: String,
+}
+
+impl Object {
+    /// Returns the object as it is written.
+    pub fn value(&self) -> &Value {
+        self.origin.value()
+    }
+
+    /// Returns its kind.
+    pub fn kind(&self) -> &str {
+        self.value().text("kind")
+    }
+
+    /// Returns its kind if that is built in, or else an empty string.
+    pub fn built_in_kind(&self) -> &str {
+        let resource = ResourceType::of_kind(self.value().text("apiVersion"), self.kind());
+        resource.map_or("", ResourceType::built_in_kind)
+    }
+
+    /// Returns its API group.
+    pub fn group(&self) -> &str {
+        split_api_version(self.value().text("apiVersion")).0
+    }
+
+    /// Returns its name.
+    pub fn name(&self) -> &str {
+        self.value().text("metadata.name")
+    }
+
+    /// Returns a text such as `deployment shop/web`.
+    pub fn title(&self) -> String {
+        let separator = if self.namespace.is_empty() { "" } else { "/" };
+        let (kind, name) = (self.kind().to_lowercase(), self.name());
+        format!("{kind} {}{separator}{name}", self.namespace)
+    }
+
+    /// Returns the path of the discovery document of its group and version.
+    pub fn api_path(&self) -> String {
+        let encode = |segment| utf8_percent_encode(segment, RESERVED);
+        match split_api_version(self.value().text("apiVersion")) {
+            ("", version) => format!("/api/{}", encode(version)),
+            (group, version) => format!("/apis/{}/{}", encode(group), encode(version)),
+        }
+    }
+
+    /// Returns its path in the API.
+    pub fn path(&self) -> String {
+        let scope = match self.namespace.as_str() {
+            "" => String::new(),
+            namespace => format!("/namespaces/{}", utf8_percent_encode(namespace, RESERVED)),
+        };
+        let name = utf8_percent_encode(self.name(), RESERVED);
+        format!("{}{scope}/{}/{name}", self.api_path(), self.plural)
+    }
+
+    /// Records its type, and chooses between its own namespace, that of `--namespace`, and `default`.
+    pub fn place(&mut self, (plural, is_namespaced): (&str, bool), requested: Option<&str>, report: &mut Report) {
+        self.plural = plural.to_string();
+        let namespace = match (self.value().text("metadata.namespace"), requested) {
+            _ if !is_namespaced => "",
+            ("", requested) => requested.unwrap_or("default"),
+            (own, Some(requested)) if own != requested => {
+                let message = format!("its namespace differs from --namespace {requested}");
+                report.error(&self.origin, "metadata.namespace", &message);
+                own
+            }
+            (own, _) => own,
+        };
+        self.namespace = namespace.to_string();
+    }
+}
+
+/// Returns the objects of the report's files in their order. Those of custom types that the files do not define are not validated, and
+/// have no [`Object::plural`].
+pub fn load(report: &mut Report, namespace: Option<&str>) -> Vec<Object> {
+    let mut objects = parse(report);
+    objects.retain(|object| is_identified(object, report));
+    let (mut defined, mut seen) = (Vec::new(), BTreeSet::new());
+    let (definitions, others): (Vec<_>, Vec<_>) = objects
+        .iter_mut()
+        .partition(|object| object.built_in_kind() == "CustomResourceDefinition");
+    for object in definitions.into_iter().chain(others) {
+        let Some(resource) = type_of(object, &defined, report) else {
+            continue;
+        };
+        object.place((&resource.plural, resource.is_namespaced), namespace, report);
+        match check(&resource, object, report) {
+            Ok(checked) if resource.built_in_kind() == "CustomResourceDefinition" => {
+                defined.extend(custom::types_of(&Arc::new(checked)));
+            }
+            Ok(_) => {}
+            Err(status) => report.reject(&object.origin, &status.to_json()),
+        }
+    }
+    for object in &objects {
+        let namespace = object.value().text("metadata.namespace");
+        let unplaced = if object.plural.is_empty() { namespace } else { "" };
+        if !seen.insert((object.group(), object.title(), unplaced)) {
+            report.error(&object.origin, "metadata.name", "is defined more than once");
+        }
+    }
+    objects
+}
+
+fn parse(report: &mut Report) -> Vec<Object> {
+    let mut origins = Vec::new();
+    for source in 0..report.sources.len() {
+        let documents = yaml_documents(&report.sources[source].text).unwrap_or_else(|error| {
+            report.syntax_error(source, error.location, &error.message);
+            Vec::new()
+        });
+        for document in documents.into_iter().map(Arc::new) {
+            let at = |item| Origin {
+                source,
+                document: Arc::clone(&document),
+                item,
+            };
+            for path in &document.duplicates {
+                report.warn(
+                    &at(None),
+                    &format!("{path} is set more than once; the last value is used"),
+                );
+            }
+            let value = &document.value;
+            match value["items"]
+                .as_array()
+                .filter(|_| value.text("kind").ends_with("List"))
+            {
+                Some(items) => origins.extend((0..items.len()).map(Some).map(at)),
+                None => origins.push(at(None)),
+            }
+        }
+    }
+    let unplaced = |origin| Object {
+        origin,
+        plural: String::new(),
+        namespace: String::new(),
+    };
+    origins.into_iter().map(unplaced).collect()
+}
+
+fn is_identified(object: &Object, report: &mut Report) -> bool {
+    let mut paths = ["apiVersion", "kind", "metadata.name"].into_iter();
+    let Some(path) = paths.find(|path| object.value().text(path).is_empty()) else {
+        return true;
+    };
+    let hint = match object.value() {
+        value if value.has("services") => "; Compose files and Kubernetes manifests cannot be combined",
+        value if value.has("metadata.generateName") => "; use `kubectl create` for an object with a generated name",
+        _ => "",
+    };
+    report.error(
+        &object.origin,
+        path,
+        &format!("{path} must be a non-empty string{hint}"),
+    );
+    false
+}
+
+/// Returns the type of an object if it is built in or defined. Reports an unknown type of a built-in group.
+fn type_of(object: &Object, defined: &[ResourceType], report: &mut Report) -> Option<ResourceType> {
+    let (api_version, kind) = (object.value().text("apiVersion"), object.kind());
+    let served = ResourceType::built_in().iter().chain(defined);
+    let served = served.filter(|one| one.access == Access::ReadWrite);
+    let mut versions = served.clone().filter(|one| one.kind == kind);
+    if let Some(found) = versions.clone().find(|one| one.api_version() == api_version) {
+        return Some(found.clone());
+    }
+    // The name of a custom group contains a dot.
+    let group = object.group();
+    if !group.contains('.') || ResourceType::built_in().iter().any(|one| one.group == group) {
+        let (path, message) = match versions.next() {
+            Some(other) => (
+                "apiVersion",
+                format!("{api_version} is not served; use {}", other.api_version()),
+            ),
+            None => ("kind", format!("{api_version} has no such kind")),
+        };
+        report.error(&object.origin, path, &message);
+    }
+    None
+}
+
+/// Reports unknown and unsupported fields, and returns the object with its defaults.
+fn check(resource: &ResourceType, object: &Object, report: &mut Report) -> Result<Value, Status> {
+    let mut value = object.value().clone();
+    for path in normalize(Schemas::of(resource).root(), &mut value)? {
+        report.error(&object.origin, &path, "unknown field");
+    }
+    defaults::apply(resource, &mut value);
+    value.set_or_omit("metadata.namespace", object.namespace.as_str());
+    value.set("metadata.uid", uid::of_view(0, ""));
+    let mut warnings = strategy::prepare(resource, "", None, &mut value);
+    let mut errors = validate::validate(resource, "", None, &value);
+    match resource.built_in_kind() {
+        "CustomResourceDefinition" => errors.extend(custom::prepare_definition(None, &mut value, 0)),
+        _ => errors.extend(custom::validate(resource, None, &value)),
+    }
+    if !errors.is_empty() {
+        return Err(Status::invalid(resource, object.name(), &errors));
+    }
+    let value = convert::to_storage(resource, value);
+    warnings.extend(support::check(resource, &value)?);
+    for warning in warnings {
+        report.warn(&object.origin, &warning);
+    }
+    Ok(value)
+}

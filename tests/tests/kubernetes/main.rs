@@ -1,3 +1,5 @@
 //! Unmodified Kubernetes clients against real clusters.
 
+mod example;
 mod kubeconfig;
+mod manifests;

@@ -144,17 +144,26 @@ mod tests {
         command.build();
         let mut reference = Reference::default();
         reference.add(&command, "gantry");
+        assert_generated("reference/cli.md", &reference.text);
+    }
 
-        let path = docs().join("reference/cli.md");
+    #[test]
+    fn kubernetes_field_reference_is_up_to_date() {
+        assert_generated("kubernetes/fields.md", &gantry_kube_translate::support::reference());
+    }
+
+    /// Compares the generated part of a page with `expected`, or updates it.
+    fn assert_generated(name: &str, expected: &str) {
+        let path = docs().join(name);
         let page = fs::read_to_string(&path).expect("the page is readable");
         let marker = format!("<!-- The rest of this page is generated. Update it with `{UPDATE_COMMAND}`. -->\n");
         let (introduction, generated) = page.split_once(&marker).expect("the page has the marker");
         if std::env::var_os("UPDATE_EXPECT").is_some() {
-            fs::write(&path, format!("{introduction}{marker}{}", reference.text)).expect("the page is writable");
+            fs::write(&path, format!("{introduction}{marker}{expected}")).expect("the page is writable");
             return;
         }
-        let is_current = generated == reference.text;
-        assert!(is_current, "docs/reference/cli.md is stale; run `{UPDATE_COMMAND}`");
+        let is_current = generated == expected;
+        assert!(is_current, "docs/{name} is stale; run `{UPDATE_COMMAND}`");
     }
 
     /// Returns the `gantry` command lines in the shell blocks of a page.

@@ -1,6 +1,7 @@
 //! Authorization of one call, at its start and for as long as it stays open.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_model::resource::Kind;
@@ -22,6 +23,9 @@ const ACCESS_TOPICS: &[Topic] = &[
     Topic::Resources(Kind::RoleBinding),
     Topic::Table(Table::Identity),
 ];
+
+/// Interval at which an open call checks that its service account and pod exist. Pods change too often to check at every change.
+const ACCOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The privileges of an authorized call that its handler depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +78,9 @@ impl OpenCall {
             let recorded = history.revision();
             drop(applied.wait_for(|revision| *revision >= recorded).await);
             let valid_for = match self.check(&self.context.raft.state()) {
+                Ok(valid_for) if matches!(self.credential, Credential::Account(_)) => {
+                    valid_for.min(ACCOUNT_CHECK_INTERVAL)
+                }
                 Ok(valid_for) => valid_for,
                 Err(status) => return status,
             };
@@ -84,7 +91,7 @@ impl OpenCall {
     }
 
     /// Returns how long the credential remains valid.
-    fn check(&self, state: &State) -> Result<std::time::Duration, Status> {
+    fn check(&self, state: &State) -> Result<Duration, Status> {
         let now = self.context.env.now();
         let identity = self.credential.authenticate(state, now)?;
         let current = authorize(state, &identity.principal, &self.requirement)?;

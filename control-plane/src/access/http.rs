@@ -125,7 +125,7 @@ fn code_of(status: StatusCode) -> Code {
     }
 }
 
-/// Returns the holder of a bearer token; `None` if the token is not valid.
+/// Returns the holder of a user's bearer token; `None` if the token is not valid.
 pub fn token_holder(state: &State, token: &str, now: Timestamp) -> Option<Principal> {
     let credential = Credential::Bearer(AccessSecret::parse(token)?);
     Some(credential.authenticate(state, now).ok()?.principal)

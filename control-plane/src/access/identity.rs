@@ -3,6 +3,7 @@
 //! **Invariant:** a credential holds no permissions. The user and its groups are looked up in the given state every time.
 
 use gantry_auth::Principal;
+use gantry_kube_translate::accounts::{self, AccountToken, Holder};
 use gantry_model::object::Role;
 use gantry_model::resource::UserRef;
 use gantry_model::{ApiError, ErrorCode, Timestamp};
@@ -20,6 +21,8 @@ pub enum Credential {
     Certificate(Peer),
     /// A well-formed bearer token.
     Bearer(AccessSecret),
+    /// A well-formed token of a service account.
+    Account(AccountToken),
 }
 
 /// An authenticated caller.
@@ -39,8 +42,15 @@ impl Credential {
             return Ok(Self::Certificate(peer.clone()));
         }
         let header = headers.get(AUTHORIZATION).ok_or_else(status::no_certificate)?;
-        let secret = header.to_str().ok().and_then(AccessSecret::from_authorization);
-        secret.map(Self::Bearer).ok_or_else(invalid_token)
+        let header = header.to_str().unwrap_or_default();
+        let account = || {
+            let (_, token) = header
+                .split_once(' ')
+                .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
+            AccountToken::parse(token.trim()).map(Self::Account)
+        };
+        let secret = AccessSecret::from_authorization(header);
+        secret.map(Self::Bearer).or_else(account).ok_or_else(invalid_token)
     }
 
     /// Returns the id of the identity or token.
@@ -48,14 +58,15 @@ impl Credential {
         match self {
             Self::Certificate(peer) => peer.id.clone(),
             Self::Bearer(secret) => secret.id().to_string(),
+            Self::Account(token) => token.id(),
         }
     }
 
-    /// Returns whether the credential claims to be a named user's, so that its validity depends on the state.
+    /// Returns whether the credential claims to be a named user's or a service account's, so that its validity depends on the state.
     pub fn is_user(&self) -> bool {
         match self {
             Self::Certificate(peer) => peer.role == Role::User,
-            Self::Bearer(_) => true,
+            Self::Bearer(_) | Self::Account(_) => true,
         }
     }
 
@@ -75,6 +86,15 @@ impl Credential {
                     principal: user(state, &token.user).ok_or_else(invalid_token)?,
                     role: None,
                     expires_at: token.expires_at,
+                })
+            }
+            Self::Account(token) => {
+                let holder = accounts::authenticate(state, token, now).filter(Holder::is_for_api);
+                let holder = holder.ok_or_else(invalid_account_token)?;
+                Ok(Identity {
+                    principal: holder.principal,
+                    role: None,
+                    expires_at: holder.expires_at,
                 })
             }
         }
@@ -127,4 +147,9 @@ pub fn revoked(state: &State, peer: &Peer) -> Status {
 fn invalid_token() -> Status {
     let problem = ApiError::new(ErrorCode::Denied, "bearer token", "is invalid, expired or revoked");
     status::unauthenticated(&problem.hint("get a new one from `gantry user token`"))
+}
+
+fn invalid_account_token() -> Status {
+    let reason = "is invalid, expired or for another audience, or its account or pod does not exist";
+    status::unauthenticated(&ApiError::new(ErrorCode::Denied, "service account token", reason))
 }

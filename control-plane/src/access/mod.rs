@@ -151,6 +151,9 @@ impl Layer {
             auditor.describe(&method.rule.requirement());
         }
         let (credential, identity) = self.identify(caller, request.headers(), auditor).await?;
+        if matches!(credential, Credential::Account(_)) {
+            return Err(denied(&identity, "service accounts can only use the Kubernetes API"));
+        }
         let method = method.ok_or_else(|| unknown_method(&identity))?;
         check_role(&method.rule, caller, &identity)?;
 

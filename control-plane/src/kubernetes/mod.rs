@@ -20,6 +20,7 @@ mod reviews;
 mod route;
 mod scale;
 mod selection;
+mod tokens;
 mod watch;
 mod write;
 
@@ -144,6 +145,7 @@ impl Api {
             (Access::ReadWrite, "", Verb::DeleteCollection) if resource.built_in_kind() != "Namespace" => {
                 delete::collection(request, http.into_body()).await
             }
+            (_, "token", Verb::Create) => tokens::create(request, http.into_body()).await,
             (_, "eviction", Verb::Create) => delete::evict(request, http.into_body()).await,
 
             _ => Err(response::method_not_allowed()),

@@ -3,6 +3,8 @@
 use gantry_auth::{Attributes, GROUP_AUTHENTICATED, Principal, Scope, verb};
 use gantry_kube_objects::types::Access;
 use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_translate::accounts;
+use gantry_kube_translate::rbac::SERVICE_ACCOUNT_PREFIX;
 use hyper::HeaderMap;
 
 use super::response::cluster_error;
@@ -32,6 +34,7 @@ fn of_target(target: &Target, query: &Query) -> (Requirement, Audit) {
     let (verb, audit) = match (target.subresource.as_str(), target.verb) {
         // A WebSocket starts with GET, and a role that reads everything must not run commands.
         ("attach" | "exec" | "portforward", _) => (verb::CREATE, Audit::Before),
+        ("token", Verb::Create) => (verb::CREATE, Audit::Before),
         (_, Verb::Get | Verb::List | Verb::Watch) => (target.verb.as_str(), Audit::Read),
         _ if review.is_some() => (target.verb.as_str(), Audit::Read),
         _ => (target.verb.as_str(), Audit::Write),
@@ -101,7 +104,7 @@ fn impersonate(user: &str, groups: &[&str]) -> Impersonation {
     let needs =
         |resource: &str, namespace: &str, name: &str| permission(verb::IMPERSONATE, "", resource, namespace, name);
     let account = user
-        .strip_prefix("system:serviceaccount:")
+        .strip_prefix(SERVICE_ACCOUNT_PREFIX)
         .and_then(|rest| rest.split_once(':'));
     let mut permissions = vec![match account {
         Some((namespace, name)) => needs("serviceaccounts", namespace, name),
@@ -109,11 +112,8 @@ fn impersonate(user: &str, groups: &[&str]) -> Impersonation {
     }];
     permissions.extend(groups.iter().map(|group| needs("groups", "", group)));
     let mut groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
-    if let Some((namespace, _)) = account.filter(|_| groups.is_empty()) {
-        groups = vec![
-            "system:serviceaccounts".to_string(),
-            format!("system:serviceaccounts:{namespace}"),
-        ];
+    if let Some((namespace, name)) = account.filter(|_| groups.is_empty()) {
+        groups = accounts::principal(namespace, name).groups;
     }
     if user != Principal::anonymous().name && !groups.iter().any(|group| group == GROUP_AUTHENTICATED) {
         groups.push(GROUP_AUTHENTICATED.to_string());

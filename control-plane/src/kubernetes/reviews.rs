@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 use super::input::set_type;
 use super::permissions::{permission, with_subresource};
 use super::request::{Request, cost_of, read_body};
-use super::response;
-use crate::access::token_holder;
+use super::{response, tokens};
 
 /// The paths other than those of objects that every user may get, with everything below them.
 const OPEN_PATHS: [&str; 7] = ["/api", "/apis", "/healthz", "/livez", "/openapi", "/readyz", "/version"];
@@ -44,7 +43,7 @@ fn status(request: &Request, state: &State, spec: &Value) -> Result<Value, Field
         "SelfSubjectReview" => Ok(json!({"userInfo": user_info(caller)})),
         "SelfSubjectRulesReview" => Ok(rules(&authorizer, caller, spec.text("namespace"))),
         "SelfSubjectAccessReview" => access(&authorizer, caller, spec),
-        "TokenReview" => Ok(token(request, state, spec)),
+        "TokenReview" => Ok(tokens::review(state, spec, request.context.env.now())),
         _ => access(&authorizer, &subject(request, spec)?, spec),
     }
 }
@@ -123,15 +122,7 @@ fn rules(authorizer: &Authorizer<'_>, principal: &Principal, namespace: &str) ->
     json!({"resourceRules": rules, "nonResourceRules": [paths], "incomplete": false})
 }
 
-/// A user's token is valid only for this API, so it fails a review that asks for audiences.
-fn token(request: &Request, state: &State, spec: &Value) -> Value {
-    let holder = token_holder(state, spec.text("token"), request.context.env.now());
-    match holder.filter(|_| spec.items("audiences").is_empty()) {
-        Some(holder) => json!({"authenticated": true, "user": user_info(&holder)}),
-        None => json!({"user": {}, "error": "invalid bearer token"}),
-    }
-}
-
-fn user_info(principal: &Principal) -> Value {
+/// Returns a principal as a `UserInfo`.
+pub fn user_info(principal: &Principal) -> Value {
     json!({"username": principal.name, "groups": principal.groups})
 }

@@ -2,6 +2,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | `account_token` | signs and verifies the tokens of service accounts |
 //! | `admission` | turns API requests into transactions |
 //! | `catalog` | records image locations, tags and removals |
 //! | `controller` | reconciles the stored state, one transaction at a time |
@@ -16,6 +17,7 @@
 //! **Invariant:** nothing here blocks, and anything that must survive a failover is also stored.
 //! Out of scope: planning a service (`reconcile`), placement (`scheduler`), consensus.
 
+pub mod account_token;
 pub mod admission;
 mod autoscale;
 pub mod catalog;

@@ -151,7 +151,8 @@ impl Handler for Stored {}
 #[must_use]
 pub fn of(resource: &ResourceType) -> &'static dyn Handler {
     match resource.built_in_kind() {
-        "ConfigMap" => &crate::data::ConfigMaps,
+        "ConfigMap" => &crate::provided::CONFIG_MAPS,
+        "ServiceAccount" => &crate::provided::SERVICE_ACCOUNTS,
         "Secret" => &crate::data::Secrets,
 
         "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicationController" | "Job" | "CronJob" => {

@@ -3,6 +3,8 @@
 //! **Invariant:** an object and what it makes the cluster do are written in one transaction, by the admission functions of the native
 //! API. Statuses and views are functions of the state. Out of scope: scheduling, rollouts, HTTP and the permission for a request.
 
+pub mod accounts;
+
 mod collector;
 
 mod data;
@@ -23,7 +25,11 @@ pub mod operations;
 
 pub mod pod;
 
+mod provided;
+
 pub mod rbac;
+
+mod references;
 
 pub mod support;
 

@@ -50,6 +50,7 @@ pub fn put(
             write.warn(warning);
         }
     }
+    crate::references::check(write, resource, old, new)?;
     let new = unversioned(new);
     if old.is_none_or(|old| unversioned(old) != new) {
         handler.put(write, resource, subresource, old, &new)?;

@@ -5,18 +5,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use gantry_model::assignment::{
-    Assignment, AssignmentKey, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment,
+    Assignment, AssignmentKey, NodeAssignment, PeerAssignment, PodAssignment, PodCredentials, ReplicaAssignment,
 };
 use gantry_model::object::{LABEL_INGRESS, Node, Replica, StopCause, Suspension};
 use gantry_model::phase::Desired;
-use gantry_model::spec::ServiceSpec;
-use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId};
+use gantry_model::spec::{PodSettings, ServiceSpec};
+use gantry_model::{ByteSize, Bytes64, DurationMs, Name, NodeId, ReplicaId};
 use gantry_state::{Change, Object, State};
 
 use super::members::Networks;
-use super::sent::HashedAssignment;
+use super::sent::{HashedAssignment, credentials_mark};
 use super::shared::SharedAssignments;
 use super::{frontends, ingress};
+use crate::account_token;
 
 /// Returns the assignment for `key` that `node`, a member of `networks`, should have, if any.
 pub fn assignment(
@@ -30,8 +31,12 @@ pub fn assignment(
         AssignmentKey::Node => {
             node_assignment(state, node).map(|assignment| HashedAssignment::new(Assignment::Node(assignment)))
         }
-        AssignmentKey::Replica(id) => replica_assignment(state, node, *id)
-            .map(|assignment| HashedAssignment::new(Assignment::Replica(assignment))),
+        AssignmentKey::Replica(id) => replica_assignment(state, node, *id).map(|assignment| {
+            let credentials = credentials_mark(state, assignment.pod.is_some());
+            let mut hashed = HashedAssignment::new(Assignment::Replica(assignment));
+            hashed.hash |= u64::from(credentials);
+            hashed
+        }),
         AssignmentKey::Frontend(id) => shared
             .is_routed_from(networks, *id)
             .then(|| shared.assignment(state, key))?,
@@ -200,20 +205,26 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
             .spec
             .template
             .pod
-            .as_ref()
-            .and(state.node(node))
-            .map(pod_assignment),
+            .as_deref()
+            .zip(state.node(node))
+            .map(|(pod, node)| pod_assignment(state, node, replica, pod)),
     })
 }
 
-fn pod_assignment(node: &Node) -> Arc<PodAssignment> {
+fn pod_assignment(state: &State, node: &Node, replica: &Replica, pod: &PodSettings) -> Arc<PodAssignment> {
     let disk = node.facts.generic.iter().find(|one| one.kind == "disk");
     Arc::new(PodAssignment {
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
         node_cpu: node.facts.cpu,
         node_memory: node.facts.memory,
         node_disk: ByteSize(disk.map_or(0, |one| one.value)),
-        credentials: None,
+        credentials: state.cluster().map(|cluster| {
+            let token = pod.mounts_token().then(|| account_token::of_pod(cluster, replica, pod));
+            PodCredentials {
+                token: Bytes64(token.unwrap_or_default().into_bytes()),
+                ca_certificate: cluster.trusted_pem(),
+            }
+        }),
     })
 }
 

@@ -12,7 +12,7 @@ use gantry_state::State;
 use super::assignments::{assignment, ingress_keys, stop_timeout};
 use super::ingress;
 use super::members::Networks;
-use super::sent::replica_mark;
+use super::sent::{credentials_mark, replica_mark};
 use super::shared::SharedAssignments;
 
 /// Returns the hashes of all assignments of `node`, a member of `networks`, in order of key. Peers are not included.
@@ -39,7 +39,8 @@ pub fn assignment_hashes(
         let current = referenced.filter_map(|(kind, name)| state.data_named(*kind, &replica.namespace, name));
         data.extend(current.map(|record| AssignmentKey::Data(record.id)));
         if replica.node == Some(node) && replica.address.is_some() {
-            let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.needs_metrics);
+            let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.needs_metrics)
+                | credentials_mark(state, revision.is_pod);
             hashes.push((AssignmentKey::Replica(replica.id), mark.into()));
         }
     }

@@ -11,6 +11,7 @@ use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, FrontendAssi
 use gantry_model::id_map::{IdHasher, mix};
 use gantry_model::phase::Desired;
 use gantry_model::{DurationMs, ServiceId, SmallMap};
+use gantry_state::State;
 
 /// An assignment with its content hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,6 +48,12 @@ fn mark(replica: &ReplicaAssignment) -> u8 {
 /// changes a stop that has begun.
 pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_metrics: bool) -> u8 {
     desired as u8 | u8::from(stop_timeout == Some(DurationMs::ZERO)) << 6 | u8::from(needs_metrics) << 7
+}
+
+/// Returns the bits of a replica's hash that change with a pod's token and CA certificates. [`replica_mark`] leaves them zero.
+pub fn credentials_mark(state: &State, is_pod: bool) -> u8 {
+    let cluster = state.cluster().filter(|_| is_pod);
+    cluster.map_or(0, |cluster| (cluster.keys.ca_generation.to_le_bytes()[0] & 0xf) << 2)
 }
 
 /// Computes a 64-bit hash. Missing an update through a collision is less likely than losing it to a disk failure.
@@ -171,7 +178,8 @@ impl SentHashes {
         let is_new = match hashed.assignment.as_ref() {
             Assignment::Peer(_) => true,
             Assignment::Replica(replica) => {
-                self.replicas.insert(replica.id.0.to_be_bytes(), mark(replica)) != Some(mark(replica))
+                let mark = hash.to_le_bytes()[0];
+                self.replicas.insert(replica.id.0.to_be_bytes(), mark) != Some(mark)
             }
             Assignment::Frontend(service) => match self.services.insert(service.id, hash) {
                 Some(previous) if previous != hash => return Need::DeltaFrom(previous),

@@ -206,6 +206,7 @@ impl Subscriptions {
         for change in changes {
             self.shared.changed(&state, change);
             self.note(&state, change, &mut fanout);
+            note_credentials(&state, change, &mut fanout);
         }
         let before = std::mem::replace(&mut self.state, state);
         self.reconfigure(&before, &mut fanout);
@@ -412,6 +413,20 @@ impl Subscriptions {
             }
         }
         affected
+    }
+}
+
+/// Resends the pods at each step of a CA rotation.
+fn note_credentials(state: &State, change: &Change, fanout: &mut ChangeFanout) {
+    if let (Some(Object::Cluster(before)), Some(Object::Cluster(after))) =
+        (change.before.as_deref(), change.after.as_deref())
+        && before.keys.ca_generation != after.keys.ca_generation
+    {
+        let workloads = state.services().filter(|service| service.spec.template.pod.is_some());
+        let replicas = workloads.flat_map(|service| state.replicas_of(service.id));
+        for (replica, node) in replicas.filter_map(|one| Some((one.id, one.node?))) {
+            fanout.of(node).keys.insert(AssignmentKey::Replica(replica));
+        }
     }
 }
 

@@ -13,8 +13,10 @@ mod security;
 mod tests;
 mod volumes;
 
+use std::collections::BTreeSet;
+
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::spec::{PodNaming, PodSettings, RestartCondition, RestartPolicy, ServiceSpec};
+use gantry_model::spec::{DataKind, PodNaming, PodSettings, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
 
@@ -68,7 +70,27 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
     Ok(translation.spec)
 }
 
-fn service_account(pod: &Value) -> &str {
+/// Returns the configs and secrets that the containers of `pod`, a `PodSpec` in `object`, can read.
+pub(crate) fn references(resource: &ResourceType, object: &Value, pod: &Value) -> BTreeSet<(DataKind, String)> {
+    let Ok(namespace) = Name::new(object.text("metadata.namespace")) else {
+        return BTreeSet::new();
+    };
+    let input = Input {
+        namespace: &namespace,
+        resource,
+        name: object.text("metadata.name"),
+        template: &serde_json::json!({"spec": pod}),
+        path: "spec",
+        naming: PodNaming::default(),
+        claim_templates: object.items("spec.volumeClaimTemplates"),
+    };
+    let spec = Translation::of(&input, &Value::Null).spec;
+    let references = spec.template.pod.iter().flat_map(|pod| pod.references());
+    references.map(|one| (one.kind, one.name.clone())).collect()
+}
+
+/// Returns the name of the service account of a `PodSpec`.
+pub(crate) fn service_account(pod: &Value) -> &str {
     let names = ["serviceAccountName", "serviceAccount"].map(|key| pod.text(key));
     names.into_iter().find(|name| !name.is_empty()).unwrap_or("default")
 }

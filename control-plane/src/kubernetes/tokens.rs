@@ -1,0 +1,70 @@
+//! Token requests and token reviews. Neither stores anything.
+
+use axum::body::Body;
+use axum::response::Response;
+use gantry_kube_objects::normalize::normalize;
+use gantry_kube_objects::schema::Schemas;
+use gantry_kube_objects::{Json, Status, decode};
+use gantry_kube_translate::accounts::{self, AccountToken, ISSUER};
+use gantry_model::Timestamp;
+use gantry_state::State;
+use hyper::header::CONTENT_TYPE;
+use serde_json::{Value, json};
+
+use super::input::{is_dry_run, set_type};
+use super::request::{Request, cost_of, read_body};
+use super::response;
+use super::reviews::user_info;
+use crate::access::token_holder;
+
+const API_VERSION: &str = "authentication.k8s.io/v1";
+const KIND: &str = "TokenRequest";
+
+/// Issues a token for a service account.
+pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
+    let (bytes, state) = (read_body(body).await?, request.linearizable().await?);
+    let answer = || {
+        let mut asked = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
+        set_type(&mut asked, API_VERSION, KIND)?;
+        let schemas = Schemas::of_kind(API_VERSION, KIND).expect("the kind is built in");
+        let unknown = normalize(schemas.root(), &mut asked)?;
+        request.warn(unknown.iter().map(|path| format!("unknown field {path:?}")));
+        let account = request.find(&state, &request.target.key())?;
+        accounts::issue(&state, request.context.env.as_ref(), &account.value, &mut asked)?;
+        if is_dry_run("CreateOptions", request.query.all("dryRun"))? {
+            asked.set("status.token", "");
+        }
+        Ok(response::json(201, &asked))
+    };
+    request.compute(cost_of(&bytes), answer).await
+}
+
+/// Returns the status of a review. The token must be meant for one of the audiences in `spec`, or else for this API.
+pub fn review(state: &State, spec: &Value, now: Timestamp) -> Value {
+    let mut audiences = spec.strings("audiences");
+    if audiences.is_empty() {
+        audiences.push(ISSUER.to_string());
+    }
+    let (user, meant_for) = holder(state, spec.text("token"), now).unwrap_or_default();
+    audiences.retain(|audience| meant_for.contains(audience));
+    if audiences.is_empty() {
+        return json!({"user": {}, "error": "invalid bearer token"});
+    }
+    json!({"authenticated": true, "user": user, "audiences": audiences})
+}
+
+/// Returns the holder of a valid token, and its audiences.
+fn holder(state: &State, token: &str, now: Timestamp) -> Option<(Value, Vec<String>)> {
+    let Some(token) = AccountToken::parse(token) else {
+        return Some((user_info(&token_holder(state, token, now)?), vec![ISSUER.to_string()]));
+    };
+    let holder = accounts::authenticate(state, &token, now)?;
+    let mut user = user_info(&holder.principal);
+    user.set("uid", holder.uid);
+    if let Some((name, uid)) = holder.pod {
+        let extra =
+            json!({"authentication.kubernetes.io/pod-name": [name], "authentication.kubernetes.io/pod-uid": [uid]});
+        user.set("extra", extra);
+    }
+    Some((user, holder.audiences))
+}

@@ -1,0 +1,138 @@
+//! The objects that every namespace has: the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`.
+//!
+//! Each is a constant until a client writes it. Deleting one replaces it by a new one, as the controllers of Kubernetes do.
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::resource::Kind;
+use gantry_state::{Change, Key, State};
+use serde_json::{Value, json};
+
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, namespaces, uid};
+
+/// The handler of a kind with one such object.
+pub(crate) struct Provided {
+    stored: &'static dyn Handler,
+    name: &'static str,
+    sources: &'static [Source],
+}
+
+pub(crate) static SERVICE_ACCOUNTS: Provided = Provided {
+    stored: &crate::handler::Stored,
+    name: "default",
+    sources: &[Source::Resources(Kind::Generic), Source::Resources(Kind::Namespace)],
+};
+
+pub(crate) static CONFIG_MAPS: Provided = Provided {
+    stored: &crate::data::ConfigMaps,
+    name: ROOT_CA,
+    sources: &[Source::Resources(Kind::Config), Source::Resources(Kind::Namespace)],
+};
+
+const ROOT_CA: &str = "kube-root-ca.crt";
+
+impl Provided {
+    fn entry(&self, resource: &ResourceType, namespace: &str) -> Entry {
+        let key = ObjectKey::new(namespace, self.name);
+        let source = Key::Resource(document::key_of(resource, &key));
+        Entry { key, source }
+    }
+
+    fn is_provided(&self, state: &State, key: &ObjectKey) -> bool {
+        let is_deleted = || namespace(state, key).is_some_and(|metadata| metadata.deleted_at.is_some());
+        key.name == self.name && namespaces::exists(state, &key.namespace) && !is_deleted()
+    }
+
+    fn constant(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
+        self.is_provided(state, key).then(|| {
+            let id = namespace(state, key).map_or(0, |metadata| metadata.uid.0);
+            let uid = uid::of_view(id, &format!("{}/{}", key.namespace, key.name));
+            Object::constant(
+                state,
+                resource,
+                json!({"name": key.name, "namespace": key.namespace, "uid": uid}),
+            )
+        })
+    }
+}
+
+impl Handler for Provided {
+    fn sources(&self) -> &'static [Source] {
+        self.sources
+    }
+
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        let constant = || {
+            self.is_provided(state, key)
+                .then(|| self.entry(resource, &key.namespace))
+        };
+        self.stored.find(state, resource, key).or_else(constant)
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
+        let names = namespace.map_or_else(|| namespaces::names(state), |name| [name.to_string()].into());
+        let provided = names.into_iter().map(|name| ObjectKey::new(name, self.name));
+        let mut entries = self.stored.list(state, resource, namespace);
+        entries.retain(|entry| entry.key.name != self.name);
+        entries.extend(provided.filter_map(|key| self.find(state, resource, &key)));
+        entries
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let stored = self.stored.render(state, resource, entry);
+        let mut object = stored.or_else(|| self.constant(state, resource, &entry.key))?;
+        if self.name == ROOT_CA && entry.key.name == ROOT_CA {
+            object.value.set("data", root_ca(state));
+        }
+        Some(object)
+    }
+
+    fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        match &change.key {
+            Key::Resource(key) if key.kind == Kind::Namespace => vec![self.entry(resource, &key.name)],
+            _ => self.stored.affected(before, after, resource, change),
+        }
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        subresource: &str,
+        old: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        let is_root_ca = self.name == ROOT_CA && new.text("metadata.name") == ROOT_CA;
+        if is_root_ca && (*new.at("data") != root_ca(write.state()) || new.has("binaryData")) {
+            return Err(Status::forbidden(resource, ROOT_CA, "the cluster maintains its data"));
+        }
+        self.stored.put(write, resource, subresource, old, new)
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let key = ObjectKey::of(old);
+        let is_stored = |write: &Write<'_>| document::stored(write.state(), resource, &key).is_some();
+        if is_stored(write) {
+            self.stored.delete(write, resource, old, options)?;
+        }
+        // Its successor has another uid, which revokes requested tokens and ends the wait of `kubectl delete`.
+        match self.constant(write.state(), resource, &key) {
+            Some(successor) if !is_stored(write) => self.stored.put(write, resource, "", None, &successor.value),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn namespace<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a gantry_model::resource::ObjectMeta> {
+    let key = ObjectKey::new("", key.namespace.as_str());
+    Some(&document::stored(state, ResourceType::named("Namespace"), &key)?.metadata)
+}
+
+fn root_ca(state: &State) -> Value {
+    json!({"ca.crt": state.cluster().map(|cluster| cluster.trusted_pem()).unwrap_or_default()})
+}

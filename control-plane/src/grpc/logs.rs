@@ -317,6 +317,16 @@ async fn open(context: &Context, state: &State, (replica, container): Source<'_>
     Ok(Box::pin(futures::TryStreamExt::map_ok(records, rename)))
 }
 
+/// Opens one log on a node.
+pub(crate) async fn open_log(
+    context: &Context,
+    node: &Node,
+    request: LogsRequest,
+) -> Result<ResponseStream<LogRecord>, ApiError> {
+    let opened = open_on(context, node, request).await;
+    opened.map_err(|failure| failure.problem)
+}
+
 /// Calls a node. Its errors name the node, also those in the stream.
 async fn open_on(context: &Context, node: &Node, request: LogsRequest) -> Opened {
     let object = format!("node {}", node.name);

@@ -41,6 +41,8 @@ pub use backups::BackupService;
 pub use diagnostics::DiagnosticsService;
 pub use discovery::with_discovery;
 pub use keys::KeysService;
+pub(crate) use logs::open_log;
+pub(crate) use proxy::{ResponseStream, node_of};
 pub use relay::EngineRelay;
 pub use resources::ResourcesService;
 pub use service::ClusterService;

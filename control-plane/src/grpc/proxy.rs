@@ -39,7 +39,8 @@ pub(super) fn agent_error(status: &Status) -> ApiError {
     to_error(status, "agent")
 }
 
-pub(super) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Node, ApiError> {
+/// Returns the node of a replica, unless it is down.
+pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Node, ApiError> {
     let node = replica.node.and_then(|id| state.node(id)).ok_or_else(|| {
         ApiError::new(
             ErrorCode::Unavailable,

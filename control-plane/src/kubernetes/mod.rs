@@ -12,6 +12,7 @@ mod format;
 mod history;
 mod hub;
 mod input;
+mod metrics;
 mod permissions;
 mod read;
 mod request;
@@ -21,6 +22,7 @@ mod route;
 mod scale;
 mod selection;
 mod tokens;
+mod streams;
 mod watch;
 mod write;
 
@@ -47,6 +49,7 @@ struct Api {
     access: Layer,
     catalog: Catalog,
     hubs: Hubs,
+    sessions: streams::Sessions,
 }
 
 /// Returns the route table.
@@ -56,6 +59,7 @@ pub fn paths(context: &Arc<Context>) -> Router {
         access: Layer::new(context),
         catalog: Catalog::default(),
         hubs: Hubs::default(),
+        sessions: streams::Sessions::default(),
     });
     let mut router = Router::new()
         .route("/livez", get(|| async { "ok\n" }))
@@ -146,6 +150,10 @@ impl Api {
                 delete::collection(request, http.into_body()).await
             }
             (_, "token", Verb::Create) => tokens::create(request, http.into_body()).await,
+            (_, "log", Verb::Get) | (_, "attach" | "exec" | "portforward", Verb::Get | Verb::Create) => {
+                streams::serve(request, &self.sessions, admitted.until_denied(), http).await
+            }
+            (Access::Read, "", Verb::Get | Verb::List) => metrics::serve(request).await,
             (_, "eviction", Verb::Create) => delete::evict(request, http.into_body()).await,
 
             _ => Err(response::method_not_allowed()),

@@ -1,0 +1,218 @@
+//! `metrics.k8s.io`: the CPU and memory usage of pods and nodes, which agents measure for each request, as for `gantry stats`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::response::Response;
+use futures::{StreamExt, stream};
+use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::selector::{FieldSelector, LabelSelector};
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_translate::operations;
+use gantry_kube_translate::workloads::pods::replica_named;
+use gantry_model::object::{Node, NodeStatus, Replica};
+use gantry_model::phase::{Phase, RunState};
+use gantry_model::{Name, NodeId, ReplicaId};
+use gantry_proto::api::engine_client::EngineClient;
+use gantry_proto::api::{ContainerStats, StatsContainersRequest};
+use gantry_rpc::Remote;
+use gantry_state::State;
+use serde_json::{Value, json};
+
+use super::format::Format;
+use super::request::Request;
+use super::response;
+use super::route::Verb;
+use crate::context::{Context, Cost};
+
+/// Nodes that are measured at the same time. Each takes a second, the interval between an agent's samples.
+const NODES_CONCURRENT_MAX: usize = 512;
+
+/// A node that takes longer is left out.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A pod or a node.
+struct Subject {
+    metadata: Value,
+    node: NodeId,
+    containers: Vec<Container>,
+}
+
+/// A running container.
+struct Container {
+    id: ReplicaId,
+    name: Name,
+    /// `NAMESPACE/ID/CONTAINER`.
+    reference: String,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Usage {
+    nanocores: u64,
+    memory_bytes: u64,
+}
+
+/// The usage on one node, by container id.
+type Measured = BTreeMap<String, Usage>;
+
+/// Returns the metrics of one pod or node, or a list.
+pub async fn serve(request: &Request) -> Result<Response, Status> {
+    let (format, resource, state) = (Format::of(request)?, request.resource(), request.linearizable().await?);
+    let subjects = request.compute(Cost::of_caller(), || select(request, &state)).await?;
+    let measured = measure(request, &state, &subjects).await;
+    let now_ms = request.context.env.now().millis();
+    let mut objects = subjects.into_iter().filter_map(|subject| {
+        let usage = measured.get(&subject.node)?;
+        Some(render(resource, subject, usage, now_ms))
+    });
+    if request.target.verb == Verb::Get {
+        let missing = || Status::not_found(resource, &request.target.name);
+        let object = objects.next().ok_or_else(missing)?;
+        return Ok(response::json(200, &format.single(resource, object, now_ms)));
+    }
+    let items: Value = objects.map(|object| format.item(resource, object, now_ms)).collect();
+    let (mut list, field) = format.list(resource);
+    list.set("metadata", json!({}));
+    list.set(field, items);
+    Ok(response::json(200, &list))
+}
+
+/// Returns the selected nodes, or the selected pods that run.
+fn select(request: &Request, state: &State) -> Result<Vec<Subject>, Status> {
+    let (target, is_pod) = (&request.target, request.resource().is_namespaced);
+    let resource = ResourceType::named(if is_pod { "Pod" } else { "Node" });
+    let labels = LabelSelector::parse(request.query.text("labelSelector"))?;
+    let fields = FieldSelector::parse(resource, request.query.text("fieldSelector"))?;
+    let namespace = Some(target.namespace.as_str()).filter(|namespace| !namespace.is_empty());
+    let mut entries = operations::list(state, resource, namespace);
+    entries.retain(|entry| target.name.is_empty() || entry.key.name == target.name);
+    let nodes: BTreeMap<&str, NodeId> = state.nodes().map(|node| (node.name.as_str(), node.id)).collect();
+    let subjects = entries.into_iter().filter_map(|entry| {
+        let object = operations::get(state, resource, &entry.key)?.value;
+        (labels.matches_json(object.at("metadata.labels")) && fields.matches(&object)).then_some(())?;
+        let mut metadata = json!({"name": entry.key.name});
+        metadata.set_or_omit("namespace", entry.key.namespace.as_str());
+        metadata.set_or_omit("labels", object.at("metadata.labels").clone());
+        let (node, containers): (NodeId, Vec<Container>) = if is_pod {
+            let replica = replica_named(state, &entry.key.namespace, &entry.key.name)?;
+            (replica.node?, running(state, replica))
+        } else {
+            let node = *nodes.get(entry.key.name.as_str())?;
+            let replicas = state.replicas_on(node);
+            (node, replicas.flat_map(|one| running(state, one)).collect())
+        };
+        (!is_pod || !containers.is_empty()).then_some(Subject {
+            metadata,
+            node,
+            containers,
+        })
+    });
+    Ok(subjects.collect())
+}
+
+fn running(state: &State, replica: &Replica) -> Vec<Container> {
+    let revision = state.revision_of(replica.service, replica.revision);
+    let Some(revision) = revision.filter(|_| replica.observed.phase <= Phase::Running) else {
+        return Vec::new();
+    };
+    let template = &revision.spec.template;
+    let statuses = replica.observed.container_statuses(template).into_iter();
+    let containers = statuses.filter(|one| one.state == RunState::Running);
+    let containers = containers.map(|one| Container {
+        id: template.container_id(replica.id, &one.name),
+        reference: format!("{}/{}/{}", replica.namespace, replica.id, one.name),
+        name: one.name,
+    });
+    containers.collect()
+}
+
+/// Measures the nodes of the subjects, and warns about those that do not answer.
+async fn measure(request: &Request, state: &State, subjects: &[Subject]) -> BTreeMap<NodeId, Measured> {
+    let mut wanted: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
+    for subject in subjects {
+        let references = subject.containers.iter().map(|one| one.reference.clone());
+        wanted.entry(subject.node).or_default().extend(references);
+    }
+    let mut sampling = Vec::new();
+    for (id, containers) in wanted {
+        sampling.extend(state.node(id).map(|node| measure_node(request, node, containers)));
+    }
+    let (mut results, mut measured) = (
+        stream::iter(sampling).buffer_unordered(NODES_CONCURRENT_MAX),
+        BTreeMap::new(),
+    );
+    while let Some(result) = results.next().await {
+        measured.extend(result);
+    }
+    measured
+}
+
+async fn measure_node(request: &Request, node: &Node, containers: Vec<String>) -> Option<(NodeId, Measured)> {
+    let reason = match node.status {
+        NodeStatus::Down => "the node is down".to_string(),
+        // Without names, an agent measures its standalone containers.
+        NodeStatus::Ready if containers.is_empty() => return Some((node.id, Measured::new())),
+        NodeStatus::Ready => match tokio::time::timeout(NODE_TIMEOUT, sample(&request.context, node, containers)).await
+        {
+            Ok(Ok(measured)) => return Some((node.id, measured)),
+            Ok(Err(status)) => status.message().to_string(),
+            Err(_) => "the node does not respond".to_string(),
+        },
+    };
+    request.warn([format!("metrics from node {} are missing: {reason}", node.name)]);
+    None
+}
+
+async fn sample(context: &Context, node: &Node, containers: Vec<String>) -> Result<Measured, tonic::Status> {
+    let mut client = EngineClient::new(context.channels.channel(&node.address, Remote::Agent(node.id)));
+    let request = StatsContainersRequest {
+        containers,
+        stream: true,
+        all: false,
+    };
+    let mut samples = client.stats_containers(request).await?.into_inner();
+    let first = samples.message().await?.unwrap_or_default().items;
+    let second = samples.message().await?.unwrap_or_default().items;
+    let first: BTreeMap<&str, &ContainerStats> = first.iter().map(|one| (one.id.as_str(), one)).collect();
+    let usage = |now: &ContainerStats| {
+        let before = first.get(now.id.as_str())?;
+        let used_us = now.cpu_usage_us.saturating_sub(before.cpu_usage_us);
+        let elapsed_ms = now.at_ms.saturating_sub(before.at_ms);
+        let usage = Usage {
+            nanocores: used_us.saturating_mul(1_000_000).checked_div(elapsed_ms)?,
+            memory_bytes: now.memory_usage,
+        };
+        Some((now.id.clone(), usage))
+    };
+    Ok(second.iter().filter_map(usage).collect())
+}
+
+fn render(resource: &ResourceType, subject: Subject, measured: &Measured, now_ms: u64) -> Value {
+    let mut object = json!({
+        "kind": resource.kind,
+        "apiVersion": resource.api_version(),
+        "metadata": subject.metadata,
+        "timestamp": format_time(now_ms),
+        "window": "1s",
+    });
+    object.set("metadata.creationTimestamp", format_time(now_ms));
+    let containers = subject.containers.iter();
+    let used = containers.filter_map(|one| Some((one.name.as_str(), *measured.get(&one.id.to_string())?)));
+    if resource.is_namespaced {
+        let containers = used.map(|(name, usage)| json!({"name": name, "usage": usage.to_json()}));
+        object.set("containers", containers.collect::<Value>());
+    } else {
+        let total = used.fold(Usage::default(), |total, (_, usage)| Usage {
+            nanocores: total.nanocores.saturating_add(usage.nanocores),
+            memory_bytes: total.memory_bytes.saturating_add(usage.memory_bytes),
+        });
+        object.set("usage", total.to_json());
+    }
+    object
+}
+
+impl Usage {
+    fn to_json(self) -> Value {
+        json!({"cpu": format!("{}n", self.nanocores), "memory": format!("{}Ki", self.memory_bytes >> 10)})
+    }
+}

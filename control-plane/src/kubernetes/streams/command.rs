@@ -1,0 +1,270 @@
+//! `pods/exec` and `pods/attach`: the standard streams, the terminal size and the exit status of a process.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::extract::Request as HttpRequest;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt, TryStreamExt};
+use gantry_kube_objects::{Json, Status};
+use gantry_proto::api::engine_client::EngineClient;
+use gantry_proto::api::exec_output::Output;
+use gantry_proto::api::{
+    AttachInput, AttachStart, ExecInput, ExecStart, TerminalSize, attach_input, attach_output, exec_input,
+};
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
+use gantry_rpc::WithLimits;
+use gantry_rpc::status::to_error;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use super::channels::{Connection, Event, Framing, Writer};
+use super::upgrade::{Protocols, Sessions};
+use super::{Denied, Pod, QUEUE_MAX, agent_failure};
+
+const PROTOCOLS: Protocols = Protocols {
+    websocket: &[
+        ("v5.channel.k8s.io", Framing::Channels),
+        ("v4.channel.k8s.io", Framing::Channels),
+    ],
+    spdy: "v4.channel.k8s.io",
+};
+
+/// How long a SPDY client may take to open its streams, as in the kubelet.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The purpose of a stream. The value is its channel on a WebSocket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Stdin = 0,
+    Stdout = 1,
+    Stderr = 2,
+    Error = 3,
+    Resize = 4,
+}
+
+/// The streams that the client has requested.
+type Streams = BTreeMap<Purpose, u32>;
+
+enum Start {
+    Exec(ExecStart),
+    Attach(Box<AttachStart>),
+}
+
+enum Input {
+    Stdin(Bytes),
+    StdinClosed,
+    Resize(TerminalSize),
+}
+
+/// Upgrades the request. The process is started afterwards, so that it never runs without its client.
+pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpRequest) -> Result<Response, Status> {
+    let (query, container, entrance) = (&pod.request.query, pod.container()?, pod.enter()?);
+    let [stdin, stdout, stderr, tty] = ["stdin", "stdout", "stderr", "tty"].map(|name| query.is_true(name));
+    if !(stdin || stdout || stderr) {
+        return Err(Status::bad_request(
+            "you must specify at least 1 of stdin, stdout, stderr",
+        ));
+    }
+    let start = match pod.request.target.subresource.as_str() {
+        "attach" => Start::Attach(Box::new(AttachStart {
+            container: format!("{}/{}", entrance.replica, container.text("name")),
+            stdin: stdin && container.is_true("stdin"),
+            stdin_once: container.is_true("stdinOnce"),
+            stdout,
+            stderr,
+            ..AttachStart::default()
+        })),
+        _ if query.get("command").is_none() => return Err(Status::bad_request("you must specify a command")),
+        _ => Start::Exec(ExecStart {
+            replica: entrance.replica,
+            container: container.text("name").to_string(),
+            command: query.all("command").map(String::from).collect(),
+            stdin,
+            tty,
+            ..ExecStart::default()
+        }),
+    };
+    let wanted = [
+        (Purpose::Stdin, stdin),
+        (Purpose::Stdout, stdout),
+        (Purpose::Stderr, stderr && !tty),
+        (Purpose::Error, true),
+        (Purpose::Resize, tty),
+    ];
+    let wanted = wanted.into_iter().filter_map(|(one, is_set)| is_set.then_some(one));
+    let (wanted, channel) = (wanted.collect(), entrance.channel);
+    let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
+    Ok(upgrade.start(move |connection| run(connection, wanted, (channel, start), denied)))
+}
+
+async fn run(mut connection: Connection, wanted: Vec<Purpose>, (channel, start): (Channel, Start), denied: Denied) {
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, open_streams(&mut connection, &wanted)).await;
+    let Ok(Some(streams)) = opened else { return };
+    let (writer, (inputs, input)) = (connection.writer.clone(), mpsc::channel(QUEUE_MAX));
+    let relaying = async {
+        let output = start.call(channel, ReceiverStream::new(input)).await?;
+        forward_output(output, &streams, &writer).await
+    };
+    let outcome = tokio::select! {
+        biased;
+        problem = denied => Err(agent_failure(problem)),
+        exit = relaying => exit.map_err(|status| agent_failure(to_error(&status, "agent"))),
+        () = forward_input(&mut connection, &streams, inputs) => return,
+    };
+    if let Some(error) = streams.get(&Purpose::Error) {
+        writer.write(*error, final_status(outcome).to_string().as_bytes()).await;
+    }
+    for stream in streams.values() {
+        writer.end(*stream).await;
+    }
+}
+
+async fn open_streams(connection: &mut Connection, wanted: &[Purpose]) -> Option<Streams> {
+    if connection.writer.framing == Framing::Channels {
+        // Clients in browsers wait for a first message.
+        let first = wanted.iter().find(|one| **one != Purpose::Stdin)?;
+        connection.writer.write(*first as u32, &[]).await;
+        return Some(wanted.iter().map(|one| (*one, *one as u32)).collect());
+    }
+    let mut streams = Streams::new();
+    while !wanted.iter().all(|one| streams.contains_key(one)) {
+        let Event::Open(stream, headers) = connection.next().await? else {
+            continue;
+        };
+        let purpose = match headers.get("streamtype")?.as_str() {
+            "stdin" => Purpose::Stdin,
+            "stdout" => Purpose::Stdout,
+            "stderr" => Purpose::Stderr,
+            "error" => Purpose::Error,
+            "resize" => Purpose::Resize,
+            _ => return None,
+        };
+        streams.insert(purpose, stream);
+    }
+    Some(streams)
+}
+
+/// Runs until the client disconnects.
+async fn forward_input(connection: &mut Connection, streams: &Streams, inputs: mpsc::Sender<Input>) {
+    let is = |purpose: Purpose, stream: u32| streams.get(&purpose) == Some(&stream);
+    while let Some(event) = connection.next().await {
+        let input = match event {
+            Event::Data(stream, data) if is(Purpose::Stdin, stream) => Some(Input::Stdin(data)),
+            Event::Data(stream, data) if is(Purpose::Resize, stream) => last_size(&data).map(Input::Resize),
+            Event::End(stream) | Event::Reset(stream) if is(Purpose::Stdin, stream) => Some(Input::StdinClosed),
+            Event::Open(..) | Event::Data(..) | Event::End(_) | Event::Reset(_) => None,
+        };
+        if let Some(input) = input {
+            // The process may have exited, which its output reports.
+            let _ = inputs.send(input).await;
+        }
+    }
+}
+
+fn last_size(data: &[u8]) -> Option<TerminalSize> {
+    let sizes = serde_json::Deserializer::from_slice(data).into_iter::<Value>();
+    let size = sizes.map_while(Result::ok).last()?;
+    // Go matches field names in any case, and other clients rely on that.
+    let field = |name: &str| {
+        let (_, value) = size
+            .as_object()?
+            .iter()
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+        u32::try_from(value.as_u64()?).ok()
+    };
+    Some(TerminalSize {
+        rows: field("height")?,
+        columns: field("width")?,
+    })
+}
+
+type Outputs = BoxStream<'static, Result<Option<Output>, tonic::Status>>;
+
+/// Returns the exit code.
+async fn forward_output(mut outputs: Outputs, streams: &Streams, writer: &Writer) -> Result<i32, tonic::Status> {
+    while let Some(output) = outputs.try_next().await? {
+        let (stream, data) = match output {
+            Some(Output::Stdout(data)) => (streams.get(&Purpose::Stdout), data),
+            // With a terminal, only the reason why a command cannot be started arrives here.
+            Some(Output::Stderr(data)) if streams.contains_key(&Purpose::Resize) => {
+                (streams.get(&Purpose::Stdout), data)
+            }
+            Some(Output::Stderr(data)) => (streams.get(&Purpose::Stderr), data),
+            Some(Output::ExitCode(code)) => return Ok(code),
+            None => continue,
+        };
+        if let Some(stream) = stream {
+            writer.write(*stream, &data).await;
+        }
+    }
+    Err(tonic::Status::unavailable("the stream ended without an exit code"))
+}
+
+fn final_status(outcome: Result<i32, Status>) -> Value {
+    match outcome {
+        Ok(0) => json!({"metadata": {}, "status": "Success"}),
+        Ok(code) => json!({
+            "metadata": {},
+            "status": "Failure",
+            "message": format!("command terminated with non-zero exit code: {code}"),
+            "reason": "NonZeroExitCode",
+            "details": {"causes": [{"reason": "ExitCode", "message": code.to_string()}]},
+        }),
+        Err(status) => status.to_json(),
+    }
+}
+
+impl Start {
+    async fn call(self, channel: Channel, input: ReceiverStream<Input>) -> Result<Outputs, tonic::Status> {
+        match self {
+            Self::Exec(start) => {
+                let mut client = NodeAgentClient::new(channel).with_limits();
+                let output = client.exec(exec_messages(start, input)).await?.into_inner();
+                Ok(output.map_ok(|message| message.output).boxed())
+            }
+            Self::Attach(start) => {
+                let mut client = EngineClient::new(channel);
+                let output = client.attach(attach_messages(*start, input)).await?.into_inner();
+                Ok(output.map_ok(|message| as_exec_output(message.output?)).boxed())
+            }
+        }
+    }
+}
+
+fn exec_messages(start: ExecStart, input: ReceiverStream<Input>) -> impl Stream<Item = ExecInput> + Send + 'static {
+    let rest = input.map(|input| match input {
+        Input::Stdin(data) => exec_input::Input::Stdin(data),
+        Input::StdinClosed => exec_input::Input::StdinClosed(true),
+        Input::Resize(size) => exec_input::Input::Resize(size),
+    });
+    let all = stream::iter([exec_input::Input::Start(start)]).chain(rest);
+    all.map(|input| ExecInput { input: Some(input) })
+}
+
+fn attach_messages(
+    start: AttachStart,
+    input: ReceiverStream<Input>,
+) -> impl Stream<Item = AttachInput> + Send + 'static {
+    let rest = input.map(|input| match input {
+        Input::Stdin(data) => attach_input::Input::Stdin(data),
+        Input::StdinClosed => attach_input::Input::StdinClosed(true),
+        Input::Resize(size) => attach_input::Input::Resize(size),
+    });
+    let all = stream::iter([attach_input::Input::Start(start)]).chain(rest);
+    all.map(|input| AttachInput { input: Some(input) })
+}
+
+/// As in Kubernetes, an attached client reads the exit code from the pod.
+fn as_exec_output(output: attach_output::Output) -> Option<Output> {
+    match output {
+        attach_output::Output::Stdout(data) => Some(Output::Stdout(data)),
+        attach_output::Output::Stderr(data) => Some(Output::Stderr(data)),
+        attach_output::Output::ExitCode(_) => Some(Output::ExitCode(0)),
+        attach_output::Output::Container(_) | attach_output::Output::Progress(_) => None,
+    }
+}

@@ -1,0 +1,221 @@
+//! Upgrades a request to a WebSocket (RFC 6455) or to SPDY/3.1, and moves the bytes of the connection.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Request as HttpRequest;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::{SinkExt, StreamExt, future};
+use gantry_kube_objects::Status;
+use hyper::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::{HeaderMap, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_util::io::ReaderStream;
+
+use super::QUEUE_MAX;
+use super::channels::{Connection, Framing};
+use crate::kubernetes::response::retryable;
+
+/// Upgraded connections of one server. Each holds two file descriptors, and the listener no longer counts it.
+const SESSIONS_MAX: usize = 1024;
+
+/// Maximum size of a WebSocket message or a SPDY frame. kubectl sends 32 KiB; libraries send what their caller writes at once.
+pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// The size of reads, and of the messages to an agent.
+pub const CHUNK_BYTES: usize = 32 << 10;
+
+/// How long an idle WebSocket waits before a heartbeat. kubectl gives up after 61 s without one, and its own pings are not read
+/// while a container does not read its input.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// How long one direction may continue after the other has ended. Closing a socket with unread data discards what it has not sent.
+const LINGER: Duration = Duration::from_secs(5);
+
+const SPDY: &str = "SPDY/3.1";
+const SPDY_PROTOCOL: &str = "x-stream-protocol-version";
+
+/// Limits the upgraded connections.
+pub struct Sessions(Arc<Semaphore>);
+
+/// The protocols of a subresource.
+pub struct Protocols {
+    /// Those on a WebSocket, with their framing.
+    pub websocket: &'static [(&'static str, Framing)],
+    /// That on SPDY.
+    pub spdy: &'static str,
+}
+
+/// A request that can be upgraded.
+pub struct Upgrade {
+    pub framing: Framing,
+    is_websocket: bool,
+    response: Response,
+    upgraded: OnUpgrade,
+    permit: OwnedSemaphorePermit,
+}
+
+impl Default for Sessions {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(SESSIONS_MAX)))
+    }
+}
+
+impl Sessions {
+    /// Selects the first of the client's protocols that is supported.
+    pub fn negotiate(&self, mut http: HttpRequest, protocols: &Protocols) -> Result<Upgrade, Status> {
+        let required = || Status::bad_request("Upgrade request required");
+        let upgraded = http.extensions_mut().remove::<OnUpgrade>().ok_or_else(required)?;
+        let headers = http.headers();
+        let asks_for = |name: &str| listed(headers, UPGRADE.as_str()).any(|one| one.eq_ignore_ascii_case(name));
+        let is_websocket = asks_for("websocket");
+        let (framing, response) = match headers.get(SEC_WEBSOCKET_KEY) {
+            Some(key) if is_websocket => {
+                let (protocol, framing) = select(headers, SEC_WEBSOCKET_PROTOCOL.as_str(), protocols.websocket)?;
+                let accept = [(SEC_WEBSOCKET_ACCEPT, derive_accept_key(key.as_bytes()))];
+                let chosen = [(UPGRADE, "websocket"), (SEC_WEBSOCKET_PROTOCOL, protocol)];
+                (framing, (accept, chosen).into_response())
+            }
+            _ if !is_websocket && asks_for(SPDY) => {
+                let (protocol, framing) = select(headers, SPDY_PROTOCOL, &[(protocols.spdy, Framing::Spdy)])?;
+                (framing, [("upgrade", SPDY), (SPDY_PROTOCOL, protocol)].into_response())
+            }
+            _ => return Err(required()),
+        };
+        let permit = self.0.clone().try_acquire_owned().map_err(|_| {
+            let message = format!("this server already has {SESSIONS_MAX} exec, attach and port-forward sessions");
+            retryable(Status::new(429, "TooManyRequests", message))
+        })?;
+        Ok(Upgrade {
+            framing,
+            is_websocket,
+            response,
+            upgraded,
+            permit,
+        })
+    }
+}
+
+/// Iterates over the comma-separated values of a header.
+fn listed<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let values = headers.get_all(name).into_iter();
+    values
+        .flat_map(|value| value.to_str().unwrap_or_default().split(','))
+        .map(str::trim)
+}
+
+fn select(
+    headers: &HeaderMap,
+    name: &str,
+    supported: &[(&'static str, Framing)],
+) -> Result<(&'static str, Framing), Status> {
+    let found = listed(headers, name).find_map(|offered| supported.iter().find(|(own, _)| *own == offered));
+    found.copied().ok_or_else(|| {
+        let names: Vec<&str> = supported.iter().map(|(own, _)| *own).collect();
+        Status::bad_request(format!("the header {name} must offer {}", names.join(" or ")))
+    })
+}
+
+impl Upgrade {
+    /// Returns the response, and runs `session` once the client has received it.
+    pub fn start<F>(self, session: impl FnOnce(Connection) -> F + Send + 'static) -> Response
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let Self {
+            framing,
+            is_websocket,
+            response,
+            upgraded,
+            permit,
+        } = self;
+        tokio::spawn(async move {
+            let Ok(socket) = upgraded.await else { return };
+            let (received, incoming) = mpsc::channel(1);
+            let (outgoing, to_send) = mpsc::channel(QUEUE_MAX);
+            let running = tokio::spawn(session(Connection::new(framing, incoming, outgoing)));
+            match is_websocket {
+                true => transfer_messages(TokioIo::new(socket), received, to_send).await,
+                false => transfer_bytes(TokioIo::new(socket), received, to_send).await,
+            }
+            running.abort();
+            drop(permit);
+        });
+        (StatusCode::SWITCHING_PROTOCOLS, [(CONNECTION, "Upgrade")], response).into_response()
+    }
+}
+
+async fn transfer_messages(
+    socket: TokioIo<Upgraded>,
+    received: mpsc::Sender<Bytes>,
+    mut to_send: mpsc::Receiver<Bytes>,
+) {
+    let config = WebSocketConfig::default()
+        .read_buffer_size(CHUNK_BYTES)
+        .max_message_size(Some(MESSAGE_BYTES_MAX))
+        .max_frame_size(Some(MESSAGE_BYTES_MAX));
+    let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
+    let (mut sink, mut stream) = socket.split();
+    let reading = async move {
+        while let Some(Ok(message)) = stream.next().await {
+            if message.is_binary() || message.is_text() {
+                // What arrives after the session has ended is discarded.
+                drop(received.send(message.into_data()).await);
+            }
+        }
+    };
+    let writing = async move {
+        loop {
+            let message = match tokio::time::timeout(HEARTBEAT_INTERVAL, to_send.recv()).await {
+                Ok(Some(bytes)) => Message::Binary(bytes),
+                Ok(None) => return sink.send(Message::Close(Some(normal_closure()))).await,
+                Err(_) => Message::Pong(Bytes::new()),
+            };
+            sink.send(message).await?;
+        }
+    };
+    run_both(reading, writing).await;
+}
+
+fn normal_closure() -> CloseFrame {
+    CloseFrame {
+        code: 1000.into(),
+        reason: "".into(),
+    }
+}
+
+async fn transfer_bytes(socket: TokioIo<Upgraded>, received: mpsc::Sender<Bytes>, mut to_send: mpsc::Receiver<Bytes>) {
+    let (reader, mut writer) = tokio::io::split(socket);
+    let reading = async move {
+        let mut stream = ReaderStream::with_capacity(reader, CHUNK_BYTES);
+        while let Some(Ok(bytes)) = stream.next().await {
+            drop(received.send(bytes).await);
+        }
+    };
+    let writing = async move {
+        while let Some(bytes) = to_send.recv().await {
+            writer.write_all(&bytes).await?;
+            writer.flush().await?;
+        }
+        writer.shutdown().await?;
+        io::Result::Ok(())
+    };
+    run_both(reading, writing).await;
+}
+
+/// Runs both directions until one ends, and then the other for at most [`LINGER`].
+async fn run_both(reading: impl Future, writing: impl Future) {
+    let reading = std::pin::pin!(async { drop(reading.await) });
+    let writing = std::pin::pin!(async { drop(writing.await) });
+    let ((), other) = future::select(reading, writing).await.factor_first();
+    let _ = tokio::time::timeout(LINGER, other).await;
+}

@@ -83,13 +83,13 @@ impl Work {
                     }
                     Object::Replica(replica) => self.note_replica(replica, change.revision),
                     Object::Volume(volume) => self.note_volume(state, volume, change),
+                    Object::Resource(_) => self.note_claim(state, change),
                     Object::Node(_) | Object::Cluster(_) | Object::Image(_) => {}
                     Object::Revision(_)
                     | Object::Data(_)
                     | Object::Tag(_)
                     | Object::Status(_)
                     | Object::Identity(_)
-                    | Object::Resource(_)
                     | Object::Token(_)
                     | Object::Registry(_) => {}
                 }
@@ -142,6 +142,15 @@ impl Work {
         self.dirty.insert(replica.service);
         if replica.desired == Desired::Drain {
             self.drains(replica.service, revision);
+        }
+    }
+
+    /// Pods wait for their PersistentVolumeClaims.
+    fn note_claim(&mut self, state: &State, change: &Change) {
+        if let gantry_state::Key::Resource(key) = &change.key
+            && let Some(volume) = gantry_reconcile::pod_claims::volume_of_resource(key)
+        {
+            self.dirty.extend(state.volume_users(&volume).map(|one| one.id));
         }
     }
 

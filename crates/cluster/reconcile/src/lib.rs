@@ -6,7 +6,8 @@
 //! Reading order; `cargo xtask tidy` keeps the modules free of import cycles:
 //!
 //! 1. Types: `plan`, `blocker`, `by_slot`.
-//! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `depends`.
+//! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `pod_claims`,
+//!    `depends`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
 //!    `stage`, `slot`. For a service: `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
@@ -51,6 +52,7 @@ mod names;
 mod overlap;
 mod placement_status;
 mod plan;
+pub mod pod_claims;
 mod predecessor;
 mod progress;
 mod reap;

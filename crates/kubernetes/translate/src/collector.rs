@@ -1,4 +1,5 @@
-//! Completes the deletions that wait for other objects: of namespaces, of CustomResourceDefinitions, and in the foreground.
+//! Completes the deletions that wait for other objects: of namespaces, of CustomResourceDefinitions, of claims, and in the foreground.
+//! It also creates the claims of StatefulSets, which can be scaled without a write through this API.
 //!
 //! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes.
 
@@ -9,7 +10,7 @@ use gantry_leader::admission::{self, DeleteScope, policy, resources};
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_state::{Key, Object, State, Transaction};
 
-use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations};
+use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations, storage};
 
 /// Keeps an object until its dependents are gone.
 pub(crate) const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
@@ -47,6 +48,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
             }
         }
     }
+    storage::create_claims(&mut write, budget);
     write.finish().0
 }
 
@@ -81,6 +83,7 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
             let contents = kinds.flat_map(|kind| state.resources_in(kind, name.as_str()));
             Some(contents.map(key).chain(services.iter().cloned()).collect())
         }
+        (storage::FINALIZER, _) => (!storage::is_in_use(state, deleted)).then(Vec::new),
         (FINALIZER_CLEANUP, Spec::Generic(generic)) => {
             document::built_in_type(&generic.generic_type).filter(|one| one.kind == "CustomResourceDefinition")?;
             let (plural, group) = name.as_str().split_once('.')?;

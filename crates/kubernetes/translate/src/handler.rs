@@ -170,6 +170,11 @@ pub fn of(resource: &ResourceType) -> &'static dyn Handler {
         "IngressClass" => &crate::network::IngressClasses,
         "NetworkPolicy" => &crate::network::NetworkPolicies,
 
+        "PersistentVolumeClaim" => &crate::storage::Claims,
+        "PersistentVolume" => &crate::storage::Volumes,
+        "StorageClass" => &crate::storage::Classes,
+        "HorizontalPodAutoscaler" | "PodDisruptionBudget" | "ResourceQuota" => &crate::policy::Policies,
+
         "Namespace" => &crate::namespaces::Namespaces,
         "Node" => &crate::nodes::Nodes,
         "Event" => &crate::events::Events,

@@ -27,7 +27,11 @@ pub mod pod;
 
 mod provided;
 
+mod policy;
+
 pub mod rbac;
+
+mod storage;
 
 mod references;
 

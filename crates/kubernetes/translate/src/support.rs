@@ -24,6 +24,7 @@ const TABLES: &[(&str, &str)] = &[
     ("Configuration and access", include_str!("support/core.txt")),
     ("Workloads", include_str!("support/workloads.txt")),
     ("Pods", include_str!("support/pod.txt")),
+    ("Storage and policies", include_str!("support/storage.txt")),
     ("Networking", include_str!("support/network.txt")),
 ];
 

@@ -146,7 +146,7 @@ pub(super) fn request(container: &Value, resource: &str) -> Option<u64> {
 }
 
 /// Returns a quantity in millicores for CPU, and otherwise in whole units.
-pub(super) fn amount(resource: &str, quantity: &Value) -> Option<u64> {
+pub(crate) fn amount(resource: &str, quantity: &Value) -> Option<u64> {
     let quantity = Quantity::from_json(quantity)?;
     let amount = match resource {
         "cpu" => quantity.milli(),

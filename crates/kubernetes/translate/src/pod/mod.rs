@@ -22,6 +22,8 @@ use serde_json::Value;
 
 use crate::{Write, document};
 
+pub(crate) use container::amount;
+
 /// The delay before the first restart of a container. It and its maximum are those of the kubelet's
 /// `ReduceDefaultCrashLoopBackOffDecay`.
 const RESTART_DELAY: DurationMs = DurationMs::secs(1);
@@ -58,7 +60,13 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
             "ServiceAccount {name:?} does not exist: apply this object again after creating it"
         ));
     }
-    let mut translation = Translation::of(input, &account.unwrap_or_default());
+    crate::storage::check_templates(write, input)?;
+    let limited = Input {
+        template: &crate::policy::limit_template(write.state(), input)?,
+        ..input.clone()
+    };
+    let mut translation = Translation::of(&limited, &account.unwrap_or_default());
+    translation.settings().document = input.template.to_string();
     if !translation.errors.is_empty() {
         return Err(Status::invalid(input.resource, input.name, &translation.errors));
     }
@@ -162,7 +170,6 @@ impl<'a> Translation<'a> {
 fn settings(input: &Input<'_>) -> PodSettings {
     let pod = input.template.at("spec");
     PodSettings {
-        document: input.template.to_string(),
         naming: input.naming.clone(),
         service_account: service_account(pod).to_string(),
         hostname: optional_text(pod, "hostname"),

@@ -161,8 +161,8 @@ fn claim_template_gives_each_slot_a_volume() {
             {"name": "shared", "mountPath": "/shared"},
         ]}],
     }));
-    let volumes: Vec<_> = spec.own_volumes(&Name::new("shop").unwrap()).collect();
-    assert_eq!(volumes, ["shop_state-db.{{.Task.Slot}}", "shop_files"]);
+    let volumes: Vec<_> = spec.local_volumes(&Name::new("shop").unwrap()).collect();
+    assert_eq!(volumes, ["shop_STS.state-db.{{.Task.Slot}}", "shop_PVC.files"]);
     let claim = &spec.template.first().spec.mounts[1];
     assert!(claim.read_only && matches!(claim.kind, MountKind::Volume { no_copy: true, .. }));
 }

@@ -3,21 +3,20 @@
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::phase::Desired;
-use gantry_reconcile::eviction_blocker;
 use gantry_state::{Key, Op, State};
 use serde_json::json;
 
 use super::{is_orphan, pods, service};
 use crate::{DeleteOptions, Write};
 
-/// Fails with 429, which clients retry, while the service's disruption budget forbids stopping the replica.
+/// Fails with 429, which clients retry, while a disruption budget forbids stopping the replica.
 pub(super) fn check_budget(
-    state: &State,
+    write: &mut Write<'_>,
     resource: &ResourceType,
     name: &str,
     replica: &Replica,
 ) -> Result<(), Status> {
-    let Some(why) = eviction_blocker(state, replica) else {
+    let Some(why) = crate::policy::eviction_blocker(write, replica)? else {
         return Ok(());
     };
     let message = "Cannot evict pod as it would violate the pod's disruption budget.";

@@ -103,8 +103,16 @@ impl Handler for Workloads {
             );
         }
         put_document(write, resource, subresource, &stored)?;
+        let is_scaled = old.is_some_and(|old| old.at("spec.replicas") != new.at("spec.replicas"));
+        let is_autoscaled = existing.as_ref().is_some_and(|one| one.spec.autoscale.is_some());
+        if is_scaled && is_autoscaled && new.integer("spec.replicas") != Some(0) {
+            write.warn("spec.replicas is ignored, because a HorizontalPodAutoscaler sets it");
+        }
         match existing.filter(|one| subresource == "scale" && one.spec.autoscale.is_none() && !one.deleting) {
-            Some(service) => service::scale(write, resource, &service, new),
+            Some(service) => {
+                service::scale(write, resource, &service, new)?;
+                crate::policy::reconfigure(write, service.id)
+            }
             None => service::put(write, resource, new),
         }
     }

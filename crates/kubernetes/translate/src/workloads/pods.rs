@@ -245,7 +245,7 @@ impl Handler for Pods {
         let (state, key) = (write.state().clone(), ObjectKey::of(old));
         let replica = replica_named(&state, &key.namespace, &key.name);
         if let Some(replica) = replica.filter(|_| options.is_eviction) {
-            eviction::check_budget(&state, resource, &key.name, replica)?;
+            eviction::check_budget(write, resource, &key.name, replica)?;
         }
         match replica.filter(|_| document::stored(&state, resource, &key).is_none()) {
             Some(replica) => eviction::stop(write, resource, replica, options),
@@ -279,6 +279,7 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
     if let Some(node) = node {
         object.value.set("spec.nodeName", node.name.as_str());
     }
+    crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
     let status = pod_status::of(service, spec_of(state, replica)?, replica, node);
     object.value.set("status", status);
     let shows_service = service.deleting || replica.node.is_none();

@@ -89,6 +89,7 @@ impl Workload<'_> {
         }
         let update = update_config(kind, settings, &spec);
         (spec.update, spec.rollback) = (update.clone().into(), update.into());
+        crate::policy::configure(write, self.namespace.as_str(), (kind, self.name()), &mut spec);
         let kept = number(settings, "revisionHistoryLimit").unwrap_or(0).saturating_add(1);
         spec.revisions_kept = NonZeroU8::new(u8::try_from(kept).unwrap_or(u8::MAX));
         match paused {

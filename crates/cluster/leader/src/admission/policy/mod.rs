@@ -20,6 +20,7 @@ use gantry_state::{Claimant, Key, Object, Op, State, Transaction};
 use super::unchanged;
 use pod_security::{exposure_violations, violations};
 pub(super) use protected::live_specs;
+pub use quota::quota_usage;
 
 /// Maximum number of violations that an error lists.
 const LISTED_MAX: usize = 8;

@@ -27,6 +27,18 @@ enum Quantity {
     Memory,
 }
 
+/// Returns the totals of a namespace, as its quota counts them.
+#[must_use]
+pub fn quota_usage(state: &State, namespace: &Name) -> Quota {
+    let total = |quantity: Quantity| Some(quantity.total(state, state.services_in(namespace)));
+    Quota {
+        services: total(Quantity::Services),
+        replicas: total(Quantity::Replicas),
+        cpu: total(Quantity::Cpu).map(MilliCpu),
+        memory: total(Quantity::Memory).map(ByteSize),
+    }
+}
+
 /// Checks the written services against the quota, and returns whether they increase a total that it limits.
 pub(super) fn check(state: &State, namespace: &Name, quota: &Quota, written: &[&Service]) -> Result<bool, ApiError> {
     if written.is_empty() {
@@ -273,8 +285,11 @@ impl Quantity {
 
     /// Returns the sizes of the shared volumes that use this quantity. Their content outlives the limit of the container that wrote it.
     fn volume_sizes(self, spec: &ServiceSpec) -> impl Iterator<Item = Option<u64>> {
+        // No container can write to the projected volumes of a pod.
+        let is_projected = move |name: &Name| spec.template.pod.iter().any(|pod| pod.projections.contains_key(name));
         let volumes = spec.template.volumes.iter();
         volumes
+            .filter(move |one| !is_projected(&one.name))
             .filter(move |one| one.memory && matches!(self, Self::Memory))
             .map(|one| one.size.map(|size| size.0))
     }

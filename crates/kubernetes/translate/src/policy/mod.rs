@@ -1,0 +1,155 @@
+//! Autoscalers, disruption budgets, quotas and limit ranges. See `docs/kubernetes/policies.md`.
+//!
+//! **Invariant:** a write of an autoscaler or budget changes only those settings of a service, so it replaces no pod.
+
+mod autoscaler;
+mod budget;
+mod limits;
+mod quota;
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_leader::admission;
+use gantry_model::ServiceId;
+use gantry_model::object::Service;
+use gantry_model::resource::Kind;
+use gantry_model::spec::{Mode, ServiceSpec};
+use gantry_state::{Change, Key, State, Table};
+use serde_json::Value;
+
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, status_of, workloads};
+
+pub(crate) use budget::eviction_blocker;
+pub(crate) use limits::{limit_claim, limit_template, show_defaults};
+
+/// The kinds that have a replica count.
+const SCALED_KINDS: [&str; 4] = ["Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"];
+
+/// The handler of HorizontalPodAutoscalers, PodDisruptionBudgets and ResourceQuotas.
+pub(crate) struct Policies;
+
+impl Handler for Policies {
+    fn sources(&self) -> &'static [Source] {
+        &[
+            Source::Resources(Kind::Generic),
+            Source::Table(Table::Service),
+            Source::Table(Table::Status),
+            Source::Table(Table::Revision),
+            Source::Table(Table::Replica),
+            Source::Table(Table::Node),
+        ]
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let mut object = document::render(state, resource, entry)?;
+        let status = match resource.kind.as_str() {
+            "HorizontalPodAutoscaler" => autoscaler::status(state, &object.value),
+            "PodDisruptionBudget" => budget::status(state, &object.value),
+            _ => quota::status(state, &object.value),
+        };
+        object.value.set("status", status);
+        let keys = services(state, &entry.key.namespace).flat_map(|one| [Key::Service(one.id), Key::Status(one.id)]);
+        object.version = keys.map(|key| state.modified(&key)).fold(object.version, u64::max);
+        Some(object)
+    }
+
+    fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        let (Key::Service(id) | Key::Status(id)) = change.key else {
+            return document::entry_of(resource, &change.key).into_iter().collect();
+        };
+        let service = after.service(id).or_else(|| before.service(id));
+        service.map_or_else(Vec::new, |one| {
+            document::list(after, resource, Some(one.namespace.as_str()))
+        })
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        subresource: &str,
+        old: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        if subresource == "status" {
+            return Err(Status::forbidden(
+                resource,
+                new.text("metadata.name"),
+                "Gantry computes its status, which cannot be written",
+            ));
+        }
+        let mut stored = new.clone();
+        stored.remove_at("status");
+        document::put(write, resource, &stored)?;
+        match resource.kind.as_str() {
+            "HorizontalPodAutoscaler" => autoscaler::warn(write, new),
+            "ResourceQuota" => quota::warn(write, new),
+            _ => {}
+        }
+        carry_out(write, resource, old.unwrap_or(new))
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        document::delete(write, resource, old, options)?;
+        carry_out(write, resource, old)
+    }
+}
+
+/// Updates the native settings after a change of an object. `former` is that object before, if it existed.
+fn carry_out(write: &mut Write<'_>, resource: &ResourceType, former: &Value) -> Result<(), Status> {
+    if resource.kind == "ResourceQuota" {
+        return quota::apply(write, resource, former);
+    }
+    let ids: Vec<ServiceId> = services(write.state(), &ObjectKey::of(former).namespace)
+        .map(|one| one.id)
+        .collect();
+    ids.into_iter().try_for_each(|id| reconfigure(write, id))
+}
+
+/// Sets the autoscaling and the disruption budget in the spec of a workload.
+pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&str, &str), spec: &mut ServiceSpec) {
+    if SCALED_KINDS.contains(&kind) && matches!(spec.mode, Mode::Replicated { .. }) {
+        autoscaler::configure(write, namespace, (kind, name), spec);
+        budget::configure(write.state(), namespace, spec);
+    }
+}
+
+/// Writes the service of a workload if [`configure`] changes it.
+pub(crate) fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), Status> {
+    let state = write.state().clone();
+    let service = state.service(id).filter(|one| !one.deleting);
+    let Some((service, owner)) = service.and_then(|one| Some((one, one.kubernetes_owner()?))) else {
+        return Ok(());
+    };
+    let (kind, name, _) = workloads::object_of(&state, service);
+    let mut spec = ServiceSpec::clone(&service.spec);
+    configure(write, service.namespace.as_str(), (kind, &name), &mut spec);
+    if spec == *service.spec {
+        return Ok(());
+    }
+    let application = admission::application_of(&state, &service.namespace, &service.name, &spec);
+    let decision = admission::apply_workload(&state, write.env, &application, owner, write.server_ports);
+    write.add_decision(decision.map_err(|error| status_of(ResourceType::named(kind), &name, &error))?)
+}
+
+/// Returns the objects of a kind that are not being deleted.
+fn active(state: &State, kind: &str, namespace: &str) -> Vec<Value> {
+    let mut all = document::read_all(state, kind, Some(namespace));
+    all.retain(|one| !one.has("metadata.deletionTimestamp"));
+    all
+}
+
+fn services<'a>(state: &'a State, namespace: &'a str) -> impl Iterator<Item = &'a Service> {
+    let from = state.services_from(namespace, "");
+    from.take_while(move |one| one.namespace.as_str() == namespace)
+}
+
+/// Reads a number that is not negative, saturating.
+fn count(value: &Value) -> Option<u32> {
+    Some(u32::try_from(value.as_u64()?).unwrap_or(u32::MAX))
+}

@@ -1,0 +1,95 @@
+//! Claims, their volumes and the built-in class. See `docs/kubernetes/storage.md`.
+//!
+//! **Invariant:** only the deletion of a PersistentVolume removes data. Out of scope: placement, which follows the native volume.
+
+mod claims;
+mod volumes;
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::object::VolumeRecord;
+use gantry_state::{Key, State};
+use serde_json::{Value, json};
+
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
+
+pub(crate) use claims::{Claims, FINALIZER, check_templates, create_claims, is_in_use};
+pub(crate) use volumes::Volumes;
+
+/// The name of the built-in class.
+const CLASS: &str = "standard";
+const PROVISIONER: &str = "gantry.io/local";
+
+pub(crate) struct Classes;
+
+impl Handler for Classes {
+    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
+        let built_in = (key.name == CLASS).then(|| entry(resource, key.clone()));
+        built_in.or_else(|| document::find(state, resource, key))
+    }
+
+    fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
+        let mut entries = document::list(state, resource, None);
+        entries.retain(|one| one.key.name != CLASS);
+        entries.push(entry(resource, ObjectKey::new("", CLASS)));
+        entries
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        if entry.key.name != CLASS {
+            return document::render(state, resource, entry);
+        }
+        let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+        let metadata = json!({"name": CLASS, "uid": uid::of_view(0, "StorageClass"), "annotations": annotations});
+        let mut object = Object::constant(state, resource, metadata);
+        object.value.set("provisioner", PROVISIONER);
+        object.value.set("reclaimPolicy", "Retain");
+        object.value.set("allowVolumeExpansion", true);
+        object.value.set("volumeBindingMode", "WaitForFirstConsumer");
+        Some(object)
+    }
+
+    fn put(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        _: &str,
+        _: Option<&Value>,
+        new: &Value,
+    ) -> Result<(), Status> {
+        check_writable(resource, new)?;
+        document::put(write, resource, new)
+    }
+
+    fn delete(
+        &self,
+        write: &mut Write<'_>,
+        resource: &ResourceType,
+        old: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        check_writable(resource, old)?;
+        document::delete(write, resource, old, options)
+    }
+}
+
+fn check_writable(resource: &ResourceType, class: &Value) -> Result<(), Status> {
+    match class.text("metadata.name") {
+        CLASS => Err(Status::forbidden(resource, CLASS, "it is built in")),
+        _ => Ok(()),
+    }
+}
+
+fn entry(resource: &ResourceType, key: ObjectKey) -> Entry {
+    let source = Key::Resource(document::key_of(resource, &key));
+    Entry { key, source }
+}
+
+/// Iterates over the records of a volume: one, or one per node if a DaemonSet mounts it.
+fn records<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &'a VolumeRecord> {
+    state.volumes(volume).filter(move |record| record.name == volume)
+}
+
+/// Returns the name of the PersistentVolume of a [`VolumeRecord::key`].
+fn volume_name(key: &str) -> String {
+    format!("pvc-{}", uid::of_view(0, key))
+}

@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::response::Response;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
+use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{FieldError, Json, Status, decode, strategy};
 use gantry_kube_translate::{DeleteOptions, Object, ObjectKey, Propagation, operations, version};
 use gantry_state::State;
@@ -17,6 +18,7 @@ use super::read::respond;
 use super::request::{Request, cost_of, read_body};
 use super::response::{self, invalid_options};
 use super::selection::Selection;
+use super::webhooks::Admission;
 use crate::context::Cost;
 
 const OPTIONS: &str = "DeleteOptions";
@@ -92,6 +94,13 @@ pub async fn evict(request: &Request, body: Body) -> Result<Response, Status> {
     }
     let mut deletion = Deletion::new(request, eviction.at("deleteOptions"))?;
     deletion.options.is_eviction = true;
+    let (state, name) = (request.context.raft.state(), &request.target.name);
+    if let Some(admission) = Admission::of(request, &state, Operation::Create, name, deletion.is_dry_run) {
+        let mut eviction = eviction.clone();
+        eviction.set("apiVersion", "policy/v1");
+        eviction.set("kind", "Eviction");
+        admission.check(&Value::Null, &eviction).await?;
+    }
     deletion.run(request, &request.target.key()).await?;
     let mut status = success();
     status.set("code", 201);
@@ -150,7 +159,13 @@ impl Deletion {
             let state = request.linearizable().await?;
             let old = request.find(&state, key)?;
             self.check_preconditions(request, &state, &old)?;
-            // Mutating and validating admission belong here.
+            if !self.options.is_eviction
+                && let Some(admission) = Admission::of(request, &state, Operation::Delete, &key.name, self.is_dry_run)
+            {
+                admission
+                    .check(&request.served.present(old.clone()), &Value::Null)
+                    .await?;
+            }
             let commit = Commit {
                 request,
                 old: Some(&old),

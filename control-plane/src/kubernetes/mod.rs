@@ -21,9 +21,10 @@ mod reviews;
 mod route;
 mod scale;
 mod selection;
-mod tokens;
 mod streams;
+mod tokens;
 mod watch;
+mod webhooks;
 mod write;
 
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use self::catalog::Catalog;
 use self::hub::Hubs;
 use self::request::Request;
 use self::route::{Query, Target, Verb};
+use self::webhooks::Webhooks;
 use crate::access::{HttpCall, Layer};
 use crate::context::Context;
 
@@ -49,6 +51,7 @@ struct Api {
     access: Layer,
     catalog: Catalog,
     hubs: Hubs,
+    webhooks: Arc<Webhooks>,
     sessions: streams::Sessions,
 }
 
@@ -59,6 +62,7 @@ pub fn paths(context: &Arc<Context>) -> Router {
         access: Layer::new(context),
         catalog: Catalog::default(),
         hubs: Hubs::default(),
+        webhooks: Arc::default(),
         sessions: streams::Sessions::default(),
     });
     let mut router = Router::new()
@@ -121,6 +125,7 @@ impl Api {
         let request = Request {
             context: self.context.clone(),
             call: admitted.call.clone(),
+            webhooks: self.webhooks.clone(),
             served,
             target,
             query,

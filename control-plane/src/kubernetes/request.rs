@@ -18,6 +18,7 @@ use super::catalog::Served;
 use super::permissions::{forbidden, permission};
 use super::response::cluster_error;
 use super::route::{Query, Target};
+use super::webhooks::Webhooks;
 use crate::call::Call;
 use crate::context::{Context, Cost};
 
@@ -28,6 +29,7 @@ const BODY_BYTES_MAX: usize = 3 << 20;
 pub struct Request {
     pub context: Arc<Context>,
     pub call: Arc<Call>,
+    pub webhooks: Arc<Webhooks>,
     pub served: Arc<Served>,
     pub target: Target,
     pub query: Query,

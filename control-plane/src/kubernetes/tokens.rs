@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::response::Response;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
+use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, Status, decode};
 use gantry_kube_translate::accounts::{self, AccountToken, ISSUER};
 use gantry_model::Timestamp;
@@ -15,6 +16,7 @@ use super::input::{is_dry_run, set_type};
 use super::request::{Request, cost_of, read_body};
 use super::response;
 use super::reviews::user_info;
+use super::webhooks::Admission;
 use crate::access::token_holder;
 
 const API_VERSION: &str = "authentication.k8s.io/v1";
@@ -23,20 +25,26 @@ const KIND: &str = "TokenRequest";
 /// Issues a token for a service account.
 pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
     let (bytes, state) = (read_body(body).await?, request.linearizable().await?);
-    let answer = || {
+    let parse = || {
         let mut asked = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
         set_type(&mut asked, API_VERSION, KIND)?;
         let schemas = Schemas::of_kind(API_VERSION, KIND).expect("the kind is built in");
         let unknown = normalize(schemas.root(), &mut asked)?;
         request.warn(unknown.iter().map(|path| format!("unknown field {path:?}")));
-        let account = request.find(&state, &request.target.key())?;
-        accounts::issue(&state, request.context.env.as_ref(), &account.value, &mut asked)?;
-        if is_dry_run("CreateOptions", request.query.all("dryRun"))? {
-            asked.set("status.token", "");
-        }
-        Ok(response::json(201, &asked))
+        Ok(asked)
     };
-    request.compute(cost_of(&bytes), answer).await
+    let mut asked = request.compute(cost_of(&bytes), parse).await?;
+    let is_dry_run = is_dry_run("CreateOptions", request.query.all("dryRun"))?;
+    let account = request.find(&state, &request.target.key())?;
+    if let Some(admission) = Admission::of(request, &state, Operation::Create, &request.target.name, is_dry_run) {
+        admission.check(&Value::Null, &asked).await?;
+    }
+    let issue = || accounts::issue(&state, request.context.env.as_ref(), &account.value, &mut asked);
+    request.compute(cost_of(&bytes), issue).await?;
+    if is_dry_run {
+        asked.set("status.token", "");
+    }
+    Ok(response::json(201, &asked))
 }
 
 /// Returns the status of a review. The token must be meant for one of the audiences in `spec`, or else for this API.

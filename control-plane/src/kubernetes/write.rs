@@ -5,6 +5,7 @@ use axum::response::Response;
 use gantry_auth::verb;
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
+use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status, convert, custom, managed, strategy, validate};
 use gantry_kube_translate::{Object, ObjectKey, document, operations, uid};
 use gantry_state::State;
@@ -16,6 +17,8 @@ use super::input::{Content, Input};
 use super::read::respond;
 use super::request::{Request, cost_of, read_body};
 use super::route::Verb;
+use super::scale;
+use super::webhooks::Admission;
 use crate::context::Cost;
 
 /// The characters of a generated name: no vowels, and no digits that resemble them.
@@ -62,12 +65,9 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
     if let Some(old) = &old {
         check_preconditions(request, &state, old, &new)?;
     }
-    // Mutating admission belongs here: `live` and `new` are in the requested version, and `new` has its defaults.
+
     let is_generated = new.text("metadata.name").is_empty();
-    request
-        .compute(cost, || prepare(request, &state, live.as_ref(), &mut new))
-        .await?;
-    // Validating admission belongs here.
+    admit(request, input, cost, &state, (live.as_ref(), &mut new)).await?;
     let (key, new) = (ObjectKey::of(&new), convert::to_storage(resource, new));
     let commit = Commit {
         request,
@@ -95,6 +95,44 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
         }
         Err(status) => Err(status),
     }
+}
+
+/// Calls the mutating webhooks, prepares and validates the object, and calls the validating webhooks.
+async fn admit(
+    request: &Request,
+    input: &Input,
+    cost: Cost,
+    state: &State,
+    (live, new): (Option<&Value>, &mut Value),
+) -> Result<(), Status> {
+    let (resource, target) = (request.resource(), &request.target);
+    let operation = if live.is_some() {
+        Operation::Update
+    } else {
+        Operation::Create
+    };
+    let Some(admission) = Admission::of(request, state, operation, &target.name, input.is_dry_run) else {
+        return request.compute(cost, || prepare(request, state, live, new)).await;
+    };
+    let is_scale = target.subresource == "scale";
+    let body = |object: &Value| {
+        if is_scale {
+            scale::of(resource, object)
+        } else {
+            object.clone()
+        }
+    };
+    let (old, mut mutated) = (live.map(body).unwrap_or_default(), body(new));
+    admission.mutate(&old, &mut mutated).await?;
+    *new = if is_scale {
+        scale::apply(resource, new, &mutated)?
+    } else {
+        mutated
+    };
+    request
+        .compute(Cost::High, || prepare(request, state, live, new))
+        .await?;
+    admission.validate(&old, &body(new)).await
 }
 
 /// Returns the object that the request changes, or `None` if it creates one, and the state that it is from.

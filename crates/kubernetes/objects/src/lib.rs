@@ -21,6 +21,7 @@ pub mod defaults;
 mod rules;
 pub mod strategy;
 pub mod validate;
+pub mod webhook;
 
 pub mod status;
 

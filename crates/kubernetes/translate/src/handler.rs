@@ -155,6 +155,8 @@ pub fn of(resource: &ResourceType) -> &'static dyn Handler {
         "ServiceAccount" => &crate::provided::SERVICE_ACCOUNTS,
         "Secret" => &crate::data::Secrets,
 
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => &crate::webhooks::Configurations,
+
         "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicationController" | "Job" | "CronJob" => {
             &crate::workloads::Workloads
         }

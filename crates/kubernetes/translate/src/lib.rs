@@ -41,6 +41,8 @@ pub mod uid;
 
 pub mod version;
 
+mod webhooks;
+
 pub mod workloads;
 
 mod write;

@@ -14,7 +14,7 @@ const PATTERN_BYTES: [usize; 3] = [1 << 16, 1 << 19, 1 << 23];
 pub(super) const EXHAUSTED: &str = "validation failed due to running out of cost budget";
 
 #[derive(Default)]
-pub(super) struct Budget {
+pub(crate) struct Budget {
     spent: usize,
     patterns: BTreeMap<String, Rc<Regex>>,
 }

@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+pub(crate) use self::budget::Budget;
+pub(crate) use self::cel::{all_hold, check_condition};
 pub use definition::{name_conflicts, prepare_definition};
 
 use crate::schema::version_of;
@@ -61,7 +63,7 @@ pub fn validate(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Ve
         "",
         old,
         new,
-        &mut budget::Budget::default(),
+        &mut Budget::default(),
     );
     for key in ["specReplicasPath", "statusReplicasPath"] {
         let path = version.at("subresources.scale").text(key);

@@ -31,7 +31,7 @@ use serde_json::Value;
 use self::field::Field;
 use crate::rules::{self, Table};
 use crate::types::Access;
-use crate::{FieldError, Json, ResourceType};
+use crate::{FieldError, Json, ResourceType, webhook};
 
 /// Maximum total size of the keys and values of an object's annotations, in bytes.
 const ANNOTATIONS_MAX: usize = 256 << 10;
@@ -67,7 +67,11 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
         ("Event", _) if !resource.group.is_empty() => section("NewEvent", &object),
         (kind, _) => section(kind, &object),
     }
-    errors.into_inner()
+    let mut errors = errors.into_inner();
+    if [webhook::MUTATING, webhook::VALIDATING].contains(&resource.built_in_kind()) {
+        errors.extend(webhook::check_conditions(new));
+    }
+    errors
 }
 
 /// Checks the name, whose format depends on the type.

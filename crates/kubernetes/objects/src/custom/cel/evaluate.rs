@@ -94,7 +94,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    fn condition(&mut self, expression: &'a IdedExpr) -> Outcome<bool> {
+    pub(super) fn condition(&mut self, expression: &'a IdedExpr) -> Outcome<bool> {
         match self.evaluate(expression)? {
             Value::Bool(holds) => Ok(holds),
             _ => Err(no_overload("a condition")),
@@ -267,7 +267,7 @@ impl<'a> Evaluator<'a> {
 }
 
 /// Returns `decisive` if any operand has that value, even if another one fails.
-fn decide(decisive: bool, operands: impl Iterator<Item = Outcome<bool>>) -> Outcome {
+pub(super) fn decide(decisive: bool, operands: impl Iterator<Item = Outcome<bool>>) -> Outcome {
     let mut result = Ok(Value::Bool(!decisive));
     for operand in operands {
         match operand {

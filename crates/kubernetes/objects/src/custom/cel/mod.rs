@@ -76,6 +76,32 @@ impl Inputs {
 impl Program {
     /// Compiles an expression whose `self` has `schema`.
     pub(super) fn compile(source: &str, schema: &JsonValue, budget: &mut Budget) -> Outcome<Self> {
+        Self::compile_for(
+            source,
+            Checker {
+                schema: Some(schema),
+                locals: Vec::new(),
+                uses_old_self: false,
+            },
+            budget,
+        )
+    }
+
+    /// Compiles an expression that has `variables` of any type instead of `self`.
+    fn condition(source: &str, variables: &[&str], budget: &mut Budget) -> Outcome<Self> {
+        let locals = variables.iter().map(ToString::to_string).collect();
+        Self::compile_for(
+            source,
+            Checker {
+                schema: None,
+                locals,
+                uses_old_self: false,
+            },
+            budget,
+        )
+    }
+
+    fn compile_for(source: &str, mut checker: Checker<'_>, budget: &mut Budget) -> Outcome<Self> {
         budget.charge(source.len() * 4)?;
         if source.bytes().filter(u8::is_ascii_punctuation).count() + source.matches("in").count() > OPERATORS_MAX {
             return Err("the expression is too long".into());
@@ -91,11 +117,7 @@ impl Program {
                 .map(|first| format!("{:.256}", first.msg))
                 .unwrap_or_default()
         })?;
-        let mut checker = Checker {
-            schema,
-            locals: Vec::new(),
-            uses_old_self: false,
-        };
+
         checker.check(&mut root, 0)?;
         Ok(Self {
             root,
@@ -129,6 +151,27 @@ impl Program {
             .collect();
         evaluate::Evaluator { budget, variables }.evaluate(&self.root)
     }
+}
+
+/// Checks an expression for [`all_hold`].
+pub(crate) fn check_condition(source: &str, variables: &[&str], budget: &mut Budget) -> Outcome<()> {
+    Program::condition(source, variables, budget).map(drop)
+}
+
+/// Returns whether all expressions are true. One that is false outweighs another that fails.
+pub(crate) fn all_hold<'a>(sources: impl Iterator<Item = &'a str>, variables: &[(&str, &JsonValue)]) -> Outcome<bool> {
+    let budget = &mut Budget::default();
+    let names: Vec<&str> = variables.iter().map(|(name, _)| *name).collect();
+    let values = variables
+        .iter()
+        .map(|(name, value)| Ok((*name, convert(&JsonValue::Null, value, budget)?)));
+    let values = values.collect::<Outcome<Vec<_>>>()?;
+    let holds = |source: &str| {
+        let (program, variables) = (Program::condition(source, &names, budget)?, values.clone());
+        let result = evaluate::Evaluator { budget, variables }.condition(&program.root);
+        result.map_err(|error| format!("expression '{source:.256}' resulted in error: {error}"))
+    };
+    Ok(evaluate::decide(false, sources.map(holds))? == Value::Bool(true))
 }
 
 /// Calls into the `cel` crate. A panic there must not take the server down, because the input comes from a client.
@@ -176,7 +219,8 @@ fn convert(schema: &JsonValue, value: &JsonValue, budget: &mut Budget) -> Outcom
 
 /// Resolves names. It turns `sets.contains(a, b)` into a call without a target, and `__dash__` in a field name into `-`.
 struct Checker<'a> {
-    schema: &'a JsonValue,
+    /// The schema of `self`, if that exists.
+    schema: Option<&'a JsonValue>,
     locals: Vec<String>,
     uses_old_self: bool,
 }
@@ -190,9 +234,12 @@ impl<'a> Checker<'a> {
         match &mut expression.expr {
             Expr::Literal(_) => {}
             Expr::Ident(name) if self.locals.contains(name) || TYPE_NAMES.contains(&name.as_str()) => {}
-            Expr::Ident(name) if name == "self" || name == "oldSelf" => {
+            Expr::Ident(name)
+                if let Some(schema) = self.schema
+                    && (name == "self" || name == "oldSelf") =>
+            {
                 self.uses_old_self |= name == "oldSelf";
-                return Ok(self.schema);
+                return Ok(schema);
             }
             Expr::Ident(name) => return Err(format!("undeclared reference to '{name:.64}'")),
             Expr::Select(select) => {

@@ -205,6 +205,10 @@ fn prepare(request: &Request, state: &State, live: Option<&Value>, new: &mut Val
         Some(live) => inherit_metadata(live, new),
         None => initialize_metadata(request, env, new)?,
     }
+    if live.is_none() && resource.built_in_kind() == "Pod" {
+        new.set_default("spec.serviceAccountName", "default");
+        new.set_default("spec.serviceAccount", "default");
+    }
     request.warn(strategy::prepare(resource, subresource, live, new));
     let mut errors = validate::validate(resource, subresource, live, new);
     match resource.built_in_kind() {
@@ -247,6 +251,10 @@ fn initialize_metadata(request: &Request, env: &dyn Env, new: &mut Value) -> Res
             "",
             "resourceVersion should not be set on objects to be created",
         ));
+    }
+    if request.target.verb != Verb::Create && new.has("metadata.uid") {
+        let why = "uid mismatch: the request specifies a uid, and the object does not exist";
+        return Err(Status::conflict(request.resource(), &request.target.name, why));
     }
     let prefix = new.text("metadata.generateName");
     if new.text("metadata.name").is_empty() && !prefix.is_empty() {

@@ -26,15 +26,7 @@ const NOT_A_LABEL: &str = "a DNS-1035 label must consist of lower case alphanume
 
 /// Sets the defaults and the status of a normalized definition, and validates it.
 pub fn prepare_definition(old: Option<&Value>, new: &mut Value, now_ms: u64) -> Vec<FieldError> {
-    let kind = new.text("spec.names.kind").to_string();
-    if !kind.is_empty() {
-        new.set_default("spec.names.singular", kind.to_lowercase());
-        new.set_default("spec.names.listKind", format!("{kind}List"));
-    }
-    new.set_default("spec.conversion.strategy", "None");
-    if let Some(service) = new.existing_mut("spec.conversion.webhook.clientConfig.service") {
-        service.set_default("port", 443);
-    }
+    default_definition(new);
     set_status(old, new, now_ms);
     let mut errors = [
         check_group(new),
@@ -52,6 +44,19 @@ pub fn prepare_definition(old: Option<&Value>, new: &mut Value, now_ms: u64) -> 
         errors.extend(check_schemas(new.items("spec.versions")));
     }
     errors
+}
+
+/// Fills in the defaults of a definition.
+pub(crate) fn default_definition(new: &mut Value) {
+    let kind = new.text("spec.names.kind").to_string();
+    if !kind.is_empty() {
+        new.set_default("spec.names.singular", kind.to_lowercase());
+        new.set_default("spec.names.listKind", format!("{kind}List"));
+    }
+    new.set_default("spec.conversion.strategy", "None");
+    if let Some(service) = new.existing_mut("spec.conversion.webhook.clientConfig.service") {
+        service.set_default("port", 443);
+    }
 }
 
 /// Returns an error for each name of `new` that another definition of its group uses.

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 pub(crate) use self::budget::Budget;
 pub(crate) use self::cel::{all_hold, check_condition};
+pub(crate) use definition::default_definition;
 pub use definition::{name_conflicts, prepare_definition};
 
 use crate::schema::version_of;

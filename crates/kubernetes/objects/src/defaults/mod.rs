@@ -9,6 +9,9 @@ use crate::quantity::Quantity;
 use crate::rules::{self, Table};
 use crate::{Json, ResourceType};
 
+/// The annotation that counts the templates of a DaemonSet.
+pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+
 enum Action {
     Default(Value),
     Section(&'static str),
@@ -99,6 +102,11 @@ fn dependent(name: &str, value: &mut Value) {
             copy(value, "metadata.labels", "spec.template.metadata.labels");
         }
         "Job" => job(value),
+        "Secret" => merge_string_data(value),
+        "CustomResourceDefinition" => crate::custom::default_definition(value),
+        "DaemonSet" if value.at("metadata.annotations").get(TEMPLATE_GENERATION).is_none() => {
+            set_key(value, "metadata.annotations", TEMPLATE_GENERATION, "0".into());
+        }
         "ServiceSpec" => service(value),
         "ServicePort" => copy(value, "targetPort", "port"),
         "NetworkPolicy" => match value.items("spec.egress") {
@@ -148,6 +156,14 @@ fn fill(value: &mut Value, to: &str, from: &str) {
             set_key(value, to, &key, entry);
         }
     }
+}
+
+fn merge_string_data(secret: &mut Value) {
+    use base64::prelude::{BASE64_STANDARD, Engine};
+    for (key, text) in secret.string_map("stringData") {
+        set_key(secret, "data", &key, BASE64_STANDARD.encode(text).into());
+    }
+    secret.remove_at("stringData");
 }
 
 fn is_only_name(volume: &Value) -> bool {

@@ -31,6 +31,7 @@ static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
         "metadata.name",
         "metadata.namespace",
         "metadata.creationTimestamp",
+        "metadata.deletionTimestamp",
         "metadata.selfLink",
         "metadata.uid",
         "metadata.generation",
@@ -60,7 +61,7 @@ impl Manager {
             ("", _) if resource.has_subresource("status") => &["status"],
             ("status", "") => &["spec", "metadata"],
             ("status", "Deployment") => &["spec", "metadata.labels"],
-            ("status", "Pod") => &["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"],
+            ("status", "Pod") => &["spec", "metadata.ownerReferences"],
             ("status", _) => &["spec"],
             _ => &[],
         };

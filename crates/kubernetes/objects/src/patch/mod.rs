@@ -11,7 +11,7 @@ use serde_json::Value;
 
 pub use strategic::strategic;
 
-use crate::Status;
+use crate::{Json, Status};
 
 /// Maximum number of operations in a JSON patch, as in kube-apiserver.
 const OPERATIONS_MAX: usize = 10_000;
@@ -52,6 +52,7 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
     let (mut object, mut copies, mut shifts) = (object.clone(), Budget(COPIED_BYTES_MAX), Budget(SHIFTS_MAX));
     for (index, operation) in operations.iter().enumerate() {
         let refuse = |why: String| unprocessable(&format!("operation {index}: {why:.256}"));
+        let operation = resolve_negative_indexes(&object, operation);
         let operation = PatchOperation::deserialize(operation).map_err(|error| refuse(error.to_string()))?;
         let Some(operation) = allow_missing_field(&object, operation) else {
             continue;
@@ -61,6 +62,30 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
         outcome.map_err(|error| refuse(format!("{}: {}", error.path, error.kind)))?;
     }
     Ok(object)
+}
+
+/// Unlike the RFC, kube-apiserver counts a negative index from the end of its list.
+fn resolve_negative_indexes(object: &Value, operation: &Value) -> Value {
+    let mut operation = operation.clone();
+    let is_insertion = matches!(operation.text("op"), "add" | "copy" | "move");
+    for field in ["path", "from"] {
+        let Some(Value::String(path)) = operation.get_mut(field) else {
+            continue;
+        };
+        let mut tokens: Vec<String> = path.splitn(DEPTH_MAX + 2, '/').map(String::from).collect();
+        let (mut current, last) = (Some(object), tokens.len() - 1);
+        for (position, token) in tokens.iter_mut().enumerate().skip(1) {
+            if let (Some(Value::Array(items)), Ok(offset @ ..0)) = (current, token.parse::<isize>()) {
+                let end = items.len() + usize::from(is_insertion && field == "path" && position == last);
+                *token = end
+                    .checked_add_signed(offset)
+                    .map_or_else(|| token.clone(), |index| index.to_string());
+            }
+            current = current.and_then(|value| value.pointer(&format!("/{token}")));
+        }
+        *path = tokens.join("/");
+    }
+    operation
 }
 
 /// Unlike the RFC, kube-apiserver treats a missing field as null in `replace` and `test`, and scripts rely on it.
@@ -125,9 +150,22 @@ pub fn merge(object: &Value, patch: &Value) -> Result<Value, Status> {
     if !patch.is_object() {
         return Err(Status::bad_request("a merge patch must be an object"));
     }
-    let mut object = object.clone();
-    json_patch::merge(&mut object, patch);
+    let (mut object, mut patch) = (object.clone(), patch.clone());
+    remove_nulls_in_lists(&mut patch, false);
+    json_patch::merge(&mut object, &patch);
     Ok(object)
+}
+
+/// Unlike the RFC, kube-apiserver does not store the null fields of list items.
+fn remove_nulls_in_lists(value: &mut Value, is_in_list: bool) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| remove_nulls_in_lists(item, true)),
+        Value::Object(fields) => fields.retain(|_, field| {
+            remove_nulls_in_lists(field, is_in_list);
+            !(is_in_list && field.is_null())
+        }),
+        _ => {}
+    }
 }
 
 /// The message is that of kube-apiserver, followed by the reason, which kube-apiserver omits.

@@ -24,7 +24,6 @@ pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, 
         _ => {}
     }
     match (resource.built_in_kind(), old) {
-        ("Secret", _) => merge_string_data(new),
         ("Service", _) => service::prepare(old.map(|old| &old["spec"]), new.at_mut("spec")),
         ("HorizontalPodAutoscaler", _) if resource.version == "v1" => {
             *new = convert::from_storage(resource, convert::to_storage(resource, new.take()));
@@ -168,20 +167,12 @@ fn set_generation(resource: &ResourceType, old: Option<&Value>, new: &mut Value)
 }
 
 fn set_template_generation(old: Option<&Value>, new: &mut Value) {
-    let key = "deprecated.daemonset.template.generation";
+    let key = defaults::TEMPLATE_GENERATION;
     let stored = old.unwrap_or(new).at("metadata.annotations")[key].as_str();
     let stored = stored.and_then(|text| text.parse::<i64>().ok()).unwrap_or(1).max(1);
     let is_changed = old.is_some_and(|old| old.at("spec.template") != new.at("spec.template"));
     let generation = stored.saturating_add(is_changed.into());
     set_key(new, "metadata.annotations", key, generation.to_string().into());
-}
-
-fn merge_string_data(secret: &mut Value) {
-    use base64::prelude::{BASE64_STANDARD, Engine};
-    for (key, text) in secret.string_map("stringData") {
-        set_key(secret, "data", &key, BASE64_STANDARD.encode(text).into());
-    }
-    secret.remove_at("stringData");
 }
 
 fn create_namespace(namespace: &mut Value) {

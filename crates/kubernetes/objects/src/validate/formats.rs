@@ -104,6 +104,7 @@ fn name(format: &str, text: &str) -> Option<(bool, &'static str)> {
             is_qualified(text),
             "must be at most 63 letters, digits and inner '-', '_' and '.', optionally after a DNS name and '/'",
         ),
+        "any-case" => name("qualified", &text.to_lowercase())?,
         "label-value" => (
             text.is_empty() || (text.len() <= 63 && is_word(text, b"-_.")),
             "must be at most 63 letters, digits and inner '-', '_' and '.'",

@@ -5,6 +5,7 @@
 //! | Word | Meaning |
 //! |---|---|
 //! | `required`, `present` | Neither missing nor empty; not missing. The other words are skipped if this fails. |
+//! | `optional` | The other words are skipped if it is empty. |
 //! | `always` | The other words apply to a missing field too. |
 //! | `immutable` | An update must not change it. |
 //! | `=A,B` | One of these strings. |
@@ -51,6 +52,13 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
     if resource.access != Access::Review {
         identity(resource, &object.get("metadata"));
         section("Metadata", &object.get("metadata"));
+    }
+    if matches!(resource.group.as_str(), "" | "apps" | "batch") {
+        for finalizer in object.each("metadata.finalizers") {
+            let is_standard = matches!(finalizer.text(""), "kubernetes" | "orphan" | "foregroundDeletion");
+            let is_qualified = is_standard || finalizer.text("").contains('/');
+            finalizer.invalid_if(!is_qualified, "must be a standard finalizer or have a domain prefix");
+        }
     }
     if resource.api_version() == "v1" && resource.kind != "Event" {
         object
@@ -129,7 +137,8 @@ fn apply(field: &Field<'_>, words: &[&str]) {
         match (*word, word.split_once([':', '='])) {
             ("required", _) if !field.is_object() && crate::json::is_empty(field) => return field.required(""),
             ("present", _) if field.is_null() => return field.required(""),
-            ("required" | "present" | "always", _) => {}
+            ("optional", _) if crate::json::is_empty(field) => return,
+            ("required" | "present" | "always" | "optional", _) => {}
             ("immutable", _) => field.immutable(),
             (_, Some(("unique", key))) => field.unique(key),
             (_, Some(("one", keys))) => field.exactly_one(&keys.split(',').collect::<Vec<_>>()),
@@ -198,7 +207,7 @@ mod tests {
 
     #[test]
     fn every_format_in_the_tables_exists() {
-        let keywords = ["required", "present", "always", "immutable"];
+        let keywords = ["required", "present", "always", "optional", "immutable"];
         let words = TABLE.values().flatten().flat_map(|(_, words)| words);
         let formats = words.filter(|word| !word.contains([':', '=']) && !word.starts_with(char::is_uppercase));
         for format in formats.filter(|word| !keywords.contains(word)) {

@@ -36,8 +36,6 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                     .for_each(|format| field.get("spec.finalizers").check_text(format, &name));
             }
         }
-        "OptionalLabel" if !is_empty(field) => field.check("label"),
-        "ClassName" if !is_empty(field) => field.check("subdomain"),
         "AccessModes" => {
             field
                 .each("")

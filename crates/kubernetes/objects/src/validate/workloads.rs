@@ -33,6 +33,11 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             field
                 .get("spec.maxReplicas")
                 .invalid_if(is_inverted, "must be greater than or equal to minReplicas");
+            let target = field.get("spec.scaleTargetRef");
+            let has_group = target.text("apiVersion").contains('/') || target["kind"] == "ReplicationController";
+            target
+                .get("apiVersion")
+                .invalid_if(!has_group, "must specify an API group");
         }
         "Metric" => metric(field),
         "PodDisruptionBudget" if field.has("spec.minAvailable") && field.has("spec.maxUnavailable") => {

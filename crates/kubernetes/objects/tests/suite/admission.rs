@@ -22,6 +22,9 @@ fn submit(old: Option<&Value>, mut object: Value) -> (Value, BTreeSet<String>) {
     normalize::normalize(Schemas::of(resource).root(), &mut object).expect("the types are correct");
     defaults::apply(resource, &mut object);
     object.set("metadata.uid", "UID");
+    let mut old = old.cloned();
+    old.iter_mut().for_each(|old| old.set("metadata.uid", "UID"));
+    let old = old.as_ref();
     strategy::prepare(resource, "", old, &mut object);
     let errors = validate::validate(resource, "", old, &object).into_iter();
     let errors = errors.map(|error| format!("{} {}", error.field, error.reason.trim_start_matches("FieldValue")));

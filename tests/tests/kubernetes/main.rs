@@ -3,3 +3,5 @@
 mod example;
 mod kubeconfig;
 mod manifests;
+
+mod workloads;

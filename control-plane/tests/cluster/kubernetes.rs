@@ -1,5 +1,7 @@
 //! The Kubernetes API over HTTP, against real Raft.
 
+mod accounts;
+
 use bytes::Bytes;
 use gantry_kube_objects::Json;
 use gantry_proto::api::resource::Spec;

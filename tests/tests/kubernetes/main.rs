@@ -1,5 +1,6 @@
 //! Unmodified Kubernetes clients against real clusters.
 
+mod accounts;
 mod example;
 mod kubeconfig;
 mod manifests;

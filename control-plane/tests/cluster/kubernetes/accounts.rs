@@ -1,0 +1,165 @@
+//! Service accounts, their tokens, and what the author of a pod may refer to.
+
+use gantry_kube_objects::Json;
+use gantry_proto::api::AuditOutcome;
+use serde_json::{Value, json};
+use tonic::Code;
+
+use super::{MAPS, MERGE, map, names};
+use crate::client::{Client, code};
+use crate::servers::Cluster;
+
+const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+
+async fn token(admin: &Client, spec: Value) -> String {
+    let issued = admin
+        .post(&format!("{ACCOUNTS}/default/token"), &json!({"spec": spec}))
+        .await;
+    issued.expect(201).text("status.token").to_string()
+}
+
+fn role(name: &str, rules: Value) -> Value {
+    json!({"metadata": {"name": name}, "rules": rules})
+}
+
+/// Returns a binding for the account `default`.
+fn binding(kind: &str, name: &str) -> Value {
+    let subject = json!({"kind": "ServiceAccount", "name": "default"});
+    json!({"metadata": {"name": name}, "roleRef": {"kind": kind, "name": name}, "subjects": [subject]})
+}
+
+async fn grant(admin: &Client, name: &str, rules: Value) {
+    admin
+        .post(&format!("{RBAC}/roles"), &role(name, rules))
+        .await
+        .expect(201);
+    admin
+        .post(&format!("{RBAC}/rolebindings"), &binding("Role", name))
+        .await
+        .expect(201);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_has_the_roles_of_its_account_while_its_claims_hold() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let text = token(&admin, json!({})).await;
+    let account = cluster.bearer(&text);
+    account.read(MAPS).await.expect(403);
+    assert_eq!(code(account.who_am_i().await), Code::PermissionDenied);
+    grant(
+        &admin,
+        "maps",
+        json!([{"apiGroups": [""], "resources": ["configmaps"], "verbs": ["list", "create"]}]),
+    )
+    .await;
+    assert_eq!(names(&account.read(MAPS).await.expect(200)), ["kube-root-ca.crt"]);
+    account
+        .read("/api/v1/namespaces/kube-system/configmaps")
+        .await
+        .expect(403);
+    account.post(MAPS, &map("a")).await.expect(201);
+    let records = cluster.audit("system:serviceaccount:default:default").await;
+    assert!(
+        records
+            .iter()
+            .any(|one| one.name == "a" && one.outcome() == AuditOutcome::Allowed)
+    );
+
+    let foreign = token(&admin, json!({"audiences": ["vault"]})).await;
+    cluster.bearer(&foreign).read(MAPS).await.expect(401);
+    for (token, audiences, is_valid) in [
+        (&foreign, vec!["vault"], true),
+        (&foreign, vec![], false),
+        (&text, vec!["vault"], false),
+    ] {
+        let review = json!({"spec": {"token": token, "audiences": audiences}});
+        let answer = admin.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
+        assert_eq!(answer.expect(201).is_true("status.authenticated"), is_valid);
+    }
+    let ((signed, _), (_, signature)) = (text.rsplit_once('.').unwrap(), foreign.rsplit_once('.').unwrap());
+    cluster
+        .bearer(&format!("{signed}.{signature}"))
+        .read(MAPS)
+        .await
+        .expect(401);
+
+    let secrets = "/api/v1/namespaces/default/secrets";
+    admin
+        .post(secrets, &json!({"metadata": {"name": "anchor"}}))
+        .await
+        .expect(201);
+    let bound = cluster.bearer(&token(&admin, json!({"boundObjectRef": {"kind": "Secret", "name": "anchor"}})).await);
+    for (client, url) in [
+        (&bound, format!("{secrets}/anchor")),
+        (&account, format!("{ACCOUNTS}/default")),
+    ] {
+        client.read(MAPS).await.expect(200);
+        admin.http("DELETE", &url, &[], &Value::Null).await.expect(200);
+        client.read(MAPS).await.expect(401);
+    }
+    cluster
+        .bearer(&token(&admin, json!({})).await)
+        .read(MAPS)
+        .await
+        .expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_account_cannot_gain_permissions_through_pods_or_roles() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let rule =
+        json!({"apiGroups": ["apps", "rbac.authorization.k8s.io"], "resources": ["*"], "verbs": ["create", "patch"]});
+    let own = json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"], "resourceNames": ["own"]});
+    grant(&admin, "deployer", json!([rule, own])).await;
+    let account = cluster.bearer(&token(&admin, json!({})).await);
+    let deployment = |name: &str, secret: &str, is_privileged: bool| {
+        let container = json!({
+            "name": "main", "image": format!("app@sha256:{}", "0".repeat(64)),
+            "envFrom": [{"secretRef": {"name": secret}}], "securityContext": {"privileged": is_privileged},
+        });
+        let template = json!({"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}});
+        json!({"metadata": {"name": name}, "spec": {"selector": {"matchLabels": {"app": name}}, "template": template}})
+    };
+    account
+        .post(DEPLOYMENTS, &deployment("a", "other", false))
+        .await
+        .expect(403);
+    account
+        .post(DEPLOYMENTS, &deployment("a", "own", true))
+        .await
+        .expect(403);
+    account
+        .post(DEPLOYMENTS, &deployment("a", "own", false))
+        .await
+        .expect(201);
+
+    admin
+        .post(DEPLOYMENTS, &deployment("b", "other", false))
+        .await
+        .expect(201);
+    let (url, mut changed) = (format!("{DEPLOYMENTS}/b"), deployment("b", "other", false));
+    account
+        .http("PATCH", &url, &[MERGE], &json!({"spec": {"replicas": 2}}))
+        .await
+        .expect(200);
+    changed.items_mut("spec.template.spec.containers")[0].set("command", vec!["env"]);
+    account.http("PATCH", &url, &[MERGE], &changed).await.expect(403);
+
+    let all = json!([{"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]}]);
+    account
+        .post(&format!("{RBAC}/roles"), &role("all", all))
+        .await
+        .expect(403);
+    account
+        .post(&format!("{RBAC}/roles"), &role("own", json!([own])))
+        .await
+        .expect(201);
+    account
+        .post(&format!("{RBAC}/rolebindings"), &binding("ClusterRole", "edit"))
+        .await
+        .expect(403);
+}

@@ -7,6 +7,7 @@
 mod documents;
 mod http1;
 mod images;
+mod kubernetes;
 mod requests;
 mod specs;
 
@@ -26,6 +27,8 @@ pub fn target(name: &str) -> Option<Target> {
         "http1" => http1::response,
         "apply-request" => specs::apply_request,
         "specs" => specs::apply_and_schedule,
+        "kubernetes-body" => kubernetes::body,
+        "kubernetes-patches" => kubernetes::patches,
         _ => return None,
     })
 }

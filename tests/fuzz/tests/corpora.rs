@@ -39,4 +39,6 @@ replays! {
     http1: "http1",
     apply_request: "apply-request",
     specs: "specs",
+    kubernetes_body: "kubernetes-body",
+    kubernetes_patches: "kubernetes-patches",
 }

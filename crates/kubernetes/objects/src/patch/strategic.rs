@@ -88,7 +88,7 @@ fn merge_field(
         }
         (Value::Array(items), Value::Array(patch)) => {
             let list = List::of(schema);
-            let positions = list.merge(items, patch, budget)?;
+            let positions = list.merge(items, patch, Order::Implied, budget)?;
             if list.is_merged {
                 list.arrange(items, &list.keys(patch)?, &positions)?;
             }
@@ -173,7 +173,7 @@ fn merge_in_order(
         (Some(Value::Array(items)), patch) => {
             budget.spend(items.len())?;
             let positions = match patch {
-                Some(patch) => list.merge(items, patch, budget)?,
+                Some(patch) => list.merge(items, patch, Order::Given, budget)?,
                 None => positions(list.keys(items)?),
             };
             list.arrange(items, &order, &positions)
@@ -185,6 +185,13 @@ fn merge_in_order(
         (None | Some(Value::Null), None) => Ok(()),
         (Some(_), _) => Err(not_a_list()),
     }
+}
+
+/// Whether a patch has a `$setElementOrder` directive for a list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    Given,
+    Implied,
 }
 
 /// The index of the first item with each key.
@@ -235,7 +242,13 @@ impl<'a> List<'a> {
     }
 
     /// Merges the content and appends new items. Returns the positions for [`Self::arrange`].
-    fn merge(&self, items: &mut Vec<Value>, patch: &[Value], budget: &mut Budget) -> Result<Positions, Status> {
+    fn merge(
+        &self,
+        items: &mut Vec<Value>,
+        patch: &[Value],
+        order: Order,
+        budget: &mut Budget,
+    ) -> Result<Positions, Status> {
         if !self.is_merged {
             *items = patch.to_vec();
             return Ok(Positions::new());
@@ -247,6 +260,8 @@ impl<'a> List<'a> {
             *items = plain.cloned().collect();
             return Ok(Positions::new());
         }
+        // With `$setElementOrder`, kube-apiserver counts new items as existing ones as far as they fill the room of deleted ones.
+        let length = if order == Order::Given { length } else { items.len() };
         let mut known = positions(items.iter().map(|item| self.key(item)).collect::<Result<Vec<_>, _>>()?);
         for item in plain {
             let index = *known.entry(self.key(item)?).or_insert(items.len());
@@ -260,7 +275,7 @@ impl<'a> List<'a> {
             let mut seen = BTreeSet::new();
             items.retain(|item| seen.insert(item.to_string()));
         }
-        // In kube-apiserver, new items count as existing ones as far as they fill the room of deleted ones.
+
         known.retain(|_, index| *index < length);
         Ok(known)
     }

@@ -1,0 +1,106 @@
+//! Definitions and custom resources. The fixture has the answers of kube-apiserver 1.34.3 for a field `x` with each `schema`.
+//! Where both reject a value but list different causes, it only says `rejected`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use gantry_kube_objects::normalize::normalize;
+use gantry_kube_objects::schema::Schemas;
+use gantry_kube_objects::{FieldError, Json, ResourceType, custom};
+use serde_json::{Value, json};
+
+fn define(schema: &Value) -> Result<ResourceType, Vec<FieldError>> {
+    let root = json!({"openAPIV3Schema": {"type": "object", "properties": {"x": schema}}});
+    let mut definition = json!({"metadata": {"name": "things.example.com"}, "spec": {
+        "group": "example.com",
+        "scope": "Cluster",
+        "names": {"plural": "things", "kind": "Thing"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": root}],
+    }});
+    let errors = custom::prepare_definition(None, &mut definition, 0);
+    if errors.is_empty() {
+        Ok(custom::types_of(&Arc::new(definition)).remove(0))
+    } else {
+        Err(errors)
+    }
+}
+
+fn submit(resource: &ResourceType, old: Option<&Value>, value: &Value) -> (Value, Vec<FieldError>) {
+    let thing = |x: &Value| json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "a"}, "x": x});
+    let mut new = thing(value);
+    normalize(Schemas::of(resource).root(), &mut new).expect("the metadata is valid");
+    (
+        new["x"].clone(),
+        custom::validate(resource, old.map(thing).as_ref(), &new),
+    )
+}
+
+fn causes(errors: &[FieldError]) -> BTreeSet<String> {
+    let errors = errors
+        .iter()
+        .filter(|error| !error.message.contains("rules were not checked"));
+    errors
+        .map(|error| format!("{} {}", error.field, error.reason.trim_start_matches("FieldValue")))
+        .collect()
+}
+
+fn with_rule(rule: &str) -> Result<ResourceType, Vec<FieldError>> {
+    define(&json!({"type": "array", "items": {"type": "integer"}, "x-kubernetes-validations": [{"rule": rule}]}))
+}
+
+#[test]
+fn schemas_and_rules_accept_what_kubernetes_accepts() {
+    let mut differences = Vec::new();
+    for line in crate::recorded("custom.jsonl") {
+        let defined = define(&line["schema"]);
+        if defined.is_ok() != line.items("errors").is_empty() {
+            differences.push(format!("{}: {:?}", line["schema"], defined.as_ref().err()));
+        }
+        let Ok(resource) = defined else { continue };
+        for case in line.items("cases") {
+            let (stored, errors) = submit(&resource, case.get("old"), &case["value"]);
+            let expected = BTreeSet::from_iter(case.strings("errors"));
+            let differs = if case.is_true("rejected") {
+                errors.is_empty()
+            } else {
+                causes(&errors) != expected
+            };
+            if differs || case.get("stored").is_some_and(|expected| *expected != stored) {
+                differences.push(format!("{}: {case}: {stored} {errors:?}", line["schema"]));
+            }
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+#[test]
+fn a_costly_rule_makes_the_object_invalid() {
+    for rule in [
+        "lists.range(self[0]).size() > 0",
+        "lists.range(100000).distinct().size() > 0",
+    ] {
+        let (_, errors) = submit(&with_rule(rule).unwrap(), None, &json!([1_000_000_000]));
+        assert!(errors[0].message.contains("cost budget"), "{errors:?}");
+    }
+}
+
+#[test]
+fn the_cost_of_nested_loops_is_bounded() {
+    let resource = with_rule("self.all(a, self.all(b, self.all(c, self != [])))").unwrap();
+    assert_eq!(submit(&resource, None, &json!([1, 2])).1, []);
+    let (_, errors) = submit(&resource, None, &(0..2000).collect());
+    assert!(errors[0].message.contains("cost budget"), "{errors:?}");
+}
+
+#[test]
+fn a_deeply_nested_rule_is_rejected() {
+    let nested = |depth: usize| format!("{}1{} != []", "[".repeat(depth), "]".repeat(depth));
+    assert!(with_rule(&nested(5)).is_ok());
+    for rule in [
+        nested(500),
+        format!("self{} == 1", "[0]".repeat(500)),
+        format!("0{} == 1", " + 1".repeat(1900)),
+    ] {
+        assert!(with_rule(&rule).unwrap_err()[0].message.contains("compilation failed"));
+    }
+}

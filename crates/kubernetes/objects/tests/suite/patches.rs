@@ -1,0 +1,88 @@
+//! Patches and field ownership. The fixture is a sequence of patches of one object, with the answers of kube-apiserver 1.34.3.
+
+use gantry_kube_objects::managed::{self, Manager};
+use gantry_kube_objects::normalize::normalize;
+use gantry_kube_objects::schema::Schemas;
+use gantry_kube_objects::{Json, ResourceType, Status, defaults, patch};
+use serde_json::{Value, json};
+
+/// Carries out one line of the fixture.
+fn step(live: Option<&Value>, step: &Value) -> Result<Value, Status> {
+    let resource = ResourceType::named("PodTemplate");
+    let (schemas, manager) = (
+        Schemas::of(resource),
+        Manager::new(resource, step.text("manager"), "", 0),
+    );
+    let (schema, body, current) = (schemas.root(), &step["patch"], live.unwrap_or(&Value::Null));
+    let mut new = match step.text("type") {
+        "json" => patch::json(current, body),
+        "merge" => patch::merge(current, body),
+        "strategic-merge" => patch::strategic(schema, current, body),
+        other => managed::apply(schema, live, body, &manager, other == "force"),
+    }?;
+    normalize(schema, &mut new)?;
+    defaults::apply(resource, &mut new);
+    if !["apply", "force"].contains(&step.text("type")) {
+        managed::update(schema, live, &mut new, &manager);
+    }
+    Ok(new)
+}
+
+#[test]
+fn patches_give_the_objects_and_owners_that_kubernetes_gives() {
+    let mut live = None;
+    for (number, line) in (1..).zip(crate::recorded("patches.jsonl")) {
+        match step(live.as_ref(), &line) {
+            Err(status) => assert_eq!(line["code"], status.code, "line {number}: {status}"),
+            Ok(mut new) => {
+                live = Some(new.clone());
+                let entries = new.remove_at("metadata.managedFields").unwrap();
+                let entries = entries.items("").iter();
+                let owners: Value = entries
+                    .map(|one| (one.text("manager"), one["fieldsV1"].clone()))
+                    .collect();
+                assert!(new == line["object"], "line {number}: {new}");
+                assert!(owners == line["owners"], "line {number}: {owners}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_json_patch_cannot_multiply_an_object() {
+    let copies = |count| {
+        (0..count)
+            .map(|index| json!({"op": "copy", "from": "/a", "path": format!("/a/{index}")}))
+            .collect::<Value>()
+    };
+    assert!(patch::json(&json!({"a": {}}), &copies(5)).is_ok());
+    assert_eq!(patch::json(&json!({"a": {}}), &copies(60)).unwrap_err().code, 422);
+}
+
+#[test]
+fn damaged_patches_leave_an_object_that_can_be_patched() {
+    let (lines, mut live) = (crate::recorded("patches.jsonl"), None);
+    let probe = json!({"type": "merge", "manager": "probe", "patch": {}});
+    for line in &lines {
+        let mut pending = vec![("/patch".to_string(), &line["patch"])];
+        while let Some((pointer, value)) = pending.pop() {
+            let fields = value.as_object().into_iter().flatten();
+            pending.extend(fields.map(|(key, field)| (format!("{pointer}/{}", key.replace('/', "~1")), field)));
+            pending.extend(
+                (0..)
+                    .zip(value.items(""))
+                    .map(|(index, item)| (format!("{pointer}/{index}"), item)),
+            );
+            for damage in [json!(null), json!(1), json!([null, []]), json!({"$patch": "replace"})] {
+                let mut damaged = line.clone();
+                *damaged.pointer_mut(&pointer).unwrap() = damage;
+                if let Ok(result) = step(live.as_ref(), &damaged)
+                    && result.is_object()
+                {
+                    assert_eq!(step(Some(&result), &probe).err(), None, "{damaged}");
+                }
+            }
+        }
+        live = step(live.as_ref(), line).ok().or(live);
+    }
+}

@@ -40,6 +40,7 @@ pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
     if let Some(deleted_at) = native.deleted_at {
         metadata.set("deletionTimestamp", format_time(deleted_at.0));
         metadata.set("deletionGracePeriodSeconds", 0);
+        shift_generation(&mut submitted, 1);
     }
     metadata.set_or_omit("labels", from_string_map(&native.labels));
     metadata.set_or_omit("finalizers", native.finalizers.clone());
@@ -64,6 +65,13 @@ pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
         }
     }
     metadata
+}
+
+/// The start of a deletion counts as a generation, because many controllers ignore other updates. The document does not include it.
+fn shift_generation(metadata: &mut Value, by: i64) {
+    if let Some(generation) = metadata.integer("generation") {
+        metadata.set("generation", generation.saturating_add(by));
+    }
 }
 
 /// Returns the reference of a view to the object that controls it.
@@ -115,6 +123,9 @@ pub(super) fn extract(
         check_deletable(write, resource, metadata)?;
     }
     metadata.set_or_omit(UNTRACKED, untracked);
+    if existing.is_some_and(|old| old.metadata.deleted_at.is_some()) {
+        shift_generation(metadata, -1);
+    }
     for field in NATIVE_FIELDS {
         metadata.remove_at(field);
     }

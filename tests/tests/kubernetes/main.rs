@@ -5,4 +5,6 @@ mod example;
 mod kubeconfig;
 mod manifests;
 
+mod storage;
+
 mod workloads;

@@ -65,3 +65,29 @@ fn numbered(text: &str, separator: char) -> Option<(&str, u32)> {
     let number: u32 = digits.parse().ok()?;
     (number.to_string() == digits).then_some((base, number))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_claim_has_its_own_volume_and_no_other_volume_has_a_claim() {
+        for claim in ["data", "data-0", "data.1", "data-00", "data-db-12", "data-4294967295"] {
+            assert_eq!(
+                claim_of(&volume_of("shop_eu", claim)),
+                Some(("shop_eu", claim.to_string()))
+            );
+        }
+        let template = slot_volumes("shop", "data-db");
+        assert_eq!(template.replace(VOLUME_SLOT, "1"), volume_of("shop", "data-db-0"));
+        for other in [
+            "shop_data",
+            "shop_data.1",
+            "shop_PVC.data-0",
+            "shop_STS.data.0",
+            &template,
+        ] {
+            assert_eq!(claim_of(other), None, "{other}");
+        }
+    }
+}

@@ -97,7 +97,13 @@ async fn a_token_has_the_roles_of_its_account_while_its_claims_hold() {
         (&account, format!("{ACCOUNTS}/default")),
     ] {
         client.read(MAPS).await.expect(200);
-        admin.http("DELETE", &url, &[], &Value::Null).await.expect(200);
+        let before = admin.read(&url).await.expect(200);
+        let deleted = admin.http("DELETE", &url, &[], &Value::Null).await.expect(200);
+        let uids = [deleted.text("metadata.uid"), deleted.text("details.uid")];
+        assert!(
+            uids.contains(&before.text("metadata.uid")),
+            "kubectl waits for {deleted}"
+        );
         client.read(MAPS).await.expect(401);
     }
     cluster

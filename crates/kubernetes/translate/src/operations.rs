@@ -76,7 +76,11 @@ pub fn delete(
 ) -> Result<Option<Object>, Status> {
     check_version(write.state())?;
     handler::of(resource).delete(write, resource, old, options)?;
-    Ok(get(write.state(), resource, &ObjectKey::of(old)))
+    // kubectl waits until the returned uid is gone, so a successor of the same name must not be returned.
+    let remains = |found: &Object| {
+        found.value.at("metadata.uid") == old.at("metadata.uid") || found.value.has("metadata.deletionTimestamp")
+    };
+    Ok(get(write.state(), resource, &ObjectKey::of(old)).filter(remains))
 }
 
 fn unversioned(object: &Value) -> Value {

@@ -8,3 +8,6 @@ mod manifests;
 mod storage;
 
 mod workloads;
+
+mod network;
+mod streams;

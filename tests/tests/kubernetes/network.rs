@@ -1,0 +1,136 @@
+//! The pod network on two nodes: Services, DNS, Ingresses and NetworkPolicies, and changes under load.
+
+use std::path::Path;
+
+use gantry_tests::{ClusterSpec, Container, Kubernetes, Lab, Stream, under_load, until, web_rootfs};
+
+const LOAD: &str = env!("CARGO_BIN_EXE_load");
+
+/// The node port, the load balancer and the Ingress.
+const NODE_PORTS: [u16; 3] = [30080, 8081, 80];
+
+fn start() -> Option<Kubernetes> {
+    let cluster = Kubernetes::start_as(ClusterSpec {
+        servers: 1,
+        agents: 2,
+        lease_s: 60,
+    })?;
+    let tar = web_rootfs(cluster.dir(), Path::new(LOAD));
+    let _ = cluster
+        .gantry(&["image", "import", &tar.to_string_lossy(), "web:1"])
+        .ok();
+    let _ = cluster.apply(include_str!("network.yaml")).ok();
+    cluster.until_rolled_out("deployment/web");
+    let _ = cluster.kubectl(&["wait", "--for=condition=Ready", "pod/client"]).ok();
+    for host in cluster.agents() {
+        for port in NODE_PORTS {
+            let url = format!("http://{}:{port}", Lab::address(&host));
+            until(&url, || {
+                let page = cluster.run("curl", &["-sSfm2", &url], "");
+                page.out.starts_with("web-").then_some(()).ok_or(page.err)
+            });
+        }
+    }
+    Some(cluster)
+}
+
+/// Waits until the client pod's request is served, or is refused.
+fn until_client(cluster: &Kubernetes, target: &str, expected: &str) {
+    until(&format!("{target} answers {expected}"), || {
+        let page = cluster.kubectl(&["exec", "client", "--", "wget", "-qO-", target]);
+        let text = page.out + &page.err;
+        text.contains(expected).then_some(()).ok_or(text)
+    });
+}
+
+#[test]
+fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
+    let Some(cluster) = start() else { return };
+    for target in ["web:8081", "web.default:8081", "all:8080", "alias:8081"] {
+        until_client(&cluster, target, "web-");
+    }
+    let lookup = |kind: &str, name: &str| cluster.kubectl(&["exec", "client", "--", "nslookup", kind, name]).ok();
+    let addresses = lookup("-type=a", "all.default.svc.cluster.local");
+    let pods = cluster.kubectl(&["get", "pods", "-lapp=web", "-o", "jsonpath={.items[*].status.podIP}"]);
+    let pods = pods.ok();
+    let found = pods.split(' ').filter(|address| addresses.contains(address));
+    assert_eq!(found.count(), 2, "{pods}: {addresses}");
+    let port = lookup("-type=srv", "_http._tcp.web.default.svc.cluster.local");
+    assert!(port.contains("8081 web.default.svc.cluster.local"), "{port}");
+
+    let (web, client) = (
+        "podSelector: {matchLabels: {app: web}}",
+        "podSelector: {matchLabels: {app: client}}",
+    );
+    let egress = format!("{client}, policyTypes: [Egress]");
+    for (spec, expected) in [
+        (web.to_string(), "refused"),
+        (
+            format!("{web}, ingress: [{{from: [{{{client}}}], ports: [{{port: http}}]}}]"),
+            "web-",
+        ),
+        (egress.clone(), "refused"),
+        (format!("{egress}, egress: [{{to: [{{{web}}}]}}]"), "web-"),
+    ] {
+        let head = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: only}";
+        let _ = cluster.apply(&format!("{head}\nspec: {{{spec}}}")).ok();
+        until_client(&cluster, "web:8081", expected);
+        until_client(&cluster, "all:8080", expected);
+    }
+}
+
+fn streams(client: &Container) -> Vec<Stream<'_>> {
+    let outside =
+        ["h2", "h3"].map(|host| NODE_PORTS.map(|port| ("h1", None, format!("{}:{port}", Lab::address(host)))));
+    let inside = (client.host.as_str(), Some(client), "web:8081".to_string());
+    let mut streams = Vec::new();
+    for (host, inside, target) in outside.into_iter().flatten().chain([inside]) {
+        for (path, keep_alive) in [("/", false), ("/", true), ("/slow", false)] {
+            streams.push(Stream {
+                name: format!("{target}{path}, keep-alive {keep_alive}"),
+                host,
+                inside,
+                target: target.clone(),
+                path,
+                keep_alive,
+                connections: 1,
+            });
+        }
+    }
+    streams
+}
+
+#[test]
+fn rolling_update_and_drain_drop_no_request_without_a_pre_stop_hook() {
+    let Some(cluster) = start() else { return };
+    until_client(&cluster, "web:8081", "web-");
+    let replica = cluster.until_ready("client", 1).remove(0);
+    let client = Container {
+        replica: String::new(),
+        host: "h2".to_string(),
+        pid: replica["observed"]["pid"].as_u64().expect("a pid") as u32,
+    };
+    let restart = ["rollout", "restart", "deployment/web"];
+    let drain = ["drain", "h3", "--timeout=60s"];
+    for (what, command) in [("rolling update", restart), ("drain", drain)] {
+        let pods = || cluster.kubectl(&["get", "pods", "-lapp=web", "-o", "name"]).ok();
+        let before = pods();
+        let change = || {
+            let _ = cluster.kubectl(&command).ok();
+            cluster.until_rolled_out("deployment/web");
+            until("the replaced pods have stopped", || {
+                let now = pods();
+                (now.lines().count() == 2 && now != before).then_some(()).ok_or(now)
+            });
+        };
+        for stats in under_load(
+            &cluster,
+            Path::new(LOAD),
+            &streams(&client),
+            ("kubernetes", what),
+            change,
+        ) {
+            assert!(stats.failed == 0 && stats.requests > 0, "{what}: {stats:?}");
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! kubectl reads logs, runs commands, forwards ports and measures pods, over WebSockets and over SPDY.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use gantry_tests::{CommandOutput, Kubernetes};
+
+/// The settings with which kubectl uses WebSockets, and those with which it uses SPDY.
+const TRANSPORTS: [[&str; 2]; 2] = [
+    [
+        "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=true",
+        "KUBECTL_PORT_FORWARD_WEBSOCKETS=true",
+    ],
+    [
+        "KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false",
+        "KUBECTL_PORT_FORWARD_WEBSOCKETS=false",
+    ],
+];
+
+fn start() -> Option<Kubernetes> {
+    let cluster = Kubernetes::start(1)?;
+    let _ = cluster.apply(include_str!("streams.yaml")).ok();
+    cluster.until_get("the second run", &["pod/app"], |pod| {
+        let flaky = &pod["status"]["containerStatuses"][1];
+        flaky["restartCount"] == 1 && flaky["started"] == true
+    });
+    Some(cluster)
+}
+
+fn shell(cluster: &Kubernetes, variables: &[&str], script: &str) -> CommandOutput {
+    cluster.run("env", &[variables, &["sh", "-ec", script][..]].concat(), "")
+}
+
+/// The page of the container `web`, which exceeds every buffer on its way.
+fn page() -> String {
+    (1..=500_000).map(|line| line.to_string() + "\n").collect()
+}
+
+#[test]
+fn logs_and_metrics_are_those_of_one_container_and_run() {
+    let Some(cluster) = start() else { return };
+    let logs = |options: &str| shell(&cluster, &[], &format!("kubectl logs app {options}"));
+    for (options, expected) in [
+        ("-c prepare --follow", "prepared\n"),
+        ("-c web --tail 2", "2\n3\n"),
+        ("-c web --limit-bytes 3 --follow", "1\n2"),
+        ("-c web --since-time 2100-01-01T00:00:00Z", ""),
+        ("-c flaky", "second\n"),
+        ("-c flaky --previous", "first\nfailed\n"),
+        ("-c flaky --previous --tail 1", "failed\n"),
+    ] {
+        assert_eq!(logs(options).ok(), expected, "{options}");
+    }
+    assert!(logs("-c prepare --timestamps").ok().ends_with("Z prepared\n"));
+    assert!(logs("-c web --previous").fails_with(1).contains("not found"));
+
+    let usage = cluster.kubectl(&["top", "pod", "--containers"]).ok();
+    let has = |container: &str| usage.contains(container);
+    assert!(has("web") && has("flaky") && !has("prepare"), "{usage}");
+    assert!(cluster.kubectl(&["top", "node"]).ok().contains("h2"));
+
+    let script = "kubectl logs app -c flaky --follow & echo 'sleep 1; echo last; exit' | kubectl attach -i app -c flaky >&2; wait";
+    assert_eq!(shell(&cluster, &[], script).ok(), "second\nlast\n");
+}
+
+#[test]
+fn commands_and_connections_carry_all_bytes_and_the_exit_status() {
+    let Some(cluster) = start() else { return };
+    for transport in &TRANSPORTS {
+        let run = |script: &str| shell(&cluster, transport, script);
+        assert!(run("seq 500000 | kubectl exec -i app -c web -- cat").ok() == page());
+        let failed = run("kubectl exec app -c flaky -- sh -c 'echo out; echo err >&2; exit 7'");
+        assert_eq!(failed.out, "out\n");
+        assert!(failed.fails_with(7).starts_with("err\n"));
+        assert!(run("kubectl cp -c web app:/www/index.html copy >&2; cat copy").ok() == page());
+        assert_forwards(&cluster, transport);
+    }
+    let script = "echo 'echo ran; cat; exit 3' | kubectl run once -iq --rm --restart=Never --image busybox:1 -- sh";
+    let once = shell(&cluster, &[], script);
+    assert_eq!((once.out.as_str(), once.code), ("ran\n", 3), "{}", once.err);
+
+    let _ = cluster
+        .gantry(&["user", "add", "ada", "--role", "view", "-n", "default"])
+        .ok();
+    let token = cluster.gantry(&["user", "token", "ada"]).ok();
+    let kubeconfig = cluster.gantry_with(&[("GANTRY_ACCESS_TOKEN", token.trim())], &["kubeconfig"]);
+    let viewer = format!("KUBECONFIG={}", cluster.manifest("ada", &kubeconfig.ok()));
+    assert_eq!(
+        shell(&cluster, &[&viewer], "kubectl logs app -c prepare").ok(),
+        "prepared\n"
+    );
+    for command in ["exec app -c web -- true", "attach app -c flaky", "port-forward app :80"] {
+        let refusal = shell(&cluster, &[&viewer], &format!("kubectl {command}")).fails_with(1);
+        assert!(refusal.contains("cannot create resource"), "{refusal}");
+    }
+}
+
+fn assert_forwards(cluster: &Kubernetes, transport: &[&str]) {
+    let command = ["kubectl", "port-forward", "app", "8080:80", "8081:81"];
+    let mut client = cluster.client("env", &[transport, &command[..]].concat());
+    let client = client.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = client.spawn().expect("kubectl starts");
+    let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+    assert!(lines.any(|line| line.expect("text").contains("127.0.0.1:8081")));
+    for _ in 0..2 {
+        assert!(cluster.run("curl", &["-sS", "127.0.0.1:8080"], "").ok() == page());
+    }
+    // A port without a listener ends the session, as in Kubernetes.
+    assert_ne!(cluster.run("curl", &["-sS", "127.0.0.1:8081"], "").code, 0);
+    let ended = CommandOutput::of(&child.wait_with_output().expect("kubectl exits"));
+    assert!(ended.fails_with(1).contains("connection refused"));
+}

@@ -18,7 +18,7 @@ use nix::unistd::{Gid, fchownat};
 
 use crate::drivers::{ReadyMount, ReadySource};
 
-/// Creates a host path if its type says so, and checks the type.
+/// Creates a host path if its type requires it, and checks the type.
 pub(super) fn check_host_path(path: &Path, required: HostPathType) -> io::Result<()> {
     let with_mode = |mode| fs::set_permissions(path, Permissions::from_mode(mode));
     if required == HostPathType::DirectoryOrCreate && !path.exists() {

@@ -1,6 +1,6 @@
 //! `pods/log`: the output of one run of a container, as text.
 //!
-//! A node keeps one log for all runs of a container, so runs are told apart by the times that its agent has reported.
+//! A node keeps one log for all runs of a container, so runs are distinguished by the times that its agent has reported.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,9 +14,12 @@ const STORED: &[&str] = &[
 /// Types in those files that read the formats of other programs.
 const FOREIGN: &[&str] = &["DockerConfig", "Login"];
 
+/// Files that only read such formats. A NetworkPolicy is stored as the JSON document that was submitted.
+const FOREIGN_FILES: &[&str] = &["crates/core/model/src/resource/network_policy.rs"];
+
 /// Returns findings as `path:line: message`.
 pub fn check(Source { path, text }: &Source) -> Vec<String> {
-    if !STORED.iter().any(|prefix| path.starts_with(prefix)) {
+    if !STORED.iter().any(|prefix| path.starts_with(prefix)) || FOREIGN_FILES.contains(&path.as_str()) {
         return Vec::new();
     }
     let lines: Vec<&str> = text.lines().collect();

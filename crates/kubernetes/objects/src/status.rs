@@ -17,7 +17,7 @@ pub struct Status {
     pub code: u16,
     /// The reason for programs, such as `NotFound`; may be empty.
     pub reason: &'static str,
-    /// The reason for people.
+    /// The human-readable reason.
     pub message: String,
     /// The `details` object, or null.
     pub details: Box<Value>,

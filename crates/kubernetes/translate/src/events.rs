@@ -21,7 +21,7 @@ const CREATED_MAX: usize = 1000;
 /// The start of the name of a view, which continues with the event's sequence number.
 const NAME_PREFIX: &str = "gantry.";
 
-/// The start of the name of the event that says why a pod has no node, which continues with the replica's id. The history has no such
+/// The start of the name of the event that reports why a pod has no node, which continues with the replica's id. The history has no such
 /// events, so it exists only as long as the reason does.
 const UNSCHEDULABLE_PREFIX: &str = "gantry.unschedulable.";
 

@@ -1,6 +1,6 @@
 //! Checks that the author of a pod template or an Ingress may read the ConfigMaps and Secrets that it refers to.
 //!
-//! The native API has the same rule, since whoever controls a container can read what it mounts. The token of a service account in the
+//! The native API has the same rule, since a user who controls a container can read what it mounts. The token of a service account in the
 //! same namespace needs no permission, as in Kubernetes.
 
 use std::collections::BTreeSet;

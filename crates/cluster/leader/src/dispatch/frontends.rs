@@ -1,7 +1,7 @@
 //! Computes the assignment of a frontend, and whether every node needs it.
 //!
 //! **Invariant:** a replica is an endpoint of all its frontends or of none, in any one state, except for frontends that include
-//! unready replicas until they are told to stop. An acknowledged state revision therefore covers every frontend of a draining replica.
+//! unready replicas until their stop is requested. An acknowledged state revision therefore covers every frontend of a draining replica.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

@@ -47,7 +47,7 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
     })
 }
 
-/// Lists the first three items, and says how many more there are.
+/// Lists the first three items and the number of the others.
 fn abbreviate(items: &[String], default: &str) -> String {
     match items.split_at_checked(3) {
         _ if items.is_empty() => default.into(),

@@ -1,5 +1,5 @@
 //! Definitions and custom resources. The fixture has the answers of kube-apiserver 1.34.3 for a field `x` with each `schema`.
-//! Where both reject a value but list different causes, it only says `rejected`.
+//! Where both reject a value but list different causes, it only records `rejected`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

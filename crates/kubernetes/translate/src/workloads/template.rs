@@ -28,7 +28,7 @@ const ANNOTATIONS_BYTES_MAX: usize = 16 << 10;
 const HASH_ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const HASH_LENGTH: usize = 10;
 
-/// Returns the label that tells the revisions of a kind apart, if it has a history.
+/// Returns the label that distinguishes the revisions of a kind, if it has a history.
 pub(super) fn hash_label(kind: &str) -> Option<&'static str> {
     match kind {
         "Deployment" => Some("pod-template-hash"),

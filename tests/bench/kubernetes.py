@@ -3,9 +3,11 @@
 Invariant: nothing outlives the lab. The kubelet gets private copies of the kernel settings that it would overwrite.
 """
 
+import hashlib
 import json
 import os
 import pathlib
+import secrets
 import shutil
 
 from lab import Failed, run, until
@@ -16,11 +18,13 @@ CNI_PLUGINS = "/usr/lib/cni"
 ADDRESS = "10.77.0.1"
 API = f"https://{ADDRESS}:6443"
 KUBELET = f"https://{ADDRESS}:10250"
+PAUSE_IMAGE = "local.test/pause:1"
 
 CONTAINERD = """\
 version = 2
 disabled_plugins = ["io.containerd.internal.v1.opt"]
 [plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "%s"
 restrict_oom_score_adj = true
 disable_apparmor = true
 cni = { bin_dir = "%s", conf_dir = "%s" }
@@ -56,11 +60,12 @@ def version():
 
 
 class Kubernetes:
-    """A cluster of one machine, with default settings except those that the lab requires."""
+    """A cluster of one machine, with default settings except those that the lab requires, and without the controllers' rate limits."""
 
     def __init__(self, lab, directory):
         self.lab, self.directory = lab, pathlib.Path(directory)
         self.kubeconfig = self.directory / "kubeconfig"
+        self.token = secrets.token_hex()
 
     def start(self):
         """Starts all components and waits until the node is ready."""
@@ -80,6 +85,17 @@ class Kubernetes:
         for url in (f"{API}/metrics", f"{KUBELET}/metrics", f"{KUBELET}/metrics/cadvisor"):
             self.get(url)
 
+    def load(self, tar, name):
+        """Imports a root file system as an image, and as the image of the pods' sandboxes."""
+        files = self.directory
+        config = {"architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine], "os": "linux",
+                  "config": {"Env": ["PATH=/bin"], "Cmd": ["sh", "-c", "trap exit TERM; sleep 100000 & wait"]},
+                  "rootfs": {"type": "layers", "diff_ids": ["sha256:" + hashlib.sha256(tar.read_bytes()).hexdigest()]}}
+        (files / "config.json").write_text(json.dumps(config))
+        (files / "manifest.json").write_text(json.dumps([{"Config": "config.json", "RepoTags": [PAUSE_IMAGE, name], "Layers": [tar.name]}]))
+        run(["tar", "-cf", files / "images.tar", "-C", files, "manifest.json", "config.json", "-C", tar.parent, tar.name])
+        self.lab.run("h1", ["ctr", "-n", "k8s.io", "images", "import", files / "images.tar"])
+
     def create_credentials(self):
         def certificate(name, subject, *options):
             run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", subject,
@@ -90,6 +106,7 @@ class Kubernetes:
         certificate("server", "/CN=server", *signed, f"subjectAltName=IP:{ADDRESS}")
         certificate("admin", "/O=system:masters/CN=admin", *signed, "extendedKeyUsage=clientAuth")
         run(["openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", self.directory / "accounts.key"])
+        (self.directory / "tokens.csv").write_text(f"{self.token},bench,bench,system:masters\n")
         self.kubeconfig.write_text(json.dumps({
             "apiVersion": "v1", "kind": "Config", "current-context": "bench",
             "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "admin"}}],
@@ -101,14 +118,14 @@ class Kubernetes:
         files, accounts = self.directory, self.directory / "accounts.key"
         self.spawn("etcd", "--data-dir", files / "etcd")
         self.spawn("kube-apiserver", "--etcd-servers", "http://127.0.0.1:2379", "--advertise-address", ADDRESS,
-                   "--service-cluster-ip-range", "10.96.0.0/16", "--authorization-mode", "RBAC",
+                   "--service-cluster-ip-range", "10.96.0.0/16", "--authorization-mode", "RBAC", "--token-auth-file", files / "tokens.csv",
                    "--tls-cert-file", files / "server.crt", "--tls-private-key-file", files / "server.key", "--client-ca-file", files / "ca.crt",
                    "--service-account-issuer", "https://kubernetes.default.svc",
                    "--service-account-key-file", accounts, "--service-account-signing-key-file", accounts,
                    # conda-forge's etcd does not report the progress that this feature needs.
                    "--feature-gates", "WatchList=false")
         until("the API server is ready", lambda: self.get(f"{API}/readyz", check=False), pause_s=0.2)
-        common = ["--kubeconfig", self.kubeconfig, "--leader-elect=false", "--secure-port", "0"]
+        common = ["--kubeconfig", self.kubeconfig, "--leader-elect=false", "--secure-port", "0", "--kube-api-qps", "5000", "--kube-api-burst", "10000"]
         self.spawn("kube-controller-manager", *common, "--root-ca-file", files / "ca.crt",
                    "--service-account-private-key-file", accounts, "--flex-volume-plugin-dir", files / "plugins")
         self.spawn("kube-scheduler", *common)
@@ -121,7 +138,7 @@ class Kubernetes:
         (files / "cni").mkdir()
         bridge = {"type": "bridge", "bridge": "pods0", "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}
         (files / "cni/pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}))
-        (files / "containerd.toml").write_text(CONTAINERD % (CNI_PLUGINS, files / "cni"))
+        (files / "containerd.toml").write_text(CONTAINERD % (PAUSE_IMAGE, CNI_PLUGINS, files / "cni"))
         self.spawn("containerd", "--config", files / "containerd.toml")
         until("containerd responds", lambda: self.lab.run("h1", ["ctr", "version"], check=False), pause_s=0.1)
         (files / "kubelet.json").write_text(json.dumps({

@@ -3,6 +3,8 @@
 Invariant: `down` removes everything the lab created, even if the benchmark failed. Times are measured outside the hosts.
 """
 
+import contextlib
+import ctypes
 import os
 import pathlib
 import re
@@ -13,6 +15,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or pathlib.Path.home() / ".cache/gantry/target")
 SCRIPT = ROOT / "deploy/lab"
 DEADLINE_S = 180
+CLONE_NEWNET = 0x40000000
 
 
 class Failed(Exception):
@@ -103,6 +106,20 @@ class Lab:
         """Runs a command on a host and returns its stdout."""
         enter = ["nsenter", "-t", self.init_pid(host), "-m", "-u", "-p", "-i", "-n", "--"]
         return run(enter + [str(part) for part in command], **options)
+
+    @contextlib.contextmanager
+    def network(self, host):
+        """Moves this thread to a host's network namespace."""
+        def enter(namespace):
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET) != 0:
+                raise Failed(f"setns: {os.strerror(ctypes.get_errno())}")
+
+        with open("/proc/thread-self/ns/net") as own, open(f"/proc/{self.init_pid(host)}/ns/net") as other:
+            enter(other)
+            try:
+                yield
+            finally:
+                enter(own)
 
     def spawn(self, host, log, command):
         """Starts a process on a host and returns its PID on this machine."""

@@ -1,0 +1,65 @@
+"""The intended differences. docs/kubernetes/api.md describes each."""
+
+import re
+
+MANAGED = r"metadata\.managedFields"
+
+# A reason, and patterns for the lines that `run` would print.
+DIFFERENCES = {
+    "Pods get no token volume, default tolerations or priority in their spec": [
+        r" Pod .*: body\.spec\.(tolerations|priority|preemptionPolicy|volumes|(initC|c)ontainers\[\d\]\.volumeMounts): kubernetes "
+        r'(0|"PreemptLowerPriority"|.*(node\.kubernetes\.io/|kube-api-access-))',
+        r" Pod apply: further cause \.spec\.tolerations: ",
+    ],
+    "Gantry rejects what it cannot carry out": [
+        r"code: kubernetes 20\d, gantry 422 .*gantry: .*(Gantry|invalid image reference|no port with this name|emptyDir\.medium|no node"
+        r"|must have up to 253 letters|resource_names|references: invalid name)",
+        r"code: kubernetes 201, gantry 403 .*exceeded quota for replicas",
+        r"LimitRange metadata.*code: kubernetes 201, gantry 422 .*name or generateName",
+        r"nodePort = (-1|70000): code: kubernetes 201, gantry 422",
+    ],
+    "Gantry accepts a few requests that Kubernetes rejects": [
+        r"code: kubernetes 403, gantry (201|422) .*error looking up service account",
+        r"code: kubernetes 422, gantry 20\d .*(compilation failed|must specify at least one Policy)",
+        r'Widget apply .*code: kubernetes 422, gantry 200 .*in body must be of type object: "null"',
+        r"Widget apply /scale.*code: kubernetes 500, gantry 200 .*request to convert CR to an invalid group/version",
+        r"strategic .*code: kubernetes (500|422), gantry 200 .*(\$patch:replace\]\] +doesn't match \$setElementOrder|:map\[\$retainKeys:)",
+        r"code: kubernetes 400, gantry 200 .*based on URL\) was undeterminable",
+    ],
+    "Both reject a request, with a common cause and different further ones": [r": further cause "],
+    "Both reject a request, and Gantry's field path or status code is more specific": [
+        r"causes\.\S+(resizePolicy|clientConfig\.service\.name|nodeAffinity)\S*: .*(resizePolicy: |service\.name: Required|nodeAffinity: Invalid)",
+        r"requests: .*code: kubernetes (500|422|405), gantry (400|404|409)",
+        r"Service create again: code: kubernetes 422, gantry 409 .*already allocated",
+    ],
+    "A deletion that need not wait completes at once": [
+        r"(Orphan delete|propagationPolicy=Foreground|(Job|ReplicationController) delete): body\.",
+        r"(Pod|Namespace|CustomResourceDefinition) delete: body\.metadata\.(generation|deletion\w+): ",
+        r"deletion: namespace: body\.metadata\.deletionGracePeriodSeconds",
+        r"PersistentVolume(Claim)? .*: body\.(\S+\.)?metadata\.(finalizers|deletion\w+): kubernetes [^,]*, gantry \"<absent>\"",
+    ],
+    "Managed fields differ in details": [
+        MANAGED + r"\.\S+/scale/\S+\.time: ",
+        r"patches: .* Deployment .*" + MANAGED + r'\S+/Update//\S+f:spec\.f:replicas: kubernetes "<absent>"',
+        r"orphan-.*" + MANAGED + r".*f:ownerReferences",
+        r"widgets/one.*" + MANAGED + r"\S+/status/\S+f:metadata: ",
+        r"(endpoints|ports|limits|rules)(\.0 removed| = \[\]): body\." + MANAGED,
+        r"targetCPUUtilizationPercentage removed: body\." + MANAGED,
+    ],
+    "Only Gantry runs the controllers that write these values": [
+        r"(Pod|Deployment|ReplicaSet|ReplicationController|Job|PersistentVolume(Claim)?) table: body\.rows\[0\]\.(Status|Up-to-date|Current|Duration): ",
+        r"(ResourceQuota|PodDisruptionBudget) table: body\.rows\[0\]\.(Request|Allowed Disruptions): ",
+        r'PersistentVolumeClaim .*: body\.metadata\.finalizers: kubernetes "<absent>", gantry \["kubernetes.io/pvc-protection"\]',
+        # Gantry's objects always have the annotations in DERIVED_ANNOTATIONS.
+        r"(Deployment|HorizontalPodAutoscaler) .*" + MANAGED + r'(\S+f:annotations(\.\.)?: kubernetes \{\}|.*"fieldsV1": \{"f:metadata": \{"f:annotations": \{\}\}\})',
+        r"updates: Deployment .*body\.metadata\.generation: kubernetes 1, gantry 2",
+    ],
+    "Gantry sends fewer warnings": [
+        r"missing warning: .*(Endpoints is deprecated|already set in map|null labelSelector|overlapping paths|has no sources|non-functional in v1)",
+    ],
+    "Opaque values differ": [r"storageVersionHash: ", r"annotations\.autoscaling\.alpha\.kubernetes\.io/behavior: "],
+}
+
+
+def reason(line):
+    return next((reason for reason, patterns in DIFFERENCES.items() if any(re.search(pattern, line) for pattern in patterns)), None)

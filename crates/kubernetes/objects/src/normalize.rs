@@ -54,6 +54,9 @@ impl Walk {
                 Ok(())
             }
             _ if node.is_custom => Ok(()),
+            (Kind::Leaf("JSONSchemaPropsOrBool"), Value::String(_) | Value::Number(_) | Value::Array(_)) => {
+                Err(self.mismatch("boolean or object", value))
+            }
             (Kind::Leaf(name), _) if name.starts_with("JSONSchemaPropsOr") => self.nested_schema(value),
             (Kind::Leaf(name), _) => convert(name, value).ok_or_else(|| self.mismatch(name, value)),
             (_, Value::Null) => Ok(()),

@@ -240,12 +240,16 @@ fn level(
     new: &Value,
     current: Option<PodSecurityLevel>,
 ) -> Result<Option<PodSecurityLevel>, Status> {
-    let (name, label) = (new.text("metadata.name"), &new.at("metadata.labels")[LABEL_ENFORCE]);
-    let requested = label.as_str().map(str::parse::<PodSecurityLevel>).transpose();
-    let requested = requested.map_err(|reason| {
-        let cause = FieldError::invalid(format!("metadata.labels[{LABEL_ENFORCE}]"), label, reason);
-        Status::invalid(resource, name, &[cause])
-    })?;
+    let name = new.text("metadata.name");
+    let parse = |key: &str| {
+        let label = &new.at("metadata.labels")[key];
+        let level = label.as_str().map(str::parse::<PodSecurityLevel>).transpose();
+        level.map_err(|reason| {
+            let cause = FieldError::invalid(format!("metadata.labels[{key}]"), label, reason);
+            Status::invalid(resource, name, &[cause])
+        })
+    };
+    let requested = parse(LABEL_ENFORCE)?;
     let effective = |level: Option<PodSecurityLevel>| level.unwrap_or(PodSecurityLevel::Baseline);
     if effective(requested) < effective(current) {
         let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(name);
@@ -254,7 +258,7 @@ fn level(
     }
     for mode in ["audit", "warn"] {
         let label = format!("pod-security.kubernetes.io/{mode}");
-        if new.at("metadata.labels").get(&label).is_some() {
+        if parse(&label)?.is_some() {
             write.warn(format!(
                 "metadata.labels[{label}] has no effect; only `enforce` is implemented"
             ));

@@ -1,6 +1,8 @@
 //! Checks that the schema of a definition is structural: it has a type for every field, outside of `allOf`, `anyOf`, `oneOf` and
 //! `not`. Pruning, defaults and server-side apply depend on that.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::budget::Budget;
@@ -168,6 +170,9 @@ impl Check<'_> {
                 join(path, KEYS),
                 "must not be empty if x-kubernetes-list-type is map",
             )),
+            ("map", keys) if keys.iter().map(Value::as_str).collect::<BTreeSet<_>>().len() < keys.len() => {
+                self.invalid(schema, path, KEYS, "must not contain duplicate entries");
+            }
             ("map", keys) => keys.iter().take(100).for_each(|key| self.list_key(schema, path, key)),
             (_, [_, ..]) => self.invalid(
                 schema,

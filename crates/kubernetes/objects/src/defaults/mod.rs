@@ -12,6 +12,9 @@ use crate::{Json, ResourceType};
 /// The annotation that counts the templates of a DaemonSet.
 pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
+/// The strings with a default that normalization keeps if they are empty. Any other empty string was set deliberately.
+const NEVER_OMITTED: [&str; 2] = ["apiGroup", "status"];
+
 enum Action {
     Default(Value),
     Section(&'static str),
@@ -72,7 +75,7 @@ fn visit(value: &mut Value, path: &[Vec<&str>], action: &Action) {
                 visit(item, rest, action);
             }
         } else if let (Action::Default(default), []) = (action, rest) {
-            if value.is_object() && (value[key].is_null() || value[key] == "") {
+            if value.is_object() && (value[key].is_null() || (value[key] == "" && NEVER_OMITTED.contains(key))) {
                 value[key] = default.clone();
             }
         } else if let Some(child) = value.get_mut(key) {
@@ -176,8 +179,9 @@ fn pull_policy(image: &str) -> &'static str {
     let last = name.rsplit('/').next().unwrap_or_default();
     let (repository, tag) = last.split_once(':').unwrap_or((last, ""));
     let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    let is_part = |part: &str| part.starts_with(|first: char| first.is_ascii_alphanumeric());
     let is_valid =
-        !repository.is_empty() && repository.bytes().all(is_allowed) && !image.contains(['<', '$', '{', ' ']);
+        name.split('/').all(is_part) && repository.bytes().all(is_allowed) && !image.contains(['<', '$', '{', ' ']);
     let is_latest = tag == "latest" || (tag.is_empty() && digest.is_empty());
     if is_valid && is_latest {
         "Always"

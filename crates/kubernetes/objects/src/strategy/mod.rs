@@ -3,12 +3,17 @@
 mod service;
 mod warnings;
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use crate::defaults::{self, set_key};
 use crate::json::is_empty;
 use crate::quantity::Quantity;
 use crate::{Json, ResourceType, convert};
+
+/// The annotation that preceded `spec.storageClassName`, and takes precedence over it.
+pub const STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
 /// Prepares an object for creation or, with `old`, for an update of it or of its `status` subresource. Returns warnings for the client.
 ///
@@ -46,7 +51,17 @@ pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, 
         _ => {}
     }
     set_generation(resource, old, new);
-    warnings::of(resource, old, new)
+    let mut warnings = warnings::of(resource, old, new);
+    warnings.extend(remove_duplicate_owners(new));
+    warnings
+}
+
+/// Keeps the first of identical owner references, and returns a warning if there were others.
+fn remove_duplicate_owners(object: &mut Value) -> Option<String> {
+    let owners = object.existing_mut("metadata.ownerReferences")?.as_array_mut()?;
+    let (count, mut seen) = (owners.len(), BTreeSet::new());
+    owners.retain(|owner| seen.insert(owner.to_string()));
+    (owners.len() < count).then(|| ".metadata.ownerReferences contains duplicate entries; they were removed".into())
 }
 
 /// Returns whether an update without a `resourceVersion` is accepted.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::STORAGE_CLASS;
 use crate::quantity::Quantity;
 use crate::validate::formats::is_label;
 use crate::{Json, ResourceType};
@@ -23,6 +24,13 @@ const DEPRECATED_LABELS: [(&str, &str); 5] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
 ];
 
+/// Prefixes of the annotations of pods that Gantry does not read, with the fields of `securityContext` that replace them.
+const REPLACED_ANNOTATIONS: [(&str, &str); 3] = [
+    ("container.apparmor.security.beta.kubernetes.io/", "appArmorProfile"),
+    ("container.seccomp.security.alpha.kubernetes.io/", "seccompProfile"),
+    ("seccomp.security.alpha.kubernetes.io/pod", "seccompProfile"),
+];
+
 pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Vec<String> {
     let (kind, mut warnings) = (resource.built_in_kind(), Vec::new());
     let pod_path = match kind {
@@ -34,10 +42,16 @@ pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> V
         }
         _ => "",
     };
-    if !pod_path.is_empty() && old.is_none_or(|old| kind != "Pod" && old.at(pod_path) != new.at(pod_path)) {
+    let root = pod_path.split('.').next().unwrap_or_default();
+    if !pod_path.is_empty() && old.is_none_or(|old| kind != "Pod" && old[root] != new[root]) {
         pod(new.at(pod_path), &mut |text| {
             warnings.push(format!("{pod_path}.{text}"))
         });
+        let path = format!(
+            "{}metadata.annotations",
+            pod_path.strip_suffix("spec").unwrap_or_default()
+        );
+        warnings.extend(replaced_annotations(new, &path));
     }
     let names_pods = !pod_path.is_empty() && !matches!(kind, "PodTemplate" | "DaemonSet");
     if names_pods && old.is_none() && !is_label(new.text("metadata.name")) {
@@ -58,8 +72,26 @@ pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> V
         }
         _ => {}
     }
+    if kind.starts_with("PersistentVolume") && annotations.get(STORAGE_CLASS).is_some() {
+        warnings.push(format!(
+            "metadata.annotations[{STORAGE_CLASS}]: is deprecated; use spec.storageClassName"
+        ));
+    }
     warnings.truncate(WARNINGS_MAX);
     warnings
+}
+
+fn replaced_annotations(object: &Value, path: &str) -> Vec<String> {
+    let keys = object.string_map(path).into_keys();
+    keys.filter_map(|key| {
+        let (_, field) = REPLACED_ANNOTATIONS
+            .iter()
+            .find(|(prefix, _)| key.starts_with(prefix))?;
+        Some(format!(
+            "{path}[{key:.320}]: is deprecated and has no effect; use securityContext.{field}"
+        ))
+    })
+    .collect()
 }
 
 /// Returns whether a quantity is not an integer, which for bytes usually means that `m` was written for `M`.
@@ -91,6 +123,11 @@ fn pod(spec: &Value, warn: &mut impl FnMut(String)) {
             warn(format!("{list}[{index}].{key}: duplicate {key} {value:?}"));
         }
     }
+    for (index, secret) in spec.items("imagePullSecrets").iter().enumerate() {
+        if !secret.has("name") {
+            warn(format!("imagePullSecrets[{index}].name: is empty"));
+        }
+    }
     for (index, constraint) in spec.items("topologySpreadConstraints").iter().enumerate() {
         if !constraint.has("labelSelector") {
             warn(format!(
@@ -98,6 +135,10 @@ fn pod(spec: &Value, warn: &mut impl FnMut(String)) {
             ));
         }
     }
+    containers(spec, warn);
+}
+
+fn containers(spec: &Value, warn: &mut impl FnMut(String)) {
     let (mut numbers, mut names) = (BTreeSet::new(), BTreeSet::new());
     for list in ["initContainers", "containers"] {
         for (index, container) in spec.items(list).iter().enumerate() {
@@ -118,6 +159,9 @@ fn pod(spec: &Value, warn: &mut impl FnMut(String)) {
             for (index, port) in container.items("ports").iter().enumerate() {
                 if !numbers.insert((port.integer("containerPort"), port.text("protocol"))) {
                     warn(format!("ports[{index}]: duplicate port definition"));
+                }
+                if port.has("hostIP") && !port.has("hostPort") {
+                    warn(format!("ports[{index}]: hostIP has no effect without hostPort"));
                 }
                 if port.has("name") && !names.insert(port.text("name")) {
                     warn(format!(

@@ -157,6 +157,13 @@ impl<'a> Field<'a> {
         self.invalid_if(self.is_changed(), "field is immutable");
     }
 
+    /// Like `immutable` for some fields of this one, with the reason `Forbidden`.
+    pub fn fixed(&self, fields: &[&str]) {
+        for field in fields.iter().map(|path| self.get(path)).filter(Self::is_changed) {
+            field.forbidden("may not be changed in an update");
+        }
+    }
+
     pub fn one_of(&self, supported: &[&str]) {
         if !supported.contains(&self.text("")) {
             self.report(|path| FieldError::unsupported(path, self.value, supported));

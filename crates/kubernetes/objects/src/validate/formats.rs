@@ -104,6 +104,10 @@ fn name(format: &str, text: &str) -> Option<(bool, &'static str)> {
             is_qualified(text),
             "must be at most 63 letters, digits and inner '-', '_' and '.', optionally after a DNS name and '/'",
         ),
+        "driver" => (
+            text.len() <= 63 && is_subdomain(&text.to_lowercase()),
+            "must be a DNS name of at most 63 characters",
+        ),
         "any-case" => name("qualified", &text.to_lowercase())?,
         "label-value" => (
             text.is_empty() || (text.len() <= 63 && is_word(text, b"-_.")),
@@ -145,6 +149,13 @@ fn identifier(format: &str, text: &str) -> Option<(bool, &'static str)> {
         "finalizer" => (
             text.contains('/') || matches!(text, "kubernetes" | "orphan" | "foregroundDeletion"),
             "name is neither a standard finalizer name nor is it fully qualified",
+        ),
+        "container-resource" => (
+            is_qualified(text)
+                && (matches!(text, "cpu" | "memory" | "ephemeral-storage")
+                    || text.starts_with("hugepages-")
+                    || text.contains('/')),
+            "must be a standard resource for containers, or have a domain prefix",
         ),
         "trimmed" => (text.trim() == text, "must not have leading or trailing whitespace"),
         _ => return None,

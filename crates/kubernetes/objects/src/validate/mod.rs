@@ -12,15 +12,17 @@
 //! | `1..9`, `0..` | An integer in this inclusive range. |
 //! | `unique:name` | The items of the list differ in this field, or as a whole if none is named. |
 //! | `one:a,b` | Exactly one of these fields is set. |
-//! | `Name` | The section of that name, and the code of that name in `pod`, `workloads`, `network` or `other`. |
+//! | `Name` | The section of that name, and the code of that name in the modules. |
 //! | other | A format of `formats::problem`. |
 
 mod field;
 pub mod formats;
 mod network;
 mod other;
+mod placement;
 mod pod;
 mod schedule;
+mod storage;
 mod workloads;
 
 use std::cell::RefCell;
@@ -59,11 +61,6 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
             let is_qualified = is_standard || finalizer.text("").contains('/');
             finalizer.invalid_if(!is_qualified, "must be a standard finalizer or have a domain prefix");
         }
-    }
-    if resource.api_version() == "v1" && resource.kind != "Event" {
-        object
-            .each("metadata.finalizers")
-            .for_each(|finalizer| finalizer.check("finalizer"));
     }
     match (resource.built_in_kind(), subresource) {
         ("", _) => {}
@@ -111,9 +108,16 @@ fn section(name: &str, field: &Field<'_>) {
         "Annotations" => annotations(field),
         "Metadata" => metadata(field),
         "Requirement" => requirement(field),
-        _ => [pod::check, workloads::check, network::check, other::check]
-            .iter()
-            .for_each(|check| check(name, field)),
+        _ => [
+            pod::check,
+            placement::check,
+            workloads::check,
+            network::check,
+            storage::check,
+            other::check,
+        ]
+        .iter()
+        .for_each(|check| check(name, field)),
     }
 }
 

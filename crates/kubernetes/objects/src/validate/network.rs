@@ -27,7 +27,22 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             let addresses = field.each("endpoints").flat_map(|endpoint| endpoint.each("addresses"));
             addresses.for_each(|address| address.check("routable"));
         }
-        "Ingress" => ingress(&field.get("spec")),
+        "Ingress" => ingress(field),
+        "IngressClass" => {
+            let (scope, namespace) = (
+                field.text("spec.parameters.scope"),
+                field.get("spec.parameters.namespace"),
+            );
+            namespace.required_if(
+                scope == "Namespace" && namespace.is_null(),
+                "when the scope is Namespace",
+            );
+            namespace.forbidden_if(scope == "Cluster", "must not be set when the scope is Cluster");
+        }
+        "NetworkPolicy" => {
+            let types = field.get("spec.policyTypes");
+            types.invalid_if(types.items("").len() > 2, "must not have more than two items");
+        }
         "IngressPath" => ingress_path(field),
         "Backend" => backend(field),
         "Peer" => peer(field),
@@ -132,7 +147,17 @@ fn external_access(spec: &Field<'_>) {
     );
 }
 
-fn ingress(spec: &Field<'_>) {
+fn ingress(ingress: &Field<'_>) {
+    let (spec, key) = (ingress.get("spec"), "kubernetes.io/ingress.class");
+    let class = ingress
+        .get("metadata.annotations")
+        .key(key)
+        .reported_at(&ingress.get("annotations").get(key));
+    let differs = !class.is_null() && spec.has("ingressClassName") && spec["ingressClassName"] != *class;
+    class.invalid_if(
+        differs && ingress.old.is_none(),
+        "must match ingressClassName if both are set",
+    );
     spec.invalid_if(
         !spec.has("rules") && !spec.has("defaultBackend"),
         "either `defaultBackend` or `rules` must be specified",

@@ -13,10 +13,6 @@ use crate::quantity::Quantity;
 const DATA_MAX: usize = 1 << 20;
 /// The greatest priority of a class that is not built in.
 const PRIORITY_MAX: i64 = 1_000_000_000;
-const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
-/// The fields of a PersistentVolume's spec that are not a volume source.
-const VOLUME_FIELDS: &str = "accessModes capacity claimRef mountOptions nodeAffinity persistentVolumeReclaimPolicy storageClassName \
-    volumeAttributesClassName volumeMode";
 /// The resources of a quota that need no prefix, apart from huge pages.
 const QUOTA_RESOURCES: &str = "cpu memory ephemeral-storage requests.cpu requests.memory requests.storage requests.ephemeral-storage \
     limits.cpu limits.memory limits.ephemeral-storage pods resourcequotas services replicationcontrollers secrets configmaps \
@@ -34,32 +30,6 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                 ["qualified", "finalizer"]
                     .iter()
                     .for_each(|format| field.get("spec.finalizers").check_text(format, &name));
-            }
-        }
-        "AccessModes" => {
-            field
-                .each("")
-                .for_each(|mode| mode.reported_at(field).one_of(&ACCESS_MODES));
-            let is_exclusive = field.items("").iter().any(|mode| mode == "ReadWriteOncePod");
-            field.forbidden_if(
-                is_exclusive && field.items("").len() > 1,
-                "ReadWriteOncePod excludes other modes",
-            );
-        }
-        "ClaimSpec" => storage(
-            &field
-                .get("resources.requests")
-                .reported_at(&field.get("resources"))
-                .key("storage"),
-        ),
-        "PersistentVolumeClaim" => claim_update(field),
-        "PersistentVolume" => volume(&field.get("spec")),
-        "StorageClass" => {
-            fixed(field, &["parameters", "provisioner", "reclaimPolicy"]);
-            if !field.text("provisioner").is_empty() {
-                field
-                    .get("provisioner")
-                    .check_text("qualified", &field.text("provisioner").to_lowercase());
             }
         }
         "PriorityClass" => priority_class(field),
@@ -89,17 +59,15 @@ fn event(event: &Field<'_>) {
         "must be Normal or Warning",
     );
     subject.immutable();
+    if event.has("series") {
+        event.get("series.count").check("2..");
+        event.get("series.lastObservedTime").required_if(true, "");
+    }
     let is_misplaced =
         !subject.has("namespace") && !matches!(event.text("metadata.namespace"), "default" | "kube-system");
     subject
         .get("namespace")
         .invalid_if(is_misplaced, "does not match event.namespace");
-}
-
-fn fixed(object: &Field<'_>, fields: &[&str]) {
-    for field in fields.iter().map(|path| object.get(path)).filter(Field::is_changed) {
-        field.forbidden("may not be changed in an update");
-    }
 }
 
 /// Checks the keys of the maps of a ConfigMap or Secret, and that an immutable one is unchanged.
@@ -186,60 +154,6 @@ fn taints(node: &Field<'_>) {
     }
 }
 
-fn storage(size: &Field<'_>) {
-    match Quantity::from_json(size) {
-        None => size.required(""),
-        Some(bytes) => size.invalid_if(bytes.milli() <= 0, "must be greater than zero"),
-    }
-}
-
-fn claim_update(claim: &Field<'_>) {
-    let (spec, size) = (claim.get("spec"), claim.get("spec.resources.requests.storage"));
-    let Some(old) = claim.old else { return };
-    let mut allowed = old["spec"].clone();
-    for field in ["volumeName", "storageClassName"]
-        .into_iter()
-        .filter(|field| spec.has(field))
-    {
-        allowed.set_default(field, spec[field].clone());
-    }
-    if old.text("status.phase") == "Bound" {
-        allowed.set("resources.requests.storage", size.value.clone());
-    }
-    spec.forbidden_if(
-        allowed != *spec,
-        "spec is immutable after creation except resources.requests for bound claims",
-    );
-    let is_smaller = Quantity::from_json(&size) < size.old.and_then(Quantity::from_json);
-    let fits = old.has("status.capacity")
-        && Quantity::from_json(&size) > Quantity::from_json(old.at("status.capacity.storage"));
-    size.forbidden_if(is_smaller && !fits, "field can not be less than status.capacity");
-    spec.get("volumeMode").immutable();
-}
-
-fn volume(spec: &Field<'_>) {
-    let keys = spec.as_object().into_iter().flat_map(|fields| fields.keys());
-    let sources: Vec<&String> = keys
-        .filter(|key| !VOLUME_FIELDS.split(' ').any(|one| one == *key))
-        .collect();
-    match sources[..] {
-        [] => spec.required("must specify a volume type"),
-        _ => spec.exactly_one(&sources),
-    }
-    if spec.has("capacity") {
-        storage(&spec.get("capacity").key("storage"));
-    }
-    spec.get("nodeAffinity")
-        .required_if(spec.has("local"), "a local volume requires node affinity");
-    if sources.iter().any(|source| spec.get(source).is_changed()) {
-        spec.get("persistentvolumesource")
-            .forbidden("the source is immutable after creation");
-    }
-    if spec.old.is_some_and(|old| old.has("nodeAffinity")) {
-        spec.get("nodeAffinity").immutable();
-    }
-}
-
 fn priority_class(class: &Field<'_>) {
     let (name, value) = (class.get("metadata.name"), class.get("value"));
     match (name.text(""), value.as_i64().unwrap_or(0)) {
@@ -247,7 +161,7 @@ fn priority_class(class: &Field<'_>) {
         (text, _) if text.starts_with("system-") => name.forbidden("the prefix 'system-' is reserved"),
         (_, number) => value.forbidden_if(number > PRIORITY_MAX, "must be at most 1000000000"),
     }
-    fixed(class, &["value"]);
+    class.fixed(&["value"]);
     class.get("preemptionPolicy").immutable();
 }
 
@@ -266,6 +180,12 @@ fn quota(spec: &Field<'_>) {
         conflicts("Terminating") || conflicts("BestEffort"),
         "conflicting scopes",
     );
+    let expressions = spec.get("scopeSelector.matchExpressions");
+    for expression in expressions.each("").map(|one| one.reported_at(&expressions)) {
+        let scope = expression.get("scopeName");
+        scope.invalid_if(!is_known(&scope.text("").into()), "unsupported scope");
+        super::requirement(&expression);
+    }
 }
 
 fn limit(limit: &Field<'_>) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::field::Field;
-use super::{requirement, section};
+use super::section;
 use crate::Json;
 use crate::quantity::Quantity;
 
@@ -15,7 +15,10 @@ const VOLUME_FIELDS: &str = "metadata.annotations metadata.labels metadata.name 
 
 pub(super) fn check(name: &str, field: &Field<'_>) {
     match name {
-        "Pod" => pod(&field.get("spec")),
+        "Pod" => {
+            annotations(&field.get("metadata.annotations"), &field["spec"]);
+            pod(&field.get("spec"));
+        }
         "Template" => template(field, &[]),
         "Container" => container(field),
         "Variable" if field.has("valueFrom") => variable(field),
@@ -26,12 +29,6 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             .for_each(|item| section("FieldFile", &item.reported_at(field))),
         "Volume" => volume(field),
         "Resources" => resources(field),
-        "Spread" if field.has("minDomains") && field["whenUnsatisfiable"] != "DoNotSchedule" => {
-            field.get("minDomains").invalid("needs whenUnsatisfiable DoNotSchedule")
-        }
-        "Toleration" => toleration(field),
-        "NodeRequirement" if !matches!(field.text("operator"), "Gt" | "Lt") => requirement(field),
-        "NodeRequirement" if field.items("values").len() != 1 => field.get("values").required("must be a single value"),
         "Profile" => {
             let (profile, is_local) = (field.get("localhostProfile"), field["type"] == "Localhost");
             profile.required_if(is_local, "must be set when the type is Localhost");
@@ -105,27 +102,39 @@ fn fixed_part(spec: &Value) -> Value {
 
 /// Checks a pod template, whose containers may also mount `claims`, the claim templates of a StatefulSet.
 pub(super) fn template(template: &Field<'_>, claims: &[Value]) {
-    section("TemplateMetadata", &template.get("metadata").reported_at(template));
+    let metadata = template.get("metadata").reported_at(template);
+    section("TemplateMetadata", &metadata);
+    annotations(&metadata.get("annotations"), &template["spec"]);
     template
         .get("spec.ephemeralContainers")
         .forbidden_if(true, "not allowed in a pod template");
     spec(&template.get("spec"), claims);
 }
 
+/// Checks the annotations that have a meaning in a pod.
+fn annotations(annotations: &Field<'_>, spec: &Value) {
+    let containers = spec.items("containers").iter().chain(spec.items("initContainers"));
+    let names: BTreeSet<&str> = containers.map(|container| container.text("name")).collect();
+    for (key, entry) in annotations.entries() {
+        let text = entry.text("");
+        if key == "controller.kubernetes.io/pod-deletion-cost" {
+            entry.invalid_if(text.parse::<i32>().is_err(), "must be a 32-bit integer");
+        } else if let Some(name) = key.strip_prefix("container.apparmor.security.beta.kubernetes.io/") {
+            entry.invalid_if(!names.contains(name), "the key must end with the name of a container");
+            let is_profile = matches!(text, "" | "runtime/default" | "unconfined") || text.starts_with("localhost/");
+            entry.invalid_if(!is_profile, "must be runtime/default, unconfined or localhost/NAME");
+        }
+    }
+}
+
 fn spec(spec: &Field<'_>, claims: &[Value]) {
     section("PodSpec", spec);
     containers(spec, &volumes(spec, claims));
     host(spec);
-    if spec.has("os.name") {
+    if !spec.text("os.name").is_empty() {
         spec.get("os.name")
             .reported_at(&spec.get("os"))
             .one_of(&["linux", "windows"]);
-    }
-    let mut domains = BTreeSet::new();
-    for spread in spec.each("topologySpreadConstraints") {
-        if !domains.insert(["topologyKey", "whenUnsatisfiable"].map(|key| spread.value.text(key))) {
-            spread.get("{topologyKey, whenUnsatisfiable}").duplicate();
-        }
     }
     dns(spec);
 }
@@ -231,7 +240,7 @@ fn containers(spec: &Field<'_>, volumes: &BTreeSet<&str>) {
     }
 }
 
-fn container(container: &Field<'_>) {
+fn mounts(container: &Field<'_>) {
     let (mounts, mut paths) = (container.get("volumeMounts"), BTreeSet::new());
     for mount in mounts.each("") {
         mount
@@ -250,7 +259,20 @@ fn container(container: &Field<'_>) {
             let is_denied = *propagation == "Bidirectional" && !container.is_true("securityContext.privileged");
             propagation.forbidden_if(is_denied, "Bidirectional is available only to privileged containers");
         }
+        let recursive = unindexed.get("recursiveReadOnly");
+        if !recursive.is_null() && *recursive != "Disabled" {
+            recursive.one_of(&["Disabled", "Enabled", "IfPossible"]);
+            let is_private = propagation.is_null() || *propagation == "None";
+            recursive.forbidden_if(
+                !mount.is_true("readOnly") || !is_private,
+                "needs readOnly and no mountPropagation",
+            );
+        }
     }
+}
+
+fn container(container: &Field<'_>) {
+    mounts(container);
     for source in container.items("envFrom") {
         let is_ambiguous = source.has("configMapRef") == source.has("secretRef");
         container
@@ -304,12 +326,7 @@ fn field_path(selector: &Field<'_>, supported: &str) {
 fn resources(resources: &Field<'_>) {
     let (limits, requests) = (resources.get("limits"), resources.get("requests"));
     for (name, amount) in limits.entries().chain(requests.entries()) {
-        let is_standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with("hugepages-");
-        amount.check_text("qualified", name);
-        amount.invalid_if(
-            !is_standard && !name.contains('/'),
-            "must be a standard resource for containers",
-        );
+        amount.check_text("container-resource", name);
         amount.invalid_if(amount.text("").starts_with('-'), "must be greater than or equal to 0");
         let is_fraction = Quantity::from_json(&amount).is_some_and(|amount| amount.milli() % 1000 != 0);
         amount.invalid_if(is_fraction && name.contains('/'), "must be an integer");
@@ -335,27 +352,32 @@ fn resources(resources: &Field<'_>) {
     }
 }
 
-fn toleration(toleration: &Field<'_>) {
-    let operator = toleration.get("operator");
-    if *operator == "Exists" {
-        operator.invalid_if(
-            toleration.has("value"),
-            "the value must be empty when the operator is Exists",
-        );
-    } else {
-        operator.invalid_if(!toleration.has("key"), "must be Exists when the key is empty");
-        operator.check_text("label-value", toleration.text("value"));
-    }
-    let is_misplaced = toleration.has("tolerationSeconds") && toleration["effect"] != "NoExecute";
-    toleration
-        .get("effect")
-        .invalid_if(is_misplaced, "must be NoExecute when tolerationSeconds is set");
-}
-
 /// Checks what a pod shares with its node.
 fn host(spec: &Field<'_>) {
+    host_ports(
+        spec,
+        spec.each("containers").flat_map(|container| container.each("ports")),
+    );
+    for container in spec.each("initContainers") {
+        host_ports(spec, container.each("ports"));
+    }
+    // The capital letters are in the paths that Kubernetes reports.
+    for (key, path) in [
+        ("hostNetwork", "hostNetwork"),
+        ("hostPID", "HostPID"),
+        ("hostIPC", "HostIPC"),
+    ] {
+        let shared = spec.get(key).reported_at(&spec.get(path));
+        shared.forbidden_if(spec["hostUsers"] == false, "must not be set when hostUsers is false");
+    }
+    let is_ambiguous = spec.is_true("hostPID") && spec.is_true("shareProcessNamespace");
+    spec.get("shareProcessNamespace")
+        .invalid_if(is_ambiguous, "cannot be enabled together with hostPID");
+}
+
+fn host_ports<'a>(spec: &Field<'_>, ports: impl Iterator<Item = Field<'a>>) {
     let mut used = BTreeSet::new();
-    for port in spec.each("containers").flat_map(|container| container.each("ports")) {
+    for port in ports {
         let Some(number) = port.integer("hostPort") else {
             continue;
         };
@@ -366,9 +388,6 @@ fn host(spec: &Field<'_>) {
         port.get("hostPort")
             .invalid_if(differs, "must match containerPort when hostNetwork is true");
     }
-    let is_ambiguous = spec.is_true("hostPID") && spec.is_true("shareProcessNamespace");
-    spec.get("shareProcessNamespace")
-        .invalid_if(is_ambiguous, "cannot be enabled together with hostPID");
 }
 
 fn dns(spec: &Field<'_>) {

@@ -40,6 +40,9 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
                 .invalid_if(!has_group, "must specify an API group");
         }
         "Metric" => metric(field),
+        "ControllerRevision" if field.has("data") && !field["data"].is_object() => {
+            field.get("data").required("must be an object");
+        }
         "PodDisruptionBudget" if field.has("spec.minAvailable") && field.has("spec.maxUnavailable") => {
             field
                 .get("spec")

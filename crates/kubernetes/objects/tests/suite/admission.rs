@@ -4,7 +4,7 @@
 //! where null removes the field. The answer is `errors`, the `stored` object or its `generation`. What admission plug-ins and allocators
 //! add has been removed from the stored objects.
 //!
-//! The fixture is a sample. It leaves out the 102 of 2,682 recorded cases in which the answers differ, mostly in the list of causes.
+//! The fixture is a sample, without the cases in which the causes differ. `tests/kubernetes-differential` counts those.
 
 use std::collections::BTreeSet;
 
@@ -156,4 +156,13 @@ fn likely_mistakes_in_a_pod_are_warned_about() {
             "spec.containers[0].resources.limits[memory]"
         ]
     );
+}
+
+#[test]
+fn identical_owner_references_are_stored_once() {
+    let owner = |name| json!({"apiVersion": "v1", "kind": "Secret", "name": name, "uid": name});
+    let mut object = json!({"metadata": {"ownerReferences": [owner("a"), owner("b"), owner("a")]}});
+    let warnings = strategy::prepare(ResourceType::named("ConfigMap"), "", None, &mut object);
+    assert_eq!(object.items("metadata.ownerReferences"), [owner("a"), owner("b")]);
+    assert_eq!(warnings.len(), 1);
 }

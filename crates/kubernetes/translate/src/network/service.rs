@@ -18,6 +18,9 @@ use super::service_view::{self, Origin};
 use super::{changes_addresses, entry, ingress, number, protocol_of};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document};
 
+/// The annotation that preceded `spec.loadBalancerSourceRanges`.
+const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
 /// The labels that differ between the pods of one template, which a frontend or a policy cannot select.
 pub(super) const POD_LABELS: [&str; 5] = [
     "statefulset.kubernetes.io/pod-name",
@@ -81,7 +84,7 @@ impl Handler for Services {
         }
         let (part, mut service) = (frontend_of(key), new.clone());
         let invalid = |error| Status::invalid(resource, &key.name, &[error]);
-        check(write, &service["spec"]).map_err(invalid)?;
+        check(write, &service).map_err(invalid)?;
         allocate_node_ports(write, part, &mut service["spec"]).map_err(invalid)?;
         let mut frontend = translate(&service["spec"]);
         allocate_address(write, part, &mut frontend, &mut service["spec"])?;
@@ -131,19 +134,30 @@ fn check_writable(state: &State, resource: &ResourceType, key: &ObjectKey) -> Re
     Err(Status::forbidden(resource, &key.name, reason))
 }
 
+/// Rejects a restriction of the clients, which would not be enforced.
+fn check_source_ranges(service: &Value) -> Result<(), FieldError> {
+    let annotated = service.at("metadata.annotations")[SOURCE_RANGES].text("");
+    let (path, ranges) = match service.strings("spec.loadBalancerSourceRanges").join(",") {
+        ranges if ranges.is_empty() => (format!("metadata.annotations[{SOURCE_RANGES}]"), annotated.to_string()),
+        ranges => ("spec.loadBalancerSourceRanges".to_string(), ranges),
+    };
+    if ranges.trim().is_empty() || ranges.split(',').any(|range| range.trim() == "0.0.0.0/0") {
+        return Ok(());
+    }
+    let reason = "is not enforced: restrict the clients with the ipBlock of a NetworkPolicy";
+    Err(FieldError::forbidden(path, reason))
+}
+
 /// Rejects or reports the values that are not carried out.
-fn check(write: &mut Write<'_>, spec: &Value) -> Result<(), FieldError> {
+fn check(write: &mut Write<'_>, service: &Value) -> Result<(), FieldError> {
+    let spec = &service["spec"];
+    check_source_ranges(service)?;
     if let Some(index) = spec.items("ports").iter().position(|port| protocol_of(port).is_none()) {
         let (path, value) = (
             format!("spec.ports[{index}].protocol"),
             &spec["ports"][index]["protocol"],
         );
         return Err(FieldError::unsupported(path, value, &["TCP", "UDP"]));
-    }
-    let ranges = spec.strings("loadBalancerSourceRanges");
-    if !ranges.is_empty() && !ranges.iter().any(|range| range.trim() == "0.0.0.0/0") {
-        let reason = "is not enforced: restrict the clients with the ipBlock of a NetworkPolicy";
-        return Err(FieldError::forbidden("spec.loadBalancerSourceRanges", reason));
     }
     let selector = spec.string_map("selector");
     let wants_ipv6 = spec["ipFamilyPolicy"] == "RequireDualStack" || spec.items("ipFamilies").contains(&json!("IPv6"));

@@ -98,6 +98,16 @@ fn ingress(port: Value) -> Value {
 }
 
 #[test]
+fn a_restriction_of_clients_in_an_annotation_is_rejected_rather_than_ignored() {
+    for (ranges, is_accepted) in [("192.0.2.0/24", false), ("192.0.2.0/24, 0.0.0.0/0", true)] {
+        let annotations = json!({"service.beta.kubernetes.io/load-balancer-source-ranges": ranges});
+        let service = json!({"metadata": {"annotations": annotations}, "spec": {"type": "LoadBalancer"}});
+        let result = Cluster::new().create("Service", "web", service);
+        assert_eq!(result.is_ok(), is_accepted, "{result:?}");
+    }
+}
+
+#[test]
 fn address_and_node_port_are_allocated_once_and_freed_by_a_deletion() {
     let mut cluster = Cluster::new();
     let web = cluster

@@ -1,13 +1,13 @@
 //! The image, process, ports and resources of a container.
 
-use gantry_kube_objects::Json;
 use gantry_kube_objects::quantity::Quantity;
+use gantry_kube_objects::{FieldError, Json};
 use gantry_model::container::PullPolicy;
 use gantry_model::spec::{
     Container, ContainerPort, ContainerSpec, GenericResource, HealthCheck, HealthTest, PodContainer, Protocol,
     PullOptions, Resources,
 };
-use gantry_model::{ByteSize, DurationMs, MilliCpu};
+use gantry_model::{ByteSize, DurationMs, ImageReference, MilliCpu};
 use serde_json::Value;
 
 use super::{Translation, absolute, number, optional_text, seconds};
@@ -43,6 +43,10 @@ impl Translation<'_> {
 
     fn complete(&mut self, path: &str, source: &Value, container: &mut Container) {
         let mut settings = PodContainer::default();
+        if let Err(error) = source.text("image").parse::<ImageReference>() {
+            self.errors
+                .push(FieldError::invalid(format!("{path}.image"), source.at("image"), error));
+        }
         self.pull_policy(source.text("image"), source.text("imagePullPolicy"));
         container.resources = self.resources(path, source);
         container.probes = self.probes(path, source).into();

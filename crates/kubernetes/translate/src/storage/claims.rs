@@ -1,6 +1,7 @@
 //! PersistentVolumeClaims: documents whose status shows the volume of their name.
 
 use gantry_kube_objects::json::from_string_map;
+use gantry_kube_objects::strategy::STORAGE_CLASS;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, Resource};
@@ -85,7 +86,9 @@ impl Handler for Claims {
         }
         stored.remove_at("status");
         stored.remove_at("spec.volumeName");
-        stored.set_default("spec.storageClassName", CLASS);
+        if new.at("metadata.annotations").get(STORAGE_CLASS).is_none() {
+            stored.set_default("spec.storageClassName", CLASS);
+        }
         let mut finalizers = stored.strings("metadata.finalizers");
         if !stored.has("metadata.deletionTimestamp") && finalizers.iter().all(|one| one != FINALIZER) {
             finalizers.push(FINALIZER.to_string());
@@ -159,11 +162,9 @@ fn check(
             )),
         }
     }
-    if let Some(class) = claim
-        .at("spec.storageClassName")
-        .as_str()
-        .filter(|class| *class != CLASS)
-    {
+    let annotated = claim.at("metadata.annotations")[STORAGE_CLASS].as_str();
+    let class = annotated.or(claim.at("spec.storageClassName").as_str());
+    if let Some(class) = class.filter(|class| *class != CLASS) {
         write.warn(format!(
             "{path}.storageClassName: {class:?} is treated like {CLASS:?}: {PROVISIONER} provides a volume on one node"
         ));

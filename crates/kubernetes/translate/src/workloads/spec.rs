@@ -185,6 +185,8 @@ impl Workload<'_> {
         let mut cron = CronSpec::with_defaults(schedule.map_err(|error| self.invalid("spec.schedule", error))?);
         if settings.has("timeZone") {
             cron.time_zone = settings.text("timeZone").to_string();
+            let zone = gantry_reconcile::time_zone(&cron.time_zone);
+            zone.ok_or_else(|| self.invalid("spec.timeZone", "unknown time zone"))?;
         }
         cron.concurrency = match settings.text("concurrencyPolicy") {
             "Forbid" => Concurrency::Forbid,

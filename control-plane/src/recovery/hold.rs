@@ -154,7 +154,7 @@ struct Findings {
     is_unknown_running: bool,
     /// Ready nodes that did not respond.
     silent: BTreeSet<String>,
-    /// Whether a service has local data, of which a silent node may hold a newer version.
+    /// Whether a service has local data or an exclusive replica without a lease, of which a silent node may hold a newer version.
     has_data: bool,
     /// The writes that make the state agree with the nodes that responded.
     corrections: Vec<Op>,
@@ -165,7 +165,9 @@ impl Findings {
         let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
         let mut findings = Self {
             silent: ready.map(|node| node.name.clone()).collect(),
-            has_data: state.revisions().any(|revision| revision.spec.is_pinned()),
+            has_data: state.revisions().any(|one| {
+                one.spec.is_pinned() || (gantry_reconcile::is_exclusive(&one.spec) && !one.spec.is_leased())
+            }),
             ..Self::default()
         };
         for (id, reply) in replies {

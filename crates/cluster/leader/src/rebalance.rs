@@ -196,7 +196,7 @@ impl Rebalancer {
 
 /// Whether replicas with this spec cannot overlap their successors or have node-local data.
 fn is_immovable(spec: &ServiceSpec) -> bool {
-    spec.is_exclusive() || (spec.has_local_data() && spec.placement.volumes != VolumeRule::Ignore)
+    gantry_reconcile::is_exclusive(spec) || (spec.has_local_data() && spec.placement.volumes != VolumeRule::Ignore)
 }
 
 /// Whether every slot has one serving replica and no change is in progress.

@@ -41,7 +41,7 @@ impl Budget {
         let serving: BTreeSet<Slot> = own.map(|one| one.slot).collect();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let wanted = count(slots.len());
-        let exclusive = service.spec.is_exclusive() || volumes::has_single_writer(state, service);
+        let exclusive = crate::is_exclusive(&service.spec) || volumes::has_single_writer(state, service);
         Some(Self {
             wanted,
             // An exclusive replica cannot overlap its successor, so a budget of zero would block its replacement

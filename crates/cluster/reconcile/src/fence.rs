@@ -9,11 +9,24 @@ use gantry_model::DurationMs;
 use gantry_model::fence::replacement_delay;
 use gantry_model::object::{Node, NodeStatus, Replica, Slot};
 use gantry_model::phase::Desired;
+use gantry_model::spec::{PodNaming, ServiceSpec};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::names::replica_name;
 use crate::placement_status::{may_still_run, node_is_live};
+
+/// Why a replica is evicted once it is guaranteed to have stopped.
+pub(crate) const REASON_LEASE_LOST: &str = "its node lost its lease and stopped it";
+
+/// Returns whether a slot must never have two running replicas. That also holds for the pod of a job and a pod with a stable name.
+/// Unless its spec is exclusive too, such a pod has no lease: it keeps running, and its slot waits until the node returns or is removed.
+#[must_use]
+pub fn is_exclusive(spec: &ServiceSpec) -> bool {
+    let naming = spec.template.pod.as_ref().map(|pod| &pod.naming);
+    let is_unique = |naming: &PodNaming| spec.mode.is_job() || !matches!(naming, PodNaming::Generated { .. });
+    spec.is_exclusive() || naming.is_some_and(is_unique)
+}
 
 /// Whether all unreachable `replicas` of an exclusive slot are fenced. Evicts those guaranteed to have stopped, and
 /// requeues the service for the others.
@@ -27,7 +40,7 @@ pub(crate) fn is_clear(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) -> 
         match time_until_fenced(builder, replica) {
             Some(DurationMs::ZERO) if replica.desired >= Desired::Stop => {}
             Some(DurationMs::ZERO) => {
-                builder.terminate(replica, "its node lost its lease and stopped it", Disposition::Stop);
+                builder.terminate(replica, REASON_LEASE_LOST, Disposition::Stop);
                 clear = false;
             }
             Some(left) => {
@@ -59,7 +72,7 @@ pub(crate) fn blocks_placement(builder: &mut PlanBuilder<'_>, pending: &Replica)
     if others.all(|one| has_ended(one)) {
         return false;
     }
-    if !builder.spec_of(pending.revision).is_exclusive() {
+    if !is_exclusive(builder.spec_of(pending.revision)) {
         builder.delete_replica(pending);
     }
     true
@@ -91,12 +104,12 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
 /// rollout.
 fn is_superseded(state: &State, replica: &Replica) -> bool {
     let spec = |one: &Replica| Some(&state.revision_of(one.service, one.revision)?.spec);
-    let is_exclusive = |one: &Replica| spec(one).is_some_and(|spec| spec.is_exclusive());
+    let is_successor = |one: &Replica| spec(one).is_some_and(|spec| is_exclusive(spec));
     let same_slot = state
         .replicas_of(replica.service)
         .filter(|one| one.slot == replica.slot);
     let mut later = same_slot.filter(|one| (one.created_at, one.id) > (replica.created_at, replica.id));
-    spec(replica).is_some_and(|spec| spec.is_leased()) && later.any(is_exclusive)
+    spec(replica).is_some_and(|spec| spec.is_leased()) && later.any(is_successor)
 }
 
 /// Returns the time until the replica is guaranteed to have stopped, or `None` if there is no guarantee.
@@ -124,7 +137,7 @@ fn wait(state: &State, node: &Node, replica: &Replica) -> Option<DurationMs> {
 /// Describes what the slot of an unreachable exclusive replica is waiting for, with a hint.
 pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, String)> {
     let node = state.node(replica.node?)?;
-    let waits = state.service(replica.service)?.spec.is_exclusive() && !is_superseded(state, replica);
+    let waits = is_exclusive(&state.service(replica.service)?.spec) && !is_superseded(state, replica);
     if !waits || node.status == NodeStatus::Ready || !replica.holds_resources() {
         return None;
     }

@@ -2,7 +2,7 @@
 //!
 //! A completed replica never runs again. A failed replica has used up its restarts, so its slot stays failed unless the
 //! job has a backoff limit. A rejected replica is retried after a delay, and one lost with its node immediately. A new
-//! revision restarts the whole job.
+//! revision restarts the whole job. A pod is exclusive (see `fence`), and its loss is a failure.
 //!
 //! **Invariant:** once a job has finished (see `job_end`), none of its replicas starts until its spec changes.
 

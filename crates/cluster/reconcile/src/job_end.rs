@@ -3,17 +3,17 @@
 //! **Invariant:** the outcome is stored with the service, so all leaders agree on it, and applies to one revision only.
 
 use gantry_model::object::{JobOutcome, JobStatus, Replica, Service, Slot};
-use gantry_model::phase::Phase;
-use gantry_model::spec::{Mode, UpdateOrder};
+use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::{Mode, ServiceSpec, UpdateOrder};
 use gantry_model::{DurationMs, plural};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::depends;
 use crate::job_slot::{job_verdict, occupies};
 use crate::names::{last_exit, replica_name};
 use crate::plan::{DesiredSlots, Goal};
 use crate::slot::Verdict;
+use crate::{depends, fence};
 
 /// Interval between checks of whether a job past its TTL is still needed.
 const RETENTION_POLL: DurationMs = DurationMs::secs(60);
@@ -126,12 +126,26 @@ fn failure(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, status: &JobSta
     permanent_failure(builder, wanted)
 }
 
+/// Returns whether the end of a replica counts against the backoff limit of its job. That of a pod also does if its node has stopped
+/// it or was removed, because it may have done part of the work.
+#[must_use]
+pub fn has_failed(spec: &ServiceSpec, replica: &Replica) -> bool {
+    match replica.observed.phase {
+        Phase::Failed => true,
+        Phase::Completed => false,
+        _ if spec.template.pod.is_none() => false,
+        Phase::Lost => true,
+        phase if replica.desired == Desired::Run => phase == Phase::Stopped,
+        _ => replica.desired_reason.to_string() == fence::REASON_LEASE_LOST,
+    }
+}
+
 /// Counts the container failures of the current revision, including those followed by a restart.
 fn failures(builder: &PlanBuilder<'_>) -> u32 {
     let revision = builder.service.revision;
     let replicas = builder.replicas().filter(|one| one.revision == revision);
     replicas
-        .map(|one| one.observed.restarts + u32::from(one.observed.phase == Phase::Failed))
+        .map(|one| one.observed.restarts + u32::from(has_failed(&builder.service.spec, one)))
         .fold(0, u32::saturating_add)
 }
 

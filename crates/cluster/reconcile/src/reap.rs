@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use gantry_model::object::{HISTORY_REVISIONS, Replica};
-use gantry_model::phase::{Desired, Phase};
+use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
 use gantry_state::{Key, Op};
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::desired::was_scaled_in;
 use crate::plan::{DesiredSlots, HISTORY_PER_SLOT};
-use crate::stage;
+use crate::{job_end, stage};
 
 /// Deletes the records beyond the history limits.
 pub(crate) fn reap(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
@@ -50,7 +50,7 @@ fn reap_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
 /// Whether the replica still counts towards a job's backoff limit and must be retained.
 fn counts_as_failure(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     let limited = builder.service.spec.job.backoff_limit.is_some();
-    let failed = replica.observed.phase == Phase::Failed || replica.observed.restarts > 0;
+    let failed = job_end::has_failed(&builder.service.spec, replica) || replica.observed.restarts > 0;
     limited && failed && replica.revision == builder.service.revision
 }
 

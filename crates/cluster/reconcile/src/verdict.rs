@@ -140,7 +140,7 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         None if limits.is_some_and(|one| one.replacement == Replacement::OnDelete) => {
             "old replicas are replaced only when their pods are deleted".to_string()
         }
-        None if service.spec.is_exclusive() => unfenced().unwrap_or_default(),
+        None if crate::is_exclusive(&service.spec) => unfenced().unwrap_or_default(),
         reason => reason.unwrap_or_default(),
     }
 }

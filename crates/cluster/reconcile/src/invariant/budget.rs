@@ -25,7 +25,7 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let [before, after] = [step.before, step.after].map(|state| slots.difference(&step.serving(state)).count());
     // An exclusive replica cannot overlap its successor, so one may always be unavailable.
     let allowed = budget.of(u32::try_from(slots.len()).ok()?).max(u32::from(
-        spec.is_exclusive() || has_single_writer(step.before, step.service),
+        crate::is_exclusive(spec) || has_single_writer(step.before, step.service),
     ));
     (after > before && after > allowed as usize).then(|| {
         format!(

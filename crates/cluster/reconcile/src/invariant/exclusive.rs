@@ -4,11 +4,12 @@
 use gantry_model::object::Replica;
 
 use super::Step;
+use crate::is_exclusive;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let (state, id) = (step.after, step.service.id);
-    let was_exclusive = step.before.service(id).is_some_and(|was| was.spec.is_exclusive());
-    if !was_exclusive || !step.service.spec.is_exclusive() {
+    let was_exclusive = step.before.service(id).is_some_and(|was| is_exclusive(&was.spec));
+    if !was_exclusive || !is_exclusive(&step.service.spec) {
         return None;
     }
     let runs = |one: &Replica| one.holds_resources() && one.node.is_some_and(|node| state.is_ready(node));

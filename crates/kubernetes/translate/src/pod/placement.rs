@@ -34,7 +34,9 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     rules.pod_affinity(pod, "affinity.podAffinity", ServiceAffinityRule::Affinity);
     rules.pod_affinity(pod, "affinity.podAntiAffinity", ServiceAffinityRule::AntiAffinity);
     rules.spread(pod);
-    rules.placement.tolerations = pod.items("tolerations").iter().map(toleration).collect();
+    let tolerations = pod.items("tolerations").iter();
+    let lasting = tolerations.filter(|one| one.integer("tolerationSeconds") != Some(0));
+    rules.placement.tolerations = lasting.map(toleration).collect();
     let name = pod.text("priorityClassName");
     match priority::class(write.state(), name) {
         Some(class) => rules.placement.priority = priority::native(class.integer("value").unwrap_or(0)),

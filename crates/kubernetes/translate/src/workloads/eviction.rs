@@ -1,8 +1,10 @@
 //! Deletes or evicts the pod of a replica. The replica is drained and stopped, and its service replaces it.
 
 use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::NodeId;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::phase::Desired;
+use gantry_reconcile::is_exclusive;
 use gantry_state::{Key, Op, State};
 use serde_json::json;
 
@@ -83,10 +85,23 @@ pub(super) fn stop(
     write.add_ops(vec![op, Op::put(service.clone())])
 }
 
+/// Explains why the pod of a replica remains although its node is down.
+pub(super) fn explain_unreachable(state: &State, replica: &Replica) -> Option<String> {
+    let is_stranded = |node: &NodeId| replica.holds_resources() && !state.is_ready(*node);
+    let node = &state.node(replica.node.filter(is_stranded)?)?.name;
+    let spec = pods::spec_of(state, replica)?;
+    let waits = spec.is_pinned() || (is_exclusive(spec) && !spec.is_leased());
+    let successor = if waits { ", and is not replaced," } else { "" };
+    Some(format!(
+        "node {node} is unreachable: the pod remains{successor} until the node returns, even after a forced deletion; \
+         if the machine is permanently off, run `gantry node rm {node}`"
+    ))
+}
+
 /// Whether the replica is the last one that serves, on a node that is being drained, so that its successor should start first.
 fn should_relocate(state: &State, service: &Service, replica: &Replica) -> bool {
     let spec = &service.spec;
-    let may_move = replica.slot.index().is_some() && !spec.mode.is_job() && !spec.is_exclusive() && !spec.is_pinned();
+    let may_move = replica.slot.index().is_some() && !spec.mode.is_job() && !is_exclusive(spec) && !spec.is_pinned();
     let is_cordoned = replica
         .node
         .and_then(|id| state.node(id))

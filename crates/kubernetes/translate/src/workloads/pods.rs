@@ -247,6 +247,9 @@ impl Handler for Pods {
         if let Some(replica) = replica.filter(|_| options.is_eviction) {
             eviction::check_budget(write, resource, &key.name, replica)?;
         }
+        if let Some(why) = replica.and_then(|replica| eviction::explain_unreachable(&state, replica)) {
+            write.warn(why);
+        }
         match replica.filter(|_| document::stored(&state, resource, &key).is_none()) {
             Some(replica) => eviction::stop(write, resource, replica, options),
             None => service::delete_with_object(write, resource, old, options),
@@ -282,6 +285,9 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
     crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
     let status = pod_status::of(service, spec_of(state, replica)?, replica, node);
     object.value.set("status", status);
+    if let Some(why) = eviction::explain_unreachable(state, replica) {
+        object.value.set("status.message", why);
+    }
     let shows_service = service.deleting || replica.node.is_none();
     let down = replica.node.filter(|node| !state.is_ready(*node)).map(Key::Node);
     let keys = [

@@ -60,7 +60,15 @@ impl Workload<'_> {
             naming,
             claim_templates: self.object.items("spec.volumeClaimTemplates"),
         };
-        pod::translate(write, &input)
+        let mut spec = pod::translate(write, &input)?;
+        // These pods never run twice (`gantry_reconcile::is_exclusive`). Only a lease lets them be replaced while their node is down.
+        if matches!(self.resource.kind.as_str(), "Pod" | "Job" | "CronJob" | "StatefulSet") && wants_lease(template) {
+            spec.stateful = Some(Stateful {
+                start: StartOrder::Parallel,
+                exclusive: true,
+            });
+        }
+        Ok(spec)
     }
 
     /// Translates an object that keeps a number of pods running.
@@ -248,6 +256,13 @@ pub(super) fn is_suspended(job: &Value) -> bool {
     job.is_true("spec.suspend") || job.integer("spec.parallelism") == Some(0)
 }
 
+/// Whether the pods of a template tolerate an unreachable node for no time.
+fn wants_lease(template: &Value) -> bool {
+    let mut tolerations = template.items("spec.tolerations").iter();
+    tolerations
+        .any(|one| one.text("key") == "node.kubernetes.io/unreachable" && one.integer("tolerationSeconds") == Some(0))
+}
+
 fn images(template: &Value) -> Vec<&str> {
     let containers = template.items("spec.containers").iter();
     let all = containers.chain(template.items("spec.initContainers"));
@@ -259,7 +274,8 @@ fn make_stateful(settings: &Value, spec: &mut ServiceSpec) {
         "Parallel" => StartOrder::Parallel,
         _ => StartOrder::Ordered,
     };
-    spec.stateful = Some(Stateful { start, exclusive: true });
+    let exclusive = spec.is_exclusive();
+    spec.stateful = Some(Stateful { start, exclusive });
     if let Some(pod) = &mut spec.template.pod {
         pod.hostname = None;
         pod.subdomain = Some(settings.text("serviceName").to_string()).filter(|name| !name.is_empty());

@@ -247,7 +247,7 @@ impl Progress<'_> {
         };
         let completed = replicas().filter(|one| one.observed.phase == Phase::Completed);
         let completed: BTreeSet<_> = completed.map(|one| one.slot).collect();
-        let failed = count(replicas().filter(|one| one.observed.phase == Phase::Failed));
+        let failed = count(replicas().filter(|one| gantry_reconcile::has_failed(&service.spec, one)));
         // With `OnFailure`, the backoff limit stops the pod that kept restarting.
         let gave_up = ended.is_some_and(|end| end.failure.is_some());
         let counts = if ended.is_some() {

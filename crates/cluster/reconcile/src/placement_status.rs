@@ -1,9 +1,10 @@
 //! Placement status: whether a replica may stay on its node.
 
 use gantry_model::object::{Availability, NodeStatus, Replica, StopCause, StopReason};
+use gantry_model::spec::{Taint, TaintEffect};
 use gantry_scheduler::may_stay;
 
-use crate::builder::PlanBuilder;
+use crate::builder::{Disposition, PlanBuilder};
 use crate::plan::View;
 use crate::volumes;
 
@@ -50,6 +51,34 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
     match may_stay(node, builder.spec_of(replica.revision)) {
         Ok(()) => PlacementStatus::Valid,
         Err(reason) => PlacementStatus::MustMigrate(format!("node {} {reason}", node.name).into()),
+    }
+}
+
+/// Stops the pinned pods whose nodes have a `NoExecute` taint that they do not tolerate. Their successors wait for that node.
+pub(crate) fn evict_pinned_pods(builder: &mut PlanBuilder<'_>) {
+    if builder.service.spec.template.pod.is_none() {
+        return;
+    }
+    for replica in builder.replicas() {
+        let spec = builder.spec_of(replica.revision);
+        let is_candidate = replica.is_active() && replica.slot.index().is_some() && spec.is_pinned();
+        let node = replica
+            .node
+            .filter(|_| is_candidate && node_is_live(builder.view, replica));
+        let Some(node) = node.and_then(|id| builder.view.state.node(id)) else {
+            continue;
+        };
+        let is_tolerated = |taint: &Taint| spec.placement.tolerations.iter().any(|one| one.tolerates(taint));
+        let evicts = |taint: &Taint| taint.effect == TaintEffect::NoExecute && !is_tolerated(taint);
+        if let Some(taint) = node.taints().into_iter().find(evicts)
+            && builder.may_disrupt(replica)
+        {
+            builder.retire(
+                replica,
+                format!("node {} has the taint {taint}", node.name),
+                Disposition::Stop,
+            );
+        }
     }
 }
 

@@ -2,10 +2,12 @@
 
 use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{FieldError, Json, Status};
+use gantry_model::object::Availability;
 use gantry_model::spec::{
     Affinity, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, PREFERENCES_MAX, Placement,
     Preference, ServiceAffinityRule, ServiceSpec, TaintEffect, Toleration,
 };
+use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::Input;
@@ -37,6 +39,7 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     let tolerations = pod.items("tolerations").iter();
     let lasting = tolerations.filter(|one| one.integer("tolerationSeconds") != Some(0));
     rules.placement.tolerations = lasting.map(toleration).collect();
+    rules.node_name(write.state(), pod.text("nodeName"));
     let name = pod.text("priorityClassName");
     match priority::class(write.state(), name) {
         Some(class) => rules.placement.priority = priority::native(class.integer("value").unwrap_or(0)),
@@ -120,6 +123,27 @@ impl Rules<'_> {
         let requirement = |(key, value)| json!({"key": key, "operator": "In", "values": [value]});
         let term = json!({"matchExpressions": wanted.into_iter().map(requirement).collect::<Value>()});
         self.placement.constraints = self.node_term("nodeSelector", &term);
+    }
+
+    /// In Kubernetes, a pod with a node name bypasses the scheduler, and with it `NoSchedule` taints and cordons.
+    fn node_name(&mut self, state: &State, name: &str) {
+        if name.is_empty() {
+            return;
+        }
+        self.placement.tolerations.push(Toleration {
+            key: None,
+            value: None,
+            effect: Some(TaintEffect::NoSchedule),
+        });
+        if state
+            .node_named(name)
+            .is_some_and(|node| node.availability != Availability::Active)
+        {
+            self.warn(
+                "nodeName",
+                &format!("node {name} is cordoned, so new pods wait until it is uncordoned"),
+            );
+        }
     }
 
     fn node_term(&mut self, path: &str, term: &Value) -> Vec<Constraint> {
@@ -240,9 +264,17 @@ impl Rules<'_> {
         let mut constraints: Vec<&Value> = pod.items(path).iter().collect();
         constraints.sort_by_key(|one| attribute(one.text("topologyKey")) == ConstraintKey::Hostname);
         for constraint in constraints {
+            let by = attribute(constraint.text("topologyKey"));
+            let is_required = constraint.text("whenUnsatisfiable") == "DoNotSchedule";
+            // A node without the key is in no domain. Every node has the other attributes.
+            if is_required && matches!(by, ConstraintKey::NodeLabel(_)) {
+                let has_key = json!({"key": constraint.at("topologyKey"), "operator": "Exists"});
+                let has_key = self.node_term(path, &json!({"matchExpressions": [has_key]}));
+                self.placement.constraints.extend(has_key);
+            }
             let selector = LabelSelector::from_json(constraint.at("labelSelector"));
             if !selector.is_ok_and(|selector| selector.matches_json(self.input.template.at("metadata.labels"))) {
-                self.warn(path, "a constraint that does not select the pod itself is ignored");
+                self.warn(path, "a constraint that does not select the pod itself spreads nothing");
             } else if self.placement.preferences.len() == PREFERENCES_MAX {
                 self.reject(
                     path,
@@ -250,23 +282,20 @@ impl Rules<'_> {
                     &format!("Gantry supports at most {PREFERENCES_MAX} constraints"),
                 );
             } else {
-                let by = attribute(constraint.text("topologyKey"));
                 let max_skew = constraint
                     .integer("maxSkew")
                     .and_then(|skew| u32::try_from(skew).ok())
                     .unwrap_or(1);
-                self.placement
-                    .preferences
-                    .push(match constraint.text("whenUnsatisfiable") {
-                        "DoNotSchedule" => Preference::Even { by, max_skew },
-                        _ => Preference::Spread(by),
-                    });
+                self.placement.preferences.push(match is_required {
+                    true => Preference::Even { by, max_skew },
+                    false => Preference::Spread(by),
+                });
             }
         }
         if self.input.resource.kind == "Pod" && !self.placement.preferences.is_empty() {
             self.warn(
                 path,
-                "only the pods of one workload are spread, so this has no effect on a single pod",
+                "only the pods of one workload are spread, so this does not spread a single pod",
             );
         }
     }

@@ -5,7 +5,7 @@ use gantry_kube_objects::strategy::STORAGE_CLASS;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, Resource};
-use gantry_model::spec::PodNaming;
+use gantry_model::spec::{PodNaming, VOLUME_SLOT};
 use gantry_reconcile::pod_claims::{claim_of, slot_volumes, volume_of, volume_of_resource};
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
@@ -81,6 +81,9 @@ impl Handler for Claims {
                 &[FieldError::forbidden("spec.volumeName", why)],
             ));
         }
+        if old.is_none() {
+            check_not_deleted(write.state(), &volume).map_err(|why| Status::forbidden(resource, &key.name, why))?;
+        }
         if old.is_none() && records(write.state(), &volume).any(|one| one.lost.is_none() && one.deleted_at.is_none()) {
             write.warn("the claim gets the retained data of an earlier claim of this name");
         }
@@ -117,6 +120,21 @@ impl Handler for Claims {
         }
         document::delete(write, resource, old, options)
     }
+}
+
+/// Fails while the data of a volume, or of any slot of a per-slot volume, waits for its removal. A new user would cancel that.
+pub(crate) fn check_not_deleted(state: &State, volume: &str) -> Result<(), String> {
+    let of_slots = volume.strip_suffix(VOLUME_SLOT).and_then(|base| base.strip_suffix('.'));
+    let is_meant = |name: &str| name == volume || name.rsplit_once('.').is_some_and(|(base, _)| Some(base) == of_slots);
+    let mut deleted = state.deleted_volumes().filter(|record| is_meant(&record.name));
+    let Some((record, (_, claim))) = deleted.find_map(|record| Some((record, claim_of(&record.name)?))) else {
+        return Ok(());
+    };
+    let node = state.node(record.node).map_or("", |node| node.name.as_str());
+    Err(format!(
+        "the volume {} of an earlier claim {claim:?} is being deleted: retry when node {node} has removed its data",
+        volume_name(&record.key)
+    ))
 }
 
 /// Checks the `volumeClaimTemplates` of a StatefulSet.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
 
-pub(crate) use claims::{Claims, FINALIZER, check_templates, create_claims, is_in_use};
+pub(crate) use claims::{Claims, FINALIZER, check_not_deleted, check_templates, create_claims, is_in_use};
 pub(crate) use volumes::Volumes;
 
 /// The name of the built-in class.

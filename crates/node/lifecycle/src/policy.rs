@@ -49,6 +49,9 @@ pub struct ContainerPolicy {
     /// Whether a failed initial start (e.g. a failed init container) counts towards the job's backoff limit, as in
     /// Kubernetes. Otherwise the replica is rejected and rescheduled indefinitely.
     pub counts_starts: bool,
+    /// Whether a sidecar stops only after the sidecars that follow it. The wait counts against its grace period.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stops_in_turn: bool,
     /// Applied when the container exits on its own.
     pub restart: RestartPolicy,
     /// Time from the beginning of a stop until SIGKILL.
@@ -70,6 +73,7 @@ impl ContainerPolicy {
         Self {
             role,
             counts_starts: false,
+            stops_in_turn: false,
             restart,
             stop_grace: spec.stop_grace(),
             health: spec.healthcheck.as_deref().cloned(),
@@ -154,6 +158,7 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
     }
     // A pod stays on its node, and its containers are restarted there.
     policy.counts_starts |= spec.template.pod.is_some();
+    policy.stops_in_turn = role == Role::Sidecar && spec.template.pod.is_some();
     if role == Role::Init {
         // The time that fencing allows for a shutdown does not include init containers.
         policy.stop_grace = DurationMs::ZERO;

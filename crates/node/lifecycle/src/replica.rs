@@ -88,6 +88,9 @@ pub struct Machine {
     /// The status message, if the node has evicted the replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     eviction: Option<String>,
+    /// When the sidecars that stop in turn began to do so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    turns_since: Option<Timestamp>,
     /// Set while a stop is delayed for connections.
     drain: Option<Drain>,
     #[serde(skip)]
@@ -127,6 +130,7 @@ impl Machine {
             unblocked: vec![false; count],
             is_fenced: false,
             eviction: None,
+            turns_since: None,
             drain: None,
             listening: Listening::default(),
             ready_since: None,
@@ -411,14 +415,35 @@ impl Machine {
         let is_supported = |role: Role| !role.is_auxiliary();
         let mut actions = self.step_all(is_supported, &stop, now);
         let is_their_turn = self.have_ended(is_supported);
-        let event = if is_their_turn { stop } else { ContainerEvent::Finish };
-        actions.extend(self.step_all(Role::is_auxiliary, &event, now));
+        for index in self.indexes() {
+            if self.role(index).is_auxiliary() {
+                let options = is_their_turn.then(|| self.auxiliary_stop(index, now)).flatten();
+                let event = options.map_or(ContainerEvent::Finish, ContainerEvent::Stop);
+                actions.extend(self.step_container(index, event, now));
+            }
+        }
         if self.have_ended(|_| true) {
             let end = end.unwrap_or_else(|| self.stopped());
             self.state = State::Releasing { end };
             actions.push(Action::Release);
         }
         actions
+    }
+
+    /// Returns how to stop an auxiliary container, or `None` while it waits for a later sidecar. All grace periods begin at once, so
+    /// that the stop takes no longer than fencing allows.
+    fn auxiliary_stop(&mut self, index: usize, now: Timestamp) -> Option<StopOptions> {
+        let policy = &self.policy.members[index].policy;
+        if !policy.stops_in_turn || policy.stop_grace == DurationMs::ZERO {
+            return Some(StopOptions::default());
+        }
+        let left = policy.stop_grace - now.since(*self.turns_since.get_or_insert(now));
+        let is_ahead = |other: usize| self.role(other) == Role::Sidecar && self.containers[other].has_process();
+        (left == DurationMs::ZERO || !self.indexes().skip(index + 1).any(is_ahead)).then_some(StopOptions {
+            // Zero would repeat the kill at every step.
+            grace: Some(left.max(DurationMs(1))),
+            signal: None,
+        })
     }
 
     fn step_all(&mut self, select: fn(Role) -> bool, event: &ContainerEvent, now: Timestamp) -> Vec<Action> {

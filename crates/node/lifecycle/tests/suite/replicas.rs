@@ -133,6 +133,27 @@ fn containers_start_in_order_and_auxiliary_ones_stop_last() {
 }
 
 #[test]
+fn sidecars_of_a_pod_stop_in_reverse_order_within_one_grace_period() {
+    let sidecar = ContainerPolicy {
+        stops_in_turn: true,
+        ..policy_for(Role::Sidecar)
+    };
+    let mut members = vec![sidecar.clone(); 3];
+    members.push(policy_for(Role::Service));
+    let mut fixture = Fixture::new(replica(members));
+    for index in 0..4 {
+        fixture.start(index);
+    }
+    assert_eq!(fixture.step(STOP), "G3");
+    assert_eq!(fixture.exit(3, 0), "G2");
+    let deadline = fixture.now.after(sidecar.stop_grace);
+    fixture.now = fixture.now.after(DurationMs(5));
+    assert_eq!(fixture.exit(2, 0), "G1");
+    assert_eq!((fixture.wake().as_str(), fixture.now), ("K1 G0", deadline));
+    assert_eq!(fixture.wake(), "K0");
+}
+
+#[test]
 fn containers_restart_on_their_own() {
     let mut fixture = Fixture::of(&[Role::Sidecar, Role::Service, Role::Service]);
     for index in 0..3 {

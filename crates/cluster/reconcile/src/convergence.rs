@@ -8,7 +8,7 @@ use gantry_model::spec::CronSpec;
 use gantry_model::{ServiceId, plural};
 use gantry_state::State;
 
-use crate::names::{not_serving_reason, replica_name, warning};
+use crate::names::{display_name, not_serving_reason, warning};
 use crate::retry::job_failure;
 use crate::strategy;
 use crate::tally::Tally;
@@ -110,7 +110,7 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     newest_first.retain(|one| seen.insert(one.slot));
     let first_problem = newest_first
         .iter()
-        .find_map(|one| Some(format!("{}: {}", replica_name(state, one), not_serving_reason(one)?)));
+        .find_map(|one| Some(format!("{}: {}", display_name(state, one), not_serving_reason(one)?)));
     let count = match ready.saturating_sub(updated) {
         _ if service.spec.mode.is_job() => format!("{updated} of {wanted} completed"),
         0 => format!("{ready} of {wanted} ready"),
@@ -129,7 +129,7 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     let failed = service.rollout.as_deref().filter(|rollout| rolled_back(Some(rollout)));
     let first_warning = newest_first
         .iter()
-        .find_map(|one| Some(format!("{}: {}", replica_name(state, one), warning(one)?)));
+        .find_map(|one| Some(format!("{}: {}", display_name(state, one), warning(one)?)));
     match (first_problem.filter(|_| updated < wanted).or(first_warning), failed) {
         (Some(first_problem), _) => format!("{count}; {first_problem}"),
         (_, Some(rollout)) => format!("{count}; the last update failed: {}", rollout.message),

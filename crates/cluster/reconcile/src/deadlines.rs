@@ -7,7 +7,7 @@ use gantry_model::{DurationMs, Timestamp};
 use gantry_state::State;
 
 use crate::depends::is_migration;
-use crate::names::replica_name;
+use crate::names::display_name;
 use crate::strategy::{available_at, config_of};
 use crate::tally::Tally;
 use crate::verdict::NO_ELIGIBLE_NODE;
@@ -46,7 +46,7 @@ pub(crate) fn crash_loop(state: &State, service: &Service, tally: &Tally<'_>, no
     if at < crash_loop_due(state, service, now) {
         return None;
     }
-    let (name, message) = (replica_name(state, replica), &replica.observed.message);
+    let (name, message) = (display_name(state, replica), &replica.observed.message);
     let text = format!("{name} is in a crash loop, restarted {restarts} times: {message}");
     Some(text.trim_end_matches(": ").to_string())
 }
@@ -163,7 +163,7 @@ impl<'a> Deadline<'a> {
         };
         let unscheduled = late.explanation.as_ref().filter(|_| late.node.is_none());
         let reason = unscheduled.map_or(late.observed.message.as_str(), |reason| &reason.summary);
-        let name = replica_name(state, late);
+        let name = display_name(state, late);
         let text = format!("{name} is not ready after the progress deadline of {deadline}: {reason}");
         text.trim_end_matches(": ").to_string()
     }

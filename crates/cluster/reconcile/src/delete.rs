@@ -133,5 +133,17 @@ fn delete_records(builder: &mut PlanBuilder<'_>) {
         builder.push(Op::Delete(Key::Revision(builder.service.id, number)));
     }
     builder.push(Op::Delete(Key::Service(builder.service.id)));
-    builder.record("deleted", "");
+    builder.record("deleted", kubernetes_object(builder.service).unwrap_or_default());
+}
+
+/// Returns the object of a service, such as `pods/web`. The Kubernetes API lists the events of the deleted service for it.
+fn kubernetes_object(service: &Service) -> Option<String> {
+    if service.owner.is_some() && service.spec.template.pod.is_some() {
+        return Some(format!("jobs/{}", service.name));
+    }
+    let owner = service.kubernetes_owner()?;
+    let OwnerKind::Generic(generic) = &owner.kind else {
+        return None;
+    };
+    Some(format!("{}/{}", generic.kind, owner.name))
 }

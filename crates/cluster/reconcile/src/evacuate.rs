@@ -5,7 +5,7 @@ use gantry_model::phase::Desired;
 use gantry_model::{NodeId, ReplicaId, plural};
 use gantry_state::State;
 
-use crate::names::replica_name;
+use crate::names::{display_name, replica_name};
 use crate::{budget, global, volumes};
 
 /// A replica that holds resources of the node.
@@ -38,7 +38,7 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
         });
         RemainingReplica {
             replica: one.id,
-            reason: format!("{}/{}: {reason}", one.namespace, replica_name(state, one)),
+            reason: format!("{}/{}: {reason}", one.namespace, display_name(state, one)),
             hint,
             stays,
         }

@@ -16,7 +16,7 @@ use crate::autoscale::EVENT_SCALED;
 use crate::blocker::Blocker;
 use crate::calendar::{local_time, next_run, time_zone};
 use crate::convergence::converged;
-use crate::names::{auxiliary_exit, last_exit, replica_name, replica_object};
+use crate::names::{auxiliary_exit, display_name, last_exit, pod_name, replica_object};
 use crate::names::{not_serving_reason, warning};
 use crate::{budget, depends, desired, fence, job_end, relocate, rollout, strategy, volumes};
 
@@ -215,7 +215,7 @@ impl<'a> ReasonList<'a> {
             replicas.sort_by_key(|one| one.slot);
             replicas.dedup_by_key(|one| one.slot);
             let named =
-                Vec::from_iter(replicas.iter().take(REPLICAS_NAMED).map(|one| replica_name(state, one))).join(", ");
+                Vec::from_iter(replicas.iter().take(REPLICAS_NAMED).map(|one| display_name(state, one))).join(", ");
             match replicas.len().saturating_sub(REPLICAS_NAMED) {
                 0 => format!("{named}: {reason}"),
                 more => format!("{named} and {more} more: {reason}"),
@@ -287,7 +287,7 @@ fn no_replicas_reason(service: &Service) -> String {
 }
 
 fn explain_replica(state: &State, replica: &Replica) -> Diagnosis {
-    let mut reasons = Vec::new();
+    let mut reasons = Vec::from_iter(pod_name(state, replica).map(|pod| format!("is the Kubernetes pod {pod}")));
     if replica.desired > Desired::Run {
         reasons.push(format!(
             "requested to {}: {}",
@@ -427,7 +427,7 @@ fn logs_hint(state: &State, replica: &Replica) -> String {
     let option = cause.map(|one| format!(" --container {}", one.name));
     format!(
         "see 'gantry logs {}{}'",
-        replica_name(state, replica),
+        display_name(state, replica),
         option.unwrap_or_default()
     )
 }

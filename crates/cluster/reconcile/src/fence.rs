@@ -13,7 +13,7 @@ use gantry_model::spec::{PodNaming, ServiceSpec};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::names::replica_name;
+use crate::names::display_name;
 use crate::placement_status::{may_still_run, node_is_live};
 
 /// Why a replica is evicted once it is guaranteed to have stopped.
@@ -95,7 +95,7 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
         .filter(|one| builder.is_exclusive() && time_until_fenced(builder, one).is_none());
     replicas.find_map(|one| {
         let (reason, hint) = explain(builder.view.state, one)?;
-        Some(format!("{}: {reason}; {hint}", replica_name(builder.view.state, one)))
+        Some(format!("{}: {reason}; {hint}", display_name(builder.view.state, one)))
     })
 }
 

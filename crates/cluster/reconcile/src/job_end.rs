@@ -10,7 +10,7 @@ use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::job_slot::{job_verdict, occupies};
-use crate::names::{last_exit, replica_name};
+use crate::names::{display_name, last_exit};
 use crate::plan::{DesiredSlots, Goal};
 use crate::slot::Verdict;
 use crate::{depends, fence};
@@ -159,7 +159,7 @@ fn last_exit_suffix(builder: &PlanBuilder<'_>) -> String {
     let ended = replicas.filter_map(|one| Some((one, describe_exit(one)?)));
     ended
         .max_by_key(|(one, _)| one.created_at)
-        .map(|(one, how)| format!("; {}: {how}", replica_name(builder.view.state, one)))
+        .map(|(one, how)| format!("; {}: {how}", display_name(builder.view.state, one)))
         .unwrap_or_default()
 }
 
@@ -183,13 +183,13 @@ fn permanent_failure(builder: &PlanBuilder<'_>, wanted: &DesiredSlots) -> Option
     }
     let one: &Replica = dead?;
     if builder.service.spec.is_one_off() && !one.desired_reason.is_empty() {
-        let name = replica_name(builder.view.state, one);
+        let name = display_name(builder.view.state, one);
         return Some(format!("{name} was stopped: {}", one.desired_reason));
     }
     Some(
         format!(
             "{} failed: {}",
-            replica_name(builder.view.state, one),
+            display_name(builder.view.state, one),
             one.observed.message
         )
         .trim_end_matches(": ")

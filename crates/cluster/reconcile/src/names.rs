@@ -18,6 +18,20 @@ pub fn replica_name(state: &State, replica: &Replica) -> String {
     )
 }
 
+/// Returns the name of a replica's Kubernetes pod. A one-off command has only a copy of the spec, and so not of the name.
+pub(crate) fn pod_name(state: &State, replica: &Replica) -> Option<String> {
+    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
+    // A submitted pod that is never restarted is a one-off too.
+    let is_copy = spec.is_one_off() && state.service(replica.service)?.kubernetes_owner().is_none();
+    let pod = spec.template.pod.as_ref().filter(|_| !is_copy)?;
+    Some(pod.pod_name(replica.id, replica.slot))
+}
+
+/// The name for messages. It is that of the pod if there is one, because `db.1` is the pod `db-0` and would be taken for `db-1`.
+pub(crate) fn display_name(state: &State, replica: &Replica) -> String {
+    pod_name(state, replica).unwrap_or_else(|| replica_name(state, replica))
+}
+
 /// The object part of a message: `replica shop/shipper.alpha`.
 pub(crate) fn replica_object(state: &State, replica: &Replica) -> String {
     format!("replica {}/{}", replica.namespace, replica_name(state, replica))

@@ -10,7 +10,7 @@ use gantry_state::State;
 
 use crate::blocker::{Blocker, blocked};
 use crate::desired::was_scaled_in;
-use crate::names::{last_exit, replica_name};
+use crate::names::{display_name, last_exit};
 
 /// What applying a service again does about its failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub(crate) fn failure(state: &State, service: &Service) -> Option<String> {
     let failed = latest.values().find(|one| has_failed_permanently(one))?;
     latest.values().all(is_over).then(|| {
         let how = last_exit(failed).unwrap_or_else(|| failed.observed.message.to_string());
-        format!("{}: {how}", replica_name(state, failed))
+        format!("{}: {how}", display_name(state, failed))
     })
 }
 

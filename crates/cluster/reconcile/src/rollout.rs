@@ -22,7 +22,7 @@ use crate::blocker::Blocker;
 use crate::builder::PlanBuilder;
 use crate::claims::unclaimed;
 use crate::desired::was_scaled_in;
-use crate::names::{auxiliary_exit, last_exit, replica_name};
+use crate::names::{auxiliary_exit, display_name, last_exit};
 use crate::placement_status::node_is_live;
 use crate::plan::{DesiredSlots, Goal};
 use crate::progress::{SlotProgress, progress};
@@ -435,7 +435,7 @@ fn describe_failure(builder: &PlanBuilder<'_>, id: ReplicaId) -> Option<String> 
     let reported = Some(&replica.observed.message).filter(|reported| !reported.is_empty() && describes_exit);
     let exit = || auxiliary_exit(replica).or_else(|| last_exit(replica));
     let how = reported.map(ToString::to_string).or_else(exit)?;
-    Some(format!("{}: {how}", replica_name(builder.view.state, replica)))
+    Some(format!("{}: {how}", display_name(builder.view.state, replica)))
 }
 
 /// Pauses a failed rollout or starts a rollback.

@@ -10,7 +10,7 @@ use gantry_model::{DurationMs, Text, Timestamp};
 use gantry_state::State;
 
 use crate::deadlines::{self, Deadline};
-use crate::names::{replica_name, warning};
+use crate::names::{display_name, warning};
 use crate::strategy;
 use crate::tally::Tally;
 use crate::verdict::{Verdict, is_migrating, rollout_cause, verdict};
@@ -159,10 +159,10 @@ impl Assessor<'_> {
         }
         let mut replicas = self.tally.replicas.iter();
         if let Some((replica, warning)) = replicas.find_map(|one| Some((one, warning(one)?))) {
-            text.push_str(&format!("; {} {warning}", replica_name(state, replica)));
+            text.push_str(&format!("; {} {warning}", display_name(state, replica)));
         }
         for replica in self.tally.skipped.iter().take(SKIPPED_NAMED_MAX) {
-            let (name, revision) = (replica_name(state, replica), replica.revision);
+            let (name, revision) = (display_name(state, replica), replica.revision);
             text.push_str(&format!(
                 "; {name} stays at revision {revision} while its node accepts no new replicas"
             ));

@@ -7,7 +7,7 @@ use gantry_model::spec::Replacement;
 use gantry_state::State;
 
 use crate::blocker::{Blocker, blocked};
-use crate::names::{not_serving_reason, replica_name};
+use crate::names::{display_name, not_serving_reason};
 use crate::retry::job_failure;
 use crate::tally::Tally;
 use crate::{depends, strategy};
@@ -120,7 +120,7 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
     let mut current = tally.replicas.iter().filter(is_current);
     let reason = current.find_map(|one| {
         let reason = not_serving_reason(one)?;
-        Some(format!("{}: {reason}", replica_name(state, one)))
+        Some(format!("{}: {reason}", display_name(state, one)))
     });
     // The slot of an exclusive replica that was stopped on an unreachable node stays empty.
     let unfenced = || {
@@ -128,7 +128,7 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
         stopped.find_map(|one| {
             Some(format!(
                 "{}: {}",
-                replica_name(state, one),
+                display_name(state, one),
                 crate::fence::explain(state, one)?.0
             ))
         })
@@ -162,6 +162,6 @@ fn permanent_failure(state: &State, service: &Service, tally: &Tally<'_>) -> Opt
         (gave_up || rejections.count() >= REJECTIONS_MAX).then_some(*last)
     });
     let first = failed.next()?;
-    let (count, name) = (plural(failed.count() + 1, "replica"), replica_name(state, first));
+    let (count, name) = (plural(failed.count() + 1, "replica"), display_name(state, first));
     Some(format!("{count} failed; {name}: {}", first.observed.message))
 }

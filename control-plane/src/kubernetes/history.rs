@@ -170,15 +170,13 @@ pub fn compare(resource: &ResourceType, before: Option<&State>, after: &State, m
     };
     // Only the last event has the version of the whole transaction, so each is encoded when the next one is found.
     let (mut events, mut last) = (Vec::new(), None);
+    let handler = handler::of(resource);
+    let mut render_before = before.map(|state| handler.renderer(state, resource));
+    let mut render_after = handler.renderer(after, resource);
     for same in entries.chunk_by(|left, right| left.key == right.key) {
-        let render = |state: &State| {
-            same.iter()
-                .find_map(|entry| handler::of(resource).render(state, resource, entry))
-        };
-        let steps = match (
-            before.and_then(render).map(|old| old.value),
-            render(after).map(|new| new.value),
-        ) {
+        let old = render_before.as_mut().and_then(|render| same.iter().find_map(render));
+        let new = same.iter().find_map(&mut render_after);
+        let steps = match (old.map(|old| old.value), new.map(|new| new.value)) {
             (old, new) if old == new => continue,
             (Some(old), Some(new)) if old.at("metadata.uid") != new.at("metadata.uid") => {
                 vec![(Some(old), None), (None, Some(new))]

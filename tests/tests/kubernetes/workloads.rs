@@ -131,10 +131,14 @@ fn jobs_end_and_pods_say_why_they_do_not_run() {
         "Never",
         "sleep 999",
     );
+    let probe = json!({"tcpSocket": {"port": 81}, "periodSeconds": 1});
+    let unready = json!({"spec": {"containers": [{"name": "unready", "readinessProbe": probe}]}});
     for line in [
         "create cronjob report --image=busybox:1 --schedule=@yearly -- true",
         "create job manual --from=cronjob/report",
         "run crashing --image=busybox:1 -- false",
+        "run missing --image=busybox:1 --command -- /missing",
+        &format!("run unready --image=busybox:1 --override-type=strategic --overrides={unready} -- sleep 999"),
         "run unpulled --image=127.0.0.1:1/app:1",
         r#"run unplaced --image=busybox:1 --overrides={"spec":{"nodeSelector":{"disk":"ssd"}}} -- sleep 999"#,
     ] {
@@ -152,6 +156,16 @@ fn jobs_end_and_pods_say_why_they_do_not_run() {
     }
     until_shown(&cluster, "get pod crashing", "CrashLoopBackOff");
     until_shown(&cluster, "get pod unpulled", "ImagePullBackOff");
+    until_shown(&cluster, "get pod missing", "RunContainerError");
+    for (pod, reason) in [
+        ("crashing", "BackOff"),
+        ("missing", "Failed"),
+        ("unpulled", "Failed"),
+        ("unready", "Unhealthy"),
+    ] {
+        let selector = format!("--field-selector=involvedObject.name={pod},reason={reason}");
+        until_shown(&cluster, &format!("get events {selector}"), "Warning");
+    }
     until_shown(&cluster, "describe pod unplaced", "FailedScheduling");
     kubectl(&cluster, "label node h2 disk=ssd");
     kubectl(&cluster, "wait --for=condition=Ready pod/unplaced");

@@ -1,16 +1,21 @@
-//! Events: views of the cluster's event history, and those that clients have created.
+//! Events: views of the cluster's event history and of the current problems of pods, and those that clients have created.
+
+mod subject;
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::explain::{Event, Explanation};
-use gantry_model::object::{Replica, Service};
+use gantry_kube_objects::{ResourceType, Status};
+use gantry_model::explain::Event;
+use gantry_model::object::{Replica, StopCause};
+use gantry_model::phase::Phase;
 use gantry_model::resource::Kind;
-use gantry_model::{DurationMs, Name};
-use gantry_reconcile::Blocker;
-use gantry_state::{Change, EVENT_WARNING, Key, Op, State, Table};
+use gantry_model::{DurationMs, ReplicaId, Timestamp};
+use gantry_state::{Change, EVENT_WARNING, Key, Object as Record, Op, State, Table};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid, workloads};
+use self::subject::Subjects;
+use crate::handler::Renderer;
+use crate::workloads::problems::{self, NODE_NOT_READY, PREEMPTED};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
 
 /// How long a created event is kept at least, as in kube-apiserver (`--event-ttl`).
 const RETENTION: DurationMs = DurationMs::secs(3600);
@@ -18,64 +23,85 @@ const RETENTION: DurationMs = DurationMs::secs(3600);
 /// Maximum number of created events in a namespace, so that they leave room for other objects.
 const CREATED_MAX: usize = 1000;
 
-/// The start of the name of a view, which continues with the event's sequence number.
+/// The start of the name of a view. It continues with the event's sequence number, or with the reason of a problem and the replica's id.
 const NAME_PREFIX: &str = "gantry.";
 
-/// The start of the name of the event that reports why a pod has no node, which continues with the replica's id. The history has no such
-/// events, so it exists only as long as the reason does.
-const UNSCHEDULABLE_PREFIX: &str = "gantry.unschedulable.";
+/// The kinds of events that are warnings, besides those that end with `failed` or `pressure`.
+const WARNINGS: [&str; 7] = [
+    EVENT_WARNING,
+    "rejected",
+    "lost",
+    "restarted",
+    "down",
+    "quarantined",
+    "rollout_blocked",
+];
+
+/// The content of an event that is not stored.
+struct View {
+    uid: String,
+    involved: Value,
+    reason: String,
+    message: String,
+    is_warning: bool,
+    at: Timestamp,
+}
 
 pub(crate) struct Events;
 
 impl Handler for Events {
     fn sources(&self) -> &'static [Source] {
-        &[Source::Resources(Kind::Generic), Source::Table(Table::Replica)]
+        &[
+            Source::Resources(Kind::Generic),
+            Source::Table(Table::Service),
+            Source::Table(Table::Replica),
+            Source::Table(Table::Node),
+        ]
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
         let view = recorded(state, key).and_then(|(event, _)| entry(&event));
-        let id = key
-            .name
-            .strip_prefix(UNSCHEDULABLE_PREFIX)
-            .and_then(|id| id.parse().ok());
-        let pending = id
-            .and_then(|id| unschedulable(state.replica(id)?))
-            .filter(|entry| entry.key == *key);
-        view.or(pending).or_else(|| document::find(state, resource, key))
+        let replica = problem_of(key).and_then(|id| state.replica(id));
+        let problem = replica.and_then(|replica| problem_entries(state, replica).find(|entry| entry.key == *key));
+        view.or(problem).or_else(|| document::find(state, resource, key))
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
         let mut entries = since(state, 0);
-        entries.extend(state.replicas().filter_map(unschedulable));
+        let replicas = state
+            .replicas()
+            .filter(|one| namespace.is_none_or(|namespace| one.namespace.as_str() == namespace));
+        entries.extend(replicas.flat_map(|replica| problem_entries(state, replica)));
         entries.retain(|entry| namespace.is_none_or(|namespace| entry.key.namespace == namespace));
         entries.extend(document::list(state, resource, namespace));
         entries
     }
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let (event, replica) = match entry.source {
-            Key::Cluster => recorded(state, &entry.key)?,
-            Key::Replica(id) => {
-                let replica = state.replica(id)?;
-                (failed_scheduling(replica)?, Some(replica))
-            }
-            _ => return document::render(state, resource, entry),
-        };
-        Some(Object {
-            value: render(state, &entry.key, &event, replica),
-            version: state.revision(),
-            written: 0,
-        })
+        render(state, resource, entry, &mut Subjects::new(state))
+    }
+
+    fn renderer<'a>(&'a self, state: &'a State, resource: &'a ResourceType) -> Renderer<'a> {
+        let mut subjects = Subjects::new(state);
+        Box::new(move |entry| render(state, resource, entry, &mut subjects))
     }
 
     fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
-        let entry = match change.key {
-            Key::Replica(id) => [before, after]
-                .into_iter()
-                .find_map(|state| unschedulable(state.replica(id)?)),
-            _ => document::entry_of(resource, &change.key),
+        let ids: Vec<ReplicaId> = match (&change.key, change.before.as_deref(), change.after.as_deref()) {
+            (Key::Replica(id), ..) => vec![*id],
+            (_, Some(Record::Service(old)), Some(Record::Service(new))) if old.pull != new.pull => {
+                after.replicas_of(new.id).map(|one| one.id).collect()
+            }
+            (_, Some(Record::Node(old)), Some(Record::Node(new))) if old.status == new.status => Vec::new(),
+            (Key::Node(id), ..) => after.replicas_on(*id).map(|one| one.id).collect(),
+            _ => return document::entry_of(resource, &change.key).into_iter().collect(),
         };
-        entry.into_iter().collect()
+        let mut entries = Vec::new();
+        for state in [before, after] {
+            let replicas = ids.iter().filter_map(|id| state.replica(*id));
+            entries.extend(replicas.flat_map(|replica| problem_entries(state, replica)));
+        }
+        entries
     }
 
     fn put(
@@ -117,7 +143,7 @@ pub fn since(state: &State, sequence: u64) -> Vec<Entry> {
 }
 
 fn check_created(resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
-    if sequence(key).is_none() && !key.name.starts_with(UNSCHEDULABLE_PREFIX) {
+    if sequence(key).is_none() && problem_of(key).is_none() {
         return Ok(());
     }
     Err(Status::forbidden(
@@ -150,66 +176,79 @@ fn recorded<'a>(state: &'a State, key: &ObjectKey) -> Option<(Event, Option<&'a 
     found.filter(|(event, _)| entry(event).is_some_and(|entry| entry.key == *key))
 }
 
-fn obstacle(replica: &Replica) -> Option<&Explanation> {
-    let why = replica.explanation.as_deref()?;
-    (replica.node.is_none() && replica.is_active() && Blocker::of(why).is_none()).then_some(why)
-}
-
-fn unschedulable(replica: &Replica) -> Option<Entry> {
-    obstacle(replica).map(|_| Entry {
-        key: ObjectKey::new(
-            replica.namespace.as_str(),
-            format!("{UNSCHEDULABLE_PREFIX}{}", replica.id),
-        ),
-        source: Key::Replica(replica.id),
-    })
-}
-
-fn failed_scheduling(replica: &Replica) -> Option<Event> {
-    Some(Event {
-        // This only determines the uid.
-        sequence: replica.id.0,
-        at: replica.created_at,
-        object: replica.object(),
-        kind: "failed_scheduling".into(),
-        message: obstacle(replica)?.to_string(),
-        actor: String::new(),
-    })
-}
-
-/// Splits an object such as `replica shop/web.2` into its kind, namespace and name. Events about other objects than these are only
-/// in the native API, whose permissions for them differ.
-fn subject(event: &Event) -> Option<(&str, &str, &str)> {
-    match event.object.split_once(' ')? {
-        ("node", name) => Some(("node", "default", name)),
-        (kind @ ("replica" | "service"), rest) => rest.split_once('/').map(|(namespace, name)| (kind, namespace, name)),
-        _ => None,
-    }
-}
-
 fn entry(event: &Event) -> Option<Entry> {
-    let (_, namespace, _) = subject(event)?;
+    let (_, namespace, _) = subject::split(event)?;
     Some(Entry {
         key: ObjectKey::new(namespace, format!("{NAME_PREFIX}{:016x}", event.sequence)),
         source: Key::Cluster,
     })
 }
 
-fn render(state: &State, key: &ObjectKey, event: &Event, replica: Option<&Replica>) -> Value {
-    let is_warning = [
-        EVENT_WARNING,
-        "rejected",
-        "lost",
-        "restarted",
-        "failed_scheduling",
-        "down",
-        "quarantined",
-        "rollout_blocked",
-    ]
-    .contains(&&*event.kind)
-        || event.kind.ends_with("failed")
-        || event.kind.ends_with("pressure");
-    let capitalized = event.kind.split('_').flat_map(|word| {
+fn problem_name(reason: &str, replica: ReplicaId) -> String {
+    format!("{NAME_PREFIX}{}.{replica}", reason.to_ascii_lowercase())
+}
+
+/// Returns the replica if this is the name of one of its possible problems.
+fn problem_of(key: &ObjectKey) -> Option<ReplicaId> {
+    let (reason, id) = key.name.strip_prefix(NAME_PREFIX)?.split_once('.')?;
+    let is_known = problems::REASONS.iter().any(|known| known.eq_ignore_ascii_case(reason));
+    id.parse().ok().filter(|_| is_known)
+}
+
+fn problem_entries<'a>(state: &State, replica: &'a Replica) -> impl Iterator<Item = Entry> + use<'a> {
+    problems::of(state, replica).into_iter().map(move |problem| Entry {
+        key: ObjectKey::new(replica.namespace.as_str(), problem_name(problem.reason, replica.id)),
+        source: Key::Replica(replica.id),
+    })
+}
+
+fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut Subjects<'_>) -> Option<Object> {
+    let key = &entry.key;
+    let view = match entry.source {
+        Key::Cluster => recorded(state, key).map(|(event, replica)| recorded_view(subjects, &event, replica))?,
+        Key::Replica(id) => problem_view(state, state.replica(id)?, key)?,
+        _ => return document::render(state, resource, entry),
+    };
+    let at = format_time(view.at.0);
+    let value = json!({
+        "kind": "Event",
+        "apiVersion": "v1",
+        "metadata": {"name": key.name, "namespace": key.namespace, "uid": view.uid, "creationTimestamp": at},
+        "involvedObject": view.involved,
+        "reason": view.reason,
+        "message": view.message,
+        "source": {"component": "gantry"},
+        "firstTimestamp": at,
+        "lastTimestamp": at,
+        "count": 1,
+        "type": if view.is_warning { "Warning" } else { "Normal" },
+        "eventTime": null,
+        "reportingComponent": "gantry",
+        "reportingInstance": "",
+    });
+    Some(Object {
+        value,
+        version: state.revision(),
+        written: 0,
+    })
+}
+
+fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<View> {
+    let mut all = problems::of(state, replica).into_iter();
+    let problem = all.find(|one| problem_name(one.reason, replica.id) == key.name)?;
+    Some(View {
+        uid: uid::of_view(replica.id.0, problem.reason),
+        involved: subject::pod(state, replica),
+        reason: problem.reason.to_string(),
+        message: problem.message,
+        is_warning: problem.reason != problems::WAITING,
+        at: problem.at,
+    })
+}
+
+fn recorded_view(subjects: &mut Subjects<'_>, event: &Event, replica: Option<&Replica>) -> View {
+    let (kind, cause) = (event.kind.as_str(), replica.and_then(forced_stop));
+    let capitalized = kind.split('_').flat_map(|word| {
         let mut letters = word.chars();
         letters
             .next()
@@ -217,80 +256,33 @@ fn render(state: &State, key: &ObjectKey, event: &Event, replica: Option<&Replic
             .into_iter()
             .chain(letters)
     });
-    let (involved, message) = match involved_object(state, event, replica) {
-        (involved, true) if !event.message.is_empty() => (involved, event.message.clone()),
-        (involved, true) => (involved, event.kind.replace('_', " ")),
-        (involved, _) if event.message.is_empty() => (involved, format!("{} {}", event.object, event.kind)),
-        (involved, _) => (involved, format!("{}: {}", event.object, event.message)),
+    let (involved, message) = subjects.resolve(event, replica);
+    let (reason, message) = match (cause, kind) {
+        (Some(cause), _) => (cause.to_string(), message),
+        (None, "pause") => ("NodeNotSchedulable".to_string(), "cordoned".to_string()),
+        (None, "active") => ("NodeSchedulable".to_string(), "uncordoned".to_string()),
+        (None, _) => (capitalized.collect(), message),
     };
-    let at = format_time(event.at.0);
-    json!({
-        "kind": "Event",
-        "apiVersion": "v1",
-        "metadata": {
-            "name": key.name, "namespace": key.namespace, "uid": uid::of_view(event.sequence, "Event"), "creationTimestamp": at,
-        },
-        "involvedObject": involved,
-        "reason": capitalized.collect::<String>(),
-        "message": message,
-        "source": {"component": "gantry"},
-        "firstTimestamp": at,
-        "lastTimestamp": at,
-        "count": 1,
-        "type": if is_warning { "Warning" } else { "Normal" },
-        "eventTime": null,
-        "reportingComponent": "gantry",
-        "reportingInstance": "",
-    })
-}
-
-/// Returns the object that an event is listed for, and whether that is its subject. An event that names only the slot of a replica is
-/// listed for its workload.
-fn involved_object(state: &State, event: &Event, replica: Option<&Replica>) -> (Value, bool) {
-    let (kind, namespace, name) = subject(event).unwrap_or_default();
-    let reference = |kind: &str, name: &str, uid: String| {
-        let resource = ResourceType::named(kind);
-        let mut reference = json!({"kind": kind, "name": name, "apiVersion": resource.api_version()});
-        reference.set_or_omit("namespace", if resource.is_namespaced { namespace } else { "" });
-        reference.set_or_omit("uid", uid);
-        reference
-    };
-    if kind == "node" {
-        // kubectl describes a node with the events whose uid is its name.
-        return (reference("Node", name, name.to_string()), true);
-    }
-    let service_name = name
-        .rsplit_once('.')
-        .filter(|_| kind == "replica")
-        .map_or(name, |(service, _)| service);
-    let names = Name::new(namespace).ok().zip(Name::new(service_name).ok());
-    let service = names.and_then(|(namespace, name)| state.service_named(&namespace, &name));
-    if let Some(replica) = replica.or_else(|| restarted(state, service?, event)) {
-        let (name, uid) = (
-            workloads::pods::name_of(state, replica),
-            workloads::pods::uid_in(state, replica),
-        );
-        return (reference("Pod", &name, uid), true);
-    }
-    match service {
-        Some(service) => {
-            let (workload, name, uid) = workloads::object_of(state, service);
-            (reference(workload, &name, uid), kind == "service")
-        }
-        None => (reference("Namespace", namespace, String::new()), false),
+    View {
+        uid: uid::of_view(event.sequence, "Event"),
+        involved,
+        reason,
+        message,
+        is_warning: cause.is_some()
+            || WARNINGS.contains(&kind)
+            || kind.ends_with("failed")
+            || kind.ends_with("pressure"),
+        at: event.at,
     }
 }
 
-/// Returns the replica that a restart is about, if only one of its slot can be meant.
-fn restarted<'a>(state: &'a State, service: &Service, event: &Event) -> Option<&'a Replica> {
-    if event.kind != "restarted" {
-        return None;
+/// Returns the reason of a stop that no user has asked for.
+fn forced_stop(replica: &Replica) -> Option<&'static str> {
+    let reason = Some(&replica.desired_reason).filter(|_| replica.observed.phase == Phase::Stopped)?;
+    if reason.is(StopCause::Preempted) {
+        return Some(PREEMPTED);
     }
-    let is_meant = |one: &&Replica| {
-        let was_alive =
-            one.created_at <= event.at && (!one.observed.phase.is_terminal() || one.observed.at >= event.at);
-        was_alive && one.observed.total_restarts() > 0 && one.object() == event.object
-    };
-    let mut candidates = state.replicas_of(service.id).filter(is_meant);
-    candidates.next().filter(|_| candidates.next().is_none())
+    let text = reason.to_string();
+    let is_fenced = replica.observed.message.ends_with("the node lost its lease");
+    (is_fenced || (text.starts_with("node ") && text.ends_with(" is down"))).then_some(NODE_NOT_READY)
 }

@@ -43,6 +43,8 @@ pub mod version;
 
 mod webhooks;
 
+mod wording;
+
 pub mod workloads;
 
 mod write;

@@ -9,6 +9,8 @@ use gantry_leader::admission::{self, Decision};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 
+use crate::wording;
+
 /// Maximum number of warnings of one request. Each becomes a response header.
 const WARNINGS_MAX: usize = 32;
 
@@ -70,7 +72,7 @@ impl<'a> Write<'a> {
     /// See [`Self::add`].
     pub fn add_decision(&mut self, decision: Decision) -> Result<(), Status> {
         for warning in decision.warnings() {
-            self.warn(warning);
+            self.warn(wording::message(&warning));
         }
         self.add(decision.transaction)
     }
@@ -127,13 +129,14 @@ impl<'a> Write<'a> {
 /// Converts an error of the native API about an object. 503 means that a retry may succeed.
 #[must_use]
 pub fn status_of(resource: &ResourceType, name: &str, error: &ApiError) -> Status {
+    let message = wording::error(name, error);
     match error.code {
         // A 404 or 409 would be taken to be about the object itself.
         ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::AlreadyExists | ErrorCode::Conflict => {
-            let cause = FieldError::new("spec", "FieldValueInvalid", "Invalid value", error);
+            let cause = FieldError::new("spec", "FieldValueInvalid", "Invalid value", &message);
             Status::invalid(resource, name, &[cause])
         }
-        ErrorCode::Denied | ErrorCode::Exhausted => Status::forbidden(resource, name, error),
+        ErrorCode::Denied | ErrorCode::Exhausted => Status::forbidden(resource, name, message),
         ErrorCode::Unavailable => Status::new(503, "ServiceUnavailable", error.to_string()),
         ErrorCode::Timeout => Status::new(504, "Timeout", error.to_string()),
         ErrorCode::Internal => Status::internal(error),

@@ -8,6 +8,7 @@ mod objects;
 mod pod_status;
 pub mod pods;
 pub(crate) mod priority;
+pub(crate) mod problems;
 mod revisions;
 mod service;
 mod spec;

@@ -10,6 +10,8 @@ use gantry_model::system_ports::host_of;
 use gantry_reconcile::Blocker;
 use serde_json::{Value, json};
 
+use crate::wording;
+
 /// The exit code of a container that could not be started, as containerd reports it.
 const START_ERROR: i32 = 128;
 
@@ -41,7 +43,7 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
     };
     let mut status = json!({"phase": phase, "conditions": pod.conditions(node), "qosClass": qos_class(spec)});
     if phase == "Failed" {
-        status.set_or_omit("message", observed.message.as_str());
+        status.set_or_omit("message", wording::outcome(replica));
     }
     if let Some(node) = node {
         let host = host_of(&node.address);
@@ -56,7 +58,7 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
         status.set_or_omit("podIP", own);
         status.set_or_omit("startTime", replica.assigned_at.get().map(|at| format_time(at.0)));
     }
-    if replica.node.is_some() || pod.awaits_images() {
+    if replica.node.is_some() || awaits_images(spec, replica) {
         let statuses = |list: &[Container]| {
             let found = |own: &Container| Some(pod.container(own, containers.iter().find(|one| one.name == own.name)?));
             list.iter().filter_map(found).collect::<Value>()
@@ -99,12 +101,44 @@ fn condition(kind: &str, since: Timestamp, obstacle: Option<(&str, &str)>) -> Va
     condition
 }
 
-impl Pod<'_> {
-    /// Images are pulled before a replica is placed.
-    fn awaits_images(&self) -> bool {
-        self.replica.node.is_none() && self.spec.image_pull.pending
-    }
+/// Images are pulled before a replica is placed.
+fn awaits_images(spec: &ServiceSpec, replica: &Replica) -> bool {
+    replica.node.is_none() && spec.image_pull.pending
+}
 
+/// Returns the reason and the message of a container that does not run.
+pub(super) fn waiting(
+    service: &Service,
+    spec: &ServiceSpec,
+    replica: &Replica,
+    observed: &ObservedContainer,
+) -> (&'static str, String) {
+    let is_next = |one: &Container| one.name == observed.name && service.next_pull() == Some(one.spec.image.as_str());
+    let mut containers = spec.template.init_containers.iter().chain(&spec.template.containers);
+    if awaits_images(spec, replica) && containers.any(is_next) {
+        let reason = match service.pull.attempts {
+            0 => "ContainerCreating",
+            1 => "ErrImagePull",
+            _ => "ImagePullBackOff",
+        };
+        return (reason, service.describe_pull().unwrap_or_default());
+    }
+    let own = observed.message.as_str();
+    let misconfigured = [&observed.message, &replica.observed.message].map(|text| text.split_once(CONFIG_ERROR));
+    let (reason, message) =
+        match misconfigured[0].or(misconfigured[1].filter(|_| replica.observed.containers.is_empty())) {
+            Some((_, why)) => ("CreateContainerConfigError", why),
+            None if observed.last_exit.is_some() => ("CrashLoopBackOff", own),
+            // It was restarted without having exited, so its start has failed.
+            None if observed.restarts > 0 => ("RunContainerError", own),
+            None if own.contains("; retrying in ") => ("CreateContainerError", own),
+            None if !spec.template.init_containers.is_empty() => ("PodInitializing", ""),
+            None => ("ContainerCreating", own),
+        };
+    (reason, message.to_string())
+}
+
+impl Pod<'_> {
     fn conditions(&self, node: Option<&Node>) -> Vec<Value> {
         let (replica, observed) = (self.replica, &self.replica.observed);
         let Some(assigned_at) = replica.assigned_at.get().filter(|_| replica.node.is_some()) else {
@@ -114,7 +148,11 @@ impl Pod<'_> {
                 } else {
                     "Unschedulable"
                 };
-                condition("PodScheduled", replica.created_at, Some((reason, &why.to_string())))
+                condition(
+                    "PodScheduled",
+                    replica.created_at,
+                    Some((reason, &wording::explanation(self.service, why))),
+                )
             });
             return conditions.collect();
         };
@@ -179,7 +217,11 @@ impl Pod<'_> {
         }
         match observed.started_at.filter(|_| is_running) {
             Some(at) => status.set("state.running.startedAt", format_time(at.0)),
-            None => status.set("state.waiting", self.waiting(container, observed)),
+            None => {
+                let (reason, message) = waiting(self.service, self.spec, self.replica, observed);
+                status.set("state.waiting.reason", reason);
+                status.set_or_omit("state.waiting.message", message);
+            }
         }
         status
     }
@@ -203,26 +245,5 @@ impl Pod<'_> {
             .filter(|at| *at <= exit.at)
             .map(|at| format_time(at.0));
         json!({"exitCode": exit.code, "reason": reason, "startedAt": started_at, "finishedAt": format_time(exit.at.0)})
-    }
-
-    fn waiting(&self, container: &Container, observed: &ObservedContainer) -> Value {
-        let is_pulled = self.awaits_images() && self.service.next_pull() == Some(container.spec.image.as_str());
-        let pull = self.service.describe_pull().unwrap_or_default();
-        let misconfigured =
-            [&observed.message, &self.replica.observed.message].map(|text| text.split_once(CONFIG_ERROR));
-        let misconfigured =
-            misconfigured[0].or(misconfigured[1].filter(|_| self.replica.observed.containers.is_empty()));
-        let (reason, message) = match misconfigured {
-            _ if is_pulled && self.service.pull.attempts == 1 => ("ErrImagePull", pull.as_str()),
-            _ if is_pulled && self.service.pull.attempts > 1 => ("ImagePullBackOff", pull.as_str()),
-            _ if is_pulled => ("ContainerCreating", pull.as_str()),
-            Some((_, why)) => ("CreateContainerConfigError", why),
-            None if observed.last_exit.is_some() => ("CrashLoopBackOff", observed.message.as_str()),
-            None if !self.spec.template.init_containers.is_empty() => ("PodInitializing", ""),
-            None => ("ContainerCreating", observed.message.as_str()),
-        };
-        let mut waiting = json!({"reason": reason});
-        waiting.set_or_omit("message", message);
-        waiting
     }
 }

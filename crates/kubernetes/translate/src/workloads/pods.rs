@@ -95,7 +95,7 @@ pub fn is_visible(state: &State, replica: &Replica) -> bool {
     }
 }
 
-pub(super) fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {
+pub(crate) fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {
     Some(&state.revision_of(replica.service, replica.revision)?.spec)
 }
 

@@ -39,6 +39,20 @@ pub(crate) fn native(value: i64) -> i32 {
     magnitude.min(PRIORITY_MAX) * if value < 0 { -1 } else { 1 }
 }
 
+/// Returns a warning if another class has a different value, but the same native priority.
+fn collision(state: &State, new: &Value) -> Option<String> {
+    let value = new.integer("value")?;
+    let classes = document::read_all(state, "PriorityClass", None);
+    let mut values = classes
+        .iter()
+        .filter_map(|one| Some((one.text("metadata.name"), one.integer("value")?)));
+    let (name, other) = values.find(|(_, other)| *other != value && native(*other) == native(value))?;
+    Some(format!(
+        "value: Gantry keeps only the first two digits, so this class has the same priority as {name} ({other}), and their pods do not \
+         preempt each other"
+    ))
+}
+
 fn built_in(name: &str) -> Option<i64> {
     BUILT_IN.iter().find(|(own, _)| *own == name).map(|(_, value)| *value)
 }
@@ -84,10 +98,15 @@ impl Handler for PriorityClasses {
         write: &mut Write<'_>,
         resource: &ResourceType,
         _: &str,
-        _: Option<&Value>,
+        old: Option<&Value>,
         new: &Value,
     ) -> Result<(), Status> {
         check_is_submitted(resource, new)?;
+        if old.is_none()
+            && let Some(warning) = collision(write.state(), new)
+        {
+            write.warn(warning);
+        }
         document::put(write, resource, new)
     }
 

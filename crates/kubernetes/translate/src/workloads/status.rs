@@ -17,7 +17,7 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::template;
-use crate::uid;
+use crate::{uid, wording};
 
 /// A service with its stored status.
 struct Progress<'a> {
@@ -196,7 +196,8 @@ impl Progress<'_> {
             _ => ("True", "ReplicaSetUpdated"),
         };
         let since = self.since(ConditionKind::Converged);
-        let progress = condition(("Progressing", holds), reason, self.message(), since, "lastUpdateTime");
+        let message = wording::about(self.service, self.message());
+        let progress = condition(("Progressing", holds), reason, &message, since, "lastUpdateTime");
         status.set("conditions", vec![availability, progress]);
         status
     }
@@ -276,7 +277,15 @@ impl Progress<'_> {
 
     fn job_conditions(&self) -> Vec<Value> {
         let (service, job) = (self.service, &self.service.job);
-        let holding = |kind, reason, message, at| condition((kind, "True"), reason, message, at, "lastProbeTime");
+        let holding = |kind, reason, message, at| {
+            condition(
+                (kind, "True"),
+                reason,
+                &wording::about(service, message),
+                at,
+                "lastProbeTime",
+            )
+        };
         let Some(end) = job.ended.as_ref().filter(|_| job.revision == service.revision) else {
             let suspended = holding("Suspended", "JobSuspended", "Job suspended", service.updated_at);
             return Vec::from_iter((service.suspension == Some(Suspension::Stopped)).then_some(suspended));

@@ -86,20 +86,17 @@ pub async fn collection(request: &Request, body: Body) -> Result<Response, Statu
 
 /// Deletes a pod unless a disruption budget forbids it.
 pub async fn evict(request: &Request, body: Body) -> Result<Response, Status> {
-    let eviction = decode_body(request, body, ("policy/v1", "Eviction")).await?;
-    if eviction.text("metadata.name") != request.target.name {
-        return Err(Status::bad_request(
-            "name in URL does not match name in Eviction object",
-        ));
-    }
-    let mut deletion = Deletion::new(request, eviction.at("deleteOptions"))?;
-    deletion.options.is_eviction = true;
+    let mut eviction = decode_body(request, body, ("policy/v1", "Eviction")).await?;
+    let mut deletion = Deletion::of_eviction(request, &eviction)?;
     let (state, name) = (request.context.raft.state(), &request.target.name);
     if let Some(admission) = Admission::of(request, &state, Operation::Create, name, deletion.is_dry_run) {
-        let mut eviction = eviction.clone();
         eviction.set("apiVersion", "policy/v1");
         eviction.set("kind", "Eviction");
-        admission.check(&Value::Null, &eviction).await?;
+        admission.admit(&mut eviction).await?;
+        let is_dry_run = deletion.is_dry_run;
+        deletion = Deletion::of_eviction(request, &eviction)?;
+        // A webhook cannot turn a dry run into an eviction.
+        deletion.is_dry_run |= is_dry_run;
     }
     deletion.run(request, &request.target.key()).await?;
     let mut status = success();
@@ -110,6 +107,17 @@ pub async fn evict(request: &Request, body: Body) -> Result<Response, Status> {
 const UID_MISMATCH: &str = "does not match the UID in record";
 
 impl Deletion {
+    fn of_eviction(request: &Request, eviction: &Value) -> Result<Self, Status> {
+        if eviction.text("metadata.name") != request.target.name {
+            return Err(Status::bad_request(
+                "name in URL does not match name in Eviction object",
+            ));
+        }
+        let mut deletion = Self::new(request, eviction.at("deleteOptions"))?;
+        deletion.options.is_eviction = true;
+        Ok(deletion)
+    }
+
     /// Reads each option from the body or else from the query.
     fn new(request: &Request, body: &Value) -> Result<Self, Status> {
         let (query, field) = (&request.query, "propagationPolicy");

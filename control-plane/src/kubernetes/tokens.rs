@@ -37,7 +37,9 @@ pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
     let is_dry_run = is_dry_run("CreateOptions", request.query.all("dryRun"))?;
     let account = request.find(&state, &request.target.key())?;
     if let Some(admission) = Admission::of(request, &state, Operation::Create, &request.target.name, is_dry_run) {
-        admission.check(&Value::Null, &asked).await?;
+        asked.set("metadata.name", request.target.name.as_str());
+        asked.set("metadata.namespace", request.target.namespace.as_str());
+        admission.admit(&mut asked).await?;
     }
     let issue = || accounts::issue(&state, request.context.env.as_ref(), &account.value, &mut asked);
     request.compute(cost_of(&bytes), issue).await?;

@@ -139,7 +139,13 @@ impl<'a> Admission<'a> {
         join_all(calls).await.into_iter().collect()
     }
 
-    /// Calls all webhooks for an operation that stores no object. A patch is an error.
+    /// Calls all webhooks for a body that is carried out instead of stored, such as an eviction.
+    pub async fn admit(&self, body: &mut Value) -> Result<(), Status> {
+        self.mutate(&Value::Null, body).await?;
+        self.validate(&Value::Null, body).await
+    }
+
+    /// Calls all webhooks for a deletion or a connection. A patch is an error.
     pub async fn check(&self, old: &Value, new: &Value) -> Result<(), Status> {
         let mut mutated = new.clone();
         self.mutate(old, &mut mutated).await?;

@@ -9,14 +9,14 @@ use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio_rustls::TlsConnector;
 
 static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> =
     LazyLock::new(|| roots(rustls_native_certs::load_native_certs().certs));
 
 /// Like Go, and unlike `webpki`, this accepts a server that presents a certificate of the bundle itself, even if that is marked as a
-/// CA. `openssl req -x509` makes such certificates. Only their name is checked.
+/// CA. `openssl req -x509` makes such certificates. Only their validity period and name are checked.
 #[derive(Debug)]
 struct Verifier {
     bundle: Vec<CertificateDer<'static>>,
@@ -52,6 +52,18 @@ fn roots(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
     Arc::new(roots)
 }
 
+fn verify_period(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let (period, now) = (parsed.validity(), i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+    if now < period.not_before.timestamp() {
+        Err(CertificateError::NotValidYet)
+    } else if now > period.not_after.timestamp() {
+        Err(CertificateError::Expired)
+    } else {
+        Ok(())
+    }
+}
+
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
@@ -62,6 +74,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if self.bundle.iter().any(|one| one[..] == leaf[..]) {
+            verify_period(leaf, now)?;
             return verify_server_name(&ParsedCertificate::try_from(leaf)?, name)
                 .map(|()| ServerCertVerified::assertion());
         }

@@ -2,8 +2,11 @@
 
 mod accounts;
 mod example;
+mod k9s;
 mod kubeconfig;
 mod manifests;
+mod operator;
+mod webhooks;
 
 mod storage;
 

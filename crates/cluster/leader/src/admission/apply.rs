@@ -82,9 +82,15 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     // A one-off command gets the new content at once, and running services when they are next applied.
     builder.defers_rotation = application.services.values().any(ServiceSpec::is_one_off);
     let data = data::resolve(&mut builder, application)?;
-    let decided = |service: &&Service| prune || application.services.contains_key(&service.name);
-    let decided = state.services_in(&application.namespace).filter(decided);
-    builder.ingress.release(decided.map(|service| service.id));
+    let decided: Vec<&Service> = match prune {
+        true => state.services_in(namespace).collect(),
+        false => application
+            .services
+            .keys()
+            .filter_map(|name| state.service_named(namespace, name))
+            .collect(),
+    };
+    builder.ingress.release(decided.iter().map(|service| service.id));
     let external_volumes = external::Volumes::of(application);
     for (name, spec) in &application.services {
         let mut spec = spec.clone();
@@ -114,7 +120,9 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         let is_kept = is_kept || service.spec.template.pod.is_some();
         !named && !service.deleting && service.owner.is_none() && !is_kept
     };
-    for service in state.services_in(&application.namespace).filter(is_unlisted) {
+    // A Kubernetes object is not a manifest of its namespace, which may have thousands of them.
+    let others = builder.owner.is_none().then(|| state.services_in(namespace));
+    for service in others.into_iter().flatten().filter(is_unlisted) {
         if prune {
             delete_service(&mut builder, service.clone(), Some("no longer in the manifest"));
         } else {

@@ -154,14 +154,16 @@ impl Page {
 
     /// Appends the next items, and returns whether that completed the page.
     fn fill(&mut self, buffer: &mut Vec<u8>) -> bool {
-        for object in self.selection.take(&mut self.cursor, self.room.min(BATCH_MAX)) {
-            if self.last.replace(ObjectKey::of(&object)).is_some() {
+        let count = self.room.min(BATCH_MAX);
+        let items = self
+            .selection
+            .take_items(&mut self.cursor, count, self.format, self.now_ms);
+        buffer.reserve(items.iter().map(|(_, json)| json.len() + 1).sum());
+        for (key, json) in items {
+            if self.last.replace(key).is_some() {
                 buffer.push(b',');
             }
-            append(
-                buffer,
-                &self.format.item(&self.selection.served.resource, object, self.now_ms),
-            );
+            buffer.extend_from_slice(&json);
             self.room -= 1;
         }
         let is_complete = self.room == 0 || self.cursor.remaining() == 0;

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use gantry_kube_objects::Status;
 use gantry_kube_objects::selector::{FieldSelector, LabelSelector};
-use gantry_kube_translate::{Entry, ObjectKey, handler, operations};
+use gantry_kube_translate::{Entry, Object, ObjectKey, handler, operations};
 use gantry_state::State;
 use serde_json::Value;
 
 use super::catalog::Served;
+use super::format::Format;
 use super::request::Request;
+use super::response::append;
 
 /// Number of objects that are rendered before the task yields. A pod takes about 30 µs.
 pub const BATCH_MAX: usize = 64;
@@ -62,20 +64,52 @@ impl Selection {
     /// Advances by up to `count` candidates, and returns the selected objects among them.
     pub fn take(&self, cursor: &mut Cursor, count: usize) -> Vec<Value> {
         let (resource, state) = (&self.served.resource, &cursor.state);
+        let mut render = handler::of(resource).renderer(state, resource);
+        let candidates = cursor.entries.by_ref().take(count);
+        let candidates = candidates.filter(|entry| self.selects(state, entry) != Some(false));
+        candidates.filter_map(|entry| self.select(render(&entry)?)).collect()
+    }
+
+    /// Like [`Self::take`], but returns the keys of the objects and their JSON as items of a list.
+    pub fn take_items(
+        &self,
+        cursor: &mut Cursor,
+        count: usize,
+        format: Format,
+        now_ms: u64,
+    ) -> Vec<(ObjectKey, Vec<u8>)> {
+        let (resource, state) = (&self.served.resource, &cursor.state);
         let handler = handler::of(resource);
-        let mut render = handler.renderer(state, resource);
-        let select = |entry: Entry| {
-            if !self.labels.is_everything()
-                && handler
-                    .labels(state, &entry)
-                    .is_some_and(|labels| !self.labels.matches(labels))
-            {
-                return None;
-            }
-            let object = self.served.present(render(&entry)?);
-            (self.labels.matches_json(&object["metadata"]["labels"]) && self.fields.matches(&object)).then_some(object)
+        let (mut render, mut encode) = (handler.renderer(state, resource), handler.encoder(state));
+        let item = |entry: Entry| {
+            let encoded = match self.selects(state, &entry) {
+                Some(false) => return None,
+                Some(true) if format == Format::Object => encode(&entry),
+                Some(true) | None => None,
+            };
+            let json = encoded.or_else(|| {
+                let (object, mut json) = (self.select(render(&entry)?)?, Vec::new());
+                append(&mut json, &format.item(resource, object, now_ms));
+                Some(json)
+            })?;
+            Some((entry.key, json))
         };
-        cursor.entries.by_ref().take(count).filter_map(select).collect()
+        cursor.entries.by_ref().take(count).filter_map(item).collect()
+    }
+
+    /// Returns whether the selectors match a candidate, if that is known without rendering it.
+    fn selects(&self, state: &State, entry: &Entry) -> Option<bool> {
+        let handler = handler::of(&self.served.resource);
+        if !self.labels.is_everything() && !self.labels.matches(handler.labels(state, entry)?) {
+            return Some(false);
+        }
+        self.fields.is_everything().then_some(true)
+    }
+
+    /// Returns an object as clients see it, if the selectors match it.
+    fn select(&self, object: Object) -> Option<Value> {
+        let object = self.served.present(object);
+        (self.labels.matches_json(&object["metadata"]["labels"]) && self.fields.matches(&object)).then_some(object)
     }
 }
 

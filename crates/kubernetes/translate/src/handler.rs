@@ -72,6 +72,10 @@ pub enum Propagation {
 /// Renders the entries of one state.
 pub type Renderer<'a> = Box<dyn FnMut(&Entry) -> Option<Object> + Send + 'a>;
 
+/// Encodes the entries of one state as items of a list: JSON with a resource version, and without `kind` and `apiVersion`. `None` means
+/// that the entry must be rendered instead.
+pub type Encoder<'a> = Box<dyn FnMut(&Entry) -> Option<Vec<u8>> + Send + 'a>;
+
 /// The behavior of a kind. The default methods store objects as documents without any effect.
 pub trait Handler: Sync {
     /// Returns everything that the other read methods depend on.
@@ -97,6 +101,11 @@ pub trait Handler: Sync {
     /// Returns a function that is like [`Self::render`], but may share work between the objects of a list.
     fn renderer<'a>(&'a self, state: &'a State, resource: &'a ResourceType) -> Renderer<'a> {
         Box::new(move |entry| self.render(state, resource, entry))
+    }
+
+    /// Returns a function that encodes the objects for which that is much cheaper than rendering them.
+    fn encoder<'a>(&'a self, _state: &'a State) -> Encoder<'a> {
+        Box::new(|_| None)
     }
 
     /// Returns the labels of an object if that is much cheaper than rendering it, so that a selector can skip it.

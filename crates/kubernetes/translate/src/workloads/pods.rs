@@ -3,6 +3,8 @@
 //! A generated name ends with the replica's id. The name of a submitted pod or of an ordinal is shared by successive replicas, and
 //! stands for the one that may still run.
 
+mod encoding;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -20,7 +22,7 @@ use super::template::{self, set_entry};
 use super::{
     entry, eviction, identity, is_orphan, pod_status, put_document, revisions, service, service_of, services, views,
 };
-use crate::handler::Renderer;
+use crate::handler::{Encoder, Renderer};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
 
 /// The handler of pods.
@@ -173,6 +175,10 @@ impl Handler for Pods {
         Box::new(move |entry| render(state, resource, entry, &mut prototypes))
     }
 
+    fn encoder<'a>(&'a self, state: &'a State) -> Encoder<'a> {
+        encoding::encoder(state)
+    }
+
     fn labels<'a>(&self, state: &'a State, entry: &Entry) -> Option<&'a BTreeMap<String, String>> {
         match &entry.source {
             Key::Resource(key) => state.resource(key).map(|stored| &stored.metadata.labels),
@@ -262,9 +268,12 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
         Key::Replica(id) => state.replica(id).filter(|one| is_visible(state, one)),
         _ => replica_named(state, &entry.key.namespace, &entry.key.name),
     };
-    let mut object = match document::render(state, resource, entry) {
-        Some(submitted) => submitted,
-        None => view(state, replica?, &entry.key.name, prototypes)?,
+    let Some(mut object) = document::render(state, resource, entry) else {
+        let replica = replica?;
+        let (service, spec) = (state.service(replica.service)?, spec_of(state, replica)?);
+        let prototype = prototypes.entry((service.id, replica.revision));
+        let prototype = prototype.or_insert_with(|| prototype_of(service, spec));
+        return view(state, replica, &entry.key.name, prototype.clone());
     };
     let Some(replica) = replica else {
         let phase = if object.value.has("metadata.deletionTimestamp") {
@@ -275,6 +284,12 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
         object.value.set("status.phase", phase);
         return Some(object);
     };
+    crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
+    with_status(state, replica, object)
+}
+
+/// Adds the node and the status of a pod's replica.
+fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<Object> {
     let (service, node) = (
         state.service(replica.service)?,
         replica.node.and_then(|id| state.node(id)),
@@ -282,7 +297,6 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
     if let Some(node) = node {
         object.value.set("spec.nodeName", node.name.as_str());
     }
-    crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
     let status = pod_status::of(service, spec_of(state, replica)?, replica, node);
     object.value.set("status", status);
     if let Some(why) = eviction::explain_unreachable(state, replica) {
@@ -303,11 +317,9 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
     Some(object)
 }
 
-/// Renders the metadata and spec of a pod that is not stored.
-fn view(state: &State, replica: &Replica, name: &str, prototypes: &mut Prototypes) -> Option<Object> {
+/// Renders a pod that is not stored, by adding its own fields to `pod`, which has those of its revision.
+fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<Object> {
     let (service, spec) = (state.service(replica.service)?, spec_of(state, replica)?);
-    let prototype = prototypes.entry((service.id, replica.revision));
-    let mut pod = prototype.or_insert_with(|| prototype_of(service, spec)).clone();
     pod.set("metadata.name", name);
     pod.set("metadata.uid", uid_in(state, replica));
     pod.set("metadata.creationTimestamp", format_time(replica.created_at.0));
@@ -321,11 +333,12 @@ fn view(state: &State, replica: &Replica, name: &str, prototypes: &mut Prototype
     if let Some(naming @ PodNaming::Ordinal { .. }) = naming_of(state, replica) {
         add_ordinal(&mut pod, spec, name, naming.index(replica.slot).unwrap_or(0));
     }
-    Some(Object {
+    let object = Object {
         value: pod,
         version: 0,
         written: 0,
-    })
+    };
+    with_status(state, replica, object)
 }
 
 fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
@@ -349,6 +362,7 @@ fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
         pod.set_or_omit("spec.subdomain", settings.subdomain.clone());
     }
     defaults::apply(ResourceType::named("Pod"), &mut pod);
+    crate::policy::show_defaults(&mut pod, spec);
     pod
 }
 

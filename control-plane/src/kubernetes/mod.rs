@@ -6,6 +6,7 @@
 
 mod catalog;
 mod commit;
+mod cursors;
 mod delete;
 mod discovery;
 mod format;
@@ -38,6 +39,7 @@ use gantry_kube_objects::types::Access;
 use gantry_rpc::Caller;
 
 use self::catalog::Catalog;
+use self::cursors::Cursors;
 use self::hub::Hubs;
 use self::request::Request;
 use self::route::{Query, Target, Verb};
@@ -50,6 +52,7 @@ struct Api {
     context: Arc<Context>,
     access: Layer,
     catalog: Catalog,
+    cursors: Cursors,
     hubs: Hubs,
     webhooks: Arc<Webhooks>,
     sessions: streams::Sessions,
@@ -61,6 +64,7 @@ pub fn paths(context: &Arc<Context>) -> Router {
         context: context.clone(),
         access: Layer::new(context),
         catalog: Catalog::default(),
+        cursors: Cursors::default(),
         hubs: Hubs::default(),
         webhooks: Arc::default(),
         sessions: streams::Sessions::default(),
@@ -142,7 +146,7 @@ impl Api {
         match (resource.access, target.subresource.as_str(), target.verb) {
             (Access::Review, "", Verb::Create) => reviews::create(request, http.into_body()).await,
             (Access::ReadWrite, "" | "status" | "scale", Verb::Get) => read::get(request).await,
-            (Access::ReadWrite, "", Verb::List) => read::list(request).await,
+            (Access::ReadWrite, "", Verb::List) => read::list(request, &self.cursors).await,
             (Access::ReadWrite, "", Verb::Watch) => watch::start(request, &self.hubs, admitted.until_denied()).await,
             (Access::ReadWrite, "", Verb::Create) if target.name.is_empty() => {
                 write::serve(request, http.into_body()).await

@@ -12,6 +12,7 @@ use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_kube_translate::{ObjectKey, version};
 use serde_json::{Value, json};
 
+use super::cursors::Cursors;
 use super::format::Format;
 use super::history::{self, requested_revision};
 use super::request::Request;
@@ -42,7 +43,7 @@ pub fn respond(request: &Request, format: Format, code: u16, object: Value) -> R
 }
 
 /// Returns one page of a list.
-pub async fn list(request: &Request) -> Result<Response, Status> {
+pub async fn list(request: &Request, cursors: &Cursors) -> Result<Response, Status> {
     let (format, selection) = (Format::of(request)?, Selection::of(request)?);
     let limit = request
         .query
@@ -53,6 +54,9 @@ pub async fn list(request: &Request) -> Result<Response, Status> {
     let state = history::not_older_than(request, revision).await?;
     let past = revision.filter(|revision| is_exact && *revision < state.revision());
     let open = || {
+        if let Some(kept) = revision.and_then(|revision| cursors.take(&selection.position(revision, after.clone()))) {
+            return Ok(kept);
+        }
         let state = match past {
             Some(revision) => history::rewind(&request.context, request.resource(), state, revision)?.0,
             None => state,
@@ -67,24 +71,29 @@ pub async fn list(request: &Request) -> Result<Response, Status> {
         now_ms: request.context.env.now().millis(),
         room: limit.unwrap_or(usize::MAX),
         last: None,
+        cursors: cursors.clone(),
     };
     let head = page.head();
-    Ok(response::stream(stream::unfold(
-        Some((page, head)),
-        |next| async move {
-            let (mut page, mut buffer) = next?;
-            let is_complete = loop {
-                let is_complete = page.fill(&mut buffer);
-                if !is_complete {
-                    tokio::task::yield_now().await;
-                }
-                if is_complete || !buffer.is_empty() {
-                    break is_complete;
-                }
-            };
-            Some((Bytes::from(buffer), (!is_complete).then(|| (page, Vec::new()))))
-        },
-    )))
+    Ok(response::stream(stream::unfold(Some((page, head)), step)))
+}
+
+/// An incomplete page, and the bytes that its next part starts with.
+type Unfinished = Option<(Page, Vec<u8>)>;
+
+/// Returns the next part of a page, and the page unless that part is its last.
+async fn step(next: Unfinished) -> Option<(Bytes, Unfinished)> {
+    let (mut page, mut buffer) = next?;
+    while !page.fill(&mut buffer) {
+        tokio::task::yield_now().await;
+        if !buffer.is_empty() {
+            return Some((buffer.into(), Some((page, Vec::new()))));
+        }
+    }
+    if let Some(last) = page.last.filter(|_| page.cursor.remaining() > 0) {
+        let position = page.selection.position(page.cursor.state.revision(), last);
+        page.cursors.keep(position, page.cursor);
+    }
+    Some((buffer.into(), None))
 }
 
 /// Returns the requested revision, whether the list must show exactly that one, and the key after which the page starts.
@@ -140,6 +149,7 @@ struct Page {
     room: usize,
     /// The key of the last item.
     last: Option<ObjectKey>,
+    cursors: Cursors,
 }
 
 impl Page {

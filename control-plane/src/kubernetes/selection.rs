@@ -9,6 +9,7 @@ use gantry_state::State;
 use serde_json::Value;
 
 use super::catalog::Served;
+use super::cursors::Position;
 use super::format::Format;
 use super::request::Request;
 use super::response::append;
@@ -46,6 +47,17 @@ impl Selection {
     pub fn includes(&self, key: &ObjectKey) -> bool {
         let ObjectKey { namespace, name } = &self.scope;
         (namespace.is_empty() || *namespace == key.namespace) && (name.is_empty() || *name == key.name)
+    }
+
+    /// Returns the position after a key.
+    pub fn position(&self, revision: u64, after: ObjectKey) -> Position {
+        let resource = &self.served.resource;
+        Position {
+            resource: (resource.api_version(), resource.plural.clone()),
+            scope: self.scope.clone(),
+            revision,
+            after,
+        }
     }
 
     /// Returns the candidates whose keys follow `after`.

@@ -57,6 +57,9 @@ fn controllers_roll_out_within_their_limits_and_can_be_undone() {
 fn a_stuck_deployment_keeps_its_old_pods(cluster: &Kubernetes) {
     apply(cluster, "Deployment", "web", json!({"replicas": 3}), json!({}));
     cluster.until_rolled_out("deployment/web");
+    let names = kubectl(cluster, "get pods -o name");
+    assert_eq!(names.lines().count(), 3, "{names}");
+    assert_eq!(kubectl(cluster, "get pods -o name --chunk-size=1"), names);
     let unready = json!({"name": "main", "readinessProbe": {"exec": {"command": ["false"]}}});
     let patch = json!({"spec": {"progressDeadlineSeconds": 1, "template": {"spec": {"containers": [unready]}}}});
     kubectl(cluster, &format!("patch deployment web -p {patch}"));

@@ -1,12 +1,13 @@
 //! Completes the deletions that wait for other objects: of namespaces, of CustomResourceDefinitions, of claims, and in the foreground.
 //! It also creates the claims of StatefulSets, which can be scaled without a write through this API.
 //!
-//! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes.
+//! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes, unless they have native settings.
 
 use gantry_auth::{GROUP_MASTERS, Principal};
 use gantry_env::Env;
 use gantry_kube_objects::{ResourceType, Status};
-use gantry_leader::admission::{self, DeleteScope, policy, resources};
+use gantry_leader::admission::{self, DeleteScope, owners, policy, resources};
+use gantry_model::Uid;
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_state::{Key, Object, State, Transaction};
 
@@ -24,10 +25,7 @@ const BATCH_MAX: usize = 64;
 /// Returns the next step of the deletions in progress; without operations if none can proceed. It visits every stored object.
 #[must_use]
 pub fn collect(state: &State, env: &dyn Env) -> Transaction {
-    let principal = Principal {
-        name: "system:garbage-collector".to_string(),
-        groups: vec![GROUP_MASTERS.to_string()],
-    };
+    let principal = system("garbage-collector");
     let mut write = Write::new(state, env, &principal, &[]);
     let kinds = [Kind::Namespace, Kind::Generic, Kind::Config, Kind::Secret];
     let all = kinds.into_iter().flat_map(|kind| state.resources(kind));
@@ -48,8 +46,28 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
             }
         }
     }
+    for key in ownerless_settings(state) {
+        budget -= usize::from(budget > 0 && delete(&mut write, key).is_some());
+    }
     storage::create_claims(&mut write, budget);
     write.finish().0
+}
+
+/// Returns the identity of a task of the leader.
+pub(crate) fn system(task: &str) -> Principal {
+    Principal {
+        name: format!("system:{task}"),
+        groups: vec![GROUP_MASTERS.to_string()],
+    }
+}
+
+/// Iterates over the autoscalers, budgets and quotas whose owners are all gone.
+fn ownerless_settings(state: &State) -> impl Iterator<Item = &Key> {
+    let is_ownerless = |found: &Resource| !found.metadata.owners.iter().any(|owner| state.has_uid(owner.uid));
+    let dependents = state.dependents_of_missing((Uid(0), Key::Cluster)).map(|(_, key)| key);
+    dependents.filter(move |key| {
+        matches!(key, Key::Resource(key) if owners::has_settings(key) && state.resource(key).is_some_and(is_ownerless))
+    })
 }
 
 /// Checks that the definition of a custom type is not being deleted.

@@ -19,6 +19,13 @@ const BATCH_MAX: usize = 64;
 /// Maximum number of objects that one pass of the collector examines. Each may require a scan of its namespace.
 const EXAMINED_MAX: usize = 256;
 
+/// The groups and plurals of the Kubernetes objects that are carried out as settings of a service or a namespace.
+const SETTINGS_TYPES: [(&str, &str); 3] = [
+    ("autoscaling", "horizontalpodautoscalers"),
+    ("policy", "poddisruptionbudgets"),
+    ("", "resourcequotas"),
+];
+
 /// Where a pass of the collector starts. The default is the beginning.
 #[derive(Debug, Clone, Default)]
 pub struct Cursor(Option<(Uid, Key)>);
@@ -181,6 +188,14 @@ pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor) -> (Transa
     (transaction, Cursor(dependents.next().cloned()))
 }
 
+/// Returns whether an object is carried out as settings of other objects. Only the collector of the Kubernetes API can reset those, so
+/// [`collect_garbage`] leaves the deletion to it.
+#[must_use]
+pub fn has_settings(key: &ResourceKey) -> bool {
+    let generic = key.generic_type.as_ref();
+    generic.is_some_and(|one| SETTINGS_TYPES.contains(&(one.group.as_str(), one.kind.as_str())))
+}
+
 fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {
     let object: &Object = &state.get(key)?.object;
     let metadata = metadata(object).filter(|metadata| metadata.deleted_at.is_none())?;
@@ -191,6 +206,7 @@ fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {
     }
     match object {
         Object::Service(service) => delete_service(state, env, service),
+        Object::Resource(resource) if has_settings(&resource.key()) => None,
         Object::Resource(resource) => Some(resources::delete(state, env, &resource.key(), 0).ok()?.transaction),
         _ => None,
     }

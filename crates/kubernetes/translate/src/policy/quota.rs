@@ -66,7 +66,19 @@ pub(super) fn apply(write: &mut Write<'_>, resource: &ResourceType, former: &Val
     settings.quota.replicas = lowest("pods", before.replicas);
     settings.quota.cpu = lowest("cpu", before.cpu.map(|cpu| cpu.0)).map(MilliCpu);
     settings.quota.memory = lowest("memory", before.memory.map(|memory| memory.0)).map(ByteSize);
-    if settings.quota == before {
+    // The garbage collector would lift the limits on behalf of whoever has set the owner.
+    let is_written = |quota: &&Value| quota.at("metadata.name") == former.at("metadata.name");
+    let mut owned = quotas
+        .iter()
+        .filter(is_written)
+        .filter(|quota| quota.has("metadata.ownerReferences"));
+    if settings.quota == before
+        && !owned.any(|quota| {
+            ["pods", "cpu", "memory"]
+                .iter()
+                .any(|name| limit(quota, name).is_some())
+        })
+    {
         return Ok(());
     }
     let failed = |error| status_of(resource, former.text("metadata.name"), &error);

@@ -14,6 +14,7 @@ use gantry_state::{Key, Object, Op, Precondition, State};
 
 use crate::builder::PlanBuilder;
 use crate::calendar::{latest_run, next_run, stamp};
+use crate::resource_quotas::resource_quotas;
 
 /// Length of the timestamp suffix of a run's name, including the dash.
 const STAMP_LENGTH: usize = 13;
@@ -90,8 +91,12 @@ fn handle_due_run(builder: &mut PlanBuilder<'_>, cron: &CronSpec, due: Timestamp
 
 /// Returns an earlier run that the next one must not overlap, because scheduled runs are not checked against the quota.
 fn quota_blocker(state: &State, service: &Service, cron: &CronSpec) -> Option<Name> {
-    let quota = state.namespace(&service.namespace)?.quota;
-    if quota.replicas.is_none() && quota.cpu.is_none() && quota.memory.is_none() {
+    let quota = state
+        .namespace(&service.namespace)
+        .map(|one| one.quota)
+        .unwrap_or_default();
+    let has_limit = quota.replicas.is_some() || quota.cpu.is_some() || quota.memory.is_some();
+    if !has_limit && resource_quotas(state, &service.namespace).next().is_none() {
         return None;
     }
     let blocks = |run: &&Service| {

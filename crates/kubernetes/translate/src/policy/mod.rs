@@ -79,12 +79,15 @@ impl Handler for Policies {
         }
         let mut stored = new.clone();
         stored.remove_at("status");
-        document::put(write, resource, &stored)?;
         match resource.kind.as_str() {
             "HorizontalPodAutoscaler" => autoscaler::warn(write, new),
-            "ResourceQuota" => quota::warn(write, new),
+            "ResourceQuota" => {
+                quota::warn(write, new);
+                stored.set_or_omit("status", quota::stored_status(new));
+            }
             _ => {}
         }
+        document::put(write, resource, &stored)?;
         carry_out(write, resource, old.unwrap_or(new))
     }
 

@@ -1,4 +1,4 @@
-//! ResourceQuotas as the native quota of their namespace.
+//! ResourceQuotas as the native quota of their namespace. That has no limits on requests, which are stored with the document.
 
 use gantry_auth::verb::UPDATE;
 use gantry_auth::{Attributes, Authorizer, Scope};
@@ -14,39 +14,37 @@ use super::active;
 use crate::pod::amount;
 use crate::{Write, status_of};
 
-/// Returns the native quantity that a key of `spec.hard` limits: `pods`, `cpu` or `memory`. One on limits replaces one on requests.
+/// The keys of `spec.hard` that the native quota has.
+const NATIVE_KEYS: [&str; 3] = ["pods", "limits.cpu", "limits.memory"];
+
+/// Returns the full form of a key of `spec.hard`; `None` if it is not enforced.
 fn quantity<'a>(quota: &Value, key: &'a str) -> Option<&'a str> {
-    let name = key.strip_prefix("requests.").unwrap_or(key);
-    match name {
+    match key {
         _ if !quota.items("spec.scopes").is_empty() || quota.has("spec.scopeSelector") => None,
-        "pods" | "count/pods" => Some("pods"),
-        "limits.cpu" | "limits.memory" => name.strip_prefix("limits."),
-        "cpu" | "memory" => quota
-            .at("spec.hard")
-            .get(format!("limits.{name}"))
-            .is_none()
-            .then_some(name),
-        _ => None,
+        "count/pods" => Some("pods"),
+        "cpu" => Some("requests.cpu"),
+        "memory" => Some("requests.memory"),
+        _ => (NATIVE_KEYS.contains(&key) || policy::RESERVATION_FIELDS.contains(&key)).then_some(key),
     }
 }
 
 fn limit(quota: &Value, wanted: &str) -> Option<u64> {
     let entries = quota.at("spec.hard").as_object()?.iter();
     let own = entries.filter(|(key, _)| quantity(quota, key) == Some(wanted));
-    own.filter_map(|(_, value)| amount(wanted, value)).min()
+    let name = wanted.split_once('.').map_or(wanted, |(_, name)| name);
+    own.filter_map(|(_, value)| amount(name, value)).min()
+}
+
+/// Returns the status to store, from which the native admission reads the limits on requests.
+pub(super) fn stored_status(quota: &Value) -> Value {
+    let fields = policy::RESERVATION_FIELDS.into_iter();
+    fields.filter_map(|field| Some((field, limit(quota, field)?))).collect()
 }
 
 pub(super) fn warn(write: &mut Write<'_>, quota: &Value) {
-    for key in quota.string_map("spec.hard").keys() {
-        match quantity(quota, key) {
-            None => write.warn(format!("spec.hard[{key}] is stored, but Gantry does not enforce it")),
-            Some(name) if name != "pods" && !key.starts_with("limits.") => {
-                write.warn(format!(
-                    "spec.hard[{key}] is enforced like limits.{name}, so every container needs that limit"
-                ));
-            }
-            Some(_) => {}
-        }
+    let hard = quota.string_map("spec.hard");
+    for key in hard.keys().filter(|key| quantity(quota, key).is_none()) {
+        write.warn(format!("spec.hard[{key}] is stored, but Gantry does not enforce it"));
     }
 }
 
@@ -64,21 +62,15 @@ pub(super) fn apply(write: &mut Write<'_>, resource: &ResourceType, former: &Val
     let mut settings = state.namespace(&namespace).cloned().unwrap_or_default();
     let before = settings.quota;
     settings.quota.replicas = lowest("pods", before.replicas);
-    settings.quota.cpu = lowest("cpu", before.cpu.map(|cpu| cpu.0)).map(MilliCpu);
-    settings.quota.memory = lowest("memory", before.memory.map(|memory| memory.0)).map(ByteSize);
+    settings.quota.cpu = lowest("limits.cpu", before.cpu.map(|cpu| cpu.0)).map(MilliCpu);
+    settings.quota.memory = lowest("limits.memory", before.memory.map(|memory| memory.0)).map(ByteSize);
     // The garbage collector would lift the limits on behalf of whoever has set the owner.
     let is_written = |quota: &&Value| quota.at("metadata.name") == former.at("metadata.name");
     let mut owned = quotas
         .iter()
         .filter(is_written)
         .filter(|quota| quota.has("metadata.ownerReferences"));
-    if settings.quota == before
-        && !owned.any(|quota| {
-            ["pods", "cpu", "memory"]
-                .iter()
-                .any(|name| limit(quota, name).is_some())
-        })
-    {
+    if settings.quota == before && !owned.any(|quota| NATIVE_KEYS.iter().any(|name| limit(quota, name).is_some())) {
         return Ok(());
     }
     let failed = |error| status_of(resource, former.text("metadata.name"), &error);
@@ -99,15 +91,18 @@ pub(super) fn apply(write: &mut Write<'_>, resource: &ResourceType, former: &Val
 
 /// The status has only the limits that are enforced.
 pub(super) fn status(state: &State, quota: &Value) -> Value {
-    let namespace = Name::new(quota.text("metadata.namespace"));
-    let usage = namespace
-        .map(|name| policy::quota_usage(state, &name))
-        .unwrap_or_default();
     let mut status = json!({});
+    let Ok(namespace) = Name::new(quota.text("metadata.namespace")) else {
+        return status;
+    };
+    let usage = policy::quota_usage(state, &namespace);
+    let [reserved_cpu, reserved_memory] = policy::reservation_usage(state, &namespace);
     for (key, hard) in quota.string_map("spec.hard") {
         let used = match quantity(quota, &key) {
             Some("pods") => usage.replicas.unwrap_or(0).to_string(),
-            Some("cpu") => Quantity::from_milli(usage.cpu.map_or(0, |cpu| cpu.0)).to_string(),
+            Some("requests.cpu") => Quantity::from_milli(reserved_cpu).to_string(),
+            Some("requests.memory") => Quantity::from_bytes(reserved_memory).to_string(),
+            Some("limits.cpu") => Quantity::from_milli(usage.cpu.map_or(0, |cpu| cpu.0)).to_string(),
             Some(_) => Quantity::from_bytes(usage.memory.map_or(0, |memory| memory.0)).to_string(),
             None => continue,
         };

@@ -20,7 +20,7 @@ use gantry_state::{Claimant, Key, Object, Op, State, Transaction};
 use super::unchanged;
 use pod_security::{exposure_violations, violations};
 pub(super) use protected::live_specs;
-pub use quota::quota_usage;
+pub use quota::{RESERVATION_FIELDS, quota_usage, reservation_usage};
 
 /// Maximum number of violations that an error lists.
 const LISTED_MAX: usize = 8;
@@ -92,6 +92,12 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
             && quota::check(state, namespace, &settings.quota, &writes.services)?
         {
             rewritten.extend(state.resource(&key).cloned().map(Op::put));
+        }
+        for increased in quota::check_reservations(state, namespace, &writes.services)? {
+            transaction
+                .require
+                .push(unchanged(state, Key::Resource(increased.key())));
+            rewritten.push(Op::put(increased.clone()));
         }
         if settings.is_some() || !has_host_access {
             transaction.require.push(unchanged(state, Key::Resource(key)));

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{DataRecord, Service};
 use gantry_model::phase::Desired;
-use gantry_model::resource::{Kind, Quota, Resource, entries_size};
+use gantry_model::resource::{Kind, Quota, Resource, Spec, entries_size};
 use gantry_model::spec::{Mode, Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, DataId, ErrorCode, MilliCpu, Name, ServiceId};
+use gantry_reconcile::resource_quotas;
 use gantry_state::{Claimant, Key, Op, State};
+use serde_json::Value;
 
 use super::live_specs;
 use crate::admission::{data, resources};
@@ -18,6 +20,12 @@ const DATA_BYTES_MAX: u64 = 64 << 20;
 /// What a version counts for besides its content and labels.
 const DATA_OVERHEAD_BYTES: usize = 1024;
 
+/// The fields in the `status` of a stored ResourceQuota that limit the reservations of CPU, in thousandths, and of memory, in bytes.
+pub const RESERVATION_FIELDS: [&str; 2] = ["requests.cpu", "requests.memory"];
+
+/// The quantities that [`RESERVATION_FIELDS`] limit.
+const RESERVATIONS: [Quantity; 2] = [Quantity::ReservedCpu, Quantity::ReservedMemory];
+
 /// A quantity that a quota limits.
 #[derive(Clone, Copy)]
 enum Quantity {
@@ -25,6 +33,8 @@ enum Quantity {
     Replicas,
     Cpu,
     Memory,
+    ReservedCpu,
+    ReservedMemory,
 }
 
 /// Returns the totals of a namespace, as its quota counts them.
@@ -37,6 +47,30 @@ pub fn quota_usage(state: &State, namespace: &Name) -> Quota {
         cpu: total(Quantity::Cpu).map(MilliCpu),
         memory: total(Quantity::Memory).map(ByteSize),
     }
+}
+
+/// Returns the totals of a namespace that [`RESERVATION_FIELDS`] limit.
+#[must_use]
+pub fn reservation_usage(state: &State, namespace: &Name) -> [u64; 2] {
+    RESERVATIONS.map(|quantity| quantity.total(state, state.services_in(namespace)))
+}
+
+/// Checks the written services against the limits of ResourceQuotas on reservations. Returns the quotas whose totals they increase.
+pub(super) fn check_reservations<'a>(
+    state: &'a State,
+    namespace: &Name,
+    written: &[&Service],
+) -> Result<Vec<&'a Resource>, ApiError> {
+    let mut increased = Vec::new();
+    for quota in resource_quotas(state, namespace).take_while(|_| !written.is_empty()) {
+        let Spec::Generic(generic) = &quota.spec else { continue };
+        let document: Value = serde_json::from_slice(&generic.body.0).unwrap_or_default();
+        let limits = RESERVATION_FIELDS.map(|field| document["status"][field].as_u64());
+        if check_limits(state, namespace, RESERVATIONS.into_iter().zip(limits), written)? {
+            increased.push(quota);
+        }
+    }
+    Ok(increased)
 }
 
 /// Checks the written services against the quota, and returns whether they increase a total that it limits.
@@ -56,6 +90,15 @@ pub(super) fn check(state: &State, namespace: &Name, quota: &Quota, written: &[&
         (Quantity::Cpu, cpu.map(|cpu| cpu.0)),
         (Quantity::Memory, memory.map(|memory| memory.0)),
     ];
+    check_limits(state, namespace, limits, written)
+}
+
+fn check_limits(
+    state: &State,
+    namespace: &Name,
+    limits: impl IntoIterator<Item = (Quantity, Option<u64>)>,
+    written: &[&Service],
+) -> Result<bool, ApiError> {
     // A transaction can store a service twice, and the last write wins.
     let written: BTreeMap<ServiceId, &Service> = written.iter().map(|service| (service.id, *service)).collect();
     let mut is_increased = false;
@@ -190,6 +233,11 @@ fn require_limit(state: &State, service: &Service, quantity: Quantity) -> Result
         return Ok(());
     }
     let name = quantity.name();
+    if matches!(quantity, Quantity::ReservedCpu | Quantity::ReservedMemory) {
+        let reason = format!("must set {name} because its namespace has a quota for them");
+        return Err(ApiError::new(ErrorCode::Exhausted, service.object(), reason)
+            .hint("set resources.requests, or deploy.resources.reservations, for every container, and scale up after the rollout has completed"));
+    }
     if per_replica(&service.spec) == 0 {
         let reason = format!("cannot scale up under a {name} quota while a revision without a {name} limit is in use");
         return Err(ApiError::new(ErrorCode::Exhausted, service.object(), reason)
@@ -207,21 +255,25 @@ impl Quantity {
             Self::Replicas => "replicas",
             Self::Cpu => "CPU",
             Self::Memory => "memory",
+            Self::ReservedCpu => "CPU requests",
+            Self::ReservedMemory => "memory requests",
         }
     }
 
     fn format(self, amount: u64) -> String {
         match self {
             Self::Services | Self::Replicas => amount.to_string(),
-            Self::Cpu => MilliCpu(amount).to_string(),
-            Self::Memory => ByteSize(amount).to_string(),
+            Self::Cpu | Self::ReservedCpu => MilliCpu(amount).to_string(),
+            Self::Memory | Self::ReservedMemory => ByteSize(amount).to_string(),
         }
     }
 
-    /// Returns a container's limit, which is 0 if unset, and its reservation; `None` for a count.
+    /// Returns the setting that a container must have, which is 0 if unset, and its reservation; `None` for a count.
     fn bounds(self, resources: &Resources) -> Option<(u64, u64)> {
         match self {
             Self::Services | Self::Replicas => None,
+            Self::ReservedCpu => Some((resources.cpu_reservation.0, resources.cpu_reservation.0)),
+            Self::ReservedMemory => Some((resources.memory_reservation.0, resources.memory_reservation.0)),
             Self::Cpu => Some((resources.cpu_limit.map_or(0, |cpu| cpu.0), resources.cpu_reservation.0)),
             Self::Memory => Some((
                 resources.memory_limit.map_or(0, |size| size.0),
@@ -250,7 +302,9 @@ impl Quantity {
                 u64::from(is_kept && service.owner.is_none())
             }
             Self::Replicas => peak(state, service, |_| 1),
-            Self::Cpu | Self::Memory => peak(state, service, |spec| self.per_replica(spec)),
+            Self::Cpu | Self::Memory | Self::ReservedCpu | Self::ReservedMemory => {
+                peak(state, service, |spec| self.per_replica(spec))
+            }
         }
     }
 
@@ -263,7 +317,7 @@ impl Quantity {
                 total = total.saturating_add(match self {
                     Self::Services => 0,
                     Self::Replicas => 1,
-                    Self::Cpu | Self::Memory => state
+                    Self::Cpu | Self::Memory | Self::ReservedCpu | Self::ReservedMemory => state
                         .revision_of(service.id, replica.revision)
                         .map_or(0, |revision| self.per_replica(&revision.spec)),
                 });
@@ -295,10 +349,10 @@ impl Quantity {
     }
 }
 
-/// Returns whether the service is a run of a cron job that has ended. Restarting or scaling it afterwards can reopen it.
+/// Returns whether the service is a run of a cron job, or a Kubernetes Job or Pod, that has ended. Restarting or scaling it afterwards can reopen it.
 fn is_finished_run(service: &Service) -> bool {
     let ended = service.job.ended.as_ref();
-    service.owner.is_some()
+    (service.owner.is_some() || service.spec.template.pod.is_some())
         && service.job.revision == service.revision
         && ended.is_some_and(|end| end.at >= service.updated_at)
 }

@@ -17,6 +17,7 @@ use tracing::Instrument;
 
 use super::announcement::announce_leader;
 use super::standby::{Prepared, Standby};
+use super::usage::{USAGE_INTERVAL, record_usage};
 use crate::context::Context;
 use crate::term_state::{EventLoopLag, ReplySender, TermHandle, WriteRequest};
 
@@ -65,6 +66,8 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
         write_request: None,
         lag: EventLoopLag::default(),
         resume_at,
+        usage_due_at: now + USAGE_INTERVAL,
+        usage_task: None,
     };
     if resume_at.is_some() {
         driver.controller.postpone_settled();
@@ -87,6 +90,10 @@ struct Driver {
     lag: EventLoopLag,
     /// When the postponed services are queued, on the monotonic clock.
     resume_at: Option<DurationMs>,
+    /// When the usage of autoscaled services is stored next, on the monotonic clock.
+    usage_due_at: DurationMs,
+    /// The task that stores it.
+    usage_task: Option<JoinHandle<()>>,
 }
 
 #[expect(clippy::large_enum_variant, reason = "only one value exists at a time")]
@@ -110,6 +117,7 @@ impl Driver {
             // Also check between ticks, because a continuously busy leader never ticks.
             self.expire_leases();
             self.pump();
+            self.publish_usage();
         }
     }
 
@@ -207,6 +215,18 @@ impl Driver {
             if self.controller.mark_node_down(node) {
                 tracing::warn!(%node, "node lease expired");
             }
+        }
+    }
+
+    fn publish_usage(&mut self) {
+        let now = self.context.env.monotonic();
+        if now < self.usage_due_at || self.usage_task.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        self.usage_due_at = now + USAGE_INTERVAL;
+        let measured = self.controller.average_usage(now);
+        if !measured.is_empty() {
+            self.usage_task = Some(tokio::spawn(record_usage(self.context.clone(), measured)));
         }
     }
 

@@ -12,6 +12,7 @@ mod pulls;
 mod servers;
 mod standby;
 mod tunnels;
+mod usage;
 mod volumes;
 
 pub use certificates::renew_certificates;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
 use gantry_model::object::{RevisionRecord, Service};
 use gantry_model::spec::{Mode, ServiceSpec, Usage};
-use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, plural};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId, ReplicaId, ServiceId, plural};
 use gantry_reconcile::{EVENT_SCALED, Load, ScaleClocks, ScaleHistory, Scaling};
 use gantry_state::{Change, EVENT_WARNING, Key, NewEvent, Object, Op, Precondition, State};
 
@@ -90,6 +90,26 @@ impl Autoscaler {
                 }
             }
         }
+    }
+
+    /// Returns each autoscaled service with the average usage of its serving replicas; `None` without fresh metrics.
+    pub(crate) fn average_usage(&self, state: &State, now: DurationMs) -> Vec<(ServiceId, Option<Usage>)> {
+        let average = |service: ServiceId| {
+            let serving = state.replicas_of(service).filter(|one| one.is_endpoint());
+            let samples = serving.filter_map(|one| self.usage.get(&one.id));
+            let fresh: Vec<_> = samples
+                .filter(|(at, _)| now.saturating_sub(*at) <= USAGE_AGE_MAX)
+                .collect();
+            let mean = |part: fn(&Usage) -> u64| {
+                let total = fresh.iter().map(|(_, usage)| part(usage)).fold(0, u64::saturating_add);
+                total.checked_div(fresh.len() as u64)
+            };
+            Some(Usage {
+                cpu: MilliCpu(mean(|one| one.cpu.0)?),
+                memory: ByteSize(mean(|one| one.memory.0)?),
+            })
+        };
+        self.services.iter().map(|id| (*id, average(*id))).collect()
     }
 
     /// Whether an evaluation is due.
@@ -209,7 +229,7 @@ fn ops(state: &State, service: &Service, scaling: &Scaling, moment: Clocks) -> (
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::{MilliCpu, Timestamp};
+    use gantry_model::Timestamp;
     use gantry_state::Transaction;
 
     /// A service with one serving replica on a ready node, autoscaled by CPU between 1 and 4.

@@ -18,6 +18,7 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::panic::contain;
 use gantry_model::phase::Desired;
+use gantry_model::spec::Usage;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{Acks, InvariantViolation, View, check_invariants};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
@@ -283,6 +284,12 @@ impl Controller {
     /// Records a metric sample from an agent. Samples are not stored.
     pub fn record_sample(&mut self, sample: MetricSample, at: DurationMs) {
         self.autoscaler.record_sample(sample, at);
+    }
+
+    /// Returns each autoscaled service with the average usage of its serving replicas; `None` without fresh metrics.
+    #[must_use]
+    pub fn average_usage(&self, monotonic: DurationMs) -> Vec<(ServiceId, Option<Usage>)> {
+        self.autoscaler.average_usage(&self.state, monotonic)
     }
 
     /// Notes that an acknowledgement has arrived.

@@ -51,4 +51,5 @@ mod write;
 
 pub use collector::collect;
 pub use handler::{DeleteOptions, Entry, Handler, Object, ObjectKey, Propagation, Source};
+pub use policy::record_usage;
 pub use write::{Write, status_of};

@@ -2,19 +2,22 @@
 
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::object::Service;
-use gantry_model::spec::{Autoscale, Mode, Resources, ScaleTarget, ServiceSpec};
+use gantry_model::spec::{Autoscale, Mode, ScaleTarget, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu};
 use gantry_state::State;
 use serde_json::{Value, json};
 
+use super::usage::current_metrics;
 use super::{SCALED_KINDS, active, count};
 use crate::pod::amount;
 use crate::{ObjectKey, Write, workloads};
 
+pub(super) const KIND: &str = "HorizontalPodAutoscaler";
+
 /// As in Kubernetes, a target that is scaled to 0 is left alone, and one without usable metrics is only kept within the bounds.
 pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &str), spec: &mut ServiceSpec) {
     spec.autoscale = None;
-    let mut all = active(write.state(), "HorizontalPodAutoscaler", namespace);
+    let mut all = active(write.state(), KIND, namespace);
     all.retain(|one| target_of(one) == target);
     let (
         Some(autoscaler),
@@ -37,9 +40,8 @@ pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &
     let settings = Autoscale {
         min,
         max,
-        cpu: usage(autoscaler, "cpu", spec, |one| one.cpu_reservation.0).map(|each| ScaleTarget::Each(MilliCpu(each))),
-        memory: usage(autoscaler, "memory", spec, |one| one.memory_reservation.0)
-            .map(|each| ScaleTarget::Each(ByteSize(each))),
+        cpu: usage(autoscaler, "cpu", spec).map(|each| ScaleTarget::Each(MilliCpu(each))),
+        memory: usage(autoscaler, "memory", spec).map(|each| ScaleTarget::Each(ByteSize(each))),
         requests_per_second: None,
         schedule: Vec::new(),
     };
@@ -55,13 +57,18 @@ pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &
 
 const NO_METRIC: &str = "it needs a CPU or memory metric, and for a utilization the pods need a request";
 
-/// Returns the target usage of a pod. A utilization refers to the requests of its containers and sidecars.
-fn usage(autoscaler: &Value, resource: &str, spec: &ServiceSpec, request: impl Fn(&Resources) -> u64) -> Option<u64> {
-    let requested = spec
-        .template
-        .long_running()
-        .map(|one| request(&one.resources))
-        .fold(0, u64::saturating_add);
+/// Returns what a utilization refers to: the requests of a pod's containers and sidecars for `cpu` or `memory`.
+pub(super) fn requested(spec: &ServiceSpec, resource: &str) -> u64 {
+    let requests = spec.template.long_running().map(|one| match resource {
+        "cpu" => one.resources.cpu_reservation.0,
+        _ => one.resources.memory_reservation.0,
+    });
+    requests.fold(0, u64::saturating_add)
+}
+
+/// Returns the target usage of a pod.
+fn usage(autoscaler: &Value, resource: &str, spec: &ServiceSpec) -> Option<u64> {
+    let requested = requested(spec, resource);
     let metrics = autoscaler
         .items("spec.metrics")
         .iter()
@@ -94,7 +101,6 @@ pub(super) fn warn(write: &mut Write<'_>, autoscaler: &Value) {
     }
 }
 
-/// The usage is missing, because only the leader has it.
 pub(super) fn status(state: &State, autoscaler: &Value) -> Value {
     let condition = |kind: &str, holds: bool, reason: &str, message: &str| {
         let (status, at) = (
@@ -133,7 +139,8 @@ pub(super) fn status(state: &State, autoscaler: &Value) -> Value {
         scaling,
     ];
     let current = state.replicas_of(service.id).filter(|one| one.is_active()).count();
-    json!({"currentReplicas": current, "desiredReplicas": desired, "currentMetrics": null, "conditions": conditions})
+    let metrics = current_metrics(autoscaler, &service.spec);
+    json!({"currentReplicas": current, "desiredReplicas": desired, "currentMetrics": metrics, "conditions": conditions})
 }
 
 fn target_of(autoscaler: &Value) -> (&str, &str) {
@@ -143,7 +150,7 @@ fn target_of(autoscaler: &Value) -> (&str, &str) {
     )
 }
 
-fn service_of<'a>(state: &'a State, autoscaler: &Value) -> Option<&'a Service> {
+pub(super) fn service_of<'a>(state: &'a State, autoscaler: &Value) -> Option<&'a Service> {
     let (kind, name) = Some(target_of(autoscaler)).filter(|(kind, _)| SCALED_KINDS.contains(kind))?;
     workloads::service_of(
         state,

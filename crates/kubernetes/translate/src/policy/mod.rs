@@ -6,6 +6,7 @@ mod autoscaler;
 mod budget;
 mod limits;
 mod quota;
+mod usage;
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission;
@@ -20,6 +21,7 @@ use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, doc
 
 pub(crate) use budget::eviction_blocker;
 pub(crate) use limits::{limit_claim, limit_template, show_defaults};
+pub use usage::record_usage;
 
 /// The kinds that have a replica count.
 const SCALED_KINDS: [&str; 4] = ["Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"];
@@ -80,7 +82,10 @@ impl Handler for Policies {
         let mut stored = new.clone();
         stored.remove_at("status");
         match resource.kind.as_str() {
-            "HorizontalPodAutoscaler" => autoscaler::warn(write, new),
+            "HorizontalPodAutoscaler" => {
+                autoscaler::warn(write, new);
+                stored.set_or_omit("status", usage::stored(write.state(), &ObjectKey::of(new)));
+            }
             "ResourceQuota" => {
                 quota::warn(write, new);
                 stored.set_or_omit("status", quota::stored_status(new));

@@ -1,0 +1,74 @@
+//! HorizontalPodAutoscalers.
+
+use gantry_kube_objects::Json;
+use gantry_model::spec::Usage;
+use gantry_model::{ByteSize, MilliCpu};
+use serde_json::json;
+
+use crate::cluster::Cluster;
+
+const AUTOSCALER: &str = "HorizontalPodAutoscaler/web";
+
+/// Starts a workload that requests 200m and has a target of 50 %, with 2 to 4 pods.
+fn autoscaled() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        "Deployment/web",
+        "spec: {template: {spec: {containers: [{name: main, resources: {requests: {cpu: 200m}}}]}}}",
+    );
+    let yaml = "
+spec:
+  minReplicas: 2
+  maxReplicas: 4
+  metrics:
+    - {type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 50}}}
+    - {type: Resource, resource: {name: memory, target: {type: AverageValue, averageValue: 1Gi}}}";
+    cluster.apply(AUTOSCALER, yaml);
+    cluster
+}
+
+const fn cpu(milli: u64) -> Usage {
+    Usage {
+        cpu: MilliCpu(milli),
+        memory: ByteSize::mib(30),
+    }
+}
+
+#[test]
+fn the_count_follows_the_usage_within_the_bounds_and_replaces_no_pod() {
+    let mut cluster = autoscaled();
+    let first = cluster.names("Pod");
+    assert_eq!(first.len(), 2);
+    cluster.run_with_usage(60, Some(cpu(400)));
+    assert_eq!(cluster.pods(), "4 v1 Ready");
+    assert_eq!(cluster.get("Deployment/web").integer("spec.replicas"), Some(4));
+    cluster.run_with_usage(330, Some(cpu(1)));
+    assert_eq!(cluster.names("Pod"), first);
+}
+
+#[test]
+fn the_status_shows_the_usage_while_it_is_measured() {
+    let mut cluster = autoscaled();
+    cluster.run_with_usage(5, Some(cpu(80)));
+    cluster.apply(AUTOSCALER, "spec: {maxReplicas: 5}");
+    let expected = json!([
+        {"type": "Resource", "resource": {"name": "cpu", "current": {"averageValue": "80m", "averageUtilization": 40}}},
+        {"type": "Resource", "resource": {"name": "memory", "current": {"averageValue": "30Mi"}}},
+    ]);
+    assert_eq!(*cluster.get(AUTOSCALER).at("status.currentMetrics"), expected);
+    cluster.run_with_usage(30, None);
+    assert!(!cluster.get(AUTOSCALER).has("status.currentMetrics"));
+}
+
+#[test]
+fn an_autoscaler_that_is_deleted_with_its_owner_stops_scaling() {
+    let mut cluster = autoscaled();
+    let owned = cluster.create_owner();
+    cluster.apply(AUTOSCALER, &owned);
+    cluster.delete("ConfigMap/owner");
+    cluster.run_with_usage(60, Some(cpu(400)));
+    assert_eq!(
+        (cluster.find(AUTOSCALER), cluster.pods().as_str()),
+        (None, "2 v1 Ready")
+    );
+}

@@ -1,0 +1,280 @@
+//! A leader and its nodes in one thread. After each call, everything has happened that needs no further time.
+//!
+//! Containers start at once and become ready, unless their image is `app:broken`. They exit only on request.
+
+mod client;
+
+use std::collections::BTreeSet;
+
+use gantry_auth::Principal;
+use gantry_env::{Env, FreshIds, Seeded};
+use gantry_kube_translate::workloads::pods::{name_of, replica_named};
+use gantry_leader::admission::{self, owners, policy};
+use gantry_leader::{Clocks, Controller, MetricSample, NodeInfo, Report, VolatileState, register, report};
+use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts, Replica, RootCertificate, TagRecord};
+use gantry_model::phase::{Desired, Exit, Observed, Phase};
+use gantry_model::spec::Usage;
+use gantry_model::version::VersionRange;
+use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, Timestamp};
+use gantry_state::{Object, Op, Outcome, State, Transaction};
+use serde_json::json;
+
+pub use client::{assert_refused, condition};
+
+/// Monday, 2026-11-23 15:00:30 UTC.
+const START: Timestamp = Timestamp(1_795_446_030_000);
+const TERM: u64 = 1;
+
+/// More transactions than any test needs at one instant.
+const STEPS_MAX: usize = 1000;
+
+pub struct Cluster {
+    env: Seeded,
+    state: State,
+    controller: Controller,
+    /// The author of the writes.
+    pub principal: Principal,
+    /// The warnings of the last write.
+    warnings: Vec<String>,
+    /// The names of the pods whose readiness probes fail.
+    unready: BTreeSet<String>,
+    /// Whether containers keep running after they are told to stop.
+    delays_stops: bool,
+}
+
+impl Cluster {
+    /// Starts a cluster of the nodes `n1`, `n2` and so on, each with 4 CPUs and 4 GiB.
+    pub fn with_nodes(count: u8) -> Self {
+        let record = ClusterRecord {
+            name: "test".to_string(),
+            created_at: START,
+            keys: Default::default(),
+            root: RootCertificate {
+                certificate_pem: String::new(),
+                key_pem: String::new(),
+            },
+            config: ClusterConfig::default(),
+            subnets_allocated: 0,
+            last_backup_at: None,
+            recovery: None,
+            tunnels: Default::default(),
+        };
+        let mut state = State::default();
+        state.apply(1, TERM, &Transaction::new(START, vec![Op::put(record)]));
+        let mut cluster = Self {
+            env: Seeded::new(1, START),
+            controller: Controller::begin(TERM, state.clone()),
+            state,
+            principal: Principal::admin("test"),
+            warnings: Vec::new(),
+            unready: BTreeSet::new(),
+            delays_stops: false,
+        };
+        (1..=count).for_each(|number| cluster.join(number));
+        cluster.add_images();
+        cluster
+    }
+
+    pub fn new() -> Self {
+        Self::with_nodes(1)
+    }
+
+    fn join(&mut self, number: u8) {
+        let facts = NodeFacts {
+            os: "linux".to_string(),
+            arch: "amd64".to_string(),
+            cluster_versions: VersionRange::CURRENT,
+            cpu: MilliCpu::cores(4),
+            memory: ByteSize::mib(4096),
+            ..NodeFacts::default()
+        };
+        let (name, address) = (format!("n{number}"), format!("192.0.2.{number}:7420"));
+        let info = NodeInfo {
+            id: self.env.node_id(),
+            name,
+            address,
+            facts,
+        };
+        self.commit(&register(&self.state, START, &info).expect("a subnet is free"));
+    }
+
+    fn add_images(&mut self) {
+        let nodes: Vec<_> = self.state.nodes().map(|node| node.id).collect();
+        for (number, tag) in ["v1", "v2", "v3", "broken"].into_iter().enumerate() {
+            let digest = format!("sha256:{number:064}");
+            let image = json!({"digest": digest, "config_digest": digest, "size": 1, "platform": "linux/amd64", "nodes": nodes});
+            let image: ImageRecord = serde_json::from_value(image).expect("a valid record");
+            let tag = TagRecord {
+                reference: format!("docker.io/library/app:{tag}"),
+                digest,
+                updated_at: START,
+            };
+            self.commit(&Transaction::new(
+                START,
+                vec![Op::put(image), Op::put(Object::Tag(tag))],
+            ));
+        }
+    }
+
+    /// Lets time pass, one second at a time.
+    pub fn wait(&mut self, seconds: u64) {
+        (0..seconds).for_each(|_| self.skip(1));
+    }
+
+    /// Lets time pass without a leader.
+    pub fn skip(&mut self, seconds: u64) {
+        self.env.advance(DurationMs::secs(seconds));
+        self.settle();
+    }
+
+    /// Sets the result of a pod's readiness probe.
+    pub fn set_ready(&mut self, pod: &str, is_ready: bool) {
+        self.unready.retain(|name| name != pod);
+        self.unready.extend((!is_ready).then(|| pod.to_string()));
+        self.settle();
+    }
+
+    /// Sets whether containers keep running after they are told to stop.
+    pub fn delay_stops(&mut self, delays: bool) {
+        self.delays_stops = delays;
+        self.settle();
+    }
+
+    /// Ends a pod that is not restarted in place.
+    pub fn exit(&mut self, pod: &str, code: i32) {
+        let replica = replica_named(&self.state, "default", pod).expect("the pod exists");
+        let phase = if code == 0 { Phase::Completed } else { Phase::Failed };
+        let mut observed = self.observed(replica, phase, false);
+        *observed.last_exit = Some(Exit {
+            code,
+            oom_killed: false,
+            at: self.env.now(),
+        });
+        let op = Op::Observe {
+            replica: replica.id,
+            observed,
+        };
+        self.controller.report(vec![op]);
+        self.settle();
+    }
+
+    /// Lets time pass while every pod reports this usage, and then stores the usage as the leader does periodically.
+    pub fn run_with_usage(&mut self, seconds: u64, usage: Option<Usage>) {
+        for _ in 0..seconds {
+            for sample in self
+                .state
+                .replicas()
+                .filter_map(|one| Some(MetricSample::Use(one.id, usage?)))
+            {
+                self.controller.record_sample(sample, self.env.monotonic());
+            }
+            self.wait(1);
+        }
+        let measured = self.controller.average_usage(self.env.monotonic());
+        self.commit(&gantry_kube_translate::record_usage(&self.state, &self.env, &measured));
+        let again = gantry_kube_translate::record_usage(&self.state, &self.env, &measured);
+        assert_eq!(again.ops, [], "an unchanged usage is not written");
+    }
+
+    /// Scales a service as `gantry scale` does.
+    pub fn scale_natively(&mut self, name: &str, replicas: u32) -> Result<(), ApiError> {
+        let [namespace, name] = ["default", name].map(|text| Name::new(text).expect("a valid name"));
+        let service = self.state.service_named(&namespace, &name).expect("the service exists");
+        let mut transaction = admission::scale(&self.state, &self.env, service, replicas)?.transaction;
+        policy::check_write(&self.state, &mut transaction, true)?;
+        self.commit(&transaction);
+        self.settle();
+        Ok(())
+    }
+
+    pub const fn state(&self) -> &State {
+        &self.state
+    }
+
+    fn settle(&mut self) {
+        let mut steps = 0..STEPS_MAX;
+        let is_settled = steps.any(|_| !(self.reconcile() || self.run_agents() || self.collect()));
+        assert!(is_settled, "the cluster keeps changing: {}", self.pods());
+    }
+
+    fn reconcile(&mut self) -> bool {
+        self.env.advance(DurationMs(1));
+        let clocks = Clocks {
+            now: self.env.now(),
+            monotonic: self.env.monotonic(),
+        };
+        let (revision, env) = (self.state.revision(), &self.env);
+        let volatile = VolatileState {
+            applied: &|_| revision,
+            lease_deadline: &|_| DurationMs(u64::MAX),
+        };
+        self.controller.acknowledged();
+        let proposal = self.controller.propose(clocks, volatile, &mut |service| {
+            env.replica_id().with_service_bits(service)
+        });
+        let Some(transaction) = proposal else {
+            return self.controller.has_more();
+        };
+        assert_eq!(self.controller.invariant_violations(&transaction), []);
+        let outcome = self.commit(&transaction);
+        self.controller.proposed(Ok(outcome), clocks.monotonic);
+        true
+    }
+
+    fn run_agents(&mut self) -> bool {
+        let step = |one: &Replica| report(&self.state, one.node?, one.id, self.next_report(one)?);
+        let ops: Vec<Op> = self.state.replicas().filter_map(step).collect();
+        let has_reports = !ops.is_empty();
+        self.controller.report(ops);
+        has_reports
+    }
+
+    fn next_report(&self, replica: &Replica) -> Option<Report> {
+        if replica.observed.phase.is_terminal() {
+            return (replica.desired == Desired::Remove).then_some(Report::Removed);
+        }
+        let spec = &self.state.revision_of(replica.service, replica.revision)?.spec;
+        let is_broken = spec.template.containers[0].spec.image.ends_with(":broken");
+        let (phase, ready) = match replica.desired {
+            Desired::Stop | Desired::Remove if !self.delays_stops => (Phase::Stopped, false),
+            _ => (
+                Phase::Running,
+                !is_broken && !self.unready.contains(&name_of(&self.state, replica)),
+            ),
+        };
+        let is_new = (phase, ready) != (replica.observed.phase, replica.observed.ready);
+        is_new.then(|| Report::Observed(Box::new(self.observed(replica, phase, ready))))
+    }
+
+    fn observed(&self, replica: &Replica, phase: Phase, ready: bool) -> Observed {
+        let (old, now) = (&replica.observed, self.env.now());
+        Observed {
+            phase,
+            sequence: old.sequence + 1,
+            ready,
+            started_at: old.started_at.get().or(Some(now)).into(),
+            ready_since: old.ready_since.get().or(ready.then_some(now)).into(),
+            at: now,
+            ..old.clone()
+        }
+    }
+
+    /// Runs the native garbage collector, and that of the Kubernetes API once the former has nothing to do.
+    fn collect(&mut self) -> bool {
+        let (mut transaction, _) = owners::collect_garbage(&self.state, &self.env, &owners::Cursor::default());
+        if transaction.ops.is_empty() {
+            transaction = gantry_kube_translate::collect(&self.state, &self.env);
+        }
+        if !transaction.ops.is_empty() {
+            self.commit(&transaction);
+        }
+        !transaction.ops.is_empty()
+    }
+
+    fn commit(&mut self, transaction: &Transaction) -> Outcome {
+        let (outcome, changes) = self.state.apply(self.state.revision() + 1, TERM, transaction);
+        assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
+        self.controller.changed(self.state.clone(), &changes);
+        outcome
+    }
+}

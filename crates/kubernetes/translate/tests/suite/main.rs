@@ -1,0 +1,15 @@
+//! Kubernetes objects on the real admission, reconciler and scheduler, with simulated agents and a fake clock.
+//!
+//! The expectations were observed on Kubernetes 1.34, except in tests marked "Differs", whose differences `docs/kubernetes` lists.
+
+mod autoscalers;
+mod budgets;
+mod claims;
+mod cluster;
+mod cron_jobs;
+mod deployments;
+mod jobs;
+mod placement;
+mod quotas;
+mod slices;
+mod stateful_sets;

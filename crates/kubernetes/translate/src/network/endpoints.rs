@@ -9,11 +9,12 @@ use gantry_model::ServiceId;
 use gantry_model::object::Replica;
 use gantry_model::phase::Desired;
 use gantry_model::resource::Kind;
-use gantry_model::spec::{PodSettings, PortMapping, Protocol, pod_uid};
+use gantry_model::spec::{PodSettings, PortMapping, Protocol};
 use gantry_state::{Backend, Change, Frontend, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
 use super::{entry, protocol_name, service_view};
+use crate::workloads::pods;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
 
 /// Returns the replicas that receive the connections to a TCP port of a Service, each with its container port.
@@ -67,10 +68,13 @@ impl<'a> Backends<'a> {
         let mappings = service_view::mappings(frontend);
         let mut groups: BTreeMap<Vec<Option<u16>>, Vec<(&Replica, Ipv4Addr)>> = BTreeMap::new();
         for replica in selected_replicas(state, frontend, Replica::holds_resources) {
-            let targets = mappings
+            let targets: Vec<Option<u16>> = mappings
                 .iter()
                 .map(|mapping| target_of(state, replica, mapping))
                 .collect();
+            if !targets.is_empty() && targets.iter().all(Option::is_none) {
+                continue;
+            }
             groups
                 .entry(targets)
                 .or_default()
@@ -112,7 +116,7 @@ impl<'a> Backends<'a> {
             let (namespace, name) = (replica.namespace.as_str(), pod.pod_name(replica.id, replica.slot));
             value.set(
                 "targetRef",
-                json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": pod_uid(replica.id)}),
+                json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": pods::uid_in(state, replica)}),
             );
         }
         value

@@ -31,10 +31,15 @@ pub(crate) fn may_fill(builder: &PlanBuilder<'_>, slot: Slot, slots: &[Slot]) ->
 }
 
 /// Whether a replica of a removed slot may stop: no higher slot has a running replica. Evicted replicas on unreachable
-/// nodes are ignored.
+/// nodes are ignored. As in Kubernetes, a ready pod also stays while one that is to remain is not ready, which may preserve a quorum.
 pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     if !is_ordered(builder.service) {
         return true;
+    }
+    let spec = &builder.service.spec;
+    let is_unready = |index: u32| !builder.slot(Slot::Index(index)).iter().any(|one| one.is_endpoint());
+    if spec.template.pod.is_some() && replica.is_endpoint() && (1..=spec.mode.slots().unwrap_or(0)).any(is_unready) {
+        return false;
     }
     let mut higher = builder.replicas().rev().take_while(|one| one.slot > replica.slot);
     !higher.any(|one| one.is_active() || is_terminating(builder, one))

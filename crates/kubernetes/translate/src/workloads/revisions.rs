@@ -9,7 +9,7 @@ use gantry_state::{Change, Key, Object as Record, State};
 use serde_json::{Value, json};
 
 use super::template::{self, ANNOTATION_REVISION};
-use super::{Workloads, entry, identity, service_of, services, status};
+use super::{Workloads, entry, identity, pods, service_of, services, status};
 use crate::handler::Stored;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
 
@@ -45,13 +45,28 @@ pub(super) fn name_and_uid(service: &Service, hash: &str) -> (String, String) {
     (format!("{name}-{hash}"), uid::of_view(service.id.0, hash))
 }
 
+/// Iterates over the revisions within the history limit, and over older ones that have pods. Those of ended replicas are still stored.
+fn shown<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a RevisionRecord> {
+    let kept = service.spec.revisions_kept.map_or(usize::MAX, |kept| kept.get().into());
+    let old = state.revisions_of(service.id).count().saturating_sub(kept);
+    let has_pods = move |number: u32| {
+        state
+            .replicas_of(service.id)
+            .any(|one| one.revision == number && pods::is_visible(state, one))
+    };
+    let records = state.revisions_of(service.id).enumerate();
+    records
+        .filter(move |(index, one)| *index >= old || one.number == service.revision || has_pods(one.number))
+        .map(|(_, one)| one)
+}
+
 impl<Submitted> Revisions<Submitted> {
     fn view<'a>(&self, state: &'a State, key: &'a ObjectKey) -> Option<View<'a>> {
         let (name, hash) = key.name.rsplit_once('-')?;
         self.owners.iter().find_map(|kind| {
             let service = service_of(state, ResourceType::named(kind), &ObjectKey::new(&key.namespace, name))?;
             let has_hash = |one: &&RevisionRecord| template::hash_of(kind, &one.spec) == Some(hash);
-            let records = || state.revisions_of(service.id).filter(has_hash);
+            let records = || shown(state, service).filter(has_hash);
             let rank = |one: &&RevisionRecord| (one.number == service.revision, template::revision_number(&one.spec));
             Some(View {
                 service: service.kubernetes_owner().map(|_| service)?,
@@ -68,9 +83,7 @@ impl<Submitted> Revisions<Submitted> {
         if !self.owners.contains(&kind) || service.kubernetes_owner().is_none() {
             return BTreeSet::new();
         }
-        let records = state
-            .revisions_of(service.id)
-            .filter(|one| only.is_none_or(|number| number == one.number));
+        let records = shown(state, service).filter(|one| only.is_none_or(|number| number == one.number));
         let names = records.filter_map(|one| Some(name_and_uid(service, template::hash_of(kind, &one.spec)?).0));
         names
             .map(|name| entry(resource, service.namespace.as_str(), name))

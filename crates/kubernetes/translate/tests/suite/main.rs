@@ -6,6 +6,7 @@ mod autoscalers;
 mod budgets;
 mod claims;
 mod cluster;
+mod conformance;
 mod cron_jobs;
 mod deployments;
 mod jobs;

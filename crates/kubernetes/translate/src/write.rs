@@ -2,10 +2,10 @@
 //!
 //! **Invariant:** each step sees the effects of the earlier ones, and the preconditions refer to the state before the first.
 
-use gantry_auth::Principal;
+use gantry_auth::{Attributes, Authorizer, Principal, Scope, resource, verb};
 use gantry_env::Env;
 use gantry_kube_objects::{FieldError, ResourceType, Status};
-use gantry_leader::admission::{self, Decision};
+use gantry_leader::admission::{self, Decision, policy};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 
@@ -83,6 +83,27 @@ impl<'a> Write<'a> {
     /// See [`Self::add`].
     pub fn add_ops(&mut self, ops: Vec<Op>) -> Result<(), Status> {
         self.add(Transaction::new(self.env.now(), ops))
+    }
+
+    /// Checks `step` against Pod Security and quotas as the caller's own write, and keeps only its warnings.
+    ///
+    /// # Errors
+    /// Fails if the step fails, or with the result of `denied` if a policy forbids it.
+    pub(crate) fn dry_run(
+        &mut self,
+        step: impl FnOnce(&mut Write<'_>) -> Result<(), Status>,
+        denied: impl FnOnce(&ApiError) -> Status,
+    ) -> Result<(), Status> {
+        let mut trial = Write::new(&self.state, self.env, self.principal, self.server_ports);
+        step(&mut trial)?;
+        let (mut transaction, warnings) = trial.finish();
+        let host_access = Attributes::new(verb::USE, resource::HOST_ACCESS, Scope::Cluster);
+        let has_host_access = Authorizer::new(self.state.rbac()).allows(self.principal, &host_access);
+        policy::check_write(&self.state, &mut transaction, has_host_access).map_err(|error| denied(&error))?;
+        for warning in warnings {
+            self.warn(warning);
+        }
+        Ok(())
     }
 
     /// Makes the write conflict with a concurrent change, creation or deletion of an object that it has read.

@@ -20,6 +20,15 @@ const STEM_LENGTH_MAX: usize = 48;
 /// Creates or updates the service of a stored object.
 pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value) -> Result<(), Status> {
     let (state, key) = (write.state().clone(), ObjectKey::of(object));
+    if object.is_true("spec.paused") {
+        // The template does not reach the service yet. Without this check, it would run with the rights of the user who resumes.
+        let mut resumed = object.clone();
+        resumed.remove_at("spec.paused");
+        write.dry_run(
+            |trial| put(trial, resource, &resumed),
+            |error| status_of(resource, &key.name, error),
+        )?;
+    }
     let stored = document::stored(&state, resource, &key).filter(|one| one.metadata.deleted_at.is_none());
     let Some((stored, namespace)) = stored.and_then(|one| Some((one, one.metadata.namespace.as_ref()?))) else {
         return Ok(());

@@ -12,5 +12,6 @@ mod deployments;
 mod jobs;
 mod placement;
 mod quotas;
+mod safety;
 mod slices;
 mod stateful_sets;

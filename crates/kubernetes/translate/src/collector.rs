@@ -19,38 +19,60 @@ pub(crate) const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
 /// Keeps a CustomResourceDefinition until its objects are gone.
 pub(crate) const FINALIZER_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// Maximum number of objects that one transaction deletes.
-const BATCH_MAX: usize = 64;
+/// The transaction of one pass.
+pub(crate) struct Batch<'a> {
+    write: Write<'a>,
+    size: owners::BatchSize,
+}
+
+impl Batch<'_> {
+    pub(crate) const fn is_full(&self) -> bool {
+        self.size.is_full()
+    }
+
+    /// Adds all of a step or none of it, and returns whether it did. A step that fails is left for a later pass.
+    pub(crate) fn add(&mut self, step: impl FnOnce(&mut Write<'_>) -> Option<()>) -> bool {
+        let state = self.write.state();
+        let mut trial = Write::new(state, self.write.env, self.write.principal, &[]);
+        if self.is_full() || step(&mut trial).is_none() || trial.is_empty() {
+            return false;
+        }
+        let step = trial.finish().0;
+        policy::check_collection(state, &step).is_ok() && self.size.add(&step) && self.write.add(step).is_ok()
+    }
+}
 
 /// Returns the next step of the deletions in progress; without operations if none can proceed. It visits every stored object.
 #[must_use]
 pub fn collect(state: &State, env: &dyn Env) -> Transaction {
     let principal = system("garbage-collector");
-    let mut write = Write::new(state, env, &principal, &[]);
+    let mut batch = Batch {
+        write: Write::new(state, env, &principal, &[]),
+        size: owners::BatchSize::default(),
+    };
     let kinds = [Kind::Namespace, Kind::Generic, Kind::Config, Kind::Secret];
     let all = kinds.into_iter().flat_map(|kind| state.resources(kind));
-    let mut budget = BATCH_MAX;
     for deleted in all.filter(|one| one.metadata.deleted_at.is_some()) {
         for finalizer in &deleted.metadata.finalizers {
             let Some(awaited) = awaited(state, deleted, finalizer) else {
                 continue;
             };
             if awaited.is_empty() {
-                budget -= usize::from(release(&mut write, deleted, finalizer).is_some());
+                batch.add(|write| release(write, deleted, finalizer));
             }
             for key in awaited {
-                budget -= usize::from(budget > 0 && delete(&mut write, &key).is_some());
+                batch.add(|write| delete(write, &key));
             }
-            if budget == 0 {
-                return write.finish().0;
+            if batch.is_full() {
+                return batch.write.finish().0;
             }
         }
     }
     for key in ownerless_settings(state) {
-        budget -= usize::from(budget > 0 && delete(&mut write, key).is_some());
+        batch.add(|write| delete(write, key));
     }
-    storage::create_claims(&mut write, budget);
-    write.finish().0
+    storage::create_claims(state, &mut batch);
+    batch.write.finish().0
 }
 
 /// Returns the identity of a task of the leader.
@@ -127,19 +149,16 @@ fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Option
 
 /// Starts the deletion of an object; `None` if it has started already or is not possible now.
 fn delete(write: &mut Write<'_>, key: &Key) -> Option<()> {
-    let (object, revision) = (write.state().get(key)?.object.clone(), write.state().revision());
+    let object = write.state().get(key)?.object.clone();
     match object.as_ref() {
         Object::Service(service) if !service.deleting => {
             let scope = DeleteScope::Named(vec![service.name.clone()]);
             let decision = admission::delete(write.state(), write.env, &service.namespace, &scope).ok()?;
-            // An editor may have caused this, so a protected service is kept if an editor could not delete it.
-            policy::check_write(write.state(), &mut decision.transaction.clone(), false).ok()?;
-            write.add(decision.transaction).ok()?;
+            write.add(decision.transaction).ok()
         }
-        Object::Resource(resource) if resource.metadata.deleted_at.is_none() => delete_resource(write, resource)?,
-        _ => {}
+        Object::Resource(resource) if resource.metadata.deleted_at.is_none() => delete_resource(write, resource),
+        _ => None,
     }
-    (write.state().revision() != revision).then_some(())
 }
 
 fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {

@@ -13,8 +13,11 @@ use gantry_state::{Key, Object, Op, State, Transaction};
 
 use super::{TransactionBuilder, apply, frontends, policy, resources, unchanged};
 
-/// Maximum number of objects that one transaction of the collector changes.
+/// Maximum number of objects that one transaction of a collector changes.
 const BATCH_MAX: usize = 64;
+
+/// Maximum size of such a transaction, unless it has only one step. It is a third of what Raft accepts.
+const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum number of objects that one pass of the collector examines. Each may require a scan of its namespace.
 const EXAMINED_MAX: usize = 256;
@@ -29,6 +32,34 @@ const SETTINGS_TYPES: [(&str, &str); 3] = [
 /// Where a pass of the collector starts. The default is the beginning.
 #[derive(Debug, Clone, Default)]
 pub struct Cursor(Option<(Uid, Key)>);
+
+/// The size of a collector's transaction so far. One that Raft rejects would be built again on every pass, and block all namespaces.
+#[derive(Debug, Default)]
+pub struct BatchSize {
+    steps: usize,
+    bytes: usize,
+}
+
+impl BatchSize {
+    /// Counts a step, and returns whether it fits. The first always does; once one does not, the batch is full.
+    pub fn add(&mut self, step: &Transaction) -> bool {
+        self.steps += 1;
+        self.bytes += encoded_size(step);
+        self.steps == 1 || (self.steps <= BATCH_MAX && self.bytes <= BATCH_BYTES_MAX)
+    }
+
+    /// Returns whether no further step fits.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        self.steps >= BATCH_MAX || self.bytes >= BATCH_BYTES_MAX
+    }
+}
+
+/// Returns the size in bytes of a transaction in the Raft log.
+#[must_use]
+pub fn encoded_size(transaction: &Transaction) -> usize {
+    rmp_serde::to_vec_named(transaction).map_or(BATCH_BYTES_MAX, |bytes| bytes.len())
+}
 
 /// Checks the owners and finalizers that a write requests for `object`. An owner that does not exist is accepted, and is then collected.
 ///
@@ -179,11 +210,17 @@ pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor) -> (Transa
         .take(EXAMINED_MAX)
         .map(|(_, key)| key)
         .filter(|key| seen.insert(*key))
-        .filter_map(|key| collect(state, env, key));
-    let mut transaction = Transaction::new(env.now(), Vec::new());
-    for step in steps.take(BATCH_MAX) {
-        transaction.require.extend(step.require);
-        transaction.ops.extend(step.ops);
+        .filter_map(|key| collect(state, env, key))
+        .filter(|step| policy::check_collection(state, step).is_ok());
+    let (mut transaction, mut size) = (Transaction::new(env.now(), Vec::new()), BatchSize::default());
+    for step in steps {
+        if size.add(&step) {
+            transaction.require.extend(step.require);
+            transaction.ops.extend(step.ops);
+        }
+        if size.is_full() {
+            break;
+        }
     }
     (transaction, Cursor(dependents.next().cloned()))
 }
@@ -205,20 +242,17 @@ fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {
         return Some(transaction.requiring(unchanged(state, key.clone())));
     }
     match object {
-        Object::Service(service) => delete_service(state, env, service),
+        Object::Service(service) => Some(delete_service(state, env, service)),
         Object::Resource(resource) if has_settings(&resource.key()) => None,
         Object::Resource(resource) => Some(resources::delete(state, env, &resource.key(), 0).ok()?.transaction),
         _ => None,
     }
 }
 
-/// The owner may have been deleted by an editor, so a protected service is kept if an editor could not delete it.
-fn delete_service(state: &State, env: &dyn Env, service: &Service) -> Option<Transaction> {
+fn delete_service(state: &State, env: &dyn Env, service: &Service) -> Transaction {
     let mut builder = TransactionBuilder::new(state, env);
     apply::delete_service(&mut builder, service.clone(), Some("its owners were deleted"));
-    let transaction = builder.finish().transaction;
-    policy::check_write(state, &mut transaction.clone(), false).ok()?;
-    Some(transaction)
+    builder.finish().transaction
 }
 
 fn metadata(object: &Object) -> Option<ObjectMeta> {

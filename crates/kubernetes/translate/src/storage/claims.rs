@@ -11,6 +11,7 @@ use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
 use super::{CLASS, PROVISIONER, entry, records, volume_name};
+use crate::collector::Batch;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, operations, pod, policy, uid};
 
 /// Keeps a deleted claim while it is in use.
@@ -207,16 +208,15 @@ pub(crate) fn is_in_use(state: &State, claim: &Resource) -> bool {
         || records(state, &volume).any(|record| state.is_mounted(record))
 }
 
-/// Tries to create up to `budget` of the claims that the pods of StatefulSets lack.
-pub(crate) fn create_claims(write: &mut Write<'_>, budget: usize) {
-    let (state, resource) = (write.state().clone(), ResourceType::named("PersistentVolumeClaim"));
+/// Fills the batch with the claims that the pods of StatefulSets lack.
+pub(crate) fn create_claims(state: &State, batch: &mut Batch<'_>) {
+    let resource = ResourceType::named("PersistentVolumeClaim");
     let sets = state
         .services()
         .filter(|one| one.spec.stateful.is_some() && !one.deleting && one.spec.has_local_data());
-    let mut left = budget;
     for service in sets {
         let (namespace, owner) = (service.namespace.as_str(), service.kubernetes_owner());
-        let Some(set) = owner.and_then(|owner| document::read(&state, "StatefulSet", namespace, owner.name.as_str()))
+        let Some(set) = owner.and_then(|owner| document::read(state, "StatefulSet", namespace, owner.name.as_str()))
         else {
             continue;
         };
@@ -224,16 +224,15 @@ pub(crate) fn create_claims(write: &mut Write<'_>, budget: usize) {
             let base = format!("{}-{}", template.text("metadata.name"), set.text("metadata.name"));
             let keys = (0..service.spec.mode.slots().unwrap_or(0))
                 .map(|ordinal| ObjectKey::new(namespace, format!("{base}-{ordinal}")));
-            for key in keys
-                .filter(|key| document::stored(&state, resource, key).is_none())
-                .take(left)
-            {
-                let claim = from_template(&set, template, &key, &uid::generate(write.env));
+            for key in keys.filter(|key| document::stored(state, resource, key).is_none()) {
+                let is_added = batch.add(|write| {
+                    let claim = from_template(&set, template, &key, &uid::generate(write.env));
+                    operations::put(write, resource, "", None, &claim).ok().map(drop)
+                });
                 // Its other claims would fail for the same reason, and the pods do not wait for them.
-                if operations::put(write, resource, "", None, &claim).is_err() {
+                if !is_added {
                     break;
                 }
-                left -= 1;
             }
         }
     }

@@ -107,6 +107,20 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
     Ok(())
 }
 
+/// Checks the deletions of a garbage collector. An editor may have caused them, so they must be ones that an editor may make.
+///
+/// # Errors
+/// [`ErrorCode::Denied`] if they would expose the volume of a protected service, or remove a config or secret that it refers to.
+pub fn check_collection(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
+    for op in &transaction.ops {
+        protected::check_data_deletion(state, op)?;
+    }
+    let mut writes = writes_by_namespace(state, &transaction.ops).into_iter();
+    writes.try_for_each(|(namespace, writes)| {
+        protected::check_deletions(state, enforced_level(state, namespace, false), &writes)
+    })
+}
+
 /// Returns the denial of an application that mounts another namespace's volume. It replaces an admission error, which could reveal
 /// whether that volume exists, where it is and what else its users mount.
 #[must_use]

@@ -272,6 +272,7 @@ impl Cluster {
     }
 
     fn commit(&mut self, transaction: &Transaction) -> Outcome {
+        assert!(owners::encoded_size(transaction) <= 3 << 20, "Raft would reject it");
         let (outcome, changes) = self.state.apply(self.state.revision() + 1, TERM, transaction);
         assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
         self.controller.changed(self.state.clone(), &changes);

@@ -1,4 +1,4 @@
-//! Token requests and token reviews. Neither stores anything.
+//! Token requests and token reviews. No token is stored.
 
 use axum::body::Body;
 use axum::response::Response;
@@ -12,6 +12,7 @@ use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
+use super::commit::{Commit, Outcome};
 use super::input::{is_dry_run, set_type};
 use super::request::{Request, cost_of, read_body};
 use super::response;
@@ -35,11 +36,25 @@ pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
     };
     let mut asked = request.compute(cost_of(&bytes), parse).await?;
     let is_dry_run = is_dry_run("CreateOptions", request.query.all("dryRun"))?;
-    let account = request.find(&state, &request.target.key())?;
+    let key = request.target.key();
+    let mut account = request.find(&state, &key)?;
     if let Some(admission) = Admission::of(request, &state, Operation::Create, &request.target.name, is_dry_run) {
         asked.set("metadata.name", request.target.name.as_str());
         asked.set("metadata.namespace", request.target.namespace.as_str());
         admission.admit(&mut asked).await?;
+    }
+    if accounts::is_constant(&account.value) && !is_dry_run {
+        let commit = Commit {
+            request,
+            old: Some(&account),
+            key: &key,
+            is_dry_run,
+            cost: cost_of(&bytes),
+        };
+        account = match commit.run(|write| accounts::store(write, &account.value)).await? {
+            Outcome::Done(Some(stored)) => stored,
+            Outcome::Done(None) | Outcome::Stale => request.find(&request.linearizable().await?, &key)?,
+        };
     }
     let issue = || accounts::issue(&state, request.context.env.as_ref(), &account.value, &mut asked);
     request.compute(cost_of(&bytes), issue).await?;

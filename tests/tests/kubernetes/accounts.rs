@@ -64,4 +64,21 @@ fn a_pod_has_the_roles_of_its_account_until_it_is_deleted() {
     assert!(is_valid());
     let _ = kubectl("delete pod client").ok();
     assert!(!is_valid());
+
+    // Neither a finalizer nor the return of the constant account keeps a requested token valid.
+    let token = kubectl("create token default").ok();
+    let review = format!("---\n{{apiVersion: authentication.k8s.io/v1, kind: TokenReview, spec: {{token: {token}}}}}");
+    let is_valid = || cluster.run("kubectl", &arguments, &review).ok().trim() == "true";
+    let finalize = |list: &str| {
+        kubectl(&format!(
+            r#"patch sa default --type=merge -p {{"metadata":{{"finalizers":{list}}}}}"#
+        ))
+        .ok()
+    };
+    let _ = finalize(r#"["example.com/keep"]"#);
+    assert!(is_valid());
+    let _ = kubectl("delete sa default --wait=false").ok();
+    assert!(!is_valid());
+    let _ = finalize("null");
+    assert!(!is_valid());
 }

@@ -13,7 +13,7 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use crate::rbac::SERVICE_ACCOUNT_PREFIX;
-use crate::{ObjectKey, operations, uid, workloads};
+use crate::{Object, ObjectKey, Write, document, operations, uid, workloads};
 
 /// The default of `expirationSeconds`, and its range, as in kube-apiserver.
 const LIFETIME_DEFAULT_SECONDS: i64 = 3600;
@@ -97,6 +97,22 @@ pub fn authenticate(state: &State, token: &AccountToken, now: Timestamp) -> Opti
     })
 }
 
+/// Returns whether a rendered ServiceAccount is the constant `default`. Its uid returns after a deletion, so no token may be bound to it.
+#[must_use]
+pub fn is_constant(account: &Value) -> bool {
+    uid::parse(account.text("metadata.uid")).is_none()
+}
+
+/// Stores an account that [is constant](is_constant), which gives it a uid of its own.
+///
+/// # Errors
+/// Fails if the cluster cannot store it.
+pub fn store(write: &mut Write<'_>, account: &Value) -> Result<Option<Object>, Status> {
+    let resource = ResourceType::named("ServiceAccount");
+    document::put(write, resource, account)?;
+    Ok(operations::get(write.state(), resource, &ObjectKey::of(account)))
+}
+
 /// Gives a normalized `TokenRequest` its defaults and its status. `account` is the rendered ServiceAccount.
 ///
 /// # Errors
@@ -164,7 +180,9 @@ fn bind(state: &State, account: &ObjectKey, reference: &Value) -> Result<(&'stat
 
 fn uid_of(state: &State, kind: &str, namespace: &str, name: &str) -> Option<String> {
     let found = operations::get(state, ResourceType::named(kind), &ObjectKey::new(namespace, name))?;
-    Some(found.value.text("metadata.uid").to_string())
+    // A finalizer must not delay a revocation. A pod needs its token while it stops.
+    let is_revoked = kind != "Pod" && found.value.has("metadata.deletionTimestamp");
+    (!is_revoked).then(|| found.value.text("metadata.uid").to_string())
 }
 
 fn invalid(request: &Value, path: &str, why: &str) -> Status {

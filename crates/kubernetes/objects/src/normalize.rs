@@ -232,7 +232,7 @@ fn convert(name: &str, value: &mut Value) -> Option<()> {
         ("int64", _) => value.as_i64()?.into(),
         ("Quantity", _) => Quantity::from_json(value)?.to_string().into(),
         ("bytes", Value::String(text)) => canonical_base64(text)?.into(),
-        ("Time" | "MicroTime", Value::String(text)) => format_time(name, text.parse().ok()?),
+        ("Time" | "MicroTime", Value::String(text)) => format_time(name, text.parse().ok()?)?,
         ("Time" | "MicroTime", Value::Null) => return Some(()),
         _ => return crate::schema::RAW_TYPES.contains(&name).then_some(()),
     };
@@ -247,11 +247,13 @@ fn canonical_base64(text: &str) -> Option<String> {
     Some(BASE64_STANDARD.encode(LENIENT.decode(text.replace(['\r', '\n'], "")).ok()?))
 }
 
-/// Formats a `Time` or `MicroTime`. Go's zero time, the start of the year 1, is null.
-pub(crate) fn format_time(name: &str, time: jiff::Timestamp) -> Value {
-    match name {
-        _ if time.as_second() == -62_135_596_800 => Value::Null,
-        "Time" => format!("{time:.0}").into(),
-        _ => format!("{time:.6}").into(),
-    }
+/// Formats a `Time` or `MicroTime`. Go's zero time, the start of the year 1, is null. Returns `None` before the year 0, which RFC 3339 cannot
+/// express.
+pub(crate) fn format_time(name: &str, time: jiff::Timestamp) -> Option<Value> {
+    let text = match name {
+        _ if time.as_second() == -62_135_596_800 => return Some(Value::Null),
+        "Time" => format!("{time:.0}"),
+        _ => format!("{time:.6}"),
+    };
+    (!text.starts_with('-')).then(|| text.into())
 }

@@ -1,6 +1,7 @@
 //! Reads and writes of objects of any type, with the rules that all types share.
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::decode::DEPTH_MAX;
+use gantry_kube_objects::{Json, ResourceType, Status, patch};
 use gantry_model::version::Feature;
 use gantry_state::State;
 use serde_json::Value;
@@ -44,6 +45,11 @@ pub fn put(
         if handler.find(write.state(), resource, &key).is_some() {
             return Err(Status::already_exists(resource, &key.name));
         }
+    }
+    // Managed fields are deeper than the fields that they describe, and a client must be able to send back what it has read.
+    if patch::depth(new) > DEPTH_MAX {
+        let why = format!("the object, with its managed fields, is nested more than {DEPTH_MAX} levels deep");
+        return Err(Status::bad_request(why));
     }
     if subresource.is_empty() {
         for warning in support::check(resource, new)? {

@@ -184,7 +184,7 @@ fn leaf(name: &str, bytes: &[u8], depth: usize) -> Option<Value> {
         "Time" | "MicroTime" if bytes.is_empty() => Value::Null,
         "Time" | "MicroTime" => {
             let nanoseconds = i32::try_from(integer_of(bytes, 2)?).ok()?;
-            format_time(name, jiff::Timestamp::new(integer_of(bytes, 1)?, nanoseconds).ok()?)
+            format_time(name, jiff::Timestamp::new(integer_of(bytes, 1)?, nanoseconds).ok()?)?
         }
         "RawExtension" | "FieldsV1" | "JSON" => match bytes_of(bytes, 1)? {
             [] => Value::Null,

@@ -134,7 +134,9 @@ fn charge(object: &Value, operation: &PatchOperation, copies: &mut Budget, shift
     shifts.spend(siblings(operation.path()))
 }
 
-fn depth(value: &Value) -> usize {
+/// Returns the number of nested arrays and objects.
+#[must_use]
+pub fn depth(value: &Value) -> usize {
     match value {
         Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
         Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),

@@ -86,3 +86,9 @@ fn collectors_split_large_objects_over_several_transactions() {
     cluster.apply("StatefulSet/db", &set.to_string());
     assert_eq!(cluster.names("PersistentVolumeClaim").len(), 14);
 }
+
+#[test]
+fn a_time_before_the_year_0_is_rejected() {
+    let result = Cluster::new().try_apply("Lease/leader", "spec: {renewTime: '-000005-06-01T00:00:00.000000Z'}");
+    assert_refused(result, 400, "renewTime");
+}

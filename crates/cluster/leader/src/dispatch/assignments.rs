@@ -14,6 +14,7 @@ use gantry_model::{ByteSize, Bytes64, DurationMs, Name, NodeId, ReplicaId};
 use gantry_state::{Change, Object, State};
 
 use super::members::Networks;
+use super::network_policy::PolicyCache;
 use super::sent::{HashedAssignment, credentials_mark};
 use super::shared::SharedAssignments;
 use super::{frontends, ingress};
@@ -55,10 +56,18 @@ pub fn assignment(
 
 /// Returns an assignment that is identical for all nodes that have it.
 pub fn common_assignment(state: &State, key: &AssignmentKey) -> Option<Assignment> {
+    common_assignment_with(state, key, &mut PolicyCache::default())
+}
+
+/// Like [`common_assignment`], but shares the evaluation of network policies with other calls.
+pub fn common_assignment_with(state: &State, key: &AssignmentKey, policies: &mut PolicyCache) -> Option<Assignment> {
     match key {
-        AssignmentKey::Frontend(id) => state
-            .frontend(*id)
-            .map(|frontend| Assignment::Frontend(Arc::new(frontends::assignment(state, frontend)))),
+        AssignmentKey::Frontend(id) => {
+            let frontend = state.frontend(*id)?;
+            let own = frontend.owner().map(|service| policies.of(state, service));
+            let assignment = frontends::assignment(state, frontend, own.unwrap_or_default());
+            Some(Assignment::Frontend(Arc::new(assignment)))
+        }
         AssignmentKey::Peer(id) => state.node(*id).and_then(peer_assignment).map(Assignment::Peer),
         AssignmentKey::Data(id) => state.data(*id).cloned().map(Assignment::Data),
         AssignmentKey::Node | AssignmentKey::Replica(_) => None,

@@ -22,7 +22,7 @@ impl EndpointStatus {
     #[must_use]
     pub fn of_frontend(state: &State, frontend: Frontend<'_>) -> Self {
         Self {
-            ready: frontends::assignment(state, frontend).endpoints.len(),
+            ready: frontends::assignment(state, frontend, Vec::new()).endpoints.len(),
             problem: selector_problem(state, frontend),
         }
     }

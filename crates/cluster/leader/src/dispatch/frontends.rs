@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, PodPolicy, ReplicaHost};
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{Node, Replica, Rollout, Service};
 use gantry_model::placeholder::Placeholders;
@@ -17,8 +17,8 @@ use gantry_state::{Backend, Frontend, State};
 
 use super::{ingress, network_policy, targets};
 
-/// Returns what a node's data path needs to know of a frontend.
-pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
+/// Returns what a node's data path needs to know of a frontend, whose owner has `pod_policies`.
+pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPolicy>) -> FrontendAssignment {
     let replicas: Vec<&Replica> = match frontend.backend {
         Backend::Service(service) => state.replicas_of(service.id).collect(),
         Backend::Selector(_) => targets::selected_replicas(state, frontend, |one| is_served(frontend, one)),
@@ -73,7 +73,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>) -> FrontendAssignment {
         vip_ports,
         target_overrides,
         external_name: frontend.external_name.map(str::to_string),
-        pod_policies: owner.map_or_else(Vec::new, |service| network_policy::of(state, service)),
+        pod_policies,
         has_selector: owner.is_none(),
         one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
     }

@@ -12,10 +12,11 @@ use gantry_model::spec::DataKind;
 use gantry_model::{DataId, Name, NodeId, ServiceId};
 use gantry_state::{Change, Claimant, Key, NewEvent, State};
 
-use super::assignments::{changes_peer, common_assignment};
+use super::assignments::{changes_peer, common_assignment_with};
 use super::cache::Cache;
 use super::frontends::is_routed_everywhere;
 use super::members::{Members, Networks};
+use super::network_policy::PolicyCache;
 use super::peers::Peers;
 use super::referrers::Referrers;
 use super::sent::HashedAssignment;
@@ -58,6 +59,8 @@ pub struct SharedAssignments {
     pub members: Members,
     /// The revisions that refer to configs and secrets by name.
     pub referrers: Referrers,
+    /// The network policies.
+    pub policies: PolicyCache,
     /// Assignments that could not be built. They are retried when their object changes.
     failed: BTreeSet<AssignmentKey>,
     /// The events of those failures and of quarantined nodes, until they are taken.
@@ -108,7 +111,7 @@ impl SharedAssignments {
         if let Some(item) = self.assignments.get(key) {
             return Some(item.clone());
         }
-        let item = self.build(state, key, common_assignment)?;
+        let item = self.build(state, key, common_assignment_with)?;
         self.assignments.insert(*key, item.clone());
         Some(item)
     }
@@ -141,12 +144,12 @@ impl SharedAssignments {
         &mut self,
         state: &State,
         key: &AssignmentKey,
-        make: fn(&State, &AssignmentKey) -> Option<Assignment>,
+        make: fn(&State, &AssignmentKey, &mut PolicyCache) -> Option<Assignment>,
     ) -> Option<HashedAssignment> {
         if self.has_failed(key) {
             return None;
         }
-        contain(|| make(state, key).map(HashedAssignment::new)).unwrap_or_else(|reason| {
+        contain(|| make(state, key, &mut self.policies).map(HashedAssignment::new)).unwrap_or_else(|reason| {
             let message = format!("not sent to the nodes: {reason}");
             let message = truncate(&message, MESSAGE_BYTES_MAX);
             self.failures
@@ -190,7 +193,7 @@ impl SharedAssignments {
     fn update_peer(&mut self, state: &State, node: NodeId) {
         let key = AssignmentKey::Peer(node);
         self.failed.remove(&key);
-        let item = self.build(state, &key, common_assignment);
+        let item = self.build(state, &key, common_assignment_with);
         self.peers.set(node, item);
     }
 
@@ -270,7 +273,7 @@ mod tests {
         let (state, mut shared) = (State::default(), SharedAssignments::default());
         let key = AssignmentKey::Frontend(ServiceId(1));
         for _ in 0..2 {
-            assert_eq!(shared.build(&state, &key, |_, _| panic!("injected")), None);
+            assert_eq!(shared.build(&state, &key, |_, _, _| panic!("injected")), None);
         }
         assert!(shared.has_failed(&key));
         assert_eq!(shared.failures.len(), 1);

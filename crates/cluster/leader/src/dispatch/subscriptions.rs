@@ -218,9 +218,9 @@ impl Subscriptions {
             .flatten()
             .map(|one| one.id)
             .collect();
-        let policed = self
-            .policy_namespaces
-            .follow([&before, &self.state], changes, &frontends);
+        let policed =
+            self.policy_namespaces
+                .follow(&mut self.shared.policies, [&before, &self.state], changes, &frontends);
         frontends.extend(selecting.into_iter().chain(policed));
         for service in frontends {
             self.shared.ensure_base_version(&before, service);

@@ -152,7 +152,10 @@ fn nodes_get_the_new_policy_when_a_peer_appears_or_its_namespace_is_labeled() {
         ..application(&[("api", pod("api", 80))])
     };
     let applied = admission::apply(&cluster.state, &cluster.env, &bank, false).expect("it is valid");
-    assert!(cluster.pending_after(&applied.transaction, NodeId(1)).contains(&key));
+    assert!(
+        !cluster.pending_after(&applied.transaction, NodeId(1)).contains(&key),
+        "a pod that no rule matches changes no policy"
+    );
     assert_eq!(cluster.db_policies()[0]["ingress"], json!([]));
 
     let mut namespace = Resource::new(None, name("bank"), Spec::Namespace(NamespaceSpec::default()));
@@ -160,6 +163,31 @@ fn nodes_get_the_new_policy_when_a_peer_appears_or_its_namespace_is_labeled() {
     let created = resources::create(&cluster.state, &cluster.env, &namespace).expect("it is valid");
     assert!(cluster.pending_after(&created.transaction, NodeId(1)).contains(&key));
     assert_eq!(cluster.db_policies()[0]["ingress"], json!([{"from": ["bank/api"]}]));
+
+    let bank = Application {
+        namespace: name("bank"),
+        ..application(&[("web", pod("web", 80))])
+    };
+    let applied = admission::apply(&cluster.state, &cluster.env, &bank, false).expect("it is valid");
+    assert!(cluster.pending_after(&applied.transaction, NodeId(1)).contains(&key));
+}
+
+#[test]
+fn a_named_egress_port_yields_a_rule_for_each_number() {
+    let mut cluster = Cluster::with_db();
+    cluster.run_pod(2, "web", pod("web", 80), true);
+    cluster.run_pod(3, "web", pod("web", 5432), true);
+    let rule = json!({"ports": [{"port": "main"}, {"port": "absent"}, {"port": 53}]});
+    cluster
+        .store(&policy(json!({"egress": [rule]})), false)
+        .expect("it is valid");
+    let rules = &cluster.db_policies()[0]["egress"];
+    assert_eq!(rules[0]["ports"], json!(["53/tcp"]));
+    assert_eq!(rules[1], json!({"from": ["10.128.1.12/32"], "ports": ["80/tcp"]}));
+    assert_eq!(rules[2]["ports"], json!(["5432/tcp"]));
+    let peers = rules[2]["from"].as_array().expect("it has peers");
+    assert!(peers.len() == 2 && peers.contains(&json!("shop/db")) && peers.contains(&json!("10.128.1.13/32")));
+    assert_eq!(rules[3], Value::Null);
 }
 
 #[test]

@@ -15,6 +15,8 @@ pub mod events;
 
 pub mod handler;
 
+mod lengths;
+
 pub mod namespaces;
 
 mod nodes;

@@ -36,6 +36,7 @@ pub fn put(
     new: &Value,
 ) -> Result<Object, Status> {
     check_version(write.state())?;
+    crate::lengths::check(resource, old, new)?;
     let (handler, key) = (handler::of(resource), ObjectKey::of(new));
     if old.is_none() {
         if resource.is_namespaced {

@@ -47,7 +47,7 @@ pub(crate) fn check(
     }
     let references = match resource.built_in_kind() {
         "Ingress" => certificates(new),
-        _ => pod::references(resource, new, new.at(path)),
+        _ => pod::references(resource, new, new.at(path))?,
     };
     let Some((kind, name)) = references.iter().find(|(kind, name)| !may_get(*kind, name)) else {
         return Ok(());

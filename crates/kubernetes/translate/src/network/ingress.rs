@@ -1,5 +1,7 @@
 //! Ingresses, as routes of the built-in ingress. A route names ports by number, so a write of a Service translates them again.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::Name;
 use gantry_model::resource::{Kind, ResourceKey, RouteRule, RouteSpec, Spec};
@@ -146,6 +148,9 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     let mut translation = Translation {
         state: write.state(),
         ingress,
+        listed_hosts: listed_hosts(ingress),
+        h2c_ports: BTreeMap::new(),
+        routed: BTreeSet::new(),
         rules: Vec::new(),
         warnings: Vec::new(),
     };
@@ -167,9 +172,35 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     Ok(warnings)
 }
 
+/// Returns the hosts of `spec.tls`, each with the index of its entry.
+fn listed_hosts(ingress: &Value) -> Vec<(usize, HostPattern)> {
+    let mut listed = Vec::new();
+    for (index, entry) in ingress.items("spec.tls").iter().enumerate() {
+        let patterns = entry
+            .items("hosts")
+            .iter()
+            .filter_map(|host| host.as_str()?.parse::<HostPattern>().ok());
+        listed.extend(patterns.map(|pattern| (index, pattern)));
+    }
+    listed
+}
+
+/// Returns the ports of a Service that speak HTTP/2 without TLS.
+fn h2c_ports(state: &State, key: &ObjectKey) -> BTreeSet<u16> {
+    let submitted = document::read(state, "Service", &key.namespace, &key.name).unwrap_or_default();
+    let ports = submitted.items("spec.ports").iter();
+    let h2c = ports.filter(|one| matches!(one.text("appProtocol"), "kubernetes.io/h2c" | "grpc"));
+    h2c.filter_map(|one| number(&one["port"])).collect()
+}
+
 struct Translation<'a> {
     state: &'a State,
     ingress: &'a Value,
+    listed_hosts: Vec<(usize, HostPattern)>,
+    /// By Service, so that each is read once.
+    h2c_ports: BTreeMap<ObjectKey, BTreeSet<u16>>,
+    /// The hosts and paths of `rules`.
+    routed: BTreeSet<(HostPattern, PathPattern)>,
     rules: Vec<RouteRule>,
     warnings: Vec<String>,
 }
@@ -214,9 +245,7 @@ impl Translation<'_> {
     }
 
     fn has_rule(&self, host: &HostPattern, path: &PathPattern) -> bool {
-        self.rules
-            .iter()
-            .any(|one| one.rule.host == *host && one.rule.path == *path)
+        self.routed.contains(&(host.clone(), path.clone()))
     }
 
     fn check_annotations(&mut self) -> Result<(), FieldError> {
@@ -272,6 +301,7 @@ impl Translation<'_> {
         let annotations = self.ingress.at("metadata.annotations");
         let is_redirected = rule.tls.is_some() && ANNOTATIONS_REDIRECT.iter().any(|key| annotations[*key] == "true");
         rule.redirect = is_redirected.then_some(IngressRedirect::Https);
+        self.routed.insert((rule.host.clone(), rule.path.clone()));
         self.rules.push(RouteRule { frontend, rule });
         Ok(())
     }
@@ -293,10 +323,8 @@ impl Translation<'_> {
         let port = found
             .map(|one| one.port)
             .or(wanted.filter(|_| frontend.vip_ports.is_empty()))?;
-        let submitted = document::read(self.state, "Service", &key.namespace, &key.name).unwrap_or_default();
-        let is_h2c =
-            |one: &Value| one["port"] == port && matches!(one.text("appProtocol"), "kubernetes.io/h2c" | "grpc");
-        let is_h2c = submitted.items("spec.ports").iter().any(is_h2c);
+        let known = self.h2c_ports.entry(key.clone());
+        let is_h2c = known.or_insert_with(|| h2c_ports(self.state, &key)).contains(&port);
         Some((
             port,
             if is_h2c {
@@ -310,12 +338,8 @@ impl Translation<'_> {
     /// Returns the certificate of the entry that lists the host, or else of one without hosts.
     fn tls(&mut self, host: &HostPattern) -> Result<Option<IngressTls>, FieldError> {
         let (entries, text) = (self.ingress.items("spec.tls"), host.to_string());
-        let covers = |listed: &String| {
-            listed
-                .parse::<HostPattern>()
-                .is_ok_and(|pattern| pattern.matches(&text))
-        };
-        let listing = entries.iter().position(|one| one.strings("hosts").iter().any(covers));
+        let listing = self.listed_hosts.iter().find(|(_, pattern)| pattern.matches(&text));
+        let listing = listing.map(|(index, _)| *index);
         let Some(index) = listing.or_else(|| entries.iter().position(|one| one.items("hosts").is_empty())) else {
             return Ok(None);
         };

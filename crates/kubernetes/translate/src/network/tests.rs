@@ -215,3 +215,22 @@ fn the_endpoints_of_a_service_are_listed_and_cannot_be_deleted() {
     let deleted = cluster.write(|write| operations::delete(write, resource, &slice.value, &DeleteOptions::default()));
     assert_eq!(deleted.map_err(|error| error.code), Err(403));
 }
+
+#[test]
+fn lists_are_limited_in_total_before_they_are_translated() {
+    let mut cluster = Cluster::new();
+    let mut many = ingress(json!({"number": 80}));
+    let entry = json!({"hosts": vec!["shop.test"; 512], "secretName": "later"});
+    many.set("spec.tls", vec![entry.clone(); 2]);
+    cluster
+        .create("Ingress", "fits", many.clone())
+        .expect("it is at the limit");
+    many.set("spec.tls", vec![entry; 3]);
+    let error = cluster
+        .create("Ingress", "large", many)
+        .expect_err("it has too many hosts");
+    assert!(
+        error.code == 422 && error.message.contains("1536 items in hosts"),
+        "{error}"
+    );
+}

@@ -19,13 +19,20 @@ const GRACE_PERIOD_DEFAULT: DurationMs = DurationMs::secs(30);
 /// get no CPU time beside a busy Compose service.
 const CPU_WEIGHT_DEFAULT: MilliCpu = MilliCpu(100);
 
+/// The fields of a pod of which every container gets a copy.
+const INHERITED: [&str; 3] = ["securityContext", "dnsConfig", "hostAliases"];
+
 impl Translation<'_> {
     /// Translates `containers` or `initContainers`.
     pub(super) fn containers(&mut self, list: &str) -> Vec<Container> {
         let (all, is_init) = (self.pod.items(list), list == "initContainers");
         let mut containers = Vec::with_capacity(all.len());
+        let inherited = INHERITED.iter().map(|key| self.pod.at(key).to_string().len()).sum();
         for (index, source) in all.iter().enumerate() {
             let path = format!("{}.{list}[{index}]", self.input.path);
+            if self.spend(&path, inherited).is_none() {
+                break;
+            }
             let Some(name) = self.name(&path, source) else { continue };
             let mut container = Container::new(name, process(self.pod, source));
             container.sidecar = is_init && source.text("restartPolicy") == "Always";

@@ -44,14 +44,23 @@ impl Translation<'_> {
 
     /// Translates the `fieldRef` or `resourceFieldRef` of `selector`. The latter refers to `container` unless it names another.
     pub(super) fn field(&mut self, path: &str, selector: &Value, container: &Value) -> PodField {
+        let empty = PodField::Constant(String::new());
+        if self.bytes_left.is_none() {
+            return empty;
+        }
         let field = match selector.has("resourceFieldRef") {
             true => self.resource_field(selector.at("resourceFieldRef"), container),
             false => self.object_field(selector.text("fieldRef.fieldPath")),
         };
+        if let Some(PodField::Constant(text)) = &field
+            && self.spend(path, text.len()).is_none()
+        {
+            return empty;
+        }
         field.unwrap_or_else(|| {
             let error = FieldError::invalid(path, selector, "refers to nothing that Gantry can provide");
             self.errors.push(error);
-            PodField::Constant(String::new())
+            empty
         })
     }
 

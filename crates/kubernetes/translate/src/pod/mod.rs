@@ -16,6 +16,7 @@ mod volumes;
 use std::collections::BTreeSet;
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_model::limits::SPEC_BYTES_MAX;
 use gantry_model::spec::{DataKind, PodNaming, PodSettings, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
@@ -82,10 +83,15 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
     Ok(translation.spec)
 }
 
-/// Returns the configs and secrets that the containers of `pod`, a `PodSpec` in `object`, can read.
-pub(crate) fn references(resource: &ResourceType, object: &Value, pod: &Value) -> BTreeSet<(DataKind, String)> {
+/// Returns the configs and secrets that the containers of `pod`, a `PodSpec` in `object`, can read. Fails with 422 if it is too
+/// large to find all of them.
+pub(crate) fn references(
+    resource: &ResourceType,
+    object: &Value,
+    pod: &Value,
+) -> Result<BTreeSet<(DataKind, String)>, Status> {
     let Ok(namespace) = Name::new(object.text("metadata.namespace")) else {
-        return BTreeSet::new();
+        return Ok(BTreeSet::new());
     };
     let input = Input {
         namespace: &namespace,
@@ -96,9 +102,12 @@ pub(crate) fn references(resource: &ResourceType, object: &Value, pod: &Value) -
         naming: PodNaming::default(),
         claim_templates: object.items("spec.volumeClaimTemplates"),
     };
-    let spec = Translation::of(&input, &Value::Null).spec;
-    let references = spec.template.pod.iter().flat_map(|pod| pod.references());
-    references.map(|one| (one.kind, one.name.clone())).collect()
+    let translation = Translation::of(&input, &Value::Null);
+    if translation.bytes_left.is_none() {
+        return Err(Status::invalid(resource, input.name, &translation.errors));
+    }
+    let references = translation.spec.template.pod.iter().flat_map(|pod| pod.references());
+    Ok(references.map(|one| (one.kind, one.name.clone())).collect())
 }
 
 /// Returns the name of the service account of a `PodSpec`.
@@ -114,6 +123,8 @@ struct Translation<'a> {
     pod: &'a Value,
     mounts_token: bool,
     spec: ServiceSpec,
+    /// What [`Self::spend`] has left; `None` once it has failed.
+    bytes_left: Option<usize>,
     errors: Vec<FieldError>,
     warnings: Vec<String>,
 }
@@ -127,6 +138,7 @@ impl<'a> Translation<'a> {
             pod,
             mounts_token: automount.into_iter().flatten().next().unwrap_or(true),
             spec: ServiceSpec::default(),
+            bytes_left: Some(SPEC_BYTES_MAX),
             errors: Vec::new(),
             warnings: Vec::new(),
         };
@@ -157,6 +169,17 @@ impl<'a> Translation<'a> {
                 Err(error) => self.warn(&format!("{}.imagePullSecrets", self.input.path), error),
             }
         }
+    }
+
+    /// Accounts for a value that the spec gets once per reference to it. Returns `None` from the moment that these copies alone
+    /// exceed the size of a spec, and the caller must then make no more.
+    fn spend(&mut self, path: &str, bytes: usize) -> Option<()> {
+        self.bytes_left = self.bytes_left?.checked_sub(bytes);
+        if self.bytes_left.is_none() {
+            let detail = format!("the pod exceeds {SPEC_BYTES_MAX} bytes when each reference is replaced by its value");
+            self.errors.insert(0, FieldError::forbidden(path, detail));
+        }
+        self.bytes_left.map(|_| ())
     }
 
     fn warn(&mut self, path: &str, warning: impl std::fmt::Display) {

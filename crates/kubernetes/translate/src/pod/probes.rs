@@ -71,6 +71,7 @@ impl Translation<'_> {
             let error = FieldError::forbidden(format!("{path}.exec.command"), detail);
             self.errors.push(error);
         }
+        self.spend(path, ARGUMENT_BYTES_MAX - bytes_left)?;
         command
     }
 

@@ -43,6 +43,13 @@ impl Translation<'_> {
     }
 
     fn files(&mut self, path: &str, kind: &str, source: &Value, mode: u32) -> Vec<ProjectedFile> {
+        let name_bytes = source.text("name").len() + source.text("secretName").len();
+        if self
+            .spend(path, name_bytes.saturating_mul(source.items("items").len()))
+            .is_none()
+        {
+            return Vec::new();
+        }
         match kind {
             "configMap" => keys(reference(DataKind::Config, source), source, mode),
             "secret" => {

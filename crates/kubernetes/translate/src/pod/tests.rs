@@ -201,3 +201,43 @@ fn unsupported_values_are_reported_with_their_paths() {
     assert_eq!(errors, expected);
     assert!(warnings[0].starts_with("spec.volumes[1].emptyDir.sizeLimit: "));
 }
+
+#[test]
+fn translation_stops_when_the_copies_of_values_exceed_the_size_of_a_spec() {
+    let large = "x".repeat(100_000);
+    let field = json!({"name": "A", "path": "a", "fieldRef": {"fieldPath": "metadata.annotations['a']"}});
+    let env = vec![json!({"name": "A", "valueFrom": field}); 64];
+    let mount = json!({"name": "v", "mountPath": "/v"});
+    let mounted = |mut volume: Value, mounts: usize| {
+        volume.set("name", "v");
+        json!({"containers": [{"name": "a", "volumeMounts": vec![&mount; mounts]}], "volumes": [volume]})
+    };
+    let probe = json!({"exec": {"command": ["$(A)"]}});
+    let probed = json!({"name": "a", "env": [{"name": "A", "value": large}], "livenessProbe": probe});
+    let sysctls = json!({"sysctls": [{"name": "a", "value": large}]});
+    for pod in [
+        json!({"containers": [{"name": "a", "env": env}]}),
+        mounted(json!({"downwardAPI": {"items": vec![&field; 64]}}), 1),
+        mounted(
+            json!({"configMap": {"name": large, "items": vec![json!({"key": "a"}); 64]}}),
+            1,
+        ),
+        mounted(json!({"hostPath": {"path": large}}), 64),
+        json!({"containers": vec![probed; 32]}),
+        json!({"containers": vec![json!({"name": "a"}); 64], "securityContext": sysctls}),
+    ] {
+        let input = Input {
+            namespace: &Name::new("shop").unwrap(),
+            resource: ResourceType::named("Deployment"),
+            name: "web",
+            template: &json!({"metadata": {"annotations": {"a": large}}, "spec": pod}),
+            path: "spec",
+            naming: PodNaming::default(),
+            claim_templates: &[],
+        };
+        let Translation { spec, errors, .. } = Translation::of(&input, &Value::Null);
+        let exceeded = errors.iter().filter(|error| error.message.contains("each reference"));
+        assert_eq!(exceeded.count(), 1, "{errors:?}");
+        assert!(json!(spec).to_string().len() < 2 * SPEC_BYTES_MAX, "{errors:?}");
+    }
+}

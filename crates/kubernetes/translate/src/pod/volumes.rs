@@ -73,7 +73,7 @@ impl Translation<'_> {
 
     /// Returns the volume of a mount, and whether the volume itself is read-only.
     fn volume(&mut self, mount_path: &str, mount: &Value) -> Option<(Source, bool)> {
-        let name = self.name(mount_path, mount)?;
+        let name = self.name(mount_path, mount).filter(|_| self.bytes_left.is_some())?;
         if let Some(kind) = claims::of_template(self.input, &name) {
             return Some((Source::Volume(kind), false));
         }
@@ -87,6 +87,9 @@ impl Translation<'_> {
         let mut fields = volume.as_object().into_iter().flatten();
         let found = fields.find(|(key, value)| *key != "name" && !value.is_null());
         let (kind, source) = found.map_or(("emptyDir", &Value::Null), |(key, value)| (key.as_str(), value));
+        if !self.settings().projections.contains_key(&name) {
+            self.spend(mount_path, source.to_string().len())?;
+        }
         let native = self.source(&format!("{path}.{kind}"), name, kind, source)?;
         Some((native, source.is_true("readOnly")))
     }

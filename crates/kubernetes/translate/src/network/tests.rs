@@ -234,3 +234,27 @@ fn lists_are_limited_in_total_before_they_are_translated() {
         "{error}"
     );
 }
+
+#[test]
+fn network_policies_are_limited_singly_and_per_namespace() {
+    let ports = |count: usize| json!({"spec": {"egress": [{"ports": vec![json!({"port": "web"}); count]}]}});
+    let terms = |count: usize| {
+        let term = json!({"key": "app", "operator": "NotIn", "values": vec!["web"; count - 1]});
+        json!({"spec": {"podSelector": {"matchExpressions": [term]}}})
+    };
+    for (policy, text) in [(ports as fn(usize) -> Value, "combinations"), (terms, "selector terms")] {
+        let mut cluster = Cluster::new();
+        let error = cluster.create("NetworkPolicy", "large", policy(1025)).expect_err(text);
+        assert!(error.code == 422 && error.message.contains(text), "{error}");
+        let create = |name| cluster.create("NetworkPolicy", name, policy(1024)).expect("it fits");
+        let [first, _] = ["a", "b"].map(create);
+        let error = cluster.create("NetworkPolicy", "e", policy(2)).expect_err(text);
+        assert!(error.code == 403 && error.message.contains(text), "{error}");
+
+        let (mut smaller, resource) = (first.clone(), ResourceType::named("NetworkPolicy"));
+        smaller.set("spec", policy(1022)["spec"].take());
+        let updated = cluster.write(|write| operations::put(write, resource, "", Some(&first), &smaller));
+        updated.expect("it shrinks");
+        cluster.create("NetworkPolicy", "e", policy(2)).expect("there is room");
+    }
+}

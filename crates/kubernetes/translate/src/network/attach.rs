@@ -17,6 +17,7 @@ const NDOTS: &str = "ndots:5";
 /// Puts the replicas on the pod network or the host's. They have no frontend of their own: Services select them.
 pub(crate) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
     let pod = input.template.at("spec");
+    check_words(input.path, pod).map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
     spec.endpoint_mode = EndpointMode::None;
     spec.host_network = pod.is_true("hostNetwork");
     if !spec.host_network {
@@ -39,6 +40,22 @@ pub(crate) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), St
         container.dns_search.clone_from(&search);
         container.dns_opt.clone_from(&options);
         container.extra_hosts.clone_from(&aliases);
+    }
+    Ok(())
+}
+
+/// Checks that each value for `/etc/resolv.conf` and `/etc/hosts` is one word there.
+fn check_words(path: &str, pod: &Value) -> Result<(), FieldError> {
+    for list in ["dnsConfig.options", "dnsConfig.searches", "hostAliases"] {
+        for (index, item) in pod.items(list).iter().enumerate() {
+            let fields = ["", "name", "value", "ip"].map(|key| item.at(key));
+            let mut words = fields.into_iter().chain(item.items("hostnames"));
+            let is_separator = |one: char| one.is_whitespace() || one.is_control();
+            if let Some(word) = words.find(|word| word.text("").contains(is_separator)) {
+                let detail = "must not contain whitespace or control characters";
+                return Err(FieldError::invalid(format!("{path}.{list}[{index}]"), word, detail));
+            }
+        }
     }
     Ok(())
 }
@@ -103,4 +120,25 @@ fn host_ports(input: &Input<'_>) -> Result<Vec<PortSpec>, FieldError> {
         }
     }
     Ok(ports)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_value_cannot_add_lines_or_words_to_the_resolver_files() {
+        for (word, is_valid) in [("a", true), ("a\nb", false), ("a b", false), ("a\0", false)] {
+            for pod in [
+                json!({"dnsConfig": {"options": [{"name": word}]}}),
+                json!({"dnsConfig": {"options": [{"name": "ndots", "value": word}]}}),
+                json!({"dnsConfig": {"searches": [word]}}),
+                json!({"hostAliases": [{"ip": "192.0.2.1", "hostnames": ["db", word]}]}),
+            ] {
+                assert_eq!(check_words("spec", &pod).is_ok(), is_valid, "{pod}");
+            }
+        }
+    }
 }

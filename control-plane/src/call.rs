@@ -19,6 +19,8 @@ tokio::task_local! {
 pub struct Call {
     /// The caller.
     pub principal: Principal,
+    /// The name of the authenticated user, which differs from that of `principal` under impersonation.
+    pub authenticated: String,
     /// The id of the identity or token that was presented.
     pub credential: String,
     /// Whether the caller may `use hostaccess`.

@@ -256,6 +256,7 @@ impl Layer {
         }
         let call = Arc::new(Call {
             principal: admitted.requirement.acting(principal).clone(),
+            authenticated: principal.name.clone(),
             credential: admitted.credential.id(),
             has_host_access: grant.has_host_access,
             is_shared_only: grant.is_shared_only,

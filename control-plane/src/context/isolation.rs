@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_auth::GROUP_MASTERS;
+use gantry_kube_translate::rbac::SERVICE_ACCOUNT_PREFIX;
 use gantry_model::{ApiError, ErrorCode};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
@@ -70,7 +71,7 @@ impl Isolation {
         if cost == Cost::Low {
             return decide();
         }
-        let user = Call::current().map(|call| call.principal.name.clone());
+        let user = Call::current().map(|call| user_of(&call.authenticated).to_string());
         self.run_as(user.unwrap_or_default(), decide).await
     }
 
@@ -95,6 +96,14 @@ impl Isolation {
         }
         Ok(Arc::clone(queue))
     }
+}
+
+/// Returns whose turn a caller takes. The service accounts of a namespace are one user, because an editor can create any number.
+fn user_of(name: &str) -> &str {
+    let account = name
+        .rsplit_once(':')
+        .filter(|_| name.starts_with(SERVICE_ACCOUNT_PREFIX));
+    account.map_or(name, |(namespace, _)| namespace)
 }
 
 #[cfg(test)]
@@ -126,6 +135,37 @@ mod tests {
         assert_eq!(other.await.expect("no panic"), Ok(()));
         finish.send(()).expect("it is still running");
         assert_eq!(long.await.expect("no panic"), Ok(Ok(())));
+    }
+
+    #[tokio::test]
+    async fn impersonation_and_further_service_accounts_gain_no_turn() {
+        let isolation = Isolation::default();
+        let mut turns = Vec::new();
+        for user in ["alice", "system:serviceaccount:shop:a"] {
+            let queue = isolation.queue_of(user_of(user).to_string()).expect("there is room");
+            turns.push(queue.try_acquire_owned().expect("it is free"));
+        }
+        for (authenticated, runs) in [
+            ("alice", false),
+            ("system:serviceaccount:shop:b", false),
+            ("system:serviceaccount:bank:a", true),
+            ("bob", true),
+        ] {
+            let call = Arc::new(Call {
+                principal: gantry_auth::Principal::admin("impersonated"),
+                authenticated: authenticated.to_string(),
+                credential: String::new(),
+                has_host_access: false,
+                is_shared_only: false,
+                audit: None,
+                audited_namespace: None,
+                created_name: Mutex::default(),
+                replica: None,
+                is_recorded: false.into(),
+            });
+            let decided = call.scope(isolation.run(Cost::High, || Ok(()))).now_or_never();
+            assert_eq!(decided.is_some(), runs, "{authenticated}");
+        }
     }
 
     #[test]

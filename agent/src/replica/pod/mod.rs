@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::ReplicaAssignment;
-use gantry_model::limits::PATH_BYTES_MAX;
+use gantry_model::limits::{MOUNTED_BYTES_MAX, PATH_BYTES_MAX};
 use gantry_model::spec::{Container, ContainerSpec, MountKind, PodContainer, PodSettings, SubPath, expand_variables};
 use gantry_model::{DurationMs, Name};
 use gantry_sys::path::Kind;
@@ -30,6 +30,10 @@ use values::{Values, resolve_user};
 
 /// Interval at which a blocked container or a failed update is retried, for causes that no assignment changes.
 pub(super) const RETRY_INTERVAL: DurationMs = DurationMs::secs(5);
+
+/// The memory of a pod's projected volumes above which they get no new version. It includes partly filled pages, and the versions that
+/// are kept for a missing source or a `subPath`.
+const PROJECTED_BYTES_MAX: u64 = 3 * MOUNTED_BYTES_MAX as u64;
 
 /// A pod, with the node's assignments at one moment.
 pub(super) struct Pod<'a> {
@@ -64,6 +68,7 @@ impl<'a> Pod<'a> {
 
     /// Prepares the sources of a container's shared mounts and host paths.
     pub(super) async fn prepare_sources(&self, container: &Container) -> Result<(), PrepareError> {
+        let room = self.check_room().await?;
         for mount in container.shared_mounts.iter() {
             let path = self.shared_volume(&mount.volume).await?;
             let is_projected = self.settings.projections.contains_key(&mount.volume);
@@ -72,7 +77,7 @@ impl<'a> Pod<'a> {
                 let changed = blocking(move || mounts::set_group(&volume, group)).await;
                 changed.map_err(|error| failure(format!("failed to change the group of {target}: {error}")))?;
             }
-            self.project(&mount.volume, path).await?;
+            self.project(&mount.volume, path, &room).await?;
         }
         let types = self.settings.containers.get(&container.name);
         for mount in &container.spec.mounts {
@@ -139,12 +144,30 @@ impl<'a> Pod<'a> {
         volumes.ensure_shared(self.item.id, volume.clone()).await
     }
 
-    /// Writes the current files of a volume, if it is projected.
-    async fn project(&self, name: &Name, path: PathBuf) -> Result<(), PrepareError> {
+    /// Returns the reason, if any, why the current files must not be written to the projected volumes.
+    async fn check_room(&self) -> Result<Result<(), String>, Failure> {
+        let mut used = 0;
+        for name in self.settings.projections.keys() {
+            let path = self.shared_volume(name).await?;
+            let measured = blocking(move || ProjectedVolume::open(&path)?.used_bytes()).await;
+            used += measured.map_err(|error| failure(format!("failed to read the size of volume {name}: {error}")))?;
+        }
+        if used > PROJECTED_BYTES_MAX {
+            let limit = PROJECTED_BYTES_MAX >> 20;
+            return Ok(Err(format!(
+                "earlier files of the pod's volumes take more than {limit} MiB: replace the pod"
+            )));
+        }
+        Ok(self.values().check_size())
+    }
+
+    /// Writes the current files of a volume, if it is projected and there is `room`.
+    async fn project(&self, name: &Name, path: PathBuf, room: &Result<(), String>) -> Result<(), PrepareError> {
         let Some(projection) = self.settings.projections.get(name) else {
             return Ok(());
         };
-        let (version, files) = (self.values().version(projection), self.values().files(projection));
+        let version = self.values().version(projection);
+        let files = room.clone().and_then(|()| self.values().files(projection));
         let group = self.settings.fs_group;
         let missing = blocking(move || -> io::Result<Option<String>> {
             let volume = ProjectedVolume::open(&path)?;
@@ -160,13 +183,33 @@ impl<'a> Pod<'a> {
 
     /// Updates the volumes whose version differs from that in `written`. Returns whether none failed.
     async fn update_volumes(&self, written: &mut BTreeMap<Name, u64>) -> bool {
-        let mut is_complete = true;
+        let mut outdated = Vec::new();
         for (name, projection) in &self.settings.projections {
             let version = self.values().version(projection);
-            if written.get(name) == Some(&version) {
-                continue;
+            if written.get(name) != Some(&version) {
+                outdated.push((name, version));
             }
-            let update = async { self.project(name, self.shared_volume(name).await?).await };
+        }
+        if outdated.is_empty() {
+            return true;
+        }
+        let room = match self.check_room().await {
+            Ok(room) => room,
+            Err(failure) => {
+                self.shared.outbox.warn(self.item.id, failure.reason);
+                return false;
+            }
+        };
+        // No retry: only a change of a source can make room.
+        if let Err(reason) = &room {
+            self.shared
+                .outbox
+                .warn(self.item.id, format!("volumes are not updated: {reason}"));
+            return true;
+        }
+        let mut is_complete = true;
+        for (name, version) in outdated {
+            let update = async { self.project(name, self.shared_volume(name).await?, &room).await };
             match update.await {
                 Ok(()) | Err(PrepareError::Blocked(_)) => drop(written.insert(name.clone(), version)),
                 Err(PrepareError::Failed(failure)) => {

@@ -17,6 +17,7 @@ use gantry_sys::tree::{names, open_directory, remove_at};
 use nix::fcntl::{AT_FDCWD, OFlag, readlinkat, renameat};
 use nix::sys::stat::{Mode, fchmod};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
+use nix::sys::statvfs::fstatvfs;
 use nix::unistd::{Gid, fchown, symlinkat};
 
 use super::values::Files;
@@ -25,6 +26,9 @@ const DATA: &str = "..data";
 
 /// The name of a version or a symlink until it is complete.
 const STAGING: &str = "..data_tmp";
+
+/// The kernel memory of a file or directory, as tmpfs accounts for it (`BOGO_INODE_SIZE`).
+const INODE_BYTES: u64 = 1024;
 
 /// The root directory of a projected volume.
 pub(super) struct ProjectedVolume(pub(super) OwnedFd);
@@ -40,6 +44,13 @@ impl ProjectedVolume {
 
     pub(super) fn has_files(&self) -> bool {
         readlinkat(&self.0, DATA).is_ok()
+    }
+
+    /// Returns the memory that all its versions take, in bytes. The volume is a file system of its own.
+    pub(super) fn used_bytes(&self) -> io::Result<u64> {
+        let status = fstatvfs(&self.0)?;
+        let inodes = status.files().saturating_sub(status.files_free());
+        Ok(status.blocks().saturating_sub(status.blocks_free()) * status.fragment_size() + inodes * INODE_BYTES)
     }
 
     /// Makes `files` the current version. With a `group`, that group owns them and can read them.

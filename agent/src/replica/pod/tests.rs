@@ -106,6 +106,34 @@ fn optional_secret_is_not_taken_to_be_absent_after_a_reboot() {
 }
 
 #[test]
+fn the_size_limit_covers_all_volumes_of_a_pod_and_their_directories() {
+    let content = vec![0; 1_000_000];
+    let record = config(1, "shop", "large", &[("full", content.as_slice()), ("empty", b"")]);
+    let view = ClusterView {
+        data: Arc::new([(record.id, record)].into_iter().collect()),
+        ..ClusterView::default()
+    };
+    let fits = |volumes: usize, key: &str, path: &str| {
+        let file = json!({"path": path, "mode": 0, "source": {"key": {"source": source("large", false), "key": key}}});
+        let projection: Projection = from_value(json!({"files": [file]})).unwrap();
+        let volume = |index| (format!("v{index}").parse::<Name>().unwrap(), projection.clone());
+        let values = Values {
+            item: &replica(1),
+            pod: &PodSettings {
+                projections: (0..volumes).map(volume).collect(),
+                ..PodSettings::default()
+            },
+            view: &view,
+            knows_secrets: true,
+        };
+        values.check_size().is_ok()
+    };
+    assert!(fits(16, "full", "a") && !fits(17, "full", "a"));
+    let deep = "a/".repeat(1023) + "a";
+    assert!(fits(4, "empty", &deep) && !fits(5, "empty", &deep));
+}
+
+#[test]
 fn run_as_non_root_needs_a_numeric_user_other_than_root() {
     let settings = PodContainer {
         run_as_non_root: true,

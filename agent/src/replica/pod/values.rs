@@ -2,6 +2,7 @@
 //!
 //! An error is the reason why a container cannot start yet. It never quotes a value.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
@@ -92,39 +93,50 @@ impl<'a> Values<'a> {
         hasher.finish()
     }
 
-    /// Returns the files of a volume.
-    pub(super) fn files(&self, projection: &Projection) -> Result<Files, String> {
-        let (mut files, mut size) = (Files::new(), MountedSize::default());
-        for file in &projection.files {
-            let mut add = |path: &str, content: &Bytes64| {
-                let counted = size.add_files(&[(path.to_string(), content)]);
-                counted.map_err(|reason| format!("a volume {reason}"))?;
-                files.insert(path.to_string(), (file.mode, content.clone()));
-                Ok::<(), String>(())
-            };
-            match (&file.source, self.credentials()) {
-                (FileSource::AllKeys(source), _) => {
-                    for (key, content) in self.record(source)?.iter().flat_map(|record| record.data.iter()) {
-                        add(key, content)?;
-                    }
-                }
-                (FileSource::Key { source, key }, _) => {
-                    if let Some(content) = self.key(source, key)? {
-                        add(&file.path, content)?;
-                    }
-                }
-                (FileSource::Field(field), _) => add(&file.path, &Bytes64(self.field(field).into_bytes()))?,
-                (FileSource::Token, Some(credentials)) if credentials.token.0.is_empty() => {
-                    return Err("the service account token has not reached this node yet".to_string());
-                }
-                (FileSource::Token, Some(credentials)) => add(&file.path, &credentials.token)?,
-                (FileSource::CaCertificate, Some(credentials)) => {
-                    add(&file.path, &Bytes64(credentials.ca_certificate.clone().into_bytes()))?;
-                }
-                (FileSource::Token | FileSource::CaCertificate, None) => {}
+    /// Checks the files of all volumes together against the limit for a replica. A missing source counts as empty.
+    pub(super) fn check_size(&self) -> Result<(), String> {
+        let (mut size, empty) = (MountedSize::default(), Bytes64::default());
+        for file in self.pod.projections.values().flat_map(|one| one.files.iter()) {
+            for (path, content) in self.contents(file).unwrap_or_default() {
+                // A directory takes as much kernel memory as a file.
+                let mut entries = vec![(String::new(), &empty); path.matches('/').count()];
+                entries.push((path.to_string(), &*content));
+                size.add_files(&entries).map_err(|reason| format!("the pod {reason}"))?;
             }
         }
+        Ok(())
+    }
+
+    /// Returns the files of a volume. [`Self::check_size`] bounds them.
+    pub(super) fn files(&self, projection: &'a Projection) -> Result<Files, String> {
+        let mut files = Files::new();
+        for file in &projection.files {
+            let contents = self.contents(file)?.into_iter();
+            files.extend(contents.map(|(path, content)| (path.to_string(), (file.mode, content.into_owned()))));
+        }
         Ok(files)
+    }
+
+    /// Returns the paths and contents that an entry of a volume stands for.
+    fn contents(&self, file: &'a ProjectedFile) -> Result<Vec<(&'a str, Cow<'a, Bytes64>)>, String> {
+        let text = |text: String| Cow::Owned(Bytes64(text.into_bytes()));
+        let content = match (&file.source, self.credentials()) {
+            (FileSource::AllKeys(source), _) => {
+                let entries = self.record(source)?.into_iter().flat_map(|record| record.data.iter());
+                return Ok(entries
+                    .map(|(key, content)| (key.as_str(), Cow::Borrowed(content)))
+                    .collect());
+            }
+            (FileSource::Key { source, key }, _) => self.key(source, key)?.map(Cow::Borrowed),
+            (FileSource::Field(field), _) => Some(text(self.field(field))),
+            (FileSource::Token, Some(credentials)) if credentials.token.0.is_empty() => {
+                return Err("the service account token has not reached this node yet".to_string());
+            }
+            (FileSource::Token, Some(credentials)) => Some(Cow::Borrowed(&credentials.token)),
+            (FileSource::CaCertificate, Some(credentials)) => Some(text(credentials.ca_certificate.clone())),
+            (FileSource::Token | FileSource::CaCertificate, None) => None,
+        };
+        Ok(Vec::from_iter(content.map(|content| (file.path.as_str(), content))))
     }
 
     fn variable(&self, value: &EnvValue, earlier: &Variables) -> Result<Option<String>, String> {
@@ -181,7 +193,10 @@ impl<'a> Values<'a> {
             PodField::Name => Some(self.pod.pod_name(item.id, item.slot)),
             PodField::Uid => Some(pod_uid(item.id)),
             PodField::Index => self.pod.naming.index(item.slot).map(|index| index.to_string()),
-            PodField::Label(key) => self.labels().remove(key),
+            PodField::Label(key) => {
+                let own = self.own_labels().remove(key);
+                own.or_else(|| item.spec.template.labels.get(key).cloned())
+            }
             PodField::Labels => Some(self.labels().into_iter().map(line).collect::<Vec<_>>().join("\n")),
             PodField::NodeName => self.view.node.as_ref().map(|node| node.name.clone()),
             PodField::HostIp => host_ip(),
@@ -196,6 +211,13 @@ impl<'a> Values<'a> {
 
     fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.item.spec.template.labels.clone();
+        labels.extend(self.own_labels());
+        labels
+    }
+
+    /// Returns the labels that are not those of the template.
+    fn own_labels(&self) -> BTreeMap<String, String> {
+        let mut labels = BTreeMap::new();
         if let PodNaming::Ordinal { .. } = self.pod.naming {
             let own = [
                 ("statefulset.kubernetes.io/pod-name", PodField::Name),

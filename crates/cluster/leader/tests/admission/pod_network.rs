@@ -1,6 +1,6 @@
 //! Named ports, network policies and Pod Security on the pod network.
 
-use gantry_leader::admission::policy::check_write;
+use gantry_leader::admission::policy::{check_write, quota_usage};
 use gantry_leader::admission::{self, resources};
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::cluster_network::POD_NETWORK;
@@ -203,6 +203,22 @@ fn a_rule_that_allows_everything_needs_no_policy_and_a_malformed_policy_allows_n
         cluster.db_policies(),
         json!([{"addresses": [], "ingress": [], "egress": []}])
     );
+}
+
+#[test]
+fn projected_files_count_toward_the_memory_quota() {
+    for (entries, mib) in [(0, 0), (3, 3), (100, 16)] {
+        let (mut cluster, mut spec) = (Cluster::new(), pod("db", 5432));
+        let source = json!({"all_keys": {"kind": "config", "name": "site", "optional": false}});
+        let mut files = vec![json!({"mode": 0, "source": source}); entries];
+        files.push(json!({"path": "token", "mode": 0, "source": "token"}));
+        spec.template.volumes = from_value(json!([{"name": "site", "memory": true}])).expect("a valid volume");
+        let settings = spec.template.pod.as_mut().expect("it is a pod");
+        settings.projections = from_value(json!({"site": {"files": files}})).expect("a valid projection");
+        cluster.apply(&application(&[("db", spec)]));
+        let used = quota_usage(&cluster.state, &name("shop")).memory;
+        assert_eq!(used, Some(gantry_model::ByteSize::mib(mib)));
+    }
 }
 
 #[test]

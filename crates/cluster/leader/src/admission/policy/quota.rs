@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::limits::MOUNTED_BYTES_MAX;
 use gantry_model::object::{DataRecord, Service};
 use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, Quota, Resource, Spec, entries_size};
-use gantry_model::spec::{Mode, Resources, ServiceSpec};
+use gantry_model::spec::{FileSource, Mode, PodField, PodSettings, Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, DataId, ErrorCode, MilliCpu, Name, ServiceId};
 use gantry_reconcile::resource_quotas;
 use gantry_state::{Claimant, Key, Op, State};
@@ -25,6 +26,9 @@ pub const RESERVATION_FIELDS: [&str; 2] = ["requests.cpu", "requests.memory"];
 
 /// The quantities that [`RESERVATION_FIELDS`] limit.
 const RESERVATIONS: [Quantity; 2] = [Quantity::ReservedCpu, Quantity::ReservedMemory];
+
+/// The maximum size of a config or secret, and so of what one entry of a projected volume stands for.
+const PROJECTED_ENTRY_BYTES: usize = 1 << 20;
 
 /// A quantity that a quota limits.
 #[derive(Clone, Copy)]
@@ -339,14 +343,24 @@ impl Quantity {
 
     /// Returns the sizes of the shared volumes that use this quantity. Their content outlives the limit of the container that wrote it.
     fn volume_sizes(self, spec: &ServiceSpec) -> impl Iterator<Item = Option<u64>> {
-        // No container can write to the projected volumes of a pod.
+        let pod = spec.template.pod.as_deref().filter(|_| matches!(self, Self::Memory));
         let is_projected = move |name: &Name| spec.template.pod.iter().any(|pod| pod.projections.contains_key(name));
         let volumes = spec.template.volumes.iter();
         volumes
             .filter(move |one| !is_projected(&one.name))
             .filter(move |one| one.memory && matches!(self, Self::Memory))
             .map(|one| one.size.map(|size| size.0))
+            .chain(pod.map(|pod| Some(projected_bytes(pod))))
     }
+}
+
+/// Returns the size that the projected volumes of a pod can reach, since a config or secret can grow without a write of the service.
+/// The node enforces the maximum. Credentials and short fields are not counted.
+fn projected_bytes(pod: &PodSettings) -> u64 {
+    let files = pod.projections.values().flat_map(|one| one.files.iter());
+    let large = files
+        .filter(|file| file.source.reference().is_some() || matches!(file.source, FileSource::Field(PodField::Labels)));
+    (large.count() * PROJECTED_ENTRY_BYTES).min(MOUNTED_BYTES_MAX) as u64
 }
 
 /// Returns whether the service is a run of a cron job, or a Kubernetes Job or Pod, that has ended. Restarting or scaling it afterwards can reopen it.

@@ -10,6 +10,7 @@ mod conformance;
 mod cron_jobs;
 mod deployments;
 mod jobs;
+mod node_failures;
 mod placement;
 mod quotas;
 mod safety;

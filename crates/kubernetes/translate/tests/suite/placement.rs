@@ -108,3 +108,27 @@ fn a_placed_pod_shows_its_host_and_its_quality_of_service() {
         ["192.0.2.1", "Guaranteed"]
     );
 }
+
+#[test]
+fn a_required_spread_uses_only_nodes_with_its_key() {
+    let mut cluster = Cluster::with_nodes(3);
+    let spread =
+        "{maxSkew: 1, topologyKey: rack, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: {app: a}}}";
+    let yaml = format!("spec: {{replicas: 3, template: {{spec: {{topologySpreadConstraints: [{spread}]}}}}}}");
+    cluster.apply("Deployment/a", &yaml);
+    assert_eq!(cluster.pods(), "3 v1 Pending");
+    cluster.apply("Node/n2", "metadata: {labels: {rack: a}}");
+    assert_eq!(nodes(&cluster), ["n2"; 3]);
+}
+
+/// Differs: in Kubernetes, it also bypasses a cordon.
+#[test]
+fn a_node_name_bypasses_a_no_schedule_taint() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Node/n1", "spec: {taints: [{key: x, effect: NoSchedule}]}");
+    cluster.apply("Pod/a", "spec: {nodeName: n1}");
+    cluster.apply("Node/n1", "spec: {unschedulable: true}");
+    cluster.apply("Pod/b", "spec: {nodeName: n1}");
+    cluster.assert_warned("node n1 is cordoned");
+    assert_eq!(cluster.named_pods(), "a v1 Ready, b v1 Pending");
+}

@@ -3,8 +3,9 @@
 //! Containers start at once and become ready, unless their image is `app:broken`. They exit only on request.
 
 mod client;
+mod nodes;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_auth::Principal;
 use gantry_env::{Env, FreshIds, Seeded};
@@ -15,7 +16,7 @@ use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts,
 use gantry_model::phase::{Desired, Exit, Observed, Phase};
 use gantry_model::spec::Usage;
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, Timestamp};
+use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, NodeId, Timestamp};
 use gantry_state::{Object, Op, Outcome, State, Transaction};
 use serde_json::json;
 
@@ -40,6 +41,8 @@ pub struct Cluster {
     unready: BTreeSet<String>,
     /// Whether containers keep running after they are told to stop.
     delays_stops: bool,
+    /// The nodes that are down, and when their leases expired.
+    lease_ends: BTreeMap<NodeId, DurationMs>,
 }
 
 impl Cluster {
@@ -69,6 +72,7 @@ impl Cluster {
             warnings: Vec::new(),
             unready: BTreeSet::new(),
             delays_stops: false,
+            lease_ends: BTreeMap::new(),
         };
         (1..=count).for_each(|number| cluster.join(number));
         cluster.add_images();
@@ -86,6 +90,7 @@ impl Cluster {
             cluster_versions: VersionRange::CURRENT,
             cpu: MilliCpu::cores(4),
             memory: ByteSize::mib(4096),
+            fences: true,
             ..NodeFacts::default()
         };
         let (name, address) = (format!("n{number}"), format!("192.0.2.{number}:7420"));
@@ -206,7 +211,7 @@ impl Cluster {
         let (revision, env) = (self.state.revision(), &self.env);
         let volatile = VolatileState {
             applied: &|_| revision,
-            lease_deadline: &|_| DurationMs(u64::MAX),
+            lease_deadline: &|node| self.lease_ends.get(&node).copied().unwrap_or(DurationMs(u64::MAX)),
         };
         self.controller.acknowledged();
         let proposal = self.controller.propose(clocks, volatile, &mut |service| {
@@ -230,6 +235,7 @@ impl Cluster {
     }
 
     fn next_report(&self, replica: &Replica) -> Option<Report> {
+        replica.node.filter(|node| self.state.is_ready(*node))?;
         if replica.observed.phase.is_terminal() {
             return (replica.desired == Desired::Remove).then_some(Report::Removed);
         }

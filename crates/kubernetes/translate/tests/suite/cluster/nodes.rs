@@ -1,0 +1,41 @@
+//! Failures of nodes. A node that is down reports nothing.
+
+use gantry_env::Env;
+use gantry_leader::{NodeInfo, register};
+use gantry_model::object::Node;
+use gantry_state::{Key, Op, Transaction};
+
+use super::Cluster;
+
+impl Cluster {
+    fn node(&self, name: &str) -> Node {
+        self.state.node_named(name).expect("the node exists").clone()
+    }
+
+    /// Lets the lease of a node expire.
+    pub fn disconnect(&mut self, name: &str) {
+        let id = self.node(name).id;
+        self.lease_ends.insert(id, self.env.monotonic());
+        assert!(self.controller.mark_node_down(id));
+        self.settle();
+    }
+
+    pub fn reconnect(&mut self, name: &str) {
+        let node = self.node(name);
+        self.lease_ends.remove(&node.id);
+        let info = NodeInfo {
+            id: node.id,
+            name: name.to_string(),
+            address: node.address.to_string(),
+            facts: gantry_model::object::NodeFacts::clone(&node.facts),
+        };
+        self.commit(&register(&self.state, self.env.now(), &info).expect("the node is known"));
+        self.settle();
+    }
+
+    pub fn remove_node(&mut self, name: &str) {
+        let removal = Op::Delete(Key::Node(self.node(name).id));
+        self.commit(&Transaction::new(self.env.now(), vec![removal]));
+        self.settle();
+    }
+}

@@ -1,0 +1,153 @@
+//! Nodes that are unreachable, removed or tainted.
+
+use gantry_kube_objects::Json;
+use gantry_kube_translate::DeleteOptions;
+
+use crate::cluster::{Cluster, assert_refused, condition};
+
+const LEASED: &str =
+    "tolerations: [{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}]";
+const MOUNT: &str = "containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}]";
+const VOLUME: &str = "volumes: [{name: data, persistentVolumeClaim: {claimName: data-a-0}}]";
+const CLAIM: &str = "PersistentVolumeClaim/data-a-0";
+const TEMPLATES: &str = "volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]";
+
+/// Returns a cluster of two nodes with one pod, and the node of that pod.
+fn with_pod(object: &str, yaml: &str) -> (Cluster, String) {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply(CLAIM, "{}");
+    cluster.apply(object, yaml);
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    let node = cluster.list("Pod")[0].text("spec.nodeName").to_string();
+    (cluster, node)
+}
+
+fn running(cluster: &Cluster) -> usize {
+    cluster.state().replicas().filter(|one| one.holds_resources()).count()
+}
+
+/// Differs: Kubernetes evicts the pods after 300 seconds.
+#[test]
+fn a_pod_that_must_not_run_twice_waits_for_its_node_and_continues() {
+    for (object, yaml) in [
+        ("Job/a", "{}"),
+        ("StatefulSet/a", "{}"),
+        ("Pod/a", "{}"),
+        ("Pod/a", "spec: {restartPolicy: Never}"),
+    ] {
+        let (mut cluster, node) = with_pod(object, yaml);
+        let ids = |cluster: &Cluster| Vec::from_iter(cluster.state().replicas().map(|one| one.id));
+        let before = ids(&cluster);
+        assert!(!cluster.state().services().any(|one| one.spec.is_leased()), "{object}");
+        cluster.disconnect(&node);
+        cluster.skip(3600);
+        let pod = cluster.list("Pod").remove(0);
+        assert!(pod.text("status.message").contains("is not replaced"), "{pod}");
+        cluster.reconnect(&node);
+        assert_eq!(
+            (cluster.pods().as_str(), ids(&cluster)),
+            ("1 v1 Ready", before),
+            "{object}"
+        );
+    }
+}
+
+/// Differs: Kubernetes waits for 300 seconds.
+#[test]
+fn the_pod_of_a_deployment_is_replaced_when_its_node_is_down() {
+    let (mut cluster, node) = with_pod("Deployment/a", "{}");
+    cluster.disconnect(&node);
+    assert_eq!(cluster.pods(), "1 v1 Ready, 1 v1 Terminating");
+}
+
+#[test]
+fn the_pod_of_a_job_fails_with_the_removal_of_its_node() {
+    for (limit, failed, pods) in [(0, "True BackoffLimitExceeded", 0), (1, "", 1)] {
+        let (mut cluster, node) = with_pod("Job/a", &format!("spec: {{backoffLimit: {limit}}}"));
+        cluster.disconnect(&node);
+        cluster.remove_node(&node);
+        cluster.wait(30);
+        let job = cluster.get("Job/a");
+        assert_eq!(job.integer("status.failed"), Some(1));
+        assert_eq!((condition(&job, "Failed").as_str(), running(&cluster)), (failed, pods));
+    }
+}
+
+#[test]
+fn a_pod_that_tolerates_no_absence_ends_once_its_node_must_have_stopped_it() {
+    let (mut cluster, node) = with_pod("StatefulSet/a", &format!("spec: {{template: {{spec: {{{LEASED}}}}}}}"));
+    cluster.disconnect(&node);
+    cluster.wait(30);
+    assert_eq!(cluster.pods(), "1 v1 Running");
+    cluster.wait(5);
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+
+    let job = format!("spec: {{backoffLimit: 0, template: {{spec: {{{LEASED}}}}}}}");
+    let (mut cluster, node) = with_pod("Job/a", &job);
+    cluster.disconnect(&node);
+    cluster.wait(35);
+    assert_eq!(condition(&cluster.get("Job/a"), "Failed"), "True BackoffLimitExceeded");
+    assert_eq!(cluster.state().replicas().count(), 1);
+}
+
+/// Differs: Kubernetes replaces the pod, although it may still run.
+#[test]
+fn a_forced_deletion_says_that_the_pod_waits_for_its_node() {
+    for (object, pod, after) in [("StatefulSet/a", "Pod/a-0", "1 v1 Ready"), ("Pod/a", "Pod/a", "")] {
+        let (mut cluster, node) = with_pod(object, "{}");
+        cluster.disconnect(&node);
+        let forced = DeleteOptions {
+            grace_period_seconds: Some(0),
+            ..DeleteOptions::default()
+        };
+        assert_eq!(cluster.try_delete(pod, forced), Ok(()));
+        cluster.assert_warned(&format!("gantry node rm {node}"));
+        cluster.wait(60);
+        assert_eq!(cluster.pods(), "1 v1 Terminating");
+        cluster.remove_node(&node);
+        cluster.wait(2);
+        assert_eq!(cluster.pods(), after);
+    }
+}
+
+#[test]
+fn a_no_execute_taint_evicts_a_pod_with_a_claim_until_it_is_removed() {
+    for (object, yaml) in [
+        (
+            "StatefulSet/a",
+            format!("spec: {{{TEMPLATES}, template: {{spec: {{{MOUNT}}}}}}}"),
+        ),
+        (
+            "Deployment/a",
+            format!("spec: {{template: {{spec: {{{MOUNT}, {VOLUME}}}}}}}"),
+        ),
+        ("Job/a", format!("spec: {{template: {{spec: {{{MOUNT}, {VOLUME}}}}}}}")),
+    ] {
+        let (mut cluster, node) = with_pod(object, &yaml);
+        for (taints, pods) in [
+            ("{key: x, effect: NoSchedule}", "1 v1 Ready"),
+            ("{key: x, effect: NoExecute}", "1 v1 Pending"),
+            ("", "1 v1 Ready"),
+        ] {
+            cluster.apply(&format!("Node/{node}"), &format!("spec: {{taints: [{taints}]}}"));
+            cluster.wait(5);
+            assert_eq!(cluster.pods(), pods, "{object}: {taints}");
+        }
+    }
+}
+
+/// Differs: in Kubernetes, a new claim gets another volume.
+#[test]
+fn a_volume_that_waits_for_its_removal_gets_no_new_user() {
+    let pod = format!("spec: {{{MOUNT}, {VOLUME}}}");
+    let (mut cluster, node) = with_pod("Pod/a", &pod);
+    cluster.delete("Pod/a");
+    cluster.delete(CLAIM);
+    cluster.disconnect(&node);
+    cluster.delete(&format!("PersistentVolume/{}", cluster.names("PersistentVolume")[0]));
+    let set = format!("spec: {{{TEMPLATES}, template: {{spec: {{{MOUNT}}}}}}}");
+    for (object, yaml) in [(CLAIM, "{}"), ("Pod/a", &pod), ("StatefulSet/a", &set)] {
+        assert_refused(cluster.try_apply(object, yaml), 403, "is being deleted");
+    }
+    cluster.apply("StatefulSet/b", &set);
+}

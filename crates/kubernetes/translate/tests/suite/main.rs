@@ -9,6 +9,7 @@ mod cluster;
 mod conformance;
 mod cron_jobs;
 mod deployments;
+mod events;
 mod jobs;
 mod node_failures;
 mod placement;

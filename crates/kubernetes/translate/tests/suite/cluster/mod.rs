@@ -4,6 +4,7 @@
 
 mod client;
 mod nodes;
+mod reports;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -16,7 +16,7 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 use crate::budget::{self, Budget};
 use crate::by_slot::ReplicasBySlot;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
-use crate::{depends, fence, strategy, volumes};
+use crate::{depends, exclusive, strategy, volumes};
 
 /// Whether a retired replica's record is retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl<'a> PlanBuilder<'a> {
 
     /// Whether a slot must never have two replicas that may run.
     pub(crate) fn is_exclusive(&self) -> bool {
-        fence::is_exclusive(&self.service.spec)
+        exclusive::is_exclusive(&self.service.spec)
     }
 
     /// The replicas of a slot, oldest first.

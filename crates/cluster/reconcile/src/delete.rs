@@ -7,7 +7,7 @@ use gantry_model::resource::{Kind, OwnerKind, ResourceKey};
 use gantry_state::{Key, Op, Precondition, State};
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::{cron, depends, drain, fence, reap};
+use crate::{cron, depends, drain, exclusive, reap};
 
 /// Interval between checks of a rollout that a deletion waits for.
 const ROLLOUT_POLL: DurationMs = DurationMs::secs(1);
@@ -116,7 +116,7 @@ fn on_absent_node(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
 /// created again, which would run the slot twice.
 fn is_unfenced(state: &State, replica: &Replica) -> bool {
     let revision = state.revision_of(replica.service, replica.revision);
-    revision.is_some_and(|revision| fence::is_exclusive(&revision.spec) && !revision.spec.is_leased())
+    revision.is_some_and(|revision| exclusive::is_exclusive(&revision.spec) && !revision.spec.is_leased())
         && !replica.observed.phase.is_terminal()
         && replica.node.is_some_and(|node| state.node(node).is_some())
 }

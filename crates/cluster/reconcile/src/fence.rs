@@ -9,24 +9,15 @@ use gantry_model::DurationMs;
 use gantry_model::fence::replacement_delay;
 use gantry_model::object::{Node, NodeStatus, Replica, Slot};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{PodNaming, ServiceSpec};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
+use crate::exclusive::is_exclusive;
 use crate::names::display_name;
 use crate::placement_status::{may_still_run, node_is_live};
 
 /// Why a replica is evicted once it is guaranteed to have stopped.
 pub(crate) const REASON_LEASE_LOST: &str = "its node lost its lease and stopped it";
-
-/// Returns whether a slot must never have two running replicas. That also holds for the pod of a job and a pod with a stable name.
-/// Unless its spec is exclusive too, such a pod has no lease: it keeps running, and its slot waits until the node returns or is removed.
-#[must_use]
-pub fn is_exclusive(spec: &ServiceSpec) -> bool {
-    let naming = spec.template.pod.as_ref().map(|pod| &pod.naming);
-    let is_unique = |naming: &PodNaming| spec.mode.is_job() || !matches!(naming, PodNaming::Generated { .. });
-    spec.is_exclusive() || naming.is_some_and(is_unique)
-}
 
 /// Whether all unreachable `replicas` of an exclusive slot are fenced. Evicts those guaranteed to have stopped, and
 /// requeues the service for the others.

@@ -64,7 +64,7 @@ pub(super) fn apply(write: &mut Write<'_>, resource: &ResourceType, former: &Val
     settings.quota.replicas = lowest("pods", before.replicas);
     settings.quota.cpu = lowest("limits.cpu", before.cpu.map(|cpu| cpu.0)).map(MilliCpu);
     settings.quota.memory = lowest("limits.memory", before.memory.map(|memory| memory.0)).map(ByteSize);
-    // The garbage collector would lift the limits on behalf of whoever has set the owner.
+    // The garbage collector would lift the limits on behalf of the user who has set the owner.
     let is_written = |quota: &&Value| quota.at("metadata.name") == former.at("metadata.name");
     let mut owned = quotas
         .iter()

@@ -40,7 +40,7 @@ pub struct Cluster {
     warnings: Vec<String>,
     /// The names of the pods whose readiness probes fail.
     unready: BTreeSet<String>,
-    /// Whether containers keep running after they are told to stop.
+    /// Whether containers keep running after their stop is requested.
     delays_stops: bool,
     /// The nodes that are down, and when their leases expired.
     lease_ends: BTreeMap<NodeId, DurationMs>,
@@ -140,7 +140,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// Sets whether containers keep running after they are told to stop.
+    /// Sets whether containers keep running after their stop is requested.
     pub fn delay_stops(&mut self, delays: bool) {
         self.delays_stops = delays;
         self.settle();

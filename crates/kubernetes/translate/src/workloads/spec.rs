@@ -189,7 +189,7 @@ impl Workload<'_> {
                 "Gantry cannot create suspended Jobs on a schedule",
             ));
         }
-        let schedule = settings.text("schedule").parse::<CronSchedule>();
+        let schedule = native_schedule(settings.text("schedule")).parse::<CronSchedule>();
         let mut cron = CronSpec::with_defaults(schedule.map_err(|error| self.invalid("spec.schedule", error))?);
         if settings.has("timeZone") {
             cron.time_zone = settings.text("timeZone").to_string();
@@ -261,6 +261,25 @@ fn wants_lease(template: &Value) -> bool {
     let mut tolerations = template.items("spec.tolerations").iter();
     tolerations
         .any(|one| one.text("key") == "node.kubernetes.io/unreachable" && one.integer("tolerationSeconds") == Some(0))
+}
+
+/// Rewrites the two day fields. If both are restricted, either suffices. `*/2` is a restriction in Kubernetes, but not in crontab(5).
+fn native_schedule(schedule: &str) -> String {
+    let [minute, hour, day, month, weekday] = schedule.split_whitespace().collect::<Vec<_>>()[..] else {
+        return schedule.to_string();
+    };
+    let explicit = |field: &str, range: &str| {
+        if field.split(',').any(|part| matches!(part, "*" | "?" | "*/1" | "?/1")) {
+            "*".to_string()
+        } else {
+            field.replace(['*', '?'], range)
+        }
+    };
+    format!(
+        "{minute} {hour} {} {month} {}",
+        explicit(day, "1-31"),
+        explicit(weekday, "0-6")
+    )
 }
 
 fn images(template: &Value) -> Vec<&str> {

@@ -18,6 +18,7 @@
 //! **Invariant:** a local replica that is not in the plan can neither send nor receive traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -27,6 +28,9 @@ use gantry_model::{Name, ServiceId};
 
 use crate::network::LocalReplica;
 use crate::{Command, Key, NodeNetwork, Plan, SetKind, host, render_commands, tunnel};
+
+/// The number of services in a policy rule up to which each has a packet rule of its own.
+const SEPARATE_PEERS_MAX: usize = 4;
 
 /// Map from a local replica's address to its egress chain.
 pub(crate) const FROM: &str = "from";
@@ -82,6 +86,8 @@ struct Isolation<'a, T> {
     facts: BTreeMap<&'a str, NetworkProperties<'a>>,
     /// The services by namespace and name. A one-off command is also listed under the name of its service.
     named: BTreeMap<(&'a Name, &'a Name), Vec<&'a FrontendAssignment>>,
+    /// The sets of several services that have been added.
+    shared_sets: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -112,6 +118,7 @@ pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) {
         network,
         facts: facts(network),
         named: by_name(network),
+        shared_sets: BTreeSet::new(),
         table,
     };
     for (map, chain) in [(DROPPING, "vanish"), (REFUSING, "refuse")] {
@@ -398,7 +405,7 @@ impl<'a, T: Table> Isolation<'a, T> {
         for rule in policy {
             let peers: Vec<String> = match rule.from.as_slice() {
                 [] => vec![String::new()],
-                from => from.iter().flat_map(|peer| self.peer(peer, side)).collect(),
+                from => self.peers(from, side),
             };
             let port = |ports: &PolicyPorts| {
                 let (protocol, first, last) = (ports.protocol, ports.first, ports.last);
@@ -418,6 +425,37 @@ impl<'a, T: Table> Isolation<'a, T> {
             expressions.extend(pairs);
         }
         expressions
+    }
+
+    /// Returns the expressions that match the packets of a rule's peers. Many services share one set, so that a selector that
+    /// matches all pods does not take a packet rule for each pair of services.
+    fn peers(&mut self, peers: &[PolicyPeer], side: Side) -> Vec<String> {
+        let (mut services, mut others): (Vec<&FrontendAssignment>, Vec<&PolicyPeer>) = (Vec::new(), Vec::new());
+        for peer in peers {
+            match peer {
+                PolicyPeer::Service(name) => {
+                    let known = self.named.get(&(&name.namespace, &name.name));
+                    services.extend(known.into_iter().flatten().copied());
+                }
+                PolicyPeer::Net(_) | PolicyPeer::Namespace(_) => others.push(peer),
+            }
+        }
+        if services.len() <= SEPARATE_PEERS_MAX {
+            return peers.iter().flat_map(|peer| self.peer(peer, side)).collect();
+        }
+        let mut hasher = DefaultHasher::new();
+        services.iter().for_each(|service| service.id.0.hash(&mut hasher));
+        let set = format!("peer_all_{:016x}", hasher.finish());
+        if self.shared_sets.insert(set.clone()) {
+            for service in &services {
+                // Its presence tells incremental planning that a policy refers to the service.
+                self.table.set(&peer_set(service.id), ADDRESSES);
+            }
+            add_peers(self.table, &set, side, services);
+        }
+        let shared = format!("ip {} @{set} ", side.field());
+        let others = others.into_iter().flat_map(|peer| self.peer(peer, side));
+        others.chain([shared]).collect()
     }
 
     /// Returns the expressions that match a peer's packets; none for a service that this node does not know.

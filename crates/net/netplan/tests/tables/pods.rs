@@ -173,3 +173,38 @@ fn pods_of_an_earlier_revision_keep_their_own_policy() {
     );
     assert!(rules_of(&network, "t").contains("ip daddr 192.0.2.0/24 return"));
 }
+
+#[test]
+fn many_peers_share_one_set_that_follows_their_endpoints() {
+    let peer = |id: u8, host: u8| {
+        let mut peer = service(id.into(), "shop", &format!("web{id}"), &[POD_NETWORK]);
+        peer.endpoints = vec![endpoint(REMOTE, host)];
+        peer
+    };
+    let (mut network, mut db) = (network(), service(7, "shop", "db", &[POD_NETWORK]));
+    let mut rule = PolicyRule::default();
+    for id in 10..20 {
+        network.add_service(peer(id, id));
+        let (namespace, name) = (name("shop"), name(&format!("web{id}")));
+        rule.from
+            .push(PolicyPeer::Service(gantry_model::QualifiedName { namespace, name }));
+    }
+    db.pod_policies = vec![PodPolicy {
+        ingress: Some(vec![rule]),
+        ..PodPolicy::default()
+    }];
+    network.add_service(db);
+    assert_eq!(rules_of(&network, "t").matches("ip saddr @peer_").count(), 1);
+
+    let before = network.clone();
+    network.add_service(peer(10, 20));
+    let sets = network.plan_after(&before, &before.plan()).ruleset.sets;
+    let (_, shared) = sets
+        .iter()
+        .find(|(set, _)| set.starts_with("peer_all_"))
+        .expect("it is in the rule");
+    let expected: Vec<Key> = (11..=20)
+        .map(|host| Key::Address(endpoint(REMOTE, host).address))
+        .collect();
+    assert_eq!(shared.elements.keys().copied().collect::<Vec<_>>(), expected);
+}

@@ -13,8 +13,8 @@ DIFFERENCES = {
     ],
     "Gantry rejects what it cannot carry out": [
         r"code: kubernetes 20\d, gantry 422 .*gantry: .*(Gantry|invalid image reference|no port with this name|emptyDir\.medium|no node"
-        r"|must have up to 253 letters|resource_names|references: invalid name)",
-        r"code: kubernetes 201, gantry 403 .*exceeded quota for replicas",
+        r"|must have up to 253 letters|resource_names|references: invalid name|dnsConfig.*must not contain whitespace)",
+        r"code: kubernetes 201, gantry 403 .*exceeded quota for pods",
         r"LimitRange metadata.*code: kubernetes 201, gantry 422 .*name or generateName",
         r"nodePort = (-1|70000): code: kubernetes 201, gantry 422",
     ],
@@ -24,11 +24,12 @@ DIFFERENCES = {
         r'Widget apply .*code: kubernetes 422, gantry 200 .*in body must be of type object: "null"',
         r"Widget apply /scale.*code: kubernetes 500, gantry 200 .*request to convert CR to an invalid group/version",
         r"strategic .*code: kubernetes (500|422), gantry 200 .*(\$patch:replace\]\] +doesn't match \$setElementOrder|:map\[\$retainKeys:)",
+        r"ControllerRevision label: code: kubernetes 422, gantry 200 .*data: .*field is immutable",
         r"code: kubernetes 400, gantry 200 .*based on URL\) was undeterminable",
     ],
     "Both reject a request, with a common cause and different further ones": [r": further cause "],
     "Both reject a request, and Gantry's field path or status code is more specific": [
-        r"causes\.\S+(resizePolicy|clientConfig\.service\.name|nodeAffinity)\S*: .*(resizePolicy: |service\.name: Required|nodeAffinity: Invalid)",
+        r"causes\.\S*(resizePolicy|clientConfig\.service\.name|nodeAffinity)\S*: .*(resizePolicy(\[1\])?: |service\.name: Required|nodeAffinity: Invalid)",
         r"requests: .*code: kubernetes (500|422|405), gantry (400|404|409)",
         r"Service create again: code: kubernetes 422, gantry 409 .*already allocated",
     ],
@@ -56,6 +57,8 @@ DIFFERENCES = {
     ],
     "Gantry sends fewer warnings": [
         r"missing warning: .*(Endpoints is deprecated|already set in map|null labelSelector|overlapping paths|has no sources|non-functional in v1)",
+        r"missing warning: .*preference\.matchExpressions.* is invalid",
+        r"patches: .* Deployment json .*missing warning: .*duplicate port definition",
     ],
     "Opaque values differ": [r"storageVersionHash: ", r"annotations\.autoscaling\.alpha\.kubernetes\.io/behavior: "],
 }

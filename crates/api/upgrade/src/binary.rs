@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use gantry_model::Digest;
-use sha2::{Digest as _, Sha256};
 
 /// The binary of this process, even if its file has been replaced.
 pub const RUNNING_BINARY: &str = "/proc/self/exe";
@@ -33,9 +33,39 @@ pub(crate) fn architecture_of(path: &Path) -> Option<String> {
 /// # Errors
 /// Fails if it cannot be read.
 pub fn digest(mut content: impl Read) -> io::Result<Digest> {
-    let mut hasher = Sha256::new();
+    let mut hasher = Hasher::new();
     io::copy(&mut content, &mut hasher)?;
-    Ok(Digest::from_bytes(hasher.finalize().into()))
+    Ok(hasher.finish())
+}
+
+/// SHA-256 in assembly. Without SHA instructions, an unoptimized `sha2` takes longer for a debug binary than a status request may.
+pub(crate) struct Hasher(Context);
+
+impl Hasher {
+    pub(crate) fn new() -> Self {
+        Self(Context::new(&SHA256))
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    pub(crate) fn finish(self) -> Digest {
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(self.0.finish().as_ref());
+        Digest::from_bytes(bytes)
+    }
+}
+
+impl io::Write for Hasher {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 pub(crate) fn has_digest(path: &Path, expected: Digest) -> bool {

@@ -13,9 +13,8 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
 use gantry_proto::api::{StartUpgradeRequest, UpgradeOptions, UpgradeStatus};
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
@@ -43,7 +42,7 @@ pub struct Upgrader {
     data_dir: PathBuf,
     refusal: Option<&'static str>,
     stop: CancellationToken,
-    digest: OnceCell<Digest>,
+    digest: Arc<OnceLock<Digest>>,
     staging: Arc<Mutex<()>>,
 }
 
@@ -72,7 +71,7 @@ impl Upgrader {
             data_dir: data_dir.to_path_buf(),
             refusal,
             stop,
-            digest: OnceCell::new(),
+            digest: Arc::default(),
             staging: Arc::default(),
         };
         if !is_in_progress() {
@@ -117,11 +116,15 @@ impl Upgrader {
         if let Some(digest) = self.digest.get() {
             return Ok(*digest);
         }
-        let hashed = tokio::task::spawn_blocking(|| File::open(RUNNING_BINARY).and_then(binary::digest)).await;
+        // The task stores the result, so that the retry of a request that has timed out finds it.
+        let known = Arc::clone(&self.digest);
+        let hash = move || {
+            let digest = File::open(RUNNING_BINARY).and_then(binary::digest)?;
+            Ok(*known.get_or_init(|| digest))
+        };
+        let hashed = tokio::task::spawn_blocking(hash).await;
         let hashed = hashed.unwrap_or_else(|error| Err(io::Error::other(error)));
-        let digest = hashed.map_err(|error| self.io_error("read", Path::new(RUNNING_BINARY), &error))?;
-        let _ = self.digest.set(digest);
-        Ok(digest)
+        hashed.map_err(|error| self.io_error("read", Path::new(RUNNING_BINARY), &error))
     }
 
     /// Returns the status, except for `ready`.
@@ -315,7 +318,7 @@ async fn receive(path: &Path, mut input: Streaming<StartUpgradeRequest>) -> io::
     // A process from an earlier trial may still be running the old file.
     let _ = fs::remove_file(path);
     let mut file = tokio::fs::File::from_std(File::create_new(path)?);
-    let (mut hasher, mut size) = (Sha256::new(), 0);
+    let (mut hasher, mut size) = (binary::Hasher::new(), 0);
     while let Ok(Ok(Some(message))) = tokio::time::timeout(STEP_TIMEOUT, input.message()).await {
         size += message.data.len();
         if size > BINARY_BYTES_MAX {
@@ -330,7 +333,7 @@ async fn receive(path: &Path, mut input: Streaming<StartUpgradeRequest>) -> io::
     file.sync_all().await?;
     // A file that is open for writing cannot be executed.
     drop(file.into_std().await);
-    Ok(Digest::from_bytes(hasher.finalize().into()))
+    Ok(hasher.finish())
 }
 
 /// Reads the options of a `StartUpgrade` call.

@@ -448,7 +448,7 @@ impl<'a, T: Table> Isolation<'a, T> {
         let set = format!("peer_all_{:016x}", hasher.finish());
         if self.shared_sets.insert(set.clone()) {
             for service in &services {
-                // Its presence tells incremental planning that a policy refers to the service.
+                // Incremental planning detects by its presence that a policy refers to the service.
                 self.table.set(&peer_set(service.id), ADDRESSES);
             }
             add_peers(self.table, &set, side, services);

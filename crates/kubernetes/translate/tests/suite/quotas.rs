@@ -1,6 +1,6 @@
 //! ResourceQuotas and LimitRanges. Both differ in that they refuse a workload, not its pods.
 
-use gantry_auth::Principal;
+use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::Json;
 use gantry_model::ErrorCode;
 use serde_json::{Value, json};
@@ -145,7 +145,7 @@ fn only_a_user_who_may_change_the_native_quota_can_give_a_quota_an_owner() {
     );
     cluster.principal = Principal {
         name: "editor".to_string(),
-        groups: Vec::new(),
+        groups: vec![GROUP_AUTHENTICATED.to_string()],
     };
     assert_refused(cluster.try_apply(QUOTA, &owned), 403, "namespace");
     assert_refused(cluster.try_apply(QUOTA, "spec: {hard: {pods: 2}}"), 403, "namespace");

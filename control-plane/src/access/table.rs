@@ -90,7 +90,11 @@ pub fn method(path: &str) -> Option<Method> {
         ) => stream(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Keys", _) => keys(name)?,
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
-        ("gantry.api.v1.Diagnostics", "Diagnose") => unary(Rule::Fixed(GET, SERVERS, Scope::Cluster), Audit::Read),
+        ("gantry.api.v1.Diagnostics", "Diagnose" | "GetFindings") => {
+            unary(Rule::Fixed(GET, SERVERS, Scope::Cluster), Audit::Read)
+        }
+        // Their handlers reach the state only through further requests with the caller's credential.
+        ("gantry.api.v1.Manifests", "Check" | "Plan" | "Apply") => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
         ("gantry.api.v1.Upgrade", "GetUpgradeStatus") => unary(Rule::Fixed(GET, BINARIES, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Upgrade", "StartUpgrade") => stream(Rule::ByRequest(requests::start_upgrade), Audit::Before),

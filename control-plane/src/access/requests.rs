@@ -391,6 +391,13 @@ pub fn list_audit_records(message: Bytes, _: &Identity) -> Derived {
     Ok(Requirement::new(LIST, AUDIT, Scope::of(&request.namespace)))
 }
 
+pub fn list_users(message: Bytes, _: &Identity) -> Derived {
+    let _: api::ListUsersRequest = decode(message)?;
+    let mut requirement = Requirement::new(LIST, Kind::User.plural(), Scope::Cluster);
+    requirement.add(LIST, Kind::RoleBinding.plural(), Scope::Cluster);
+    Ok(requirement)
+}
+
 fn on_resource(verb: &str, kind: Kind, namespace: &str, name: &str) -> Requirement {
     let mut permission = Attributes::of_key(verb, &ResourceKey::new(kind, namespace, name));
     if kind == Kind::Namespace && verb == GET {

@@ -105,6 +105,7 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Access", "ReviewAccess") => read(requests::review_access),
         ("gantry.api.v1.Access", "CreateToken") => write(requests::create_user_token),
         ("gantry.api.v1.Access", "ListAuditRecords") => read(requests::list_audit_records),
+        ("gantry.api.v1.Access", "ListUsers") => read(requests::list_users),
         ("gantry.api.v1.Resources", "Get") => read(requests::get_resource),
         ("gantry.api.v1.Resources", "List") => read(requests::list_resources),
         ("gantry.api.v1.Resources", "Watch") => stream(Rule::ByRequest(requests::watch_resources), Audit::Read),

@@ -1,5 +1,6 @@
 //! `gantry.api.v1.Access`: the tokens of users, access reviews and the audit log.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
@@ -13,12 +14,16 @@ use gantry_proto::api::{self, access_server::Access};
 use gantry_state::State;
 use tonic::{Request, Response, Status};
 
+use super::users::select_users;
 use super::wire::{caller, invalid_page_token, page_size, respond};
 use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
 
 /// Maximum lifetime of a user's token.
 const TOKEN_TTL_MAX: DurationMs = DurationMs::secs(365 * 24 * 3600);
+
+/// Maximum length of a search, as for the summaries.
+const SEARCH_BYTES_MAX: usize = 256;
 
 /// The resources that a binding in a namespace never grants, except for shared reads.
 const CLUSTER_SCOPED: [&str; 15] = [
@@ -139,6 +144,13 @@ impl AccessService {
         let state = self.context.raft.linearizable().await?;
         select_records(&state.audit_records(), &request)
     }
+
+    async fn user_page(&self, request: api::ListUsersRequest) -> Result<api::ListUsersResponse, ApiError> {
+        let matches = matcher(&request.search)?;
+        let state = self.context.raft.linearizable().await?;
+        let bindings: Vec<_> = state.resources(Kind::RoleBinding).collect();
+        Ok(select_users(state.resources(Kind::User), &bindings, &request, matches))
+    }
 }
 
 #[tonic::async_trait]
@@ -166,6 +178,13 @@ impl Access for AccessService {
         request: Request<api::ListAuditRecordsRequest>,
     ) -> Result<Response<api::ListAuditRecordsResponse>, Status> {
         respond(self.audit_page(request.into_inner()).await)
+    }
+
+    async fn list_users(
+        &self,
+        request: Request<api::ListUsersRequest>,
+    ) -> Result<Response<api::ListUsersResponse>, Status> {
+        respond(self.user_page(request.into_inner()).await)
     }
 }
 
@@ -195,6 +214,19 @@ fn attributes(request: &api::ReviewAccessRequest) -> Result<Attributes, ApiError
     Ok(attributes)
 }
 
+/// Returns a test of whether every word of `search` occurs in one of the given fields, ignoring ASCII case.
+fn matcher(search: &str) -> Result<impl Fn(&[&str]) -> bool + use<>, ApiError> {
+    if search.len() > SEARCH_BYTES_MAX {
+        let reason = format!("must not exceed {SEARCH_BYTES_MAX} bytes");
+        return Err(ApiError::new(ErrorCode::Invalid, "search", reason));
+    }
+    let words: Vec<String> = search.split_whitespace().map(str::to_ascii_lowercase).collect();
+    Ok(move |fields: &[&str]| {
+        let text = fields.join(" ").to_ascii_lowercase();
+        words.iter().all(|word| text.contains(word.as_str()))
+    })
+}
+
 /// Returns one page of `records`. The page token is the sequence number of the previous page's last record.
 fn select_records(
     records: &[Arc<AuditRecord>],
@@ -202,16 +234,32 @@ fn select_records(
 ) -> Result<api::ListAuditRecordsResponse, ApiError> {
     let outcome = api::AuditOutcome::try_from(request.outcome)
         .map_err(|error| ApiError::new(ErrorCode::Invalid, "outcome", error.to_string()))?;
-    let after: u64 = match request.page_token.as_str() {
-        "" => 0,
-        token => token.parse().map_err(|_| invalid_page_token())?,
+    let previous: Option<u64> = match request.page_token.as_str() {
+        "" => None,
+        token => Some(token.parse().map_err(|_| invalid_page_token())?),
     };
-    let mut selected = records.iter().filter(|record| {
-        record.sequence > after
+    let mut ordered: Vec<&AuditRecord> = records.iter().map(Arc::as_ref).collect();
+    let mut direction = Ordering::Greater;
+    if request.newest_first {
+        ordered.reverse();
+        direction = Ordering::Less;
+    }
+    let matches = matcher(&request.search)?;
+    let mut selected = ordered.into_iter().filter(|record| {
+        previous.is_none_or(|previous| record.sequence.cmp(&previous) == direction)
             && record.at.millis() >= request.since_ms
             && (request.namespace.is_empty() || record.namespace == request.namespace)
             && (request.user.is_empty() || record.user == request.user)
             && (outcome == api::AuditOutcome::Unspecified || outcome == api::AuditOutcome::from(record.outcome))
+            && matches(&[
+                &record.user,
+                &record.source,
+                &record.method,
+                &record.verb,
+                &record.resource,
+                &record.namespace,
+                &record.name,
+            ])
     });
     let page = selected.by_ref().take(page_size(request.page_size));
     let records: Vec<api::AuditRecord> = page.map(|record| AuditRecord::clone(record).into()).collect();
@@ -249,6 +297,38 @@ mod tests {
                 ..api::ReviewAccessRequest::default()
             };
             assert_eq!(attributes(&request).expect("valid review").scope, scope, "{request:?}");
+        }
+    }
+
+    #[test]
+    fn a_search_pages_from_the_newest_record() {
+        let records = [
+            (1, "ann", "web"),
+            (2, "bob", "web"),
+            (3, "ann", "db"),
+            (4, "ann", "web"),
+        ];
+        let records = records.map(|(sequence, user, name)| {
+            Arc::new(AuditRecord {
+                sequence,
+                user: user.to_string(),
+                name: name.to_string(),
+                ..AuditRecord::default()
+            })
+        });
+        for (token, sequence, next) in [("", 4, "4"), ("4", 1, "")] {
+            let request = api::ListAuditRecordsRequest {
+                search: "WEB ann".to_string(),
+                newest_first: true,
+                page_size: 1,
+                page_token: token.to_string(),
+                ..api::ListAuditRecordsRequest::default()
+            };
+            let page = select_records(&records, &request).expect("valid request");
+            assert_eq!(
+                (page.records[0].sequence, page.next_page_token.as_str()),
+                (sequence, next)
+            );
         }
     }
 

@@ -32,6 +32,7 @@ mod suspension;
 mod tags;
 mod tokens;
 mod upgrade;
+mod users;
 mod version;
 mod views;
 mod wire;

@@ -179,6 +179,7 @@ fn access(table: &mut Table) {
         message!(api::ListAuditRecordsRequest { namespace: SHOP }),
     );
     table.add_empty("ListAuditRecords", CLUSTER_ADMINS);
+    table.add_empty("ListUsers", CLUSTER_ADMINS);
 }
 
 fn resources(table: &mut Table) {

@@ -64,7 +64,9 @@ impl Principal {
         self.groups.iter().any(|own| own == group)
     }
 
-    pub(crate) fn is(&self, subject: &Subject) -> bool {
+    /// Returns whether a subject of a binding names the principal or one of its groups.
+    #[must_use]
+    pub fn is(&self, subject: &Subject) -> bool {
         self.is_in(GROUP_AUTHENTICATED)
             && match subject {
                 Subject::User(name) => *name == self.name,

@@ -41,6 +41,8 @@ pub struct ServerConfig {
     pub backups: Option<BackupSchedule>,
     /// Make this server the only member of its cluster before it starts.
     pub force_new_cluster: bool,
+    /// The files of the web console.
+    pub console: gantry_web::Files,
 }
 
 impl ServerConfig {

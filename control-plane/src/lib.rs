@@ -17,6 +17,7 @@ mod audit;
 pub mod backup;
 mod call;
 mod config;
+mod console;
 mod context;
 mod enrollment;
 mod find;

@@ -136,21 +136,24 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         stop.clone()
             .run_until_cancelled_owned(UpgradeService::pass_trial(context.clone())),
     );
+    let api = routes(
+        &context,
+        fence.clone(),
+        diagnostics,
+        local_keys,
+        upgrade,
+        udp_heartbeats.clone(),
+    );
+    let console = crate::console::paths(config.console, &api);
     let serving = tokio::spawn(gantry_rpc::serve_with_options(
         listener,
         credentials.clone(),
-        routes(
-            &context,
-            fence.clone(),
-            diagnostics,
-            local_keys,
-            upgrade,
-            udp_heartbeats.clone(),
-        ),
+        api,
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
             paths: crate::http::paths(&context)
+                .merge(console)
                 .merge(crate::kubernetes::paths(&context))
                 .merge(metrics::paths(&context, credentials.clone(), config.data_dir.clone())),
         },

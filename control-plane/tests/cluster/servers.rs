@@ -73,6 +73,7 @@ impl Server {
             upgrade_refusal: Some("runs in a test"),
             backups: None,
             force_new_cluster: false,
+            console: &[],
         };
         let task = tokio::spawn(gantry_control_plane::run(config, shutdown.clone()));
         self.running = Some((task, shutdown));

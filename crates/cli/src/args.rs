@@ -138,6 +138,8 @@ pub enum Command {
     Cluster(commands::cluster::Command),
     /// Check the cluster and print remedies for its problems
     Doctor(commands::doctor::DoctorArgs),
+    /// Open the web console in a browser
+    Console(commands::console::ConsoleArgs),
     /// Manage nodes
     #[command(subcommand)]
     Node(commands::node::Command),

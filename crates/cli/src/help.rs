@@ -15,7 +15,10 @@ const GROUPS: [(&str, &str); 7] = [
         "Management Commands",
         "config container context cron frontend image ingress namespace network registry route secret service system volume",
     ),
-    ("Cluster Commands", "agent cluster dev doctor events node server"),
+    (
+        "Cluster Commands",
+        "agent cluster console dev doctor events node server",
+    ),
     ("Access Commands", "audit auth kubeconfig login logout role user"),
     (
         "Container Commands",

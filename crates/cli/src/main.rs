@@ -160,6 +160,7 @@ async fn run(global: &Global, command: Command) -> Outcome {
         Command::Auth(command) => commands::auth::run(global, command).await,
         Command::Audit(args) => commands::audit::run(global, &args).await,
         Command::Context(command) => commands::context::run(global, &command).await,
+        Command::Console(args) => commands::console::run(global, args).await,
         Command::Kubeconfig => commands::kubeconfig::run(global).await,
         Command::Check(args) => commands::check::run(global, &args),
         Command::Apply(args) => commands::apply::apply(global, &args).await,

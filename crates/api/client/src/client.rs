@@ -3,6 +3,7 @@
 mod access;
 mod cluster;
 mod events;
+mod forward;
 mod keys;
 mod kubernetes;
 mod objects;
@@ -98,12 +99,23 @@ impl Client {
     /// # Errors
     /// Fails if the CA certificate or the servers are unknown.
     pub fn with_token(config: &Config, secret: &AccessSecret) -> Result<Self, ApiError> {
+        Ok(Self {
+            bearer: Bearer::new(secret),
+            ..Self::anonymous(config)?
+        })
+    }
+
+    /// Creates a client without credentials.
+    ///
+    /// # Errors
+    /// Fails if the CA certificate or the servers are unknown.
+    pub fn anonymous(config: &Config) -> Result<Self, ApiError> {
         let roots = certificates_der(&config.ca_pem()?)?;
         let digests: Vec<CaDigest> = roots.iter().map(|root| CaDigest::of(root)).collect();
         let channels = Channels::anonymous(&digests)?;
         Ok(Self {
             pool: ServerPool::with_channels(Context::servers(config)?, channels),
-            bearer: Bearer::new(secret),
+            bearer: Bearer::default(),
             is_user: true,
         })
     }

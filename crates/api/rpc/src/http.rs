@@ -1,4 +1,4 @@
-//! The plain HTTP paths of servers and agents: everything that is neither gRPC nor the registry.
+//! The plain HTTP paths of servers and agents: everything that is neither gRPC nor the registry. That includes gRPC-Web.
 //!
 //! **Invariant:** these paths bypass the access layer, so a handler that reveals more than a health status must authenticate its
 //! caller. A revoked certificate never reaches them. A connection that a handler has upgraded is no longer closed on revocation.
@@ -33,7 +33,8 @@ where
 /// for success.
 pub(crate) fn is_plain<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(CONTENT_TYPE);
-    let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    let variant = content_type.and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
+    let is_grpc = variant.is_some_and(|variant| !variant.starts_with(b"-web"));
     !is_grpc && !is_registry(request.uri().path())
 }
 

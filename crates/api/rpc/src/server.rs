@@ -1,7 +1,7 @@
 //! The listener: accepts, authenticates, serves and retires connections.
 //!
-//! Members and the CLI use HTTP/2; registry and Kubernetes clients may use HTTP/1.1. Both get the same routes, the same [`Caller`] and
-//! the same connection lifecycle.
+//! Members and the CLI use HTTP/2; browsers, registry and Kubernetes clients may use HTTP/1.1. Both get the same routes, the same
+//! [`Caller`] and the same connection lifecycle.
 
 use std::io;
 use std::net::SocketAddr;

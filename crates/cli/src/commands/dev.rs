@@ -69,6 +69,7 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
         upgrade_refusal: Some("runs inside another command"),
         backups: None,
         force_new_cluster: false,
+        console: gantry_console_assets::FILES,
         versions: gantry_rpc::supported_versions()?,
     };
     let server = gantry_control_plane::run(server, shutdown.clone());

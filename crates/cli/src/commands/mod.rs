@@ -10,6 +10,7 @@ mod ca;
 pub mod check;
 pub mod cluster;
 pub mod compose;
+pub mod console;
 pub mod container;
 pub mod context;
 pub mod cron;

@@ -74,6 +74,7 @@ impl Options {
 }
 
 fn build_release(workspace: &Path, target: &Path) -> Result<PathBuf, String> {
+    run(&mut Command::new(workspace.join("deploy/build-console")))?;
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
         .args(["build", "--release", "--locked", "-p", "gantry-cli", "--target-dir"])

@@ -3,8 +3,19 @@
 use std::fs;
 use std::path::Path;
 
-/// Directories with build output or test fixtures.
-const SKIPPED_DIRS: &[&str] = &["target", "__pycache__", "cases", "corpus", "seeds"];
+/// Directories with build output, dependencies or test fixtures.
+const SKIPPED_DIRS: &[&str] = &[
+    "target",
+    "__pycache__",
+    "cases",
+    "corpus",
+    "seeds",
+    "node_modules",
+    "dist",
+    "gen",
+    "test-results",
+    "playwright-report",
+];
 
 /// A UTF-8 file.
 pub struct Source {

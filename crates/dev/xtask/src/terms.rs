@@ -33,13 +33,13 @@ const DENIED_IN_PROSE: &[(&[&str], &str)] = &[
 /// Returns findings as `path:line: message`.
 pub fn check(Source { path, text }: &Source) -> Vec<String> {
     let mut findings = Vec::new();
-    if path == file!() || path == "Cargo.lock" || path.starts_with("LICENSE") {
+    if path == file!() || path == "Cargo.lock" || path.ends_with("package-lock.json") || path.starts_with("LICENSE") {
         return findings;
     }
     for (number, line) in (1..).zip(text.lines()) {
         let words = words(line);
         let start = line.trim_start();
-        let is_prose = path.ends_with(".md") || start.starts_with("//") || start.starts_with("# ");
+        let is_prose = path.ends_with(".md") || ["//", "# ", "/*", "* "].iter().any(|mark| start.starts_with(mark));
         let in_prose = if is_prose { DENIED_IN_PROSE } else { &[] };
         for (terms, replacement) in DENIED.iter().chain(in_prose) {
             for term in terms.iter().filter(|term| contains_phrase(&words, term)) {

@@ -1,0 +1,61 @@
+//! Runs the Playwright suite in `control-plane/console/e2e` against three servers and two nodes.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use gantry_tests::{Cluster, ClusterSpec, Lab, binary};
+
+use crate::proxy::{PROXY, Proxy, add_user, on_network};
+
+const CHROMIUM: &str = "/usr/bin/chromium";
+const IMAGE: &str = "busybox:1";
+
+#[test]
+fn the_console_works_in_a_browser() {
+    let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests"));
+    let console = package.join("../control-plane/console");
+    if !Path::new(CHROMIUM).exists() {
+        return eprintln!("SKIP: {CHROMIUM} is not installed");
+    }
+    if !console.join("embed/dist").exists() {
+        return eprintln!("SKIP: the web console is not built; deploy/build-console needs Node.js");
+    }
+    let cluster = Cluster::start(ClusterSpec {
+        servers: 3,
+        agents: 2,
+        lease_s: 20,
+    });
+    cluster.import_busybox(&[IMAGE]);
+    let (admin, viewer) = (
+        add_user(&cluster, "alice", "admin"),
+        add_user(&cluster, "victor", "view"),
+    );
+    let mut proxy = Proxy::start(&cluster, &[]);
+    let mut playwright = on_network(&cluster, "node_modules/.bin/playwright");
+    playwright.arg("test").current_dir(console).envs([
+        ("CHROMIUM", CHROMIUM.to_string()),
+        ("CONSOLE_URL", PROXY.to_string()),
+        ("CONSOLE_LINK", proxy.link()),
+        ("CONSOLE_SERVER_URL", format!("https://{}:7600", Lab::address("h1"))),
+        ("CONSOLE_ADMIN_TOKEN", admin),
+        ("CONSOLE_VIEWER_TOKEN", viewer),
+        ("CONSOLE_IMAGE", IMAGE.to_string()),
+        ("CONSOLE_KILL_LEADER", kill_leader_script(&cluster)),
+        ("GANTRY", binary()),
+    ]);
+    assert!(playwright.status().expect("Playwright can be run").success());
+}
+
+/// Returns the path of a script that kills the server that is the leader when it runs.
+fn kill_leader_script(cluster: &Cluster) -> String {
+    let case = |host: &String| {
+        let pid = cluster.process("server", host).0;
+        format!("{}:7600) kill -KILL {pid} ;;\n", Lab::address(host))
+    };
+    let cases: String = cluster.servers().iter().map(case).collect();
+    let leader = r#""$GANTRY" cluster status -o json | jq -r '.servers[] | select(.leader) | .address'"#;
+    let script = format!("#!/bin/sh\ncase $({leader}) in\n{cases}*) echo 'no leader' >&2; exit 1 ;;\nesac\n");
+    let path = cluster.manifest("kill-leader", &script);
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("the mode can be changed");
+    path
+}

@@ -1,7 +1,9 @@
 //! The `gantry.api.v1.Diagnostics` service: measures this server and probes the other members for `gantry doctor`.
 //!
 //! **Invariant:** nothing here waits for a quorum, and an unresponsive member delays a reply by a bounded time.
-//! Out of scope: judging the measurements, which the CLI does, because it must also work when no server responds.
+//! Out of scope: judging the measurements (`gantry-doctor`).
+
+mod findings;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +16,8 @@ use gantry_model::phase::Phase;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
-    DiagnoseReply, DiagnoseRequest, Empty, MemberProbe, MemberReport, ReplicaDiagnosis, ServiceDiagnosis,
+    DiagnoseReply, DiagnoseRequest, Empty, GetFindingsReply, GetFindingsRequest, MemberProbe, MemberReport,
+    ReplicaDiagnosis, ServiceDiagnosis,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Member;
@@ -23,7 +26,7 @@ use gantry_rpc::{Credentials, Remote, diagnostics};
 use gantry_state::State;
 use tonic::{Code, Request, Response, Status};
 
-use super::members;
+use super::{members, wire};
 use crate::context::Context;
 
 /// Timeout of one probe. An agent's own connection attempts are part of it.
@@ -42,28 +45,28 @@ const REPORT_BYTES_MAX: usize = 256 << 10;
 const WORKLOADS_MAX: usize = 1000;
 
 /// The diagnostics of one server.
+#[derive(Clone)]
 pub struct DiagnosticsService {
     context: Arc<Context>,
     credentials: Credentials,
     data_dir: PathBuf,
+    last_run: findings::LastRun,
 }
 
 impl DiagnosticsService {
     /// Creates the service.
     #[must_use]
-    pub const fn new(context: Arc<Context>, credentials: Credentials, data_dir: PathBuf) -> Self {
+    pub fn new(context: Arc<Context>, credentials: Credentials, data_dir: PathBuf) -> Self {
         Self {
             context,
             credentials,
             data_dir,
+            last_run: findings::LastRun::default(),
         }
     }
-}
 
-#[tonic::async_trait]
-impl Diagnostics for DiagnosticsService {
-    async fn diagnose(&self, request: Request<DiagnoseRequest>) -> Result<Response<DiagnoseReply>, Status> {
-        let (request, context) = (request.into_inner(), &self.context);
+    async fn measure(&self, request: DiagnoseRequest) -> DiagnoseReply {
+        let context = &self.context;
         let directories = vec![self.data_dir.clone(), self.data_dir.join("raft")];
         let mut report = diagnostics::report(&self.credentials, context.raft.versions(), directories).await;
         let mut reply = DiagnoseReply {
@@ -87,7 +90,18 @@ impl Diagnostics for DiagnosticsService {
         }
         report.finished_at_ms = context.env.now().0;
         reply.report = Some(report);
-        Ok(Response::new(reply))
+        reply
+    }
+}
+
+#[tonic::async_trait]
+impl Diagnostics for DiagnosticsService {
+    async fn diagnose(&self, request: Request<DiagnoseRequest>) -> Result<Response<DiagnoseReply>, Status> {
+        Ok(Response::new(self.measure(request.into_inner()).await))
+    }
+
+    async fn get_findings(&self, request: Request<GetFindingsRequest>) -> Result<Response<GetFindingsReply>, Status> {
+        wire::respond(findings::get(self, request.into_inner()).await)
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use gantry_client::Client;
+use gantry_doctor::Survey;
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::explain::Event;
 use gantry_model::{ApiError, Timestamp};
@@ -17,7 +18,6 @@ use gantry_proto::Convert;
 use gantry_proto::api::EventsRequest;
 use serde_json::{Value, json};
 
-use super::survey::Survey;
 use crate::commands::cluster::status_json;
 use crate::failure::file_error;
 

@@ -1,24 +1,18 @@
 //! `gantry doctor`: checks the cluster and prints remedies. See `docs/operations/doctor.md`.
 //!
-//! **Invariant:** no step needs a quorum, and a check without measurements is `unknown`, never `ok`.
+//! **Invariant:** no step needs a quorum.
+//! Out of scope: the checks themselves (`gantry-doctor`).
 
 mod bundle;
-mod findings;
-mod machines;
-mod members;
-mod network;
 mod survey;
-#[cfg(test)]
-mod tests;
 
 use std::path::PathBuf;
 
 use clap::Args;
 use gantry_client::Client;
+use gantry_doctor::{Status, check, render};
 use serde_json::json;
 
-use self::findings::{Check, Status};
-use self::survey::Survey;
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::output;
@@ -37,11 +31,11 @@ pub struct DoctorArgs {
 /// Runs all checks, and fails if one finds an error.
 pub async fn run(global: &Global, args: &DoctorArgs) -> Outcome {
     let client = Client::open(global).await?;
-    let survey = Survey::collect(global, &client, args.bundle.is_some()).await?;
+    let survey = survey::collect(global, &client, args.bundle.is_some()).await?;
     let checks = check(&survey);
-    let status = checks.iter().map(|check| check.status).max().unwrap_or(Status::Ok);
+    let status = Status::worst(&checks);
     let json = json!({ "status": status, "checks": checks });
-    output::object(global.output, status.as_str(), &json, || findings::render(&checks))?;
+    output::object(global.output, status.as_str(), &json, || render(&checks))?;
     if let Some(path) = &args.bundle {
         bundle::write(path, &client, &survey, &json).await?;
         output::note(&format!("wrote the support bundle {}", path.display()));
@@ -51,21 +45,4 @@ pub async fn run(global: &Global, args: &DoctorArgs) -> Outcome {
         Status::Unknown | Status::Warning if args.strict => Err(Failure::REPORTED),
         Status::Ok | Status::Unknown | Status::Warning => Ok(()),
     }
-}
-
-/// Returns the checks, with causes before their effects.
-fn check(survey: &Survey) -> Vec<Check> {
-    vec![
-        members::quorum(survey),
-        members::servers(survey),
-        members::nodes(survey),
-        machines::versions(survey),
-        machines::certificates(survey),
-        machines::clocks(survey),
-        machines::disks(survey),
-        network::ports(survey),
-        network::mtu(survey),
-        network::firewall(survey),
-        members::backup(survey),
-    ]
 }

@@ -4,7 +4,7 @@ use gantry_model::{DurationMs, Timestamp};
 
 use super::findings::{Check, Status};
 use super::survey::{Survey, object, server_object};
-use crate::output::age;
+use crate::age;
 
 /// A daily schedule may miss one backup.
 const BACKUP_AGE_MAX: DurationMs = DurationMs::secs(48 * 3600);
@@ -108,10 +108,11 @@ pub fn nodes(survey: &Survey) -> Check {
     let nodes = survey.nodes();
     let responding = nodes.iter().filter(|node| node.error.is_empty()).count();
     let is_measured = survey.best().is_some() && survey.nodes_failure.is_none();
-    let mut check = Check::new(
-        "nodes",
-        is_measured.then(|| format!("responding: {responding} of {}", nodes.len())),
-    );
+    let mut summary = format!("responding: {responding} of {}", nodes.len());
+    if let Some(total) = survey.sampled_from {
+        summary.push_str(&format!(", a sample of the {total} nodes; `gantry doctor` checks all"));
+    }
+    let mut check = Check::new("nodes", is_measured.then_some(summary));
     if let Some(problem) = &survey.nodes_failure {
         let reason = format!("failed to probe the nodes: {}", problem.reason);
         check.add(Status::Error, &problem.object, reason, "run `gantry doctor` again");

@@ -179,3 +179,22 @@ fn nothing_is_ok_without_a_server() {
     assert!(checks.iter().all(|check| check.status != Status::Ok), "{checks:?}");
     assert!(render(&checks).contains("- server a:7600: connection refused\n           remedy: "));
 }
+
+#[test]
+fn a_sample_of_the_nodes_is_named_as_such() {
+    let survey = Survey {
+        sampled_from: Some(5000),
+        ..healthy()
+    };
+    assert!(render(&super::check(&survey)).contains("responding: 2 of 2, a sample of the 5000 nodes"));
+}
+
+#[test]
+fn the_wire_form_keeps_errors_and_counts_the_findings_that_it_omits() {
+    let mut check = super::Check::new("nodes", None);
+    (0..30).for_each(|_| check.add(Status::Warning, "node alpha", "is slow", "wait"));
+    check.add(Status::Error, "node beta", "is down", "start it");
+    let sent = gantry_proto::api::DoctorCheck::from(check);
+    assert_eq!((sent.findings.len(), sent.findings_omitted), (20, 11));
+    assert_eq!(sent.findings[0].object, "node beta");
+}

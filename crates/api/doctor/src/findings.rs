@@ -1,23 +1,35 @@
-//! The results of checks, and their text form.
+//! The results of checks, and their text and wire forms.
 
+use gantry_proto::api::{DoctorCheck, DoctorFinding, DoctorStatus};
 use serde::Serialize;
 
 /// Findings per check in the text form. In a large cluster, one cause has thousands.
 const SHOWN_MAX: usize = 10;
 
+/// Findings per check in the wire form.
+const SENT_MAX: usize = 20;
+
 /// The result of a check, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
+    /// Nothing was found.
     Ok,
     /// Nothing could be measured.
     Unknown,
     /// The cluster works, but is at risk or degraded.
     Warning,
+    /// Part of the cluster does not work.
     Error,
 }
 
 impl Status {
+    /// Returns the worst status of the checks.
+    pub fn worst(checks: &[Check]) -> Self {
+        checks.iter().map(|check| check.status).max().unwrap_or(Self::Ok)
+    }
+
+    /// Returns the name that is shown.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -31,16 +43,22 @@ impl Status {
 /// One problem.
 #[derive(Debug, Serialize)]
 pub struct Finding {
+    /// How severe it is.
     pub status: Status,
+    /// What it affects, such as `node alpha`.
     pub object: String,
+    /// What is wrong.
     pub reason: String,
+    /// What to do.
     pub remedy: String,
 }
 
 /// One aspect of the cluster.
 #[derive(Debug, Serialize)]
 pub struct Check {
+    /// Such as `quorum`.
     pub name: &'static str,
+    /// At least as bad as that of each finding.
     pub status: Status,
     /// What was measured.
     pub summary: String,
@@ -50,7 +68,7 @@ pub struct Check {
 
 impl Check {
     /// Starts a check. Without a summary, nothing was measured.
-    pub fn new(name: &'static str, summary: Option<String>) -> Self {
+    pub(crate) fn new(name: &'static str, summary: Option<String>) -> Self {
         Self {
             name,
             status: if summary.is_some() { Status::Ok } else { Status::Unknown },
@@ -59,7 +77,7 @@ impl Check {
         }
     }
 
-    pub fn add(&mut self, status: Status, object: &str, reason: impl Into<String>, remedy: impl Into<String>) {
+    pub(crate) fn add(&mut self, status: Status, object: &str, reason: impl Into<String>, remedy: impl Into<String>) {
         self.status = self.status.max(status);
         let position = self.findings.partition_point(|finding| finding.status >= status);
         let finding = Finding {
@@ -69,6 +87,36 @@ impl Check {
             remedy: remedy.into(),
         };
         self.findings.insert(position, finding);
+    }
+}
+
+impl From<Status> for DoctorStatus {
+    fn from(status: Status) -> Self {
+        match status {
+            Status::Ok => Self::Ok,
+            Status::Unknown => Self::Unknown,
+            Status::Warning => Self::Warning,
+            Status::Error => Self::Error,
+        }
+    }
+}
+
+impl From<Check> for DoctorCheck {
+    fn from(check: Check) -> Self {
+        let omitted = check.findings.len().saturating_sub(SENT_MAX);
+        let finding = |finding: Finding| DoctorFinding {
+            status: DoctorStatus::from(finding.status).into(),
+            object: finding.object,
+            reason: finding.reason,
+            remedy: finding.remedy,
+        };
+        Self {
+            name: check.name.to_string(),
+            status: DoctorStatus::from(check.status).into(),
+            summary: check.summary,
+            findings: check.findings.into_iter().take(SENT_MAX).map(finding).collect(),
+            findings_omitted: u32::try_from(omitted).unwrap_or(u32::MAX),
+        }
     }
 }
 

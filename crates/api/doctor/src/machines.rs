@@ -7,7 +7,7 @@ use gantry_proto::api::MemberProbe;
 
 use super::findings::{Check, Status};
 use super::survey::{Survey, object, server_object};
-use crate::output::age;
+use crate::age;
 
 /// Members renew their certificates before 80 % of the lifetime has passed.
 const CERTIFICATE_USED_PERCENT_MAX: u64 = 90;
@@ -102,8 +102,8 @@ pub fn certificates(survey: &Survey) -> Check {
             check.add(Status::Warning, "CA", reason, "run `gantry cluster ca rotate`");
         }
     }
-    if let Some(ca) = survey.ca.as_ref().filter(|ca| !ca.new_root.is_empty()) {
-        let started = age::ago(survey.now, Timestamp(ca.started_at_ms));
+    if let Some(started_at) = survey.ca_rotation_started_at {
+        let started = age::ago(survey.now, started_at);
         let reason = format!("its rotation started {started} and is not finished, so the old root is still trusted");
         let remedy = "see `gantry cluster ca status`, then run `gantry cluster ca rotate`";
         check.add(Status::Warning, "CA", reason, remedy);

@@ -1,0 +1,36 @@
+//! The checks of `gantry doctor`: judges the measurements of servers and nodes. See `docs/operations/doctor.md`.
+//!
+//! **Invariant:** a check without measurements is `unknown`, never `ok`.
+//!
+//! Out of scope: collecting the measurements. The CLI does that itself, because it must work when no server responds, and a server does
+//! it for `Diagnostics.GetFindings`.
+
+pub mod age;
+mod findings;
+mod machines;
+mod members;
+mod network;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+pub use findings::{Check, Finding, Status, render};
+pub use survey::{ServerView, Survey};
+
+/// Returns the checks, with causes before their effects.
+#[must_use]
+pub fn check(survey: &Survey) -> Vec<Check> {
+    vec![
+        members::quorum(survey),
+        members::servers(survey),
+        members::nodes(survey),
+        machines::versions(survey),
+        machines::certificates(survey),
+        machines::clocks(survey),
+        machines::disks(survey),
+        network::ports(survey),
+        network::mtu(survey),
+        network::firewall(survey),
+        members::backup(survey),
+    ]
+}

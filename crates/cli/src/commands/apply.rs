@@ -3,11 +3,11 @@
 pub(super) mod binds;
 pub(super) mod ensure_images;
 mod linked_directory;
-pub(super) mod shared_data;
 
 use clap::Args;
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
+use gantry_manifests::shared_data;
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::change::Action;

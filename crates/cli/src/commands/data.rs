@@ -7,12 +7,12 @@ use std::sync::Arc;
 use clap::{Args, Subcommand};
 use gantry_client::Client;
 use gantry_env::{Env, System};
+use gantry_manifests::shared_data::{ANNOTATION_SHARED, LABEL_COPIED};
 use gantry_model::resource::{DEFAULT_DATA_KEY, DataObject, Kind, Resource, Spec};
 use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, Bytes64, ErrorCode, Name};
 use serde_json::{Value, json};
 
-use super::apply::shared_data::{ANNOTATION_SHARED, LABEL_COPIED};
 use super::container::{inspect_each, labels};
 use super::filter::Filters;
 use super::names;

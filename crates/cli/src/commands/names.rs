@@ -12,14 +12,12 @@
 use std::collections::BTreeSet;
 
 use gantry_client::Client;
+pub use gantry_manifests::shared_data::DEFAULT_NAMESPACE;
 use gantry_model::object::{Replica, Service};
 use gantry_model::{ApiError, ErrorCode, Name};
 
 use super::manifest::{self, DiskFiles, ManifestArgs};
 use crate::args::Global;
-
-/// The namespace of a config, a secret or a new service whose command names none.
-pub const DEFAULT_NAMESPACE: &str = "default";
 
 /// A service, or one of its replicas.
 pub struct Target {

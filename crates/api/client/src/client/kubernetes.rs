@@ -46,6 +46,47 @@ pub struct KubernetesResponse {
     pub warnings: Vec<String>,
 }
 
+impl KubernetesRequest<'_> {
+    /// Returns the HTTP request, without a credential.
+    ///
+    /// # Errors
+    /// Fails if the path is not valid in a URL.
+    pub fn into_http(self) -> Result<http::Request<Body>, Status> {
+        let (builder, body) = match self {
+            Self::Get(path) => (http::Request::get(path), String::new()),
+            Self::Delete(path) => (http::Request::delete(path), String::new()),
+            Self::Apply(path, object) => (
+                http::Request::patch(path).header(http::header::CONTENT_TYPE, "application/apply-patch+yaml"),
+                object.to_string(),
+            ),
+        };
+        let request = builder.body(Body::new(Full::new(Bytes::from(body))));
+        request.map_err(|error| Status::invalid_argument(error.to_string()))
+    }
+}
+
+impl KubernetesResponse {
+    /// Reads an HTTP response.
+    ///
+    /// # Errors
+    /// Fails if the body is incomplete or too large, or the server is unavailable.
+    pub async fn read(response: http::Response<Body>) -> Result<Self, Status> {
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+        let body = body.map_err(Status::from_error)?.to_bytes();
+        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if head.status == http::StatusCode::SERVICE_UNAVAILABLE {
+            return Err(Status::unavailable(body["message"].as_str().unwrap_or_default()));
+        }
+        let warnings = head.headers.get_all(http::header::WARNING).iter();
+        Ok(Self {
+            code: head.status.as_u16(),
+            body,
+            warnings: warnings.map(|value| warning_text(value.as_bytes())).collect(),
+        })
+    }
+}
+
 impl Client {
     /// Sends a request to the Kubernetes API of any available server.
     ///
@@ -107,30 +148,9 @@ impl Client {
     }
 
     async fn exchange(&self, channel: Channel, request: KubernetesRequest<'_>) -> Result<KubernetesResponse, Status> {
-        let (builder, body) = match request {
-            KubernetesRequest::Get(path) => (http::Request::get(path), String::new()),
-            KubernetesRequest::Delete(path) => (http::Request::delete(path), String::new()),
-            KubernetesRequest::Apply(path, object) => (
-                http::Request::patch(path).header(http::header::CONTENT_TYPE, "application/apply-patch+yaml"),
-                object.to_string(),
-            ),
-        };
-        let request = builder.body(Body::new(Full::new(Bytes::from(body))));
-        let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let response = self.bearer.attach(channel).oneshot(request).await;
-        let (head, body) = response.map_err(|error| Status::from_error(error.into()))?.into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        let body = body.map_err(Status::from_error)?.to_bytes();
-        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        if head.status == http::StatusCode::SERVICE_UNAVAILABLE {
-            return Err(Status::unavailable(body["message"].as_str().unwrap_or_default()));
-        }
-        let warnings = head.headers.get_all(http::header::WARNING).iter();
-        Ok(KubernetesResponse {
-            code: head.status.as_u16(),
-            body,
-            warnings: warnings.map(|value| warning_text(value.as_bytes())).collect(),
-        })
+        let response = self.bearer.attach(channel).oneshot(request.into_http()?).await;
+        let response = response.map_err(|error| Status::from_error(error.into()))?;
+        KubernetesResponse::read(response.map(Body::new)).await
     }
 }
 

@@ -9,11 +9,12 @@ use clap::Args;
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_compose::ImageSource;
+use gantry_manifests::pulls::{ClusterImages, Pulls, images, name_secrets, registries_to_pull_from, secret_name};
 use gantry_model::container::PullPolicy;
 use gantry_model::object::TagRecord;
-use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, image_namespace};
-use gantry_model::spec::{Application, BuildSpec, DataSpec, PullOptions, ServiceSpec};
-use gantry_model::{ApiError, Bytes64, ErrorCode, ImageReference, NAME_LENGTH_MAX, Name};
+use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
+use gantry_model::spec::{Application, BuildSpec, DataSpec, ServiceSpec};
+use gantry_model::{ApiError, Bytes64, ErrorCode, ImageReference, Name};
 use gantry_proto::api::Empty;
 use gantry_registry_client::DockerConfig;
 use gantry_rpc::Idempotency;
@@ -62,23 +63,6 @@ impl ImageArgs {
     }
 }
 
-/// The images available in the cluster.
-#[derive(Debug, Default)]
-pub struct ClusterImages {
-    references: BTreeSet<String>,
-    digests: BTreeSet<String>,
-}
-
-impl ClusterImages {
-    /// Returns whether a node has the image.
-    pub fn has(&self, image: &str) -> bool {
-        image.parse::<ImageReference>().is_ok_and(|image| match image.digest() {
-            Some(digest) => self.digests.contains(&digest.to_string()),
-            None => self.references.contains(&image.to_string()),
-        })
-    }
-}
-
 /// The build of one image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
@@ -102,7 +86,7 @@ pub fn plan(
     args: ImageArgs,
 ) -> Result<Vec<Step>, ApiError> {
     let mut steps: Vec<Step> = Vec::new();
-    let mut options: BTreeMap<String, PullOptions> = BTreeMap::new();
+    let mut options = Pulls::default();
     for name in in_build_order(sources)? {
         let Some(source) = sources.get(name) else { continue };
         for (image, source) in images(application, name, source) {
@@ -118,24 +102,10 @@ pub fn plan(
                 };
                 add(&mut steps, step);
             }
-            // Services that share an image share its options, so that they run the same digest and none pulls a built one.
-            let shared = options.entry(image.to_string()).or_default();
-            if shared.policy == PullPolicy::Missing || policy == PullPolicy::Build {
-                shared.policy = policy;
-            }
-            if shared.platform.is_empty() {
-                shared.platform = source.platform.unwrap_or_default();
-            }
+            options.add(image, policy, source.platform);
         }
     }
-    options.retain(|_, one| *one != PullOptions::default());
-    for spec in application.services.values_mut() {
-        let mut own = options.clone();
-        own.retain(|image, _| spec.uses_image(image));
-        if !own.is_empty() {
-            spec.image_pull.images = own;
-        }
-    }
+    options.store(application);
     Ok(steps)
 }
 
@@ -151,63 +121,32 @@ pub async fn add_credentials(
     cluster_images: &ClusterImages,
     args: ImageArgs,
 ) -> Result<Vec<String>, ApiError> {
-    let may_pull = |spec: &ServiceSpec| !registries_to_pull_from(spec, cluster_images).is_empty();
-    if !application.services.values().any(may_pull) {
-        return Ok(Vec::new());
-    }
-    let stored: BTreeSet<Name> = match client
-        .list_resources(Kind::Secret, application.namespace.as_str())
-        .await
-    {
-        Ok(secrets) => secrets.iter().map(|secret| secret.metadata.name.clone()).collect(),
-        // The leader keeps the references that a service already has.
-        Err(problem) if matches!(problem.code, ErrorCode::Denied | ErrorCode::NotFound) => BTreeSet::new(),
-        Err(problem) => return Err(problem),
-    };
-    let config = DockerConfig::for_user().filter(|_| args.with_registry_auth);
-    let (mut notes, mut asked) = (Vec::new(), BTreeSet::new());
-    for spec in application.services.values_mut() {
-        for registry in registries_to_pull_from(spec, cluster_images) {
-            let Some(name) = secret_name(&registry) else { continue };
-            if !application.secrets.contains_key(&name)
-                && asked.insert(registry.clone())
-                && let Some(config) = &config
+    let mut notes = Vec::new();
+    if let Some(config) = DockerConfig::for_user().filter(|_| args.with_registry_auth) {
+        let specs = application.services.values();
+        let registries: BTreeSet<String> = specs
+            .flat_map(|spec| registries_to_pull_from(spec, cluster_images))
+            .collect();
+        for registry in registries {
+            if let Some(name) = secret_name(&registry)
+                && !application.secrets.contains_key(&name)
                 && let Ok(Some(auth)) = config.credential(&registry).await
             {
+                notes.push(format!(
+                    "storing your login for {registry} as secret {}/{name}, which the namespace's editors can use",
+                    application.namespace
+                ));
                 let secret = DataSpec {
                     content: Some(Bytes64(auth.to_pull_secret(&registry))),
                     shared_name: None,
                     labels: BTreeMap::new(),
                 };
-                application.secrets.insert(name.clone(), secret);
-                notes.push(format!(
-                    "storing your login for {registry} as secret {}/{name}, which the namespace's editors can use",
-                    application.namespace
-                ));
-            }
-            if application.secrets.contains_key(&name) || stored.contains(&name) {
-                spec.image_pull.secrets.push(name);
+                application.secrets.insert(name, secret);
             }
         }
     }
+    name_secrets(client, application, cluster_images).await?;
     Ok(notes)
-}
-
-fn registries_to_pull_from(spec: &ServiceSpec, cluster_images: &ClusterImages) -> BTreeSet<String> {
-    let may_pull = |image: &&String| match spec.image_pull.images.get(*image).map(|one| one.policy) {
-        None | Some(PullPolicy::Missing) => !cluster_images.has(image),
-        Some(PullPolicy::Always | PullPolicy::Every(_)) => true,
-        Some(PullPolicy::Never | PullPolicy::Build) => false,
-    };
-    let images = spec.images().map(|(image, _)| image).filter(may_pull);
-    let references = images.filter_map(|image| image.parse::<ImageReference>().ok());
-    references.map(|reference| reference.registry().to_string()).collect()
-}
-
-/// Returns `registry-HOST`, with `_` for the characters that a name cannot have.
-fn secret_name(registry: &str) -> Option<Name> {
-    let name = format!("registry-{registry}").replace([':', '[', ']'], "_");
-    name.chars().take(NAME_LENGTH_MAX).collect::<String>().parse().ok()
 }
 
 /// Gives the images of an application the names that they have in this cluster, and returns the cluster's images.
@@ -284,36 +223,6 @@ fn in_namespace(image: &str, namespace: &Name) -> String {
         }
         Ok(_) | Err(_) => image.to_string(),
     }
-}
-
-/// Returns the images of a manifest service with their sources: its main image, and the images of its auxiliary
-/// containers, which are never built. A service that shares another service's network is a co-located container of that
-/// service.
-pub fn images<'a>(application: &'a Application, name: &Name, source: &ImageSource) -> Vec<(&'a str, ImageSource)> {
-    let Some(service) = application.services.get(name) else {
-        let mut colocated = application
-            .services
-            .values()
-            .flat_map(|service| &service.template.containers);
-        let matching = colocated.find(|item| item.name == *name);
-        return matching
-            .map(|item| (item.spec.image.as_str(), source.clone()))
-            .into_iter()
-            .collect();
-    };
-    let pulled = ImageSource {
-        build: None,
-        policy: match source.policy {
-            PullPolicy::Build => PullPolicy::Missing,
-            policy => policy,
-        },
-        ..source.clone()
-    };
-    let others = service.template.init_containers.iter();
-    let others = others.map(|item| (item.spec.image.as_str(), pulled.clone()));
-    std::iter::once((service.template.first().spec.image.as_str(), source.clone()))
-        .chain(others)
-        .collect()
 }
 
 /// Adds a step, or adds its service to an existing step for the same build.
@@ -436,13 +345,7 @@ async fn localize_references(client: &Client, application: &mut Application) -> 
 /// Fails if no server responds.
 pub async fn cluster_images(client: &Client) -> Result<ClusterImages, ApiError> {
     let (images, tags) = client.images().await?;
-    let stored = images.into_iter().filter(|image| !image.nodes.is_empty());
-    let digests: BTreeSet<String> = stored.map(|image| image.digest).collect();
-    let present = tags.into_iter().filter(|tag| digests.contains(&tag.digest));
-    Ok(ClusterImages {
-        references: present.map(|tag| tag.reference).collect(),
-        digests,
-    })
+    Ok(ClusterImages::new(images, tags))
 }
 
 /// Returns the tag records by reference.

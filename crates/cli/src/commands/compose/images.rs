@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use gantry_client::{Client, Engine};
 use gantry_compose::ImageSource;
+use gantry_manifests::pulls::{self, ClusterImages};
 use gantry_model::container::PullPolicy;
 use gantry_model::spec::{Application, BuildSpec};
 use gantry_model::{ApiError, ImageReference, Name};
@@ -12,7 +13,7 @@ use gantry_model::{ApiError, ImageReference, Name};
 use super::options::ProjectOptions;
 use super::selection::{self, Services};
 use crate::args::Global;
-use crate::commands::apply::ensure_images::{self, ClusterImages, ImageArgs};
+use crate::commands::apply::ensure_images::{self, ImageArgs};
 use crate::commands::build::Mode;
 use crate::commands::image::transfer;
 use crate::commands::manifest;
@@ -169,7 +170,7 @@ impl Images {
         let mut all = BTreeMap::new();
         for (name, source) in &self.sources {
             let unnamed = format!("{}-{name}", self.selected.namespace).to_lowercase();
-            for (image, source) in ensure_images::images(&self.selected, name, source) {
+            for (image, source) in pulls::images(&self.selected, name, source) {
                 let is_unnamed = image == unnamed || gantry_model::resource::image_namespace(image).is_some();
                 if source.build.is_some() || !all.contains_key(image) {
                     let is_unnamed = is_unnamed && source.build.is_some();

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_compose::limits::DOCUMENT_BYTES_MAX;
 use gantry_compose::{Files as _, STDIN, Source};
-use gantry_kube_objects::decode::yaml_documents;
+use gantry_manifests::kubernetes::is_kubernetes;
 use gantry_model::{ApiError, ErrorCode};
 
 use crate::commands::manifest::DiskFiles;
@@ -73,16 +73,4 @@ fn read_file(path: &Path) -> Result<Source, ApiError> {
 fn absolute(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).ok().filter(|_| path.as_os_str() != STDIN);
     absolute.unwrap_or_else(|| path.to_path_buf())
-}
-
-/// No Compose file has these keys at its top level.
-fn is_kubernetes(text: &str) -> bool {
-    const KEYS: [&str; 2] = ["apiVersion", "kind"];
-    if !KEYS.iter().any(|key| text.contains(key)) {
-        return false;
-    }
-    KEYS.iter().any(|key| match yaml_documents(text) {
-        Ok(documents) => documents.iter().any(|document| document.value.get(key).is_some()),
-        Err(_) => text.lines().any(|line| line.starts_with(key)),
-    })
 }

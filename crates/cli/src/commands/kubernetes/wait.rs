@@ -4,25 +4,14 @@ use std::time::Duration;
 
 use gantry_client::{Client, KubernetesRequest};
 use gantry_kube_objects::Json as _;
+use gantry_manifests::kubernetes::{Object, WORKLOADS};
 use gantry_model::{ApiError, ErrorCode};
 use serde_json::Value;
 
-use super::objects::Object;
 use crate::commands::follow::WaitArgs;
 
 /// The time between two reads of a status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The kinds that have pods to wait for.
-pub const WORKLOADS: [&str; 7] = [
-    "DaemonSet",
-    "Deployment",
-    "Job",
-    "Pod",
-    "ReplicaSet",
-    "ReplicationController",
-    "StatefulSet",
-];
 
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

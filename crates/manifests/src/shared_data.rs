@@ -3,12 +3,14 @@
 //! **Invariant:** no service mounts an object of another namespace. The client copies the content with its own permissions,
 //! and only from objects that are marked as shared.
 
-use gantry_client::Client;
 use gantry_model::resource::Resource;
 use gantry_model::spec::{Application, DataKind};
 use gantry_model::{ApiError, ErrorCode, Name};
 
-use crate::commands::names::DEFAULT_NAMESPACE;
+use crate::Cluster;
+
+/// The namespace of a config, a secret or a new service whose command names none.
+pub const DEFAULT_NAMESPACE: &str = "default";
 
 /// The annotation of a config or secret that was created without a namespace.
 pub const ANNOTATION_SHARED: &str = "gantry.shared";
@@ -20,7 +22,7 @@ pub const LABEL_COPIED: &str = "gantry.copied-from";
 ///
 /// # Errors
 /// Fails if the cluster is unreachable. An object that remains missing is reported by the apply.
-pub async fn copy(client: &Client, application: &mut Application) -> Result<Vec<String>, ApiError> {
+pub async fn copy(cluster: &dyn Cluster, application: &mut Application) -> Result<Vec<String>, ApiError> {
     let (namespace, mut notes) = (application.namespace.as_str(), Vec::new());
     if namespace == DEFAULT_NAMESPACE {
         return Ok(notes);
@@ -29,16 +31,18 @@ pub async fn copy(client: &Client, application: &mut Application) -> Result<Vec<
         (DataKind::Config, "config", &mut application.configs),
         (DataKind::Secret, "secret", &mut application.secrets),
     ] {
-        for (key, spec) in specs.iter_mut().filter(|(_, spec)| spec.content.is_none()) {
+        for (key, spec) in specs.iter_mut() {
+            if spec.content.is_some() {
+                continue;
+            }
             let name = spec.shared_name.clone().unwrap_or_else(|| key.clone());
-            let own = match client.get_resource(kind.into(), namespace, name.as_str()).await {
+            let own = match cluster.resource(kind.into(), namespace, name.as_str()).await {
                 Err(problem) if problem.code == ErrorCode::Denied => continue,
-                own => own?.map(|(own, _)| own),
+                own => own?,
             };
-            let is_copy = |own: &Resource| own.metadata.labels.contains_key(LABEL_COPIED);
             let copied = own.as_ref().and_then(Resource::data);
             if own.as_ref().is_none_or(is_copy)
-                && let Some(source) = shared(client, kind, &name).await?
+                && let Some(source) = shared(cluster, kind, &name).await?
                 && let Some((_, object)) = source.data()
                 && object.data.len() == 1
                 && copied.is_none_or(|(_, copy)| copy.data.values().ne(object.data.values()))
@@ -55,11 +59,15 @@ pub async fn copy(client: &Client, application: &mut Application) -> Result<Vec<
     Ok(notes)
 }
 
+fn is_copy(resource: &Resource) -> bool {
+    resource.metadata.labels.contains_key(LABEL_COPIED)
+}
+
 /// Returns the shared object with this name, if the caller may read it.
-async fn shared(client: &Client, kind: DataKind, name: &Name) -> Result<Option<Resource>, ApiError> {
-    let found = match client.get_resource(kind.into(), DEFAULT_NAMESPACE, name.as_str()).await {
+async fn shared(cluster: &dyn Cluster, kind: DataKind, name: &Name) -> Result<Option<Resource>, ApiError> {
+    let found = match cluster.resource(kind.into(), DEFAULT_NAMESPACE, name.as_str()).await {
         Err(problem) if problem.code == ErrorCode::Denied => None,
-        found => found?.map(|(resource, _)| resource),
+        found => found?,
     };
     Ok(found.filter(|resource| resource.metadata.annotations.contains_key(ANNOTATION_SHARED)))
 }

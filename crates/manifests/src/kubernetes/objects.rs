@@ -17,6 +17,17 @@ use super::report::{Origin, Report};
 /// The characters that are encoded in a segment of a URL.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 
+/// The kinds that have pods to wait for.
+pub const WORKLOADS: [&str; 7] = [
+    "DaemonSet",
+    "Deployment",
+    "Job",
+    "Pod",
+    "ReplicaSet",
+    "ReplicationController",
+    "StatefulSet",
+];
+
 /// An object of a manifest.
 #[derive(Debug)]
 pub struct Object {
@@ -82,7 +93,12 @@ impl Object {
     }
 
     /// Records its type, and chooses between its own namespace, that of `--namespace`, and `default`.
-    pub fn place(&mut self, (plural, is_namespaced): (&str, bool), requested: Option<&str>, report: &mut Report) {
+    pub(super) fn place(
+        &mut self,
+        (plural, is_namespaced): (&str, bool),
+        requested: Option<&str>,
+        report: &mut Report,
+    ) {
         self.plural = plural.to_string();
         let namespace = match (self.value().text("metadata.namespace"), requested) {
             _ if !is_namespaced => "",
@@ -98,10 +114,21 @@ impl Object {
     }
 }
 
-/// Returns the objects of the report's files in their order. Those of custom types that the files do not define are not validated, and
+/// Orders objects after those that they refer to. Webhooks come last, because they would intercept the rest before their pods run.
+pub(super) fn rank(object: &Object) -> u8 {
+    match object.built_in_kind() {
+        "Namespace" => 0,
+        "CustomResourceDefinition" | "PriorityClass" | "StorageClass" | "ClusterRole" | "Role" => 1,
+        kind if kind == "CronJob" || WORKLOADS.contains(&kind) => 3,
+        "" => 4,
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => 5,
+        _ => 2,
+    }
+}
+
+/// Validates and places objects, and keeps their order. Those of custom types that the files do not define are not validated, and
 /// have no [`Object::plural`].
-pub fn load(report: &mut Report, namespace: Option<&str>) -> Vec<Object> {
-    let mut objects = parse(report);
+pub fn validate(mut objects: Vec<Object>, report: &mut Report, namespace: Option<&str>) -> Vec<Object> {
     objects.retain(|object| is_identified(object, report));
     let (mut defined, mut seen) = (Vec::new(), BTreeSet::new());
     let (definitions, others): (Vec<_>, Vec<_>) = objects
@@ -130,7 +157,8 @@ pub fn load(report: &mut Report, namespace: Option<&str>) -> Vec<Object> {
     objects
 }
 
-fn parse(report: &mut Report) -> Vec<Object> {
+/// Returns the objects of the report's files in their order.
+pub fn parse(report: &mut Report) -> Vec<Object> {
     let mut origins = Vec::new();
     for source in 0..report.sources.len() {
         let documents = yaml_documents(&report.sources[source].text).unwrap_or_else(|error| {

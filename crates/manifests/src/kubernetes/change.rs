@@ -1,10 +1,9 @@
 //! What an apply or a deletion does to one object.
 
 use gantry_proto::api::change::Action;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::objects::Object;
-use crate::commands::apply::{action_name, sign};
 
 /// The fields that the server writes.
 const IGNORED: [&str; 4] = [
@@ -45,22 +44,6 @@ impl<'a> Change<'a> {
             action,
             details,
         }
-    }
-
-    /// Formats the change like those of a Compose project.
-    pub fn text(&self) -> String {
-        let is_unchanged = self.action == Action::Unchanged;
-        let note = if is_unchanged { " (unchanged)" } else { "" };
-        let details: String = self.details.iter().map(|line| format!("    {line}\n")).collect();
-        format!("{} {}{note}\n{details}", sign(self.action), self.object.title())
-    }
-
-    /// Returns the change for `--output json`.
-    pub fn json(&self) -> Value {
-        json!({
-            "action": action_name(self.action), "kind": self.object.kind(), "namespace": self.object.namespace,
-            "name": self.object.name(), "details": self.details,
-        })
     }
 }
 

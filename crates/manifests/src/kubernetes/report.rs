@@ -2,16 +2,12 @@
 
 use std::sync::Arc;
 
-use gantry_compose::{Diagnostic, Severity, Source, Span, render};
+use gantry_compose::{Diagnostic, Severity, Source, Span};
 use gantry_kube_objects::Json as _;
 use gantry_kube_objects::decode::{Document, Location};
-use gantry_model::plural;
 use serde_json::Value;
 
-use crate::args::Global;
-use crate::commands::manifest::emit_diagnostics;
-use crate::failure::{Failure, Outcome};
-use crate::output::{self, style};
+use super::objects::Object;
 
 /// Maximum number of errors, and of warnings, that are shown.
 const SHOWN_MAX: usize = 100;
@@ -51,7 +47,6 @@ pub struct Report {
     /// The files.
     pub sources: Vec<Source>,
     diagnostics: Vec<Diagnostic>,
-    printed: usize,
     errors: usize,
     is_truncated: bool,
 }
@@ -62,7 +57,6 @@ impl Report {
         Self {
             sources,
             diagnostics: Vec::new(),
-            printed: 0,
             errors: 0,
             is_truncated: false,
         }
@@ -71,6 +65,24 @@ impl Report {
     /// Returns the diagnostics so far.
     pub fn diagnostics(&self) -> &[Diagnostic] {
         &self.diagnostics
+    }
+
+    /// Returns the number of errors, including those that are not kept.
+    pub const fn errors(&self) -> usize {
+        self.errors
+    }
+
+    /// Returns whether diagnostics were omitted since the last call.
+    pub fn take_truncated(&mut self) -> bool {
+        std::mem::take(&mut self.is_truncated)
+    }
+
+    /// Adds a warning for each object whose type only the cluster knows.
+    pub fn warn_unchecked(&mut self, objects: &[Object]) {
+        for object in objects.iter().filter(|object| object.plural.is_empty()) {
+            let message = "not checked, because the manifests do not define this kind; `gantry plan` asks the cluster";
+            self.warn(&object.origin, message);
+        }
     }
 
     /// Adds an error about a field of an object.
@@ -132,25 +144,6 @@ impl Report {
         if !self.diagnostics.contains(&diagnostic) {
             self.diagnostics.push(diagnostic);
         }
-    }
-
-    /// Prints the diagnostics that were added since the last call.
-    ///
-    /// # Errors
-    /// Fails if there is an error among them.
-    pub fn flush(&mut self, global: &Global) -> Outcome {
-        let new = &self.diagnostics[self.printed..];
-        eprint!("{}", render(new, &self.sources, style::on_stderr()));
-        self.printed = self.diagnostics.len();
-        if std::mem::take(&mut self.is_truncated) {
-            output::note("further diagnostics are omitted");
-        }
-        if self.errors == 0 {
-            return Ok(());
-        }
-        emit_diagnostics(global, &self.diagnostics)?;
-        output::note(&format!("\n{}", plural(self.errors, "error")));
-        Err(Failure::REPORTED)
     }
 }
 

@@ -1,27 +1,23 @@
 //! The requests of a plan, an apply and a deletion.
 
-use gantry_client::{Client, KubernetesRequest, KubernetesResponse};
+use gantry_client::{KubernetesRequest, KubernetesResponse};
 use gantry_kube_objects::Json as _;
 use gantry_model::ApiError;
 use gantry_proto::api::change::Action;
 use serde_json::{Value, json};
 
 use super::change::Change;
-use super::objects::Object;
+use super::objects::{Object, rank};
 use super::report::Report;
-use crate::args::Global;
-use crate::failure::{Failure, Outcome};
+use crate::Cluster;
 
 /// The manifest is the desired state, as for a Compose project, so it takes its fields over from other managers.
 const APPLY_QUERY: &str = "fieldManager=gantry&fieldValidation=Strict&force=true";
 
-/// Sends requests, and reports their errors and warnings.
-pub struct Session<'a> {
-    global: &'a Global,
-    client: &'a Client,
-    report: &'a mut Report,
-    /// The changes that were made.
-    pub written: Vec<Change<'a>>,
+/// Sends requests, and adds their refusals and warnings to a report.
+pub struct Session<'s> {
+    cluster: &'s dyn Cluster,
+    report: &'s mut Report,
 }
 
 /// The result of dry runs.
@@ -32,27 +28,28 @@ struct Preview<'a> {
     prerequisites: Vec<&'a Object>,
 }
 
-impl<'a> Session<'a> {
+impl<'s> Session<'s> {
     /// Starts a session.
-    pub const fn new(global: &'a Global, client: &'a Client, report: &'a mut Report) -> Self {
-        Self {
-            global,
-            client,
-            report,
-            written: Vec::new(),
-        }
+    pub fn new(cluster: &'s dyn Cluster, report: &'s mut Report) -> Self {
+        Self { cluster, report }
     }
 
-    /// Places the objects whose type only the cluster knows.
-    pub async fn discover(&mut self, objects: &mut [Object]) -> Outcome {
-        for object in objects.iter_mut().filter(|object| object.plural.is_empty()) {
+    /// Places the objects whose type only the cluster knows, and sorts all into the order of an apply.
+    ///
+    /// # Errors
+    /// Fails if no server responds.
+    pub async fn discover(&mut self, objects: &mut [Object], namespace: Option<&str>) -> Result<(), ApiError> {
+        for object in objects.iter_mut() {
+            if !object.plural.is_empty() {
+                continue;
+            }
             let path = object.api_path();
-            let response = self.client.kubernetes(KubernetesRequest::Get(&path)).await?;
+            let response = self.cluster.kubernetes(KubernetesRequest::Get(&path)).await?;
             let is_own = |one: &&Value| one.text("kind") == object.kind() && !one.text("name").contains('/');
             match response.body.items("resources").iter().find(is_own) {
                 Some(found) => {
                     let resource = (found.text("name"), found.is_true("namespaced"));
-                    object.place(resource, self.global.namespace.as_deref(), self.report);
+                    object.place(resource, namespace, self.report);
                 }
                 None if matches!(response.code, 200 | 404) => {
                     let message = "neither the cluster nor the manifests have a CustomResourceDefinition for this kind";
@@ -61,41 +58,53 @@ impl<'a> Session<'a> {
                 None => self.reject(object, &response),
             }
         }
-        self.report.flush(self.global)
+        objects.sort_by_key(rank);
+        Ok(())
     }
 
     /// Returns what an apply would change.
-    pub async fn plan(&mut self, objects: &'a [Object]) -> Result<Vec<Change<'a>>, Failure> {
-        Ok(self.preview(&objects.iter().collect::<Vec<_>>()).await?.changes)
+    ///
+    /// # Errors
+    /// Fails if no server responds.
+    pub async fn plan<'a>(&mut self, objects: &'a [Object]) -> Result<Vec<Change<'a>>, ApiError> {
+        let all: Vec<&Object> = objects.iter().collect();
+        Ok(self.preview(&all).await?.changes)
     }
 
-    /// Writes the objects in order, once all dry runs have succeeded. Stops at the first write that fails.
-    pub async fn apply(&mut self, objects: &'a [Object]) -> Outcome {
+    /// Writes the objects in order, once all dry runs have succeeded, and adds each change to `written`. Stops at the first error in
+    /// the report.
+    ///
+    /// # Errors
+    /// Fails if no server responds.
+    pub async fn apply<'a>(&mut self, objects: &'a [Object], written: &mut Vec<Change<'a>>) -> Result<(), ApiError> {
         let mut pending: Vec<&Object> = objects.iter().collect();
         while !pending.is_empty() {
-            let Preview { prerequisites, .. } = self.preview(&pending).await?;
-            let is_next = |object: &&Object| prerequisites.is_empty() || contains(&prerequisites, object);
-            let (next, rest): (Vec<_>, Vec<_>) = pending.into_iter().partition(is_next);
+            let (next, rest) = self.preview(&pending).await?.split(&pending);
             for object in next {
+                if self.report.errors() > 0 {
+                    return Ok(());
+                }
                 match self.send(object, "").await? {
-                    Ok(change) => self.written.push(change),
+                    Ok(change) => written.push(change),
                     Err(response) => self.reject(object, &response),
                 }
-                self.report.flush(self.global)?;
             }
-            pending = rest;
+            pending = if self.report.errors() > 0 { Vec::new() } else { rest };
         }
         Ok(())
     }
 
-    /// Deletes the objects that exist.
-    pub async fn delete(&mut self, objects: &'a [Object]) -> Outcome {
+    /// Deletes the objects that exist, and adds each change to `written`.
+    ///
+    /// # Errors
+    /// Fails if no server responds.
+    pub async fn delete<'a>(&mut self, objects: &'a [Object], written: &mut Vec<Change<'a>>) -> Result<(), ApiError> {
         for object in objects {
             let path = format!("{}?propagationPolicy=Background", object.path());
-            let response = self.client.kubernetes(KubernetesRequest::Delete(&path)).await?;
+            let response = self.cluster.kubernetes(KubernetesRequest::Delete(&path)).await?;
             match response.code {
                 404 => {}
-                200..300 => self.written.push(Change {
+                200..300 => written.push(Change {
                     object,
                     action: Action::Delete,
                     details: Vec::new(),
@@ -103,12 +112,12 @@ impl<'a> Session<'a> {
                 _ => self.reject(object, &response),
             }
         }
-        self.report.flush(self.global)
+        Ok(())
     }
 
-    async fn preview(&mut self, objects: &[&'a Object]) -> Result<Preview<'a>, Failure> {
+    async fn preview<'a>(&mut self, objects: &[&'a Object]) -> Result<Preview<'a>, ApiError> {
         let mut preview = Preview::default();
-        for object in objects {
+        for &object in objects {
             let response = match self.send(object, "&dryRun=All").await? {
                 Ok(change) => {
                     preview.changes.push(change);
@@ -116,13 +125,11 @@ impl<'a> Session<'a> {
                 }
                 Err(response) => response,
             };
-            let changed = preview.changes.iter().filter(|one| one.action != Action::Unchanged);
-            let mut earlier = changed.map(|change| change.object);
-            let Some(other) = earlier.find(|other| may_need(object, other, response.code)) else {
+            let Some(other) = preview.needed_by(object, response.code) else {
                 self.reject(object, &response);
                 continue;
             };
-            let live = self.client.kubernetes(KubernetesRequest::Get(&object.path())).await?;
+            let live = self.cluster.kubernetes(KubernetesRequest::Get(&object.path())).await?;
             preview.prerequisites.push(other);
             preview.changes.push(Change {
                 object,
@@ -134,24 +141,23 @@ impl<'a> Session<'a> {
                 details: vec![format!("(the cluster can check it once {} is applied)", other.title())],
             });
         }
-        self.report.flush(self.global)?;
         Ok(preview)
     }
 
     /// Applies one object with extra query parameters. The inner error is the response that refuses it.
-    async fn send(
+    async fn send<'a>(
         &mut self,
         object: &'a Object,
         query: &str,
     ) -> Result<Result<Change<'a>, KubernetesResponse>, ApiError> {
         let path = object.path();
-        let live = self.client.kubernetes(KubernetesRequest::Get(&path)).await?;
+        let live = self.cluster.kubernetes(KubernetesRequest::Get(&path)).await?;
         if !matches!(live.code, 200 | 404) {
             return Ok(Err(live));
         }
         let path = format!("{path}?{APPLY_QUERY}{query}");
         let request = KubernetesRequest::Apply(&path, object.value());
-        let response = self.client.kubernetes(request).await?;
+        let response = self.cluster.kubernetes(request).await?;
         if !matches!(response.code, 200 | 201) {
             return Ok(Err(response));
         }
@@ -170,8 +176,20 @@ impl<'a> Session<'a> {
     }
 }
 
-fn contains(objects: &[&Object], object: &Object) -> bool {
-    objects.iter().any(|one| std::ptr::eq(*one, object))
+impl<'a> Preview<'a> {
+    /// Returns an earlier object whose change may be all that a refused object lacks.
+    fn needed_by(&self, object: &Object, code: u16) -> Option<&'a Object> {
+        let changed = self.changes.iter().filter(|one| one.action != Action::Unchanged);
+        let mut earlier = changed.map(|change| change.object);
+        earlier.find(|other| may_need(object, other, code))
+    }
+
+    /// Splits objects into those that can be written now, and the rest.
+    fn split(&self, objects: &[&'a Object]) -> (Vec<&'a Object>, Vec<&'a Object>) {
+        let needed = &self.prerequisites;
+        let is_next = |object: &&Object| needed.is_empty() || needed.iter().any(|one| std::ptr::eq(*one, *object));
+        objects.iter().copied().partition(is_next)
+    }
 }
 
 /// Returns whether the cluster may have refused an object with this status code only because another is not applied yet.

@@ -15,6 +15,7 @@ use gantry_proto::api::cluster_server::ClusterServer;
 use gantry_proto::api::diagnostics_server::DiagnosticsServer;
 use gantry_proto::api::enrollment_server::EnrollmentServer;
 use gantry_proto::api::keys_server::KeysServer;
+use gantry_proto::api::manifests_server::ManifestsServer;
 use gantry_proto::api::resources_server::ResourcesServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::raft_server::RaftServer;
@@ -32,8 +33,8 @@ use crate::config::ServerConfig;
 use crate::context::{Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{
-    AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, KeysService, ResourcesService,
-    UpgradeService, with_discovery,
+    AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, KeysService, ManifestsService,
+    ResourcesService, UpgradeService, with_discovery,
 };
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::keys::{self, LocalKeys};
@@ -136,6 +137,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         stop.clone()
             .run_until_cancelled_owned(UpgradeService::pass_trial(context.clone())),
     );
+    let kubernetes = crate::kubernetes::paths(&context);
     let api = routes(
         &context,
         fence.clone(),
@@ -143,6 +145,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         local_keys,
         upgrade,
         udp_heartbeats.clone(),
+        manifests(&context, kubernetes.clone()),
     );
     let console = crate::console::paths(config.console, &api);
     let serving = tokio::spawn(gantry_rpc::serve_with_options(
@@ -154,7 +157,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
             has_access_layer: true,
             paths: crate::http::paths(&context)
                 .merge(console)
-                .merge(crate::kubernetes::paths(&context))
+                .merge(kubernetes)
                 .merge(metrics::paths(&context, credentials.clone(), config.data_dir.clone())),
         },
         stop.clone(),
@@ -223,6 +226,7 @@ fn routes(
     local_keys: Arc<LocalKeys>,
     upgrade: UpgradeService,
     udp_heartbeats: Arc<UdpHeartbeats>,
+    manifests: ManifestsService,
 ) -> Routes {
     let enrollment = EnrollmentServer::new(EnrollmentService::new(context.clone()));
     let sessions = SessionService::new(context.clone(), udp_heartbeats);
@@ -231,6 +235,7 @@ fn routes(
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())))
         .add_service(AccessServer::new(AccessService::new(context.clone())))
         .add_service(DiagnosticsServer::new(diagnostics))
+        .add_service(ManifestsServer::new(manifests))
         .add_service(UpgradeServer::new(upgrade))
         .add_service(BackupsServer::new(BackupService(context.clone())))
         .add_service(RecoveryServer::new(fence))
@@ -247,6 +252,14 @@ fn routes(
     let services = gantry_rpc::check_compatibility(services, context.raft.versions());
     let services = with_discovery(services).into_axum_router();
     Routes::from(access::protect(context, services, registry))
+}
+
+/// Returns the `Manifests` service, with the APIs that it calls as its caller.
+fn manifests(context: &Arc<Context>, kubernetes: axum::Router) -> ManifestsService {
+    let services = Routes::new(ClusterServer::new(ClusterService::new(context.clone())).with_limits())
+        .add_service(ResourcesServer::new(ResourcesService::new(context.clone())));
+    let services = gantry_rpc::check_compatibility(services, context.raft.versions());
+    ManifestsService::new(access::guard(context, services.into_axum_router()).merge(kubernetes))
 }
 
 /// Loads the identity from disk, or enrolls with the join token.

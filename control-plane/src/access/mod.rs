@@ -58,9 +58,13 @@ const ADMIN_AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the routes of a server: `services` behind the access layer, and `registry`, which authorizes its own requests.
 pub fn protect(context: &Arc<Context>, services: Router, registry: Router) -> Router {
-    let layer = Arc::new(Layer::new(context));
     let registry = registry.route_layer(from_fn_with_state(context.clone(), registry::audit));
-    services.layer(from_fn_with_state(layer, intercept)).merge(registry)
+    guard(context, services).merge(registry)
+}
+
+/// Returns gRPC services behind the access layer.
+pub fn guard(context: &Arc<Context>, services: Router) -> Router {
+    services.layer(from_fn_with_state(Arc::new(Layer::new(context)), intercept))
 }
 
 /// Decides which calls are admitted.

@@ -24,7 +24,7 @@ pub(crate) struct Site {
 }
 
 /// A position in a manifest, for problems that are found after loading.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Location {
     source: String,
     span: Option<Span>,

@@ -121,6 +121,7 @@ pub fn discover(invocation: &Invocation, files: &dyn Files) -> Result<Discovered
             environment: search.environment,
             no_interpolate: false,
             lenient: false,
+            is_text: false,
         },
         warnings: search.warnings,
     })

@@ -20,6 +20,7 @@ mod files;
 pub mod limits;
 mod load;
 mod suggest;
+mod text;
 mod words;
 mod yaml;
 
@@ -31,3 +32,4 @@ pub use env_file::{EnvFileError, env_file};
 pub use files::{Files, MemoryFiles, STDIN, resolve};
 pub use gantry_diagnostics::{Diagnostic, Severity, Source, Span, render};
 pub use load::{LoadResult, Options, load, load_model, outline};
+pub use text::{Declarations, load_text};

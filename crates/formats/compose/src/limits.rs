@@ -12,6 +12,9 @@ pub const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 /// either.
 pub const VALUES_MAX: usize = 1_000_000;
 
+/// Replaces [`VALUES_MAX`] for [`load_text`](crate::load_text), which a server runs for any user.
+pub const TEXT_VALUES_MAX: usize = 100_000;
+
 /// The number of string bytes that count as one value.
 pub const VALUE_BYTES: usize = 100;
 

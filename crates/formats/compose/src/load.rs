@@ -37,6 +37,8 @@ pub struct Options {
     pub no_interpolate: bool,
     /// Whether problems that only prevent deployment, such as an empty image tag, are warnings. See [`LoadResult::is_deployable`].
     pub lenient: bool,
+    /// Whether the manifest has no directory. Set by [`load_text`](crate::load_text).
+    pub is_text: bool,
 }
 
 /// The result of [`load`].
@@ -100,9 +102,14 @@ pub fn outline(sources: &[Source], options: &Options, files: &dyn Files) -> Opti
 }
 
 /// Receives the merged tree of a project without errors.
-type Inspect<'i> = &'i mut dyn FnMut(&Node, &Context<'_>);
+pub(crate) type Inspect<'i> = &'i mut dyn FnMut(&Node, &Context<'_>);
 
-fn load_inspecting(sources: &[Source], options: &Options, files: &dyn Files, inspect: Inspect<'_>) -> LoadResult {
+pub(crate) fn load_inspecting(
+    sources: &[Source],
+    options: &Options,
+    files: &dyn Files,
+    inspect: Inspect<'_>,
+) -> LoadResult {
     let sink = Sink::new(sources.iter().map(|source| source.name.clone()).collect());
     let sink = sink.lenient(options.lenient);
     let mut referenced = Sources::new(files, &sink, options);

@@ -44,6 +44,11 @@ pub(crate) fn project_name(roots: &[Node], options: &Options, sink: &Sink) -> Op
         let corrected = Some(normalized(&name)).filter(|corrected| !corrected.is_empty());
         return validate_name(&corrected.unwrap_or(name), sink, &at.site());
     }
+    if options.is_text {
+        let help = "add `name: NAME` at the top of the manifest, or specify a namespace";
+        sink.error(&Site::default(), "the project has no name", Some(help.to_string()));
+        return None;
+    }
     let name = directory_name(&options.base_dir);
     if name.is_empty() {
         let message = format!(

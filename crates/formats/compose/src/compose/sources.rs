@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::diagnostic::Sink;
 use crate::env_file::Variables;
 use crate::files::manifest_text;
-use crate::limits::FILES_MAX;
+use crate::limits::{FILES_MAX, TEXT_VALUES_MAX, VALUES_MAX};
 use crate::yaml::cursor::Cursor;
 use crate::yaml::interpolate::interpolate;
 use crate::yaml::merge::drop_repeated_items;
@@ -46,7 +46,7 @@ impl<'s> Sources<'s> {
         Self {
             files,
             sink,
-            budget: Budget::default(),
+            budget: Budget::new(if options.is_text { TEXT_VALUES_MAX } else { VALUES_MAX }),
             read: Vec::new(),
             included_variables: BTreeMap::new(),
             numbers: BTreeMap::new(),

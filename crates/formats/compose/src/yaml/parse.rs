@@ -13,7 +13,7 @@ use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, St
 use super::repair::repaired;
 use super::tree::{Budget, Directive, Entry, Node, Scalar, Value};
 use crate::diagnostic::{Position, Sink, Site};
-use crate::limits::{DEPTH_MAX, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, LIST_ITEMS_MAX, VALUES_MAX};
+use crate::limits::{DEPTH_MAX, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, LIST_ITEMS_MAX};
 
 /// The prefix that `!!` stands for.
 const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
@@ -335,7 +335,10 @@ impl Builder<'_> {
         }
         Err(ParseError {
             place,
-            message: format!("the manifest has more than {VALUES_MAX} values after expanding aliases"),
+            message: format!(
+                "the manifest has more than {} values after expanding aliases",
+                self.budget.total
+            ),
             help: Some("nested aliases multiply; use fewer of them"),
         })
     }

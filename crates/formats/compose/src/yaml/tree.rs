@@ -1,7 +1,7 @@
 //! The YAML tree: values with their source positions.
 
 use crate::diagnostic::Position;
-use crate::limits::{VALUE_BYTES, VALUES_MAX};
+use crate::limits::VALUE_BYTES;
 
 /// A value and its position.
 #[derive(Debug, Clone, PartialEq)]
@@ -155,16 +155,18 @@ impl Node {
 /// The number of values that may still be created while loading one application.
 #[derive(Debug)]
 pub(crate) struct Budget {
+    pub total: usize,
     remaining: usize,
 }
 
-impl Default for Budget {
-    fn default() -> Self {
-        Self { remaining: VALUES_MAX }
-    }
-}
-
 impl Budget {
+    pub const fn new(total: usize) -> Self {
+        Self {
+            total,
+            remaining: total,
+        }
+    }
+
     /// Consumes `values` from the budget. Returns false if not enough remain.
     pub fn take(&mut self, values: usize) -> bool {
         match self.remaining.checked_sub(values) {

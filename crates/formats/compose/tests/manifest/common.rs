@@ -21,6 +21,7 @@ pub fn options() -> Options {
         services: Vec::new(),
         no_interpolate: false,
         lenient: false,
+        is_text: false,
         base_dir: PathBuf::from(BASE_DIR),
         environment: environment
             .map(|(key, value)| (key.to_string(), value.to_string()))

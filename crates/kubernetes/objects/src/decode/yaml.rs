@@ -17,6 +17,8 @@ use crate::normalize::size;
 const COPIES_MAX: usize = 250_000;
 /// Longest path whose location is recorded, in bytes.
 const PATH_BYTES_MAX: usize = 512;
+/// Total size of the recorded paths, beyond which only documents are located. Each item of a list repeats the path of the list.
+const PATHS_BYTES_MAX: usize = 64 << 20;
 
 /// A position in a text.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -100,6 +102,7 @@ struct Builder {
     stack: Vec<Frame>,
     anchors: BTreeMap<usize, Value>,
     copies: usize,
+    paths_bytes: usize,
     current: Document,
     documents: Vec<Document>,
 }
@@ -222,7 +225,7 @@ impl Builder {
             self.current.duplicates.push(self.path());
         }
         if self.records_locations {
-            self.current.locations.insert(self.path(), location(at));
+            self.locate_next(at);
         }
         Ok(())
     }
@@ -230,7 +233,15 @@ impl Builder {
     /// Records where a document or an item starts. A field is located by its key.
     fn record(&mut self, at: Marker) {
         if self.records_locations && self.stack.last().is_none_or(|frame| frame.value.is_array()) {
-            self.current.locations.insert(self.path(), location(at));
+            self.locate_next(at);
+        }
+    }
+
+    fn locate_next(&mut self, at: Marker) {
+        if self.paths_bytes < PATHS_BYTES_MAX || self.stack.is_empty() {
+            let path = self.path();
+            self.paths_bytes += path.capacity();
+            self.current.locations.insert(path, location(at));
         }
     }
 

@@ -1,0 +1,187 @@
+//! The `gantry.api.v1.Manifests` service: does for the text of a manifest what the CLI does for its files.
+//!
+//! **Invariant:** nothing here has the server's `Context`. The cluster is reached only through further requests with the caller's
+//! credential, which are authorized, admitted and audited like any other.
+
+mod compose;
+mod kubernetes;
+mod loopback;
+mod reply;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use gantry_compose::Source;
+use gantry_manifests::kubernetes::is_kubernetes;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::manifests_server::Manifests;
+use gantry_proto::api::{ManifestReply, ManifestRequest};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinError;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+
+use self::loopback::Loopback;
+use super::wire;
+
+/// Maximum size of the text. The largest Compose files in public repositories have a tenth of it.
+const TEXT_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum total size of the other fields of a request.
+const OPTIONS_BYTES_MAX: usize = 64 << 10;
+
+/// Manifests that are processed at once. Each may occupy a thread, and some 100 MB in the worst case.
+const RUNNING_MAX: usize = 4;
+
+/// How long a request waits for its turn, and then for the parser.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time for all requests of a plan or an apply. Webhooks may take seconds per object.
+const REQUESTS_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The service of one server.
+pub struct ManifestsService {
+    api: Router,
+    turns: Arc<Semaphore>,
+}
+
+/// How far a manifest is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    Check,
+    Plan,
+    Apply,
+}
+
+/// A manifest after the offline check, which may have found errors.
+enum Parsed {
+    Compose(Box<compose::Project>),
+    Kubernetes(Box<kubernetes::Objects>),
+}
+
+impl ManifestsService {
+    /// Creates the service. `api` serves `Cluster`, `Resources` and the Kubernetes API, each behind the access layer.
+    #[must_use]
+    pub fn new(api: Router) -> Self {
+        Self {
+            api,
+            turns: Arc::new(Semaphore::new(RUNNING_MAX)),
+        }
+    }
+
+    async fn serve(&self, goal: Goal, request: Request<ManifestRequest>) -> Result<ManifestReply, ApiError> {
+        let api = Loopback::for_caller(self.api.clone(), &request)?;
+        let request = request.into_inner();
+        check_size(&request)?;
+        let Ok(Ok(turn)) = timeout(WAIT_TIMEOUT, self.turns.clone().acquire_owned()).await else {
+            let problem = ApiError::new(ErrorCode::Unavailable, "server", "is busy with other manifests");
+            return Err(problem.hint("try again"));
+        };
+        // In its own task, so that a lost connection does not end an apply halfway.
+        tokio::spawn(run(api, goal, request, Arc::new(turn)))
+            .await
+            .map_err(panicked)?
+    }
+}
+
+#[tonic::async_trait]
+impl Manifests for ManifestsService {
+    async fn check(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
+        wire::respond(self.serve(Goal::Check, request).await)
+    }
+
+    async fn plan(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
+        wire::respond(self.serve(Goal::Plan, request).await)
+    }
+
+    async fn apply(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
+        wire::respond(self.serve(Goal::Apply, request).await)
+    }
+}
+
+async fn run(
+    api: Loopback,
+    goal: Goal,
+    request: ManifestRequest,
+    turn: Arc<OwnedSemaphorePermit>,
+) -> Result<ManifestReply, ApiError> {
+    // A parser cannot be interrupted, so it keeps the turn after a timeout.
+    let parser_turn = turn.clone();
+    let parsing = tokio::task::spawn_blocking(move || {
+        let _turn = parser_turn;
+        parse(request)
+    });
+    let Ok(parsed) = timeout(WAIT_TIMEOUT, parsing).await else {
+        return Err(too_large(format!(
+            "takes more than {} s to check",
+            WAIT_TIMEOUT.as_secs()
+        )));
+    };
+    match parsed.map_err(panicked)?? {
+        Parsed::Compose(project) => project.run(&api, goal).await,
+        Parsed::Kubernetes(objects) => objects.run(&api, goal).await,
+    }
+}
+
+fn parse(mut request: ManifestRequest) -> Result<Parsed, ApiError> {
+    let source = Source {
+        name: "manifest".to_string(),
+        text: std::mem::take(&mut request.text),
+    };
+    Ok(match is_kubernetes(&source.text) {
+        true => Parsed::Kubernetes(Box::new(kubernetes::Objects::parse(source, request)?)),
+        false => Parsed::Compose(Box::new(compose::Project::parse(source, request))),
+    })
+}
+
+fn check_size(request: &ManifestRequest) -> Result<(), ApiError> {
+    if request.text.len() > TEXT_BYTES_MAX {
+        return Err(too_large(format!("is larger than {} MiB", TEXT_BYTES_MAX >> 20)));
+    }
+    if prost::Message::encoded_len(request) - request.text.len() > OPTIONS_BYTES_MAX {
+        let kib = OPTIONS_BYTES_MAX >> 10;
+        return Err(too_large(format!("has more than {kib} KiB of variables and options")));
+    }
+    Ok(())
+}
+
+/// Runs the requests of a plan or an apply.
+async fn with_deadline<T>(requests: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    timeout(REQUESTS_TIMEOUT, requests).await.unwrap_or_else(|_| {
+        let reason = format!("was not processed within {} s", REQUESTS_TIMEOUT.as_secs());
+        Err(ApiError::new(ErrorCode::Timeout, "manifest", reason).hint("plan it again to see what is left to apply"))
+    })
+}
+
+fn too_large(reason: String) -> ApiError {
+    ApiError::new(ErrorCode::Invalid, "manifest", reason).hint("deploy it with `gantry apply`")
+}
+
+fn panicked(error: JoinError) -> ApiError {
+    tracing::error!(%error, "failed to process a manifest");
+    ApiError::new(ErrorCode::Internal, "manifest", "failed to process it").hint("see the server's log")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(text: String) -> ManifestRequest {
+        ManifestRequest {
+            text,
+            ..ManifestRequest::default()
+        }
+    }
+
+    #[test]
+    fn text_variables_and_objects_are_limited() {
+        let mut largest = request("#".repeat(TEXT_BYTES_MAX));
+        assert_eq!(check_size(&largest), Ok(()));
+        largest.variables.insert("A".to_string(), "a".repeat(OPTIONS_BYTES_MAX));
+        assert!(check_size(&largest).is_err());
+        assert!(check_size(&request("#".repeat(TEXT_BYTES_MAX + 1))).is_err());
+        let parses = |objects: usize| parse(request("kind: ConfigMap\n---\n".repeat(objects))).is_ok();
+        assert!(parses(500) && !parses(501));
+    }
+}

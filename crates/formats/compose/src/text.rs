@@ -1,0 +1,213 @@
+//! Loads a manifest that has no project directory, such as one that is sent to a server.
+//!
+//! **Invariant:** no file is read, and whatever would need one is an error, also if the manifest declares the file optional.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use gantry_diagnostics::{Diagnostic, Severity, Source};
+use gantry_model::ApiError;
+use gantry_model::spec::is_docker_socket;
+
+use crate::diagnostic::{Location, Sink};
+use crate::files::Files;
+use crate::load::{LoadResult, Options, load_inspecting};
+use crate::yaml::cursor::Cursor;
+
+const NEEDS_FILES: &str = "files are not available for a manifest that is sent as text";
+const USE_CLI: &str = "run `gantry apply` in the project directory";
+
+/// The top-level keys that declare objects, each with the word by which errors name such an object.
+const SECTIONS: [(&str, &str); 5] = [
+    ("services", "service"),
+    ("configs", "config"),
+    ("secrets", "secret"),
+    ("volumes", "volume"),
+    ("networks", "network"),
+];
+
+/// Where the objects of a manifest are declared, for the errors of the cluster.
+#[derive(Debug, Default)]
+pub struct Declarations(BTreeMap<(&'static str, String), Declaration>);
+
+#[derive(Debug)]
+struct Declaration {
+    own: Location,
+    fields: BTreeMap<String, Location>,
+}
+
+struct NoFiles;
+
+impl Files for NoFiles {
+    fn read(&self, _: &Path) -> Result<Vec<u8>, io::Error> {
+        Err(io::Error::new(io::ErrorKind::Unsupported, NEEDS_FILES))
+    }
+}
+
+/// Loads a manifest without files. The application has no builds and no project-relative mounts. [`Options::base_dir`] is not used.
+#[must_use]
+pub fn load_text(source: Source, options: Options) -> (LoadResult, Declarations) {
+    let options = Options {
+        base_dir: PathBuf::from("/"),
+        is_text: true,
+        ..options
+    };
+    let sink = Sink::new(vec![source.name.clone()]);
+    let mut declarations = Declarations::default();
+    let mut loaded = load_inspecting(&[source], &options, &NoFiles, &mut |root, _| {
+        declarations = Declarations::of(&Cursor::root(root, &sink), &sink);
+    });
+    for diagnostic in &mut loaded.diagnostics {
+        // The path that it names would be relative to a directory that does not exist.
+        if diagnostic.message.ends_with(NEEDS_FILES) {
+            (diagnostic.message, diagnostic.help) = (NEEDS_FILES.to_string(), Some(USE_CLI.to_string()));
+        }
+    }
+    let errors = directory_errors(&loaded, &declarations);
+    if !errors.is_empty() {
+        loaded.diagnostics.extend(errors);
+        loaded.diagnostics.sort_by_key(|diagnostic| diagnostic.span);
+        (loaded.application, loaded.is_deployable) = (None, false);
+        loaded.images.clear();
+        loaded.disabled.clear();
+    }
+    (loaded, declarations)
+}
+
+/// Returns an error for each project-relative mount and each build.
+fn directory_errors(loaded: &LoadResult, declarations: &Declarations) -> Vec<Diagnostic> {
+    let mounts = loaded.project_paths.iter().filter(|(path, _)| !is_docker_socket(path));
+    let mounts = mounts.map(|(_, at)| (at.clone(), "a relative bind mount", "use a named volume or a config"));
+    let builds = loaded.images.iter().filter(|(_, source)| source.build.is_some());
+    let builds = builds.map(|(name, _)| {
+        let service = declarations.0.get(&("service", name.to_string()));
+        let at = service.and_then(|service| service.fields.get("build"));
+        (at.cloned().unwrap_or_default(), "a build", "use an existing image")
+    });
+    let errors = mounts.chain(builds).map(|(at, what, alternative)| {
+        let message = format!("{what} needs the project directory");
+        at.diagnostic(Severity::Error, message, &format!("{USE_CLI}, or {alternative}"))
+    });
+    errors.take(crate::limits::DIAGNOSTICS_MAX).collect()
+}
+
+impl Declarations {
+    fn of(root: &Cursor<'_>, sink: &Sink) -> Self {
+        let mut all = BTreeMap::new();
+        for (key, kind) in SECTIONS {
+            let Some(section) = root.get(key) else { continue };
+            for object in &section.all_entries() {
+                let fields = object.all_entries();
+                let fields = fields.iter().map(|at| (at.key().to_string(), sink.locate(at.site())));
+                let declaration = Declaration {
+                    own: sink.locate(object.site()),
+                    fields: fields.collect(),
+                };
+                all.insert((kind, object.key().to_string()), declaration);
+            }
+        }
+        Self(all)
+    }
+
+    /// Converts an error of the cluster about the project `namespace`. It is located at the object that it names, and there at the
+    /// first field that its reason mentions.
+    #[must_use]
+    pub fn diagnostic(&self, namespace: &str, problem: &ApiError) -> Diagnostic {
+        let at = self.find(namespace, &problem.object).map(|declaration| {
+            let words = problem.reason.split([' ', ',', ':', '(', ')', '.']);
+            let mut keys = words.flat_map(|word| [word.to_string(), format!("{word}s")]);
+            let field = keys.find_map(|key| declaration.fields.get(&key));
+            field.unwrap_or(&declaration.own).clone()
+        });
+        let message = format!("{}: {}", problem.object, problem.reason);
+        let mut diagnostic = at
+            .unwrap_or_default()
+            .diagnostic(Severity::Error, message, &problem.hint);
+        diagnostic.help.take_if(|help| help.is_empty());
+        diagnostic
+    }
+
+    /// Finds an object such as `service shop/web` or `volume shop_data`.
+    fn find(&self, namespace: &str, object: &str) -> Option<&Declaration> {
+        let (word, name) = object.split_once(' ')?;
+        let (_, kind) = SECTIONS.into_iter().find(|(_, kind)| *kind == word)?;
+        let key = name
+            .strip_prefix(namespace)
+            .and_then(|rest| rest.strip_prefix(['/', '_']));
+        self.0.get(&(kind, key.unwrap_or(name).to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::ErrorCode;
+
+    use super::*;
+
+    fn load(text: &str) -> (LoadResult, Declarations) {
+        let source = Source {
+            name: "manifest".to_string(),
+            text: text.to_string(),
+        };
+        load_text(source, Options::default())
+    }
+
+    #[test]
+    fn whatever_needs_a_file_is_a_located_error_that_refers_to_the_cli() {
+        for line in [
+            "include: [/etc/passwd]",
+            "services: {web: {extends: {file: /etc/passwd, service: root}}}",
+            "services: {web: {image: a, env_file: /etc/passwd}}",
+            "services: {web: {image: a, env_file: [{path: .env, required: false}]}}",
+            "services: {web: {image: a, label_file: /etc/passwd}}",
+            "services: {web: {image: a, security_opt: ['seccomp:/etc/passwd']}}",
+            "services: {web: {image: a, configs: [c]}}\nconfigs: {c: {file: /etc/passwd}}",
+            "services: {web: {image: a, secrets: [s]}}\nsecrets: {s: {file: /etc/passwd}}",
+            "services: {web: {image: a, volumes: ['./data:/data']}}",
+            "services: {web: {image: a, build: .}}",
+        ] {
+            let (loaded, _) = load(&format!("name: shop\n{line}\n"));
+            let refers = |one: &Diagnostic| {
+                let is_located_error = one.severity == Severity::Error && one.span.is_some();
+                is_located_error && one.help.as_ref().is_some_and(|help| help.starts_with(USE_CLI))
+            };
+            assert!(loaded.application.is_none(), "{line}");
+            assert!(
+                loaded.diagnostics.iter().any(refers),
+                "{line}: {:?}",
+                loaded.diagnostics
+            );
+        }
+    }
+
+    #[test]
+    fn a_project_without_a_name_is_asked_for_one() {
+        let (loaded, _) = load("services: {web: {image: a}}");
+        assert_eq!(loaded.diagnostics[0].message, "the project has no name");
+    }
+
+    #[test]
+    fn aliases_expand_to_fewer_values_than_in_a_file() {
+        let (items, copies) = (["1"; 1000].join(","), ["*a"; 200].join(","));
+        let (loaded, _) = load(&format!("name: shop\nx-a: &a [{items}]\nx-b: [{copies}]\n"));
+        assert!(loaded.diagnostics[0].message.contains("more than 100000 values"));
+    }
+
+    #[test]
+    fn errors_of_the_cluster_are_located() {
+        let (_, declarations) = load(
+            "name: shop\nservices:\n  web:\n    image: a\n    ports: ['80:80']\nvolumes:\n  data:\n    external: true\n",
+        );
+        for (object, reason, line) in [
+            ("service shop/web", "port 80/tcp is already published", Some(5)),
+            ("service shop/web", "is being deleted", Some(3)),
+            ("volume shop_data", "not found", Some(7)),
+            ("service shop2/web", "is being deleted", None),
+            ("user victor", "permission denied", None),
+        ] {
+            let diagnostic = declarations.diagnostic("shop", &ApiError::new(ErrorCode::Invalid, object, reason));
+            assert_eq!(diagnostic.span.map(|span| span.line), line, "{object}: {reason}");
+        }
+    }
+}

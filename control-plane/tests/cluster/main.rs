@@ -3,7 +3,9 @@
 mod agent;
 mod audit;
 mod client;
+mod doctor;
 mod kubernetes;
+mod manifests;
 mod membership;
 mod objects;
 mod permissions;

@@ -477,7 +477,9 @@ fn nodes(table: &mut Table) {
     table.service = "gantry.api.v1.Upgrade";
     table.add_empty("GetUpgradeStatus StartUpgrade", CLUSTER_ADMINS);
     table.service = "gantry.api.v1.Diagnostics";
-    table.add_empty("Diagnose", CLUSTER_ADMINS);
+    table.add_empty("Diagnose GetFindings", CLUSTER_ADMINS);
+    table.service = "gantry.api.v1.Manifests";
+    table.add_empty("Check Plan Apply", AUTHENTICATED);
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose";

@@ -1,0 +1,107 @@
+// The frame around every view.
+
+import { Compass } from "lucide-react";
+import { Suspense, useEffect, useRef } from "react";
+import { Route, Router, Switch, useLocation } from "wouter";
+import { session, UserContext } from "@/api/session";
+import { useStore } from "@/api/store";
+import { LinkButton } from "@/components/Button";
+import { Card, Page } from "@/components/Page";
+import { Empty, ErrorState, Loading } from "@/components/States";
+import { Toasts } from "@/components/Toasts";
+import { Banner } from "./Banner";
+import { ErrorBoundary } from "./ErrorBoundary";
+import { Login } from "./Login";
+import { VIEWS } from "./routes";
+import { Sidebar } from "./Sidebar";
+
+/** The console. */
+export function App() {
+  const current = useStore(session);
+  switch (current.state) {
+    case "unknown":
+      return <main className="login">{current.error && <ErrorState error={current.error} />}</main>;
+    case "anonymous":
+      return <Login reason={current.error} />;
+    case "active":
+      return (
+        <UserContext value={current.user} key={current.user.credential}>
+          <Router base="/ui">
+            <Frame />
+          </Router>
+        </UserContext>
+      );
+  }
+}
+
+function Frame() {
+  const [path] = useLocation();
+  const main = useRef<HTMLElement>(null);
+  useEffect(() => {
+    scrollTo(0, 0);
+    // The link that was followed is gone, so keyboard use continues in the new view.
+    if (document.activeElement === document.body && hasNavigated) main.current?.focus({ preventScroll: true });
+    hasNavigated = true;
+  }, [path]);
+  useEffect(() => {
+    addEventListener("keydown", focusSearch);
+    return () => removeEventListener("keydown", focusSearch);
+  }, []);
+  return (
+    <div className="frame">
+      <a className="skip-link button primary" href="#main">
+        Skip to the content
+      </a>
+      <Sidebar />
+      <main id="main" ref={main} tabIndex={-1}>
+        <Banner />
+        <ErrorBoundary path={path}>
+          <Views />
+        </ErrorBoundary>
+      </main>
+      <Toasts />
+    </div>
+  );
+}
+
+let hasNavigated = false;
+
+function Views() {
+  return (
+    <Suspense fallback={<Loading />}>
+      <Switch>
+        {VIEWS.map(({ pattern, component: View }) => (
+          <Route key={pattern} path={pattern}>
+            <View />
+          </Route>
+        ))}
+        <Route component={NotFound} />
+      </Switch>
+    </Suspense>
+  );
+}
+
+function NotFound() {
+  return (
+    <Page title="Not found">
+      <Card>
+        <Empty
+          icon={Compass}
+          title="No view has this address"
+          action={<LinkButton href="/">Go to the overview</LinkButton>}
+        />
+      </Card>
+    </Page>
+  );
+}
+
+/** Focuses the view's search field on `/`, unless the user is typing. */
+function focusSearch(event: KeyboardEvent): void {
+  const [target] = event.composedPath();
+  const isTyping =
+    target instanceof HTMLElement && (target.isContentEditable || target.matches("input, textarea, select"));
+  const search = document.querySelector<HTMLElement>("main input[type=search]");
+  if (event.key !== "/" || isTyping || !search) return;
+  event.preventDefault();
+  search.focus();
+}

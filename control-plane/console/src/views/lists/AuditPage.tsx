@@ -1,0 +1,7 @@
+// The view Audit.
+
+import { Page } from "@/components/Page";
+
+export default function AuditPage() {
+  return <Page title="Audit" />;
+}

@@ -1,0 +1,7 @@
+// The view Routes.
+
+import { Page } from "@/components/Page";
+
+export default function RoutesPage() {
+  return <Page title="Routes" />;
+}

@@ -1,0 +1,7 @@
+// The view Volumes.
+
+import { Page } from "@/components/Page";
+
+export default function VolumesPage() {
+  return <Page title="Volumes" />;
+}

@@ -1,0 +1,7 @@
+// The view Overview.
+
+import { Page } from "@/components/Page";
+
+export default function OverviewPage() {
+  return <Page title="Overview" />;
+}

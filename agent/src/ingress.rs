@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gantry_ingress::process::{Handle, Identity, Launcher, ProcessError};
-use gantry_ingress::{IngressSnapshot, Report, with_source};
+use gantry_ingress::{IngressSnapshot, Report, ResponseCounts, with_source};
 use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::object::LABEL_INGRESS;
@@ -132,6 +132,15 @@ impl NodeIngress {
         report
     }
 
+    /// Returns the responses since the previous call, or `None` if the process does not respond.
+    pub async fn take_responses(&self) -> Option<ResponseCounts> {
+        let process = self.state.lock().await.process.clone();
+        match process {
+            Some(process) => process.take_responses().await.ok(),
+            None => Some(ResponseCounts::new()),
+        }
+    }
+
     /// Returns the number of requests served since the process started. `of` maps the service names in reports to IDs.
     pub async fn requests(&self, of: &BTreeMap<String, ServiceId>) -> BTreeMap<ServiceId, u64> {
         let mut requests = BTreeMap::new();
@@ -193,8 +202,12 @@ impl State {
     /// Adopts a process started by a previous agent.
     async fn adopt(&mut self, socket: &Path) {
         self.clear_if_exited();
-        if self.process.is_none() {
-            self.process = Handle::find(socket).await.map(Arc::new);
+        if self.process.is_none()
+            && let Some(process) = Handle::find(socket).await
+        {
+            // The responses since the previous agent stopped would appear as one burst.
+            drop(process.take_responses().await);
+            self.process = Some(Arc::new(process));
         }
     }
 

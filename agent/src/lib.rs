@@ -157,6 +157,7 @@ struct Agent {
     builder: Arc<gantry_build::Builder>,
     socket: LocalSocket,
     pressure: pressure::Monitor,
+    usage: Arc<usage::Recorder>,
     upgrader: Upgrader,
     data_dir: PathBuf,
     shutdown: CancellationToken,
@@ -248,6 +249,7 @@ impl Agent {
             id: member.id,
             token_id: membership::token_id(&config),
             token: config.join.as_ref().map(|join| join.token.clone()).unwrap_or_default(),
+            usage: Arc::new(usage::Recorder::new(Arc::clone(&shared), containers.clone())),
             shared,
             credentials,
             servers,
@@ -292,9 +294,9 @@ impl Agent {
             Ok(())
         });
         self.spawn_renewal(&mut tasks, &scope);
-        let measuring = usage::measure(Arc::clone(&self.shared), self.containers.clone(), scope.clone());
+        let (recorder, stop) = (Arc::clone(&self.usage), scope.clone());
         tasks.spawn(async move {
-            measuring.await;
+            stop.run_until_cancelled(recorder.run()).await;
             Ok(())
         });
         let (shared, stop) = (Arc::clone(&self.shared), scope.clone());
@@ -418,6 +420,7 @@ impl Agent {
             forwarded: Default::default(),
             copies: Default::default(),
             builder: self.builder,
+            usage: self.usage,
             diagnostics: grpc::Diagnostics {
                 node: self.id,
                 credentials: self.credentials.clone(),

@@ -22,6 +22,7 @@ use crate::ingress::NodeIngress;
 use crate::lease::Lease;
 use crate::one_off::OneOffs;
 use crate::outbox::StatusOutbox;
+use crate::usage::ReplicaKey;
 use gantry_lifecycle::AssignmentSet;
 
 /// The agent's shared state and dependencies.
@@ -77,6 +78,8 @@ pub struct ClusterView {
     pub peers: OrdMap<NodeId, Arc<PeerAssignment>>,
     /// Replicas whose services autoscale on resource usage.
     pub measured: BTreeSet<ReplicaId>,
+    /// All assigned replicas, including those that are stopping.
+    pub assigned: Vec<(ReplicaKey, Arc<ServiceSpec>)>,
     /// The replicas that the leader wants to run.
     pub running: Vec<(ReplicaId, Arc<ServiceSpec>)>,
     /// Whether any replica on this node requires the lease.
@@ -99,6 +102,10 @@ impl ClusterView {
             services: set.services().clone(),
             peers: set.peers().clone(),
             measured: measured.map(|replica| replica.id).collect(),
+            assigned: set
+                .replicas()
+                .map(|one| (ReplicaKey::of(one), Arc::clone(&one.spec)))
+                .collect(),
             running: running.map(|replica| (replica.id, Arc::clone(&replica.spec))).collect(),
             is_leased: set.replicas().any(|replica| replica.spec.is_leased()),
         }

@@ -18,6 +18,7 @@ use gantry_proto::api::keys_server::KeysServer;
 use gantry_proto::api::manifests_server::ManifestsServer;
 use gantry_proto::api::resources_server::ResourcesServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
+use gantry_proto::api::usage_server::UsageServer;
 use gantry_proto::internal::raft_server::RaftServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_raft::{Keyring, Options, Replicated};
@@ -34,7 +35,7 @@ use crate::context::{Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{
     AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, KeysService, ManifestsService,
-    ResourcesService, UpgradeService, with_discovery,
+    ResourcesService, UpgradeService, UsageService, with_discovery,
 };
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::keys::{self, LocalKeys};
@@ -238,6 +239,7 @@ fn routes(
         .add_service(ManifestsServer::new(manifests))
         .add_service(UpgradeServer::new(upgrade))
         .add_service(BackupsServer::new(BackupService(context.clone())))
+        .add_service(UsageServer::new(UsageService::new(context.clone())))
         .add_service(RecoveryServer::new(fence))
         .add_service(KeysServer::new(KeysService::new(context.clone(), local_keys)))
         .add_service(EngineRelay::new(context.clone()))

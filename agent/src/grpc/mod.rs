@@ -26,11 +26,12 @@ use gantry_model::spec::Resources;
 use gantry_model::{ApiError, ErrorCode, ReplicaId, Timestamp};
 use gantry_proto::api::{
     Chunk, Empty, ExecInput, ExecOutput, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageReply, LogRecord,
-    LogsRequest, MemberReport, PortForwardInput, PortForwardOutput, RemoveImageReply, RemoveImageRequest,
+    LogsRequest, MeasuredNode, MemberReport, PortForwardInput, PortForwardOutput, RemoveImageReply, RemoveImageRequest,
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
     GetBlobRequest, PinImageRequest, PutManifestRequest, RetainBlobRequest, UploadPiece, UploadReply, UploadRequest,
+    UsageQuery, UsageSums,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::from_error;
@@ -46,6 +47,7 @@ use crate::drivers::images::NodeImages;
 use crate::engine::{ContainerHandle, Engine};
 use crate::limits::{DATAPATH_HEAL_INTERVAL, GC_INTERVAL};
 use crate::shared::Shared;
+use crate::usage::Recorder;
 pub(crate) use blobs::TransferLimiter;
 pub(crate) use diagnostics::Diagnostics;
 use registry::Registries;
@@ -77,6 +79,7 @@ pub(crate) struct NodeService {
     /// The image builder.
     pub(crate) builder: Arc<gantry_build::Builder>,
     pub(crate) diagnostics: Diagnostics,
+    pub(crate) usage: Arc<Recorder>,
     /// The node name.
     pub(crate) node: String,
     /// Cancels streams that would otherwise never finish.
@@ -308,6 +311,16 @@ impl NodeAgent for NodeService {
     async fn diagnose(&self, request: Request<Empty>) -> Result<Response<MemberReport>, Status> {
         authorize(&request, &[Role::Server])?;
         Ok(Response::new(self.diagnostics.report(&self.shared).await))
+    }
+
+    async fn sum_usage(&self, request: Request<UsageQuery>) -> Result<Response<UsageSums>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.usage.sum(request.get_ref()))
+    }
+
+    async fn get_current_usage(&self, request: Request<Empty>) -> Result<Response<MeasuredNode>, Status> {
+        authorize(&request, &[Role::Server])?;
+        Ok(Response::new(self.usage.current()))
     }
 
     async fn begin_upload(&self, request: Request<Empty>) -> Result<Response<UploadReply>, Status> {

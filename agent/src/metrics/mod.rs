@@ -1,6 +1,6 @@
 //! `/metrics` of an agent. See `docs/operations/monitoring.md`.
 //!
-//! **Invariant:** nothing is sampled between scrapes.
+//! **Invariant:** nothing is sampled for it between scrapes.
 //! Out of scope: standalone containers, which belong to no namespace and are visible only to admins.
 
 mod containers;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    AUDIT, BINARIES, BUILDS, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, NODES, NODES_PROXY, REPLICAS, REPLICAS_EXEC,
-    REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
+    AUDIT, BINARIES, BUILDS, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, METRICS, NODES, NODES_PROXY, REPLICAS,
+    REPLICAS_EXEC, REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, USE, WATCH};
 use gantry_auth::{Attributes, Principal, Scope};
@@ -266,6 +266,19 @@ pub fn logs(message: Bytes, _: &Identity) -> Derived {
     let request: api::LogsRequest = decode(message)?;
     let (namespace, name) = qualify(&request.namespace, &request.replica);
     Ok(Requirement::new(GET, REPLICAS_LOG, Scope::of(namespace)).targeting(name))
+}
+
+pub fn resource_history(message: Bytes, _: &Identity) -> Derived {
+    let request: api::ResourceHistoryRequest = decode(message)?;
+    Ok(match request.node.as_str() {
+        "" => Requirement::new(GET, METRICS, Scope::of(&request.namespace)).targeting(&request.service),
+        node => Requirement::new(GET, METRICS, Scope::Cluster).targeting(node),
+    })
+}
+
+pub fn traffic_history(message: Bytes, _: &Identity) -> Derived {
+    let request: api::TrafficHistoryRequest = decode(message)?;
+    Ok(Requirement::new(GET, METRICS, Scope::of(&request.namespace)).targeting(&request.service))
 }
 
 pub fn start_upgrade(message: Bytes, _: &Identity) -> Derived {

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use gantry_auth::resource::{
-    BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, KEYS, NODES, NODES_PROXY,
+    BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, KEYS, METRICS, NODES, NODES_PROXY,
     REGISTRY_TOKENS, SERVERS,
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE};
@@ -101,6 +101,9 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Backups", "Create") => stream(Rule::Fixed(CREATE, BACKUPS, Scope::Cluster), Audit::Before),
         ("gantry.api.v1.Backups", "Confirm") => unary(Rule::Fixed(CREATE, BACKUPS, Scope::Cluster), Audit::Write),
         ("gantry.api.v1.Backups", "Resume") => unary(Rule::Fixed(UPDATE, SERVERS, Scope::Cluster), Audit::Write),
+        ("gantry.api.v1.Usage", "GetResourceHistory") => read(requests::resource_history),
+        ("gantry.api.v1.Usage", "GetTrafficHistory") => read(requests::traffic_history),
+        ("gantry.api.v1.Usage", "ListNodeUsage") => unary(Rule::Fixed(GET, METRICS, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Access", "WhoAmI") => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Access", "ReviewAccess") => read(requests::review_access),
         ("gantry.api.v1.Access", "CreateToken") => write(requests::create_user_token),

@@ -107,6 +107,7 @@ fn rows() -> Vec<Row> {
         resources,
         reads,
         workloads,
+        usage,
         administration,
         images,
         nodes,
@@ -392,6 +393,24 @@ fn workloads(table: &mut Table) {
     }
 }
 
+fn usage(table: &mut Table) {
+    table.service = "gantry.api.v1.Usage";
+    table.add_empty("GetResourceHistory GetTrafficHistory ListNodeUsage", CLUSTER_VIEWERS);
+    for (node, admitted) in [("", VIEWERS), (MISSING, CLUSTER_VIEWERS)] {
+        let request = message!(api::ResourceHistoryRequest {
+            namespace: SHOP,
+            service: MISSING,
+            node: node
+        });
+        table.add("GetResourceHistory", admitted, request);
+    }
+    table.add(
+        "GetTrafficHistory",
+        VIEWERS,
+        message!(api::TrafficHistoryRequest { namespace: SHOP }),
+    );
+}
+
 fn administration(table: &mut Table) {
     table.service = "gantry.api.v1.Backups";
     table.add_empty("Create Confirm Resume", CLUSTER_ADMINS);
@@ -482,7 +501,7 @@ fn nodes(table: &mut Table) {
     table.add_empty("Check Plan Apply", AUTHENTICATED);
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
-        RetainBlob PutManifest PinImage UnpinImage Diagnose";
+        RetainBlob PutManifest PinImage UnpinImage Diagnose SumUsage GetCurrentUsage";
     table.add_empty(methods, NONE);
 }
 

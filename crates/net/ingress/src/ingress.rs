@@ -19,7 +19,7 @@ use crate::certificates::{self, CertificateResolver, Certificates};
 use crate::limits::{Limits, WORKERS_MAX};
 use crate::listener;
 use crate::routing::TableWithStats;
-use crate::stats::{Report, RouteStats};
+use crate::stats::{Report, ResponseCounts, RouteStats};
 use crate::table::Table;
 use crate::worker::{self, Command, Shared};
 
@@ -275,6 +275,16 @@ impl Ingress {
             log_lines_lost: self.common.log.as_ref().map_or(0, AccessLog::lost),
             routes: routes.collect(),
         }
+    }
+
+    /// Returns the responses since the previous call. Unlike a report, it is empty while there is no traffic.
+    #[must_use]
+    pub fn take_responses(&self) -> ResponseCounts {
+        let mut counts = ResponseCounts::new();
+        for ((service, _, _), stats) in &self.state().stats {
+            stats.take_responses(service, &mut counts);
+        }
+        counts
     }
 
     /// Stops accepting connections and waits until in-flight requests complete or the timeout expires.

@@ -46,7 +46,7 @@ pub use http1::fuzzing;
 pub use ingress::{Config, Ingress, IngressError};
 pub use limits::Limits;
 pub use snapshot::{IngressSnapshot, SnapshotDelta};
-pub use stats::{LATENCY_BOUNDS_US, Report, RouteReport};
+pub use stats::{LATENCY_BOUNDS_US, Report, ResponseCounts, RouteReport};
 pub use table::{Backend, Route, Table};
 
 /// Formats an error and its source on one line.

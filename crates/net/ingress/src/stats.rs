@@ -1,5 +1,6 @@
 //! Per-route request metrics: counts, status classes and latencies.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use gantry_model::spec::{HostPattern, PathPattern};
@@ -13,10 +14,15 @@ const BUCKETS: usize = 8 * 25;
 /// The upper bounds of [`RouteReport::by_latency`], from about 1 ms to 17 s. Powers of two are also bounds of the finer buckets.
 pub const LATENCY_BOUNDS_US: [u64; 8] = [1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24];
 
+/// Responses by status class, from 1xx to 5xx, for each service that had any. The keys are as in [`RouteReport::service`].
+pub type ResponseCounts = BTreeMap<String, [u64; 5]>;
+
 /// Counters of one route, shared by all workers.
 #[derive(Debug)]
 pub(crate) struct RouteStats {
     by_class: [AtomicU64; 5],
+    /// `by_class` at the last call of [`Self::take_responses`].
+    taken: [AtomicU64; 5],
     /// Requests retried on another replica.
     pub(crate) retries: AtomicU64,
     /// Requests that got an error response from the ingress because no replica responded.
@@ -31,6 +37,7 @@ impl Default for RouteStats {
     fn default() -> Self {
         Self {
             by_class: [const { AtomicU64::new(0) }; 5],
+            taken: [const { AtomicU64::new(0) }; 5],
             retries: AtomicU64::new(0),
             unserved: AtomicU64::new(0),
             upgrades: AtomicU64::new(0),
@@ -64,6 +71,17 @@ impl RouteStats {
         self.total_us.fetch_add(latency_us, Relaxed);
         if let Some(count) = self.buckets.get(bucket(latency_us)) {
             count.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Adds the responses since the previous call to those of `service`.
+    pub(crate) fn take_responses(&self, service: &str, counts: &mut ResponseCounts) {
+        for (class, (count, taken)) in self.by_class.iter().zip(&self.taken).enumerate() {
+            let count = count.load(Relaxed);
+            let new = count.saturating_sub(taken.swap(count, Relaxed));
+            if new > 0 {
+                counts.entry(service.to_string()).or_default()[class] += new;
+            }
         }
     }
 
@@ -195,6 +213,24 @@ mod tests {
             }
             last = index;
         }
+    }
+
+    #[test]
+    fn a_response_is_taken_once_and_stays_in_the_report() {
+        let stats = RouteStats::default();
+        let take = || {
+            let mut counts = ResponseCounts::new();
+            stats.take_responses("shop/web", &mut counts);
+            counts.get("shop/web").copied()
+        };
+        stats.record_response(200, 1);
+        stats.record_response(503, 1);
+        assert_eq!(take(), Some([0, 1, 0, 0, 1]));
+        assert_eq!(take(), None);
+        stats.record_response(404, 1);
+        assert_eq!(take(), Some([0, 0, 0, 1, 0]));
+        let report = stats.report("shop/web", &HostPattern::Any, &PathPattern::all(), 1);
+        assert_eq!(report.by_class, [0, 1, 0, 1, 1]);
     }
 
     #[test]

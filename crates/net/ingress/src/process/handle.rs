@@ -13,7 +13,7 @@ use tokio::net::UnixStream;
 use super::ProcessError;
 use super::wire::{Identity, READY, Request, Response, Start};
 use crate::snapshot::IngressSnapshot;
-use crate::stats::Report;
+use crate::stats::{Report, ResponseCounts};
 
 /// Timeout for the process to start or respond.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -139,6 +139,17 @@ impl Handle {
         }
     }
 
+    /// Returns the responses since the previous call, also if another agent made it.
+    ///
+    /// # Errors
+    /// Fails if the process is unreachable.
+    pub async fn take_responses(&self) -> Result<ResponseCounts, ProcessError> {
+        match self.call(&Request::TakeResponses).await? {
+            Response::Counts(counts) => Ok(counts),
+            other => Err(unexpected(other)),
+        }
+    }
+
     /// Requests that the process drain its connections and exit.
     ///
     /// # Errors
@@ -163,9 +174,11 @@ fn unreachable_error(path: &Path, source: io::Error) -> ProcessError {
 fn unexpected(response: Response) -> ProcessError {
     match response {
         Response::Rejected(reason) => ProcessError::Rejected(reason),
-        Response::Identity(_) | Response::Changed(_) | Response::Report(_) | Response::ShuttingDown => {
-            ProcessError::Rejected("unexpected response".to_string())
-        }
+        Response::Identity(_)
+        | Response::Changed(_)
+        | Response::Report(_)
+        | Response::Counts(_)
+        | Response::ShuttingDown => ProcessError::Rejected("unexpected response".to_string()),
     }
 }
 

@@ -108,6 +108,7 @@ impl Server {
             Ok(Request::Identify) => Response::Identity(Box::new(self.identity.clone())),
             Ok(Request::Change(change)) => self.apply_delta(*change).await,
             Ok(Request::Report) => Response::Report(Box::new(self.ingress.report())),
+            Ok(Request::TakeResponses) => Response::Counts(self.ingress.take_responses()),
             Ok(Request::HandOver) => return self.hand_over(stream),
             Ok(Request::Shutdown) => {
                 self.shutdown.cancel();

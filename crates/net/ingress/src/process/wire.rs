@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ingress::Config;
 use crate::snapshot::SnapshotDelta;
-use crate::stats::Report;
+use crate::stats::{Report, ResponseCounts};
 
 /// Maximum request size. Ten thousand services with ten replicas each use a hundredth of it.
 pub(super) const REQUEST_BYTES_MAX: u64 = 1 << 30;
@@ -36,6 +36,7 @@ pub(super) enum Request {
     /// Applies a delta. The response is sent once it is in effect.
     Change(Box<SnapshotDelta>),
     Report,
+    TakeResponses,
     /// The response carries the listening sockets. The process exits once its connections are closed.
     HandOver,
     Shutdown,
@@ -47,6 +48,7 @@ pub(super) enum Response {
     /// Carries the errors that affect serving.
     Changed(Vec<String>),
     Report(Box<Report>),
+    Counts(ResponseCounts),
     ShuttingDown,
     Rejected(String),
 }

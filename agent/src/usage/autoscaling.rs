@@ -10,7 +10,6 @@ use std::sync::Arc;
 use gantry_model::phase::Phase;
 use gantry_model::spec::Usage;
 use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId, ServiceId, Timestamp};
-use tokio_util::sync::CancellationToken;
 
 use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
@@ -25,16 +24,13 @@ struct Sample {
     memory: ByteSize,
 }
 
-/// Collects metrics until shutdown.
-pub(crate) async fn measure(shared: Arc<Shared>, containers: Containers, shutdown: CancellationToken) {
+/// Collects metrics until the future is dropped.
+pub(super) async fn measure(shared: Arc<Shared>, containers: Containers) {
     let mut before: BTreeMap<ReplicaId, Sample> = BTreeMap::new();
     let mut counts = RequestCounts::default();
     loop {
         let due = shared.clock.now().after(USAGE_INTERVAL);
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = shared.clock.sleep_until(Some(due)) => {}
-        }
+        shared.clock.sleep_until(Some(due)).await;
         let running = |id: &ReplicaId| shared.outbox.phase(*id) == Some(Phase::Running);
         let measured: Vec<ReplicaId> = shared
             .cluster_view

@@ -1,0 +1,234 @@
+//! Measures what replicas use and what the ingress serves, keeps the last hour in memory, and answers the queries of servers.
+//!
+//! **Invariant:** nothing is sent without a query, except the samples of autoscaled services.
+//! Out of scope: standalone containers, which belong to no namespace.
+
+mod autoscaling;
+mod history;
+mod sampler;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ReplicaId, Timestamp};
+use gantry_proto::api::{MeasuredNode, MeasuredService};
+use gantry_proto::internal::{UsageQuery, UsageSums};
+
+use crate::drivers::blocking;
+use crate::drivers::containers::Containers;
+use crate::shared::Shared;
+use history::{History, Values};
+use sampler::Sampler;
+
+/// The resolution and the length of the histories, as `usage.proto` states them.
+const STEP: DurationMs = DurationMs::secs(10);
+const SPAN: DurationMs = DurationMs::secs(3600);
+
+/// Those of the recent traffic, in which single steps of a rollout must be visible.
+const FINE_STEP: DurationMs = DurationMs::secs(2);
+const FINE_SPAN: DurationMs = DurationMs::secs(600);
+
+/// Maximum number of services in the current usage, as `usage.proto` states it.
+const SERVICES_MAX: usize = 128;
+
+/// Identifies the series of a replica, also after the replica has been removed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReplicaKey {
+    namespace: Name,
+    service: Name,
+    id: ReplicaId,
+}
+
+impl ReplicaKey {
+    /// Returns the key of a replica.
+    #[must_use]
+    pub fn of(replica: &ReplicaAssignment) -> Self {
+        Self {
+            namespace: replica.namespace.clone(),
+            service: replica.service_name.clone(),
+            id: replica.id,
+        }
+    }
+}
+
+/// The usage history of the node.
+pub(crate) struct Recorder {
+    shared: Arc<Shared>,
+    containers: Containers,
+    histories: Mutex<Histories>,
+}
+
+/// The values are those of `UsageSums`. The keys of traffic are `NAMESPACE/FRONTEND`.
+struct Histories {
+    resources: History<ReplicaKey>,
+    traffic: History<String>,
+    fine_traffic: History<String>,
+}
+
+impl Recorder {
+    pub(crate) fn new(shared: Arc<Shared>, containers: Containers) -> Self {
+        let now = shared.clock.now();
+        let histories = Histories {
+            // The first sample only provides the CPU times that the second is compared with.
+            resources: History::new(STEP, SPAN, now.after(STEP)),
+            traffic: History::new(STEP, SPAN, now),
+            fine_traffic: History::new(FINE_STEP, FINE_SPAN, now),
+        };
+        Self {
+            shared,
+            containers,
+            histories: Mutex::new(histories),
+        }
+    }
+
+    /// Measures until the future is dropped.
+    pub(crate) async fn run(&self) {
+        let autoscaling = autoscaling::measure(Arc::clone(&self.shared), self.containers.clone());
+        tokio::join!(autoscaling, self.record_resources(), self.record_traffic());
+    }
+
+    async fn record_resources(&self) {
+        let mut sampler = Sampler::new(Arc::clone(&self.shared), self.containers.clone());
+        let mut last = self.shared.clock.now();
+        loop {
+            let ends = self.next_intervals(last, STEP).await;
+            let rows;
+            (sampler, rows) = match sampler.is_idle() {
+                true => (sampler, Vec::new()),
+                false => blocking(move || sampler.sample()).await,
+            };
+            let mut histories = self.histories();
+            for end in ends {
+                histories.resources.record(end, rows.iter().cloned());
+                last = end;
+            }
+        }
+    }
+
+    async fn record_traffic(&self) {
+        let mut last = self.shared.clock.now();
+        loop {
+            let ends = self.next_intervals(last, FINE_STEP).await;
+            let Some(counts) = self.shared.ingress.take_responses().await else {
+                continue;
+            };
+            let (mut histories, parts) = (self.histories(), ends.len() as u64);
+            for (part, end) in (0..).zip(ends) {
+                let rows = counts.iter().map(|(service, by_class)| {
+                    let totals = [by_class.iter().sum::<u64>(), by_class[3], by_class[4]];
+                    (service.clone(), totals.map(|total| share(total, part, parts)))
+                });
+                histories.fine_traffic.record(end, rows.clone());
+                histories.traffic.record(end, rows);
+                last = end;
+            }
+        }
+    }
+
+    /// Waits for the next multiple of `step`, and returns the multiples after `last`. There are several if a sample was missed.
+    async fn next_intervals(&self, last: Timestamp, DurationMs(step): DurationMs) -> Vec<Timestamp> {
+        let due = self.shared.clock.now().max(last).millis() / step + 1;
+        self.shared.clock.sleep_until(Some(Timestamp(due * step))).await;
+        let newest = due.max(self.shared.clock.now().millis() / step);
+        let oldest = (last.millis() / step + 1).max(newest.saturating_sub(SPAN.0 / step));
+        (oldest..=newest).map(|tick| Timestamp(tick * step)).collect()
+    }
+
+    /// Sums the series that a query selects. The server has authorized it for its namespace.
+    pub(crate) fn sum(&self, query: &UsageQuery) -> Result<UsageSums, ApiError> {
+        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, "usage query", reason);
+        let replica = Some(&query.replica).filter(|id| !id.is_empty());
+        let replica = replica.map(|id| id.parse::<ReplicaId>()).transpose();
+        let replica = replica.map_err(|_| invalid("has an invalid replica id"))?;
+        let is_named = |namespace: &str, name: &str| {
+            (query.namespace.is_empty() || query.namespace == namespace)
+                && (query.names.is_empty() || query.names.iter().any(|one| one == name))
+        };
+        let is_replica = |key: &ReplicaKey| {
+            is_named(key.namespace.as_str(), key.service.as_str()) && replica.is_none_or(|id| id == key.id)
+        };
+        let is_frontend = |key: &String| {
+            key.split_once('/')
+                .is_some_and(|(namespace, name)| is_named(namespace, name))
+        };
+        let (histories, now) = (self.histories(), self.shared.clock.now());
+        let step = DurationMs(query.axis.unwrap_or_default().step_ms.into());
+        match (query.is_traffic, step) {
+            (false, STEP) => Ok(histories.resources.sum(query, now, is_replica)),
+            (true, STEP) => Ok(histories.traffic.sum(query, now, is_frontend)),
+            (true, FINE_STEP) => Ok(histories.fine_traffic.sum(query, now, is_frontend)),
+            (_, _) => Err(invalid("has a step that the agent does not record")),
+        }
+    }
+
+    /// Returns the usage in the latest interval.
+    pub(crate) fn current(&self) -> MeasuredNode {
+        match self.histories().resources.latest() {
+            Some(rows) => by_service(rows),
+            None => MeasuredNode {
+                gap: "its agent has just started".to_string(),
+                ..MeasuredNode::default()
+            },
+        }
+    }
+
+    fn histories(&self) -> MutexGuard<'_, Histories> {
+        self.histories.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns one of `parts` nearly equal parts whose sum is `total`.
+fn share(total: u64, part: u64, parts: u64) -> u32 {
+    u32::try_from(total / parts + u64::from(part < total % parts)).unwrap_or(u32::MAX)
+}
+
+fn by_service(rows: Vec<(ReplicaKey, Values)>) -> MeasuredNode {
+    let mut services: BTreeMap<(Name, Name), MeasuredService> = BTreeMap::new();
+    for (key, [cpu_millis, memory_kib, replicas]) in rows {
+        let service = services.entry((key.namespace, key.service)).or_default();
+        service.replicas += replicas;
+        service.cpu_millis += u64::from(cpu_millis);
+        service.memory_bytes += u64::from(memory_kib) << 10;
+    }
+    let mut node = MeasuredNode::default();
+    for ((namespace, name), service) in services {
+        node.cpu_millis += service.cpu_millis;
+        node.memory_bytes += service.memory_bytes;
+        node.services.push(MeasuredService {
+            namespace: namespace.to_string(),
+            service: name.to_string(),
+            ..service
+        });
+    }
+    node.services.sort_by_key(|one| std::cmp::Reverse(one.memory_bytes));
+    node.services.truncate(SERVICES_MAX);
+    node
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn responses_of_missed_intervals_are_spread_without_loss() {
+        assert_eq!([0, 1, 2].map(|part| share(11, part, 3)), [4, 4, 3]);
+    }
+
+    #[test]
+    fn totals_include_the_services_beyond_the_limit() {
+        let row = |index: u32| {
+            let key = ReplicaKey {
+                namespace: Name::new("shop").unwrap(),
+                service: Name::new(format!("s{}", index / 2)).unwrap(),
+                id: ReplicaId(index.into()),
+            };
+            (key, [10, index, 1])
+        };
+        let node = by_service((0..400).map(row).collect());
+        assert_eq!((node.cpu_millis, node.services.len()), (4000, SERVICES_MAX));
+        let largest = &node.services[0];
+        assert_eq!((largest.service.as_str(), largest.replicas), ("s199", 2));
+        assert_eq!(largest.memory_bytes, (398 + 399) << 10);
+    }
+}

@@ -1,0 +1,106 @@
+//! Reads the CPU and memory usage of all replicas from the cgroups of their containers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use gantry_model::phase::Phase;
+use gantry_model::{DurationMs, ReplicaId, Timestamp};
+
+use super::history::Values;
+use super::{ReplicaKey, STEP};
+use crate::drivers::containers::Containers;
+use crate::shared::Shared;
+
+/// Turns cumulative CPU times into the usage between two samples.
+pub(super) struct Sampler {
+    shared: Arc<Shared>,
+    containers: Containers,
+    created_at: Timestamp,
+    /// The last reading of each container of the running replicas.
+    readings: BTreeMap<ReplicaId, CpuTime>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct CpuTime {
+    at: Timestamp,
+    total_us: u64,
+}
+
+impl Sampler {
+    pub(super) fn new(shared: Arc<Shared>, containers: Containers) -> Self {
+        Self {
+            created_at: shared.clock.now(),
+            shared,
+            containers,
+            readings: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether there is nothing to read.
+    pub(super) fn is_idle(&self) -> bool {
+        self.shared.cluster_view.load().assigned.is_empty()
+    }
+
+    /// Returns the usage of each replica that has a container. Blocks.
+    pub(super) fn sample(mut self) -> (Self, Vec<(ReplicaKey, Values)>) {
+        let (view, before) = (self.shared.cluster_view.load_full(), std::mem::take(&mut self.readings));
+        let mut rows = Vec::new();
+        for (key, spec) in &view.assigned {
+            let observed = self.shared.outbox.observed(key.id);
+            let Some(observed) = observed.filter(|own| own.phase <= Phase::Running) else {
+                continue;
+            };
+            let is_new = observed.started_at.get().is_some_and(|at| at >= self.created_at);
+            let mut total: Option<(u64, u64)> = None;
+            for container in spec.template.container_ids(key.id) {
+                let previous = before.get(&container).copied();
+                let handle = self.containers.supervised(container);
+                let Some(stats) = handle.and_then(|handle| handle.stats().ok()) else {
+                    self.readings.extend(previous.map(|reading| (container, reading)));
+                    continue;
+                };
+                let reading = CpuTime {
+                    at: self.shared.clock.now(),
+                    total_us: stats.cpu.total_us,
+                };
+                self.readings.insert(container, reading);
+                let (cpu_millis, memory_bytes) = total.get_or_insert_default();
+                // The CPU time of a container that an earlier agent started accrued over an unknown period.
+                if previous.is_some() || is_new {
+                    *cpu_millis += reading.millis_since(previous);
+                }
+                *memory_bytes += stats.memory.working_set.0;
+            }
+            let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
+            rows.extend(total.map(|(cpu, memory)| (key.clone(), [narrow(cpu), narrow(memory >> 10), 1])));
+        }
+        (self, rows)
+    }
+}
+
+impl CpuTime {
+    /// Returns the mean usage in thousandths of a core. The time of a container that is new or was restarted counts from zero.
+    fn millis_since(self, previous: Option<Self>) -> u64 {
+        let used_us = previous.and_then(|previous| self.total_us.checked_sub(previous.total_us));
+        let DurationMs(elapsed) = previous.map_or(STEP, |previous| self.at.since(previous.at));
+        // Microseconds per millisecond are thousandths of a core.
+        used_us.unwrap_or(self.total_us).checked_div(elapsed).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpu_time_of_a_new_or_restarted_container_counts_from_zero() {
+        let reading = |at, total_us| CpuTime {
+            at: Timestamp(at),
+            total_us,
+        };
+        let now = reading(20_000, 3_000_000);
+        assert_eq!(now.millis_since(Some(reading(15_000, 500_000))), 500);
+        assert_eq!(now.millis_since(Some(reading(10_000, 9_000_000))), 300);
+        assert_eq!(now.millis_since(None), 300);
+    }
+}

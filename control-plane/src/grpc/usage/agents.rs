@@ -1,0 +1,127 @@
+//! Calls agents for their usage. A failure is a reason that the reply states, and is remembered so that it delays few requests.
+//!
+//! The connections are not those of `Channels`, which would keep one to every node that a user has ever looked at.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use gantry_model::object::{Node, NodeStatus};
+use gantry_model::{DurationMs, NodeId};
+use gantry_proto::api::{Empty, MeasuredNode};
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
+use gantry_proto::internal::{UsageQuery, UsageSums};
+use gantry_rpc::Remote;
+use gantry_rpc::status::to_error;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use super::NODES_MAX;
+use super::expiring::Expiring;
+use crate::context::Context;
+
+/// How long a node may delay a reply. A connection attempt continues in the background, and serves the next call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node is not called for this long after its first failure, and for twice as long after each further one.
+const PAUSE_MIN_MS: u64 = 1000;
+const PAUSE_MAX_MS: u64 = 30_000;
+
+/// Maximum size of an agent's reply. The largest, a list of services with the longest names, has 70 KiB.
+const REPLY_BYTES_MAX: usize = 128 << 10;
+
+/// Maximum length of a reason that an agent supplies.
+const REASON_CHARS_MAX: usize = 200;
+
+/// The connections to the agents that were called recently.
+pub(super) struct Agents {
+    context: Arc<Context>,
+    links: Expiring<(NodeId, String), Arc<Link>>,
+}
+
+struct Link {
+    client: NodeAgentClient<Channel>,
+    failure: Mutex<Option<Failure>>,
+}
+
+#[derive(Clone)]
+struct Failure {
+    reason: String,
+    /// On the monotonic clock.
+    at: DurationMs,
+    pause: DurationMs,
+}
+
+impl Agents {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self {
+            context,
+            links: Expiring::new(2 * NODES_MAX),
+        }
+    }
+
+    /// Returns a node's part of a history, or why it is missing.
+    pub(super) async fn sum(&self, node: &Node, query: UsageQuery) -> Result<UsageSums, String> {
+        self.call(node, |mut client| async move { client.sum_usage(query).await })
+            .await
+    }
+
+    /// Returns a node's current usage, or why it is missing.
+    pub(super) async fn current(&self, node: &Node) -> Result<MeasuredNode, String> {
+        self.call(
+            node,
+            |mut client| async move { client.get_current_usage(Empty {}).await },
+        )
+        .await
+    }
+
+    async fn call<T, F>(&self, node: &Node, call: impl FnOnce(NodeAgentClient<Channel>) -> F) -> Result<T, String>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        if node.status == NodeStatus::Down {
+            return Err("the node is down".to_string());
+        }
+        let link = self.link(node);
+        let pause = match link.failure().clone() {
+            Some(failure) if self.context.env.monotonic() < failure.at + failure.pause => return Err(failure.reason),
+            Some(failure) => DurationMs((2 * failure.pause.0).min(PAUSE_MAX_MS)),
+            None => DurationMs(PAUSE_MIN_MS),
+        };
+        let result = match tokio::time::timeout(CALL_TIMEOUT, call(link.client.clone())).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                Err("its agent is too old to record usage; upgrade it".to_string())
+            }
+            Ok(Err(status)) => Err(to_error(&status, "")
+                .reason
+                .chars()
+                .take(REASON_CHARS_MAX)
+                .collect::<String>()),
+            Err(_) => Err(format!("no response within {} s", CALL_TIMEOUT.as_secs())),
+        };
+        *link.failure() = result.as_ref().err().map(|reason| Failure {
+            reason: reason.clone(),
+            at: self.context.env.monotonic(),
+            pause,
+        });
+        result
+    }
+
+    fn link(&self, node: &Node) -> Arc<Link> {
+        let connect = || {
+            let channel = self.context.channels.uncached(&node.address, Remote::Agent(node.id));
+            Arc::new(Link {
+                client: NodeAgentClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX),
+                failure: Mutex::default(),
+            })
+        };
+        self.links
+            .get_or_insert((node.id, node.address.clone()), |_| true, connect)
+    }
+}
+
+impl Link {
+    fn failure(&self) -> MutexGuard<'_, Option<Failure>> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

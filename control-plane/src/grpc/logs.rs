@@ -1,5 +1,7 @@
 //! Log streaming for replicas, and for services whose set of replicas changes.
 
+mod limit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -56,14 +58,7 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
         && let Some(selection) = selection
     {
         let (records, receiver) = mpsc::channel(RECORDS_MAX);
-        let mut follower = LogFollower {
-            context: Arc::clone(context),
-            request,
-            selection,
-            opened: BTreeSet::new(),
-            reported: BTreeSet::new(),
-            streams: SelectAll::new(),
-        };
+        let mut follower = LogFollower::new(context, request, selection);
         let (state, feed) = context.raft.watch_from();
         if let Some(problem) = follower.open_new_streams(&state).await
             && follower.opened.is_empty()
@@ -74,7 +69,7 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
         tokio::spawn(follower.run((state, feed), records));
         return Ok(Box::pin(ReceiverStream::new(receiver)));
     }
-    let sources = match &selection {
+    let mut sources = match &selection {
         Some(selection) => selection.sources(&state, &request),
         None => {
             let replicas = find::replicas(&state, &request.namespace, &request.replica).map_err(suggest_removed)?;
@@ -82,11 +77,14 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
             replicas.into_iter().map(|replica| (replica, container)).collect()
         }
     };
+    sources.retain(|(replica, _)| replica.node.is_some());
+    let omitted = limit::split_off(&mut sources, limit::of(&request)).len();
+    let notice = (omitted > 0).then(|| Ok::<_, Status>(limit::exceeded(&request, omitted)));
     let mut opening = Vec::new();
-    for source in sources.into_iter().filter(|(replica, _)| replica.node.is_some()) {
+    for source in sources {
         opening.push(open(context, &state, source, &request).boxed());
     }
-    merge(open_all(opening).await)
+    Ok(Box::pin(merge(open_all(opening).await)?.chain(stream::iter(notice))))
 }
 
 /// A replica and the name of one of its containers, which is empty for the first.
@@ -139,6 +137,13 @@ async fn removed(
     state: &State,
     request: &LogsRequest,
 ) -> Result<ResponseStream<LogRecord>, ApiError> {
+    if request.sources_max > 0 {
+        return Err(ApiError::new(
+            ErrorCode::Invalid,
+            "sources_max",
+            "cannot be combined with `removed`",
+        ));
+    }
     let (namespace, name) = qualify(&request.namespace, &request.replica);
     let request = LogsRequest {
         namespace: namespace.to_string(),
@@ -297,6 +302,8 @@ async fn open(context: &Context, state: &State, (replica, container): Source<'_>
         replica: replica.id.to_string(),
         container: container.to_string(),
         services: Vec::new(),
+        // An older agent rejects the field.
+        sources_max: 0,
         ..request.clone()
     };
     let node = node_of(state, replica).map_err(|problem| {
@@ -362,12 +369,29 @@ struct LogFollower {
     selection: Selection,
     /// The containers whose log streams have been opened.
     opened: BTreeSet<(ReplicaId, String)>,
+    /// The replica of each of those streams, until it terminates.
+    active: Vec<ReplicaId>,
+    /// Whether the limit of the request has left out a log.
+    has_omitted: bool,
     /// Nodes that have been reported as unreachable.
     reported: BTreeSet<String>,
     streams: SelectAll<ResponseStream<LogRecord>>,
 }
 
 impl LogFollower {
+    fn new(context: &Arc<Context>, request: LogsRequest, selection: Selection) -> Self {
+        Self {
+            context: Arc::clone(context),
+            request,
+            selection,
+            opened: BTreeSet::new(),
+            active: Vec::new(),
+            has_omitted: false,
+            reported: BTreeSet::new(),
+            streams: SelectAll::new(),
+        }
+    }
+
     /// Runs until the client disconnects, the service is deleted or finishes, or the server shuts down.
     async fn run(
         mut self,
@@ -375,7 +399,9 @@ impl LogFollower {
         records: mpsc::Sender<Result<LogRecord, Status>>,
     ) {
         // `tail` applies only to lines written before the request, so replicas started later are read in full.
-        self.request.tail = ALL;
+        if !self.has_omitted {
+            self.request.tail = ALL;
+        }
         while !self.is_finished(&state) {
             let update = tokio::select! {
                 () = records.closed() => return,
@@ -420,20 +446,17 @@ impl LogFollower {
     /// Opens the log streams of newly started replicas and returns the last error. Failed streams are retried on the
     /// next change.
     async fn open_new_streams(&mut self, state: &State) -> Option<ApiError> {
-        let (mut ids, mut opening) = (Vec::new(), Vec::new());
-        for (replica, container) in self.selection.sources(state, &self.request) {
-            let id = (replica.id, container.to_string());
-            let has_started = replica.node.is_some() && replica.observed.phase >= Phase::Running;
-            if has_started && !self.opened.contains(&id) {
-                ids.push(id);
-                opening.push(open(&self.context, state, (replica, container), &self.request).boxed());
-            }
+        let (ids, mut opening) = (self.new_sources(state), Vec::new());
+        for (id, container) in &ids {
+            let replica = state.replica(*id).expect("the sources are from this state");
+            opening.push(open(&self.context, state, (replica, container.as_str()), &self.request).boxed());
         }
         let opened = open_all(opening).await;
         let mut last_error = None;
         for (id, one) in ids.into_iter().zip(opened) {
             match one {
                 Ok(stream) => {
+                    self.active.push(id.0);
                     self.opened.insert(id);
                     self.streams.push(stream);
                 }
@@ -448,6 +471,30 @@ impl LogFollower {
             }
         }
         last_error
+    }
+
+    /// Returns the containers that have started, whose logs are not open, and for which the limit has room.
+    fn new_sources(&mut self, state: &State) -> Vec<(ReplicaId, String)> {
+        let is_terminal = |replica: &Replica| replica.observed.phase.is_terminal();
+        self.active
+            .retain(|id| state.replica(*id).is_some_and(|one| !is_terminal(one)));
+        let room = limit::of(&self.request).saturating_sub(self.active.len());
+        if room == 0 && self.has_omitted {
+            return Vec::new();
+        }
+        let key = |(replica, container): &Source<'_>| (replica.id, container.to_string());
+        let mut sources = self.selection.sources(state, &self.request);
+        sources.retain(|(replica, _)| replica.node.is_some() && replica.observed.phase >= Phase::Running);
+        sources.retain(|source| !self.opened.contains(&key(source)));
+        let omitted = limit::split_off(&mut sources, room);
+        // The log of a terminated replica is not opened later, when its lines would be out of order.
+        self.opened
+            .extend(omitted.iter().filter(|(replica, _)| is_terminal(replica)).map(key));
+        if !omitted.is_empty() && !std::mem::replace(&mut self.has_omitted, true) {
+            let notice = limit::exceeded(&self.request, omitted.len());
+            self.streams.push(Box::pin(stream::iter([Ok::<_, Status>(notice)])));
+        }
+        sources.iter().map(key).collect()
     }
 
     fn is_finished(&self, state: &State) -> bool {

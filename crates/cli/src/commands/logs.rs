@@ -91,7 +91,7 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         until_ms: args.until.unwrap_or_default().0,
         container: args.container.clone(),
         removed: args.removed,
-        services: Vec::new(),
+        ..LogsRequest::default()
     };
     let is_single = standalone.is_some() || is_single_replica(&replica);
     let mut stream = open(global, standalone, request).await?;

@@ -3,3 +3,4 @@
 mod browser;
 mod gateway;
 mod proxy;
+mod usage;

@@ -17,6 +17,7 @@ use gantry_proto::api::enrollment_server::EnrollmentServer;
 use gantry_proto::api::keys_server::KeysServer;
 use gantry_proto::api::manifests_server::ManifestsServer;
 use gantry_proto::api::resources_server::ResourcesServer;
+use gantry_proto::api::summaries_server::SummariesServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::api::usage_server::UsageServer;
 use gantry_proto::internal::raft_server::RaftServer;
@@ -35,7 +36,7 @@ use crate::context::{Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{
     AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, KeysService, ManifestsService,
-    ResourcesService, UpgradeService, UsageService, with_discovery,
+    ResourcesService, SummariesService, UpgradeService, UsageService, with_discovery,
 };
 use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::keys::{self, LocalKeys};
@@ -234,6 +235,7 @@ fn routes(
     let services = Routes::new(enrollment.max_decoding_message_size(ENROLL_BYTES_MAX))
         .add_service(ClusterServer::new(ClusterService::new(context.clone())).with_limits())
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())))
+        .add_service(SummariesServer::new(SummariesService::new(context.clone())))
         .add_service(AccessServer::new(AccessService::new(context.clone())))
         .add_service(DiagnosticsServer::new(diagnostics))
         .add_service(ManifestsServer::new(manifests))

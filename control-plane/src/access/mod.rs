@@ -12,6 +12,7 @@ mod registry;
 mod replicas;
 mod requests;
 mod scrape;
+mod summaries;
 mod table;
 
 use std::sync::atomic::{AtomicBool, Ordering};

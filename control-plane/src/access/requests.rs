@@ -111,7 +111,7 @@ fn missing_start(object: &str) -> ApiError {
 }
 
 /// A permission on one service. Rules see the name unless it could be the id of another service.
-fn on_service(verb: &str, resource: &str, (namespace, name): (&str, &str)) -> Requirement {
+pub fn on_service(verb: &str, resource: &str, (namespace, name): (&str, &str)) -> Requirement {
     let exact = if name.parse::<ServiceId>().is_ok() { "" } else { name };
     Requirement::of(Attributes::new(verb, resource, Scope::of(namespace)).named(exact)).targeting(name)
 }

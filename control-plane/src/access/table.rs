@@ -7,7 +7,7 @@ use gantry_auth::resource::{
     BACKUPS, BINARIES, CLUSTER, IDENTITIES, IMAGES, IMAGES_CONTENT, JOIN_TOKENS, KEYS, METRICS, NODES, NODES_PROXY,
     REGISTRY_TOKENS, SERVERS,
 };
-use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE};
+use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 use gantry_auth::{Attributes, Scope};
 use gantry_model::ApiError;
 use gantry_model::object::Role;
@@ -16,6 +16,7 @@ use gantry_proto::METHOD_PATHS;
 use super::identity::Identity;
 use super::replicas;
 use super::requests::{self, Requirement};
+use super::summaries;
 
 /// Derives the requirement of a call from its first message.
 pub type Derive = fn(Bytes, &Identity) -> Result<Requirement, ApiError>;
@@ -89,6 +90,7 @@ pub fn method(path: &str) -> Option<Method> {
             "ServerReflectionInfo",
         ) => stream(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Keys", _) => keys(name)?,
+        ("gantry.api.v1.Summaries", _) => summary(name)?,
         ("gantry.api.v1.Cluster", _) => cluster(name)?,
         ("gantry.api.v1.Diagnostics", "Diagnose" | "GetFindings") => {
             unary(Rule::Fixed(GET, SERVERS, Scope::Cluster), Audit::Read)
@@ -162,6 +164,25 @@ fn cluster(name: &str) -> Option<Method> {
         "SetTags" => write(requests::set_tags),
         _ => return None,
     })
+}
+
+fn summary(name: &str) -> Option<Method> {
+    let rule = match name {
+        "GetRevisionText" => return Some(read(summaries::revision_text)),
+        "WatchOverview" => Rule::Fixed(GET, CLUSTER, Scope::Shared),
+        "WatchNodes" | "WatchNode" => Rule::Fixed(WATCH, NODES, Scope::Shared),
+        "WatchImages" => Rule::Fixed(LIST, IMAGES, Scope::Shared),
+        "WatchApplications" | "WatchServices" => Rule::ByRequest(summaries::services),
+        "WatchService" => Rule::ByRequest(summaries::service),
+        "WatchEventSummaries" => Rule::ByRequest(summaries::events),
+        "WatchReplicas" => Rule::ByRequest(summaries::replicas),
+        "WatchVolumes" => Rule::ByRequest(summaries::volumes),
+        "WatchRoutes" => Rule::ByRequest(summaries::routes),
+        "WatchConfigs" => Rule::ByRequest(summaries::configs),
+        "WatchSecrets" => Rule::ByRequest(summaries::secrets),
+        _ => return None,
+    };
+    Some(stream(rule, Audit::Read))
 }
 
 fn keys(name: &str) -> Option<Method> {

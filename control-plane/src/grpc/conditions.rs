@@ -58,7 +58,8 @@ pub(super) fn add_for_node(reply: &mut ExplainReply, node: &Node) {
     }
 }
 
-fn describe(condition: &NodeCondition) -> String {
+/// Describes a condition and its effect.
+pub(super) fn describe(condition: &NodeCondition) -> String {
     let effect = match condition {
         NodeCondition::DiskPressure | NodeCondition::MemoryPressure | NodeCondition::PidPressure => {
             "no new replicas are placed there"
@@ -69,7 +70,8 @@ fn describe(condition: &NodeCondition) -> String {
     format!("{condition}; {effect}")
 }
 
-fn hint(condition: &NodeCondition, node: &str) -> String {
+/// Returns the remedy for a condition of the named node.
+pub(super) fn hint(condition: &NodeCondition, node: &str) -> String {
     match condition {
         NodeCondition::DiskPressure => format!("free disk space on {node} (see 'gantry system df --node {node}')"),
         NodeCondition::MemoryPressure => format!("free memory on {node}, or set memory reservations and limits"),

@@ -101,13 +101,18 @@ async fn follow(
 
 /// Returns whether the object of an event, such as `service shop/web`, is in the namespace. Empty means all namespaces.
 fn is_within(object: &str, namespace: &str) -> bool {
+    namespace.is_empty() || namespace_of(object) == Some(namespace)
+}
+
+/// Returns the namespace of the object of an event, if it has one.
+pub fn namespace_of(object: &str) -> Option<&str> {
     let (kind, name) = object.split_once(' ').unwrap_or_default();
     // The names of images and nodes may contain a slash too.
     let is_namespaced = matches!(
         kind,
         "service" | "replica" | "revision" | "config" | "secret" | "volume"
     );
-    namespace.is_empty() || (is_namespaced && name.split_once('/').is_some_and(|(own, _)| own == namespace))
+    name.split_once('/').filter(|_| is_namespaced).map(|(own, _)| own)
 }
 
 #[cfg(test)]

@@ -201,12 +201,8 @@ impl View {
             ..api::ObjectMeta::new(&node.object_meta(), 0)
         };
         let mut message: api::Node = node.to_proto();
-        if let Some(facts) = message.facts.as_mut().filter(|_| self.is_shared_only) {
-            facts.volumes_ms.clear();
-            facts.attached.clear();
-            facts.refused_networks.clear();
-            facts.refused_addresses.clear();
-            facts.instance.clear();
+        if self.is_shared_only {
+            redact(&mut message);
         }
         view(metadata, Spec::Node(message))
     }
@@ -221,6 +217,17 @@ impl View {
             resource.service_status = Some(status.to_proto());
         }
         resource
+    }
+}
+
+/// Removes what a node reveals about the namespaces that use it.
+pub fn redact(node: &mut api::Node) {
+    if let Some(facts) = &mut node.facts {
+        facts.volumes_ms.clear();
+        facts.attached.clear();
+        facts.refused_networks.clear();
+        facts.refused_addresses.clear();
+        facts.instance.clear();
     }
 }
 

@@ -10,6 +10,7 @@ use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::resource::Spec;
 use gantry_proto::api::resources_client::ResourcesClient;
 use gantry_proto::api::role_binding::RoleRef;
+use gantry_proto::api::summaries_client::SummariesClient;
 use gantry_proto::api::{self, Kind, Resource, TokenType};
 use gantry_rpc::{Credentials, RetryPolicy, ServerPool};
 use http_body_util::Full;
@@ -48,6 +49,10 @@ impl Client {
 
     pub fn resources(&self) -> ResourcesClient<Channel> {
         ResourcesClient::new(self.channel.clone())
+    }
+
+    pub fn summaries(&self) -> SummariesClient<Channel> {
+        SummariesClient::new(self.channel.clone())
     }
 
     pub fn access(&self) -> AccessClient<Channel> {

@@ -15,6 +15,7 @@ mod resources;
 mod servers;
 mod service_resources;
 mod services;
+mod summaries;
 mod users;
 mod versions;
 mod watch;

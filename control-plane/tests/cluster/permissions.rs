@@ -106,6 +106,7 @@ fn rows() -> Vec<Row> {
         access,
         resources,
         reads,
+        summaries,
         workloads,
         usage,
         administration,
@@ -288,6 +289,21 @@ fn reads(table: &mut Table) {
     let methods = "ListNamespaces ListProjectDirectories FindReplicas ListEvents WatchEvents";
     table.add(methods, VIEWERS, message!(api::EventsRequest { namespace: SHOP }));
     table.add_empty(methods, CLUSTER_VIEWERS);
+}
+
+fn summaries(table: &mut Table) {
+    table.service = "gantry.api.v1.Summaries";
+    table.add_empty("WatchOverview WatchNodes WatchNode WatchImages", ANY_VIEWER);
+    // The first field of each of these requests is the namespace.
+    let in_shop = message!(api::SummariesRequest { namespace: SHOP });
+    let lists = "WatchApplications WatchServices WatchReplicas WatchVolumes WatchRoutes WatchConfigs \
+                 WatchEventSummaries";
+    table.add(lists, VIEWERS, in_shop.clone());
+    table.add_empty(lists, ANY_VIEWER);
+    table.add("WatchSecrets", EDITORS, in_shop.clone());
+    table.add_empty("WatchSecrets", ANY_EDITOR);
+    table.add("WatchService GetRevisionText", VIEWERS, in_shop);
+    table.add_empty("WatchService GetRevisionText", CLUSTER_VIEWERS);
 }
 
 fn workloads(table: &mut Table) {

@@ -1,0 +1,111 @@
+//! The totals of the cluster, its first problems and its newest events.
+
+use gantry_auth::Scope;
+use gantry_auth::resource::{NODES, SERVICES};
+use gantry_auth::verb::WATCH;
+use gantry_model::object::{ConditionKind, Node, NodeStatus, Service};
+use gantry_model::{ApiError, ServiceId};
+use gantry_proto::api::{self, ComputeAmount, Kind, Overview, Problem, ReplicaCounts, SummaryCondition};
+use gantry_reconcile::Target;
+use gantry_state::State;
+
+use super::events;
+use super::nodes::capacity;
+use super::reader::Reader;
+use super::status::{Status, add_amount, add_replicas, is_problem, severity, tally};
+use super::window::count;
+use crate::grpc::conditions;
+
+const PROBLEMS_MAX: usize = 20;
+const EVENTS_MAX: usize = 20;
+
+/// An object that may be a problem.
+enum Subject<'a> {
+    Node(&'a Node),
+    Service(ServiceId),
+}
+
+pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overview, ApiError> {
+    let (state, namespaces) = (reader.state, reader.namespaces(&[SERVICES], ""));
+    let applications = reader.applications(&namespaces);
+    let services = || applications.iter().flat_map(|(_, one)| one.services.iter().copied());
+    let may_see_nodes = reader.may(WATCH, NODES, Scope::Shared);
+    let nodes = state.nodes().take_while(|_| may_see_nodes);
+    let nodes: Vec<_> = nodes
+        .map(|node| (node, Status::of_node(state, node).condition))
+        .collect();
+
+    let (mut replicas, mut reserved, mut total) = (
+        ReplicaCounts::default(),
+        ComputeAmount::default(),
+        ComputeAmount::default(),
+    );
+    for (_, application) in &applications {
+        add_replicas(&mut replicas, application.replicas);
+        add_amount(&mut reserved, application.reserved, 1);
+    }
+    for (node, _) in nodes.iter().filter(|(node, _)| node.status == NodeStatus::Ready) {
+        add_amount(&mut total, capacity(node), 1);
+    }
+    let subjects = nodes.iter().map(|&(node, condition)| (Subject::Node(node), condition));
+    let subjects = subjects.chain(services().map(|(id, condition)| (Subject::Service(id), condition)));
+    let (problems, problems_total) = problems(state, subjects);
+    Ok(Overview {
+        nodes: Some(tally(nodes.iter().map(|(_, condition)| *condition))),
+        applications: Some(tally(applications.iter().map(|(_, one)| one.worst.1))),
+        services: Some(tally(services().map(|(_, condition)| condition))),
+        replicas: Some(replicas),
+        capacity: Some(total),
+        reserved: Some(reserved),
+        problems,
+        problems_total,
+        is_partial: namespaces.is_partial(),
+        events: events::newest(reader, EVENTS_MAX),
+        ..Overview::default()
+    })
+}
+
+/// Returns the worst problems, and the number of all.
+fn problems<'a>(state: &State, subjects: impl Iterator<Item = (Subject<'a>, SummaryCondition)>) -> (Vec<Problem>, u32) {
+    let mut all: Vec<_> = subjects.filter(|(_, condition)| is_problem(*condition)).collect();
+    all.sort_by_key(|(_, condition)| severity(*condition));
+    let first = all.iter().take(PROBLEMS_MAX).filter_map(|(subject, _)| match subject {
+        Subject::Node(node) => Some(node_problem(state, node)),
+        Subject::Service(id) => Some(service_problem(state, state.service(*id)?)),
+    });
+    (first.collect(), count(all.len()))
+}
+
+fn node_problem(state: &State, node: &Node) -> Problem {
+    let (since_ms, hint) = match (node.status, node.pressure().or(node.facts.conditions.first().copied())) {
+        (NodeStatus::Ready, Some(condition)) => (0, conditions::hint(&condition, &node.name)),
+        (NodeStatus::Ready, None) | (NodeStatus::Down, _) => (
+            node.status_since.millis(),
+            "check the machine, its network and its agent".to_string(),
+        ),
+    };
+    Problem {
+        kind: Kind::Node.into(),
+        namespace: String::new(),
+        name: node.name.clone(),
+        status: Some(Status::of_node(state, node).message()),
+        since_ms,
+        hint,
+    }
+}
+
+fn service_problem(state: &State, service: &Service) -> Problem {
+    let since = state.status_of(service.id).and_then(|status| {
+        let unconverged = status.condition(ConditionKind::Converged).filter(|one| !one.holds);
+        unconverged.or(status.condition(ConditionKind::RolledBack))
+    });
+    let diagnosis = gantry_reconcile::explain(state, Target::Service(service.id));
+    Problem {
+        kind: Kind::Service.into(),
+        namespace: service.namespace.to_string(),
+        name: service.name.to_string(),
+        status: Some(Status::of_service(state, service).message()),
+        since_ms: since.map_or(0, |condition| condition.since.millis()),
+        hint: diagnosis.map(|diagnosis| diagnosis.hint).unwrap_or_default(),
+    }
+}

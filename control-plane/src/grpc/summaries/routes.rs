@@ -1,0 +1,146 @@
+//! The rules of the HTTP ingress, with their endpoints and certificates.
+
+use std::collections::BTreeMap;
+
+use gantry_leader::dispatch::EndpointStatus;
+use gantry_model::resource::Kind;
+use gantry_model::spec::{DataKind, IngressRule, IngressTls};
+use gantry_model::{ApiError, DurationMs, Name, Timestamp};
+use gantry_pki::Validity;
+use gantry_proto::Convert;
+use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy, Progressing};
+use gantry_proto::api::{self, CertificateSummary, RouteSummaries, RouteSummary, SummariesRequest};
+use gantry_state::{Claimant, Source, State};
+
+use super::reader::Reader;
+use super::status::{Status, is_problem, severity};
+use super::window::{Window, count};
+
+/// A supplied certificate that expires within this time needs attention.
+const EXPIRY_WARNING: DurationMs = DurationMs::secs(14 * 86_400);
+
+/// One rule of a route or service.
+#[derive(Clone, Copy)]
+pub struct Rule<'a> {
+    route: Claimant<'a>,
+    position: usize,
+    pub frontend: &'a Name,
+    pub ingress: &'a IngressRule,
+}
+
+impl<'a> Rule<'a> {
+    pub fn all(route: Claimant<'a>) -> impl Iterator<Item = Self> {
+        route
+            .routed()
+            .enumerate()
+            .map(move |(position, (frontend, ingress))| Self {
+                route,
+                position,
+                frontend,
+                ingress,
+            })
+    }
+}
+
+/// A status needs the replicas behind the rule, so only the window gets one unless the request selects problems.
+pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<RouteSummaries, ApiError> {
+    let window = Window::new(request.window.as_ref())?;
+    let namespaces = reader.namespaces(&[Kind::Route.plural()], &request.namespace);
+    let mut rows: Vec<Rule<'_>> = reader.state.claimants_with_routes().flat_map(Rule::all).collect();
+    rows.retain(|row| {
+        let (namespace, name) = (row.route.namespace, row.route.name);
+        let searched = || format!("{namespace}/{name} {} {}", row.ingress, row.frontend);
+        namespaces.contains(namespace.as_str()) && window.finds(searched)
+    });
+    rows.sort_by_key(|row| (row.route.namespace, row.route.name));
+    let mut summarize = summarizer(reader.state, reader.env.now());
+    if window.only_problems {
+        rows.retain(|row| {
+            summarize(*row)
+                .status
+                .is_some_and(|status| is_problem(status.condition()))
+        });
+    }
+    let (routes, total) = window.page(rows, summarize);
+    Ok(RouteSummaries {
+        freshness: None,
+        routes,
+        total,
+    })
+}
+
+/// Returns a function that summarizes rules, and finds the endpoints of each route only once.
+pub fn summarizer<'a>(state: &'a State, now: Timestamp) -> impl FnMut(Rule<'a>) -> RouteSummary {
+    let mut endpoints = BTreeMap::new();
+    move |row| {
+        let of_rules = endpoints
+            .entry(row.route.id)
+            .or_insert_with(|| EndpointStatus::of_rules(state, row.route));
+        summary(state, row, of_rules.get(row.position), now)
+    }
+}
+
+fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now: Timestamp) -> RouteSummary {
+    let (ready, problem) = endpoints.map_or((0, None), |one| (one.ready, one.problem.as_deref()));
+    let serving = match problem {
+        Some(problem) => Status::new(Failed, "broken", problem),
+        None if row.ingress.port.is_none() => Status::new(Healthy, "redirecting", ""),
+        None if ready == 0 => Status::new(Degraded, "no endpoints", "no replica is ready"),
+        None => Status::new(Healthy, "serving", ""),
+    };
+    let certificate = row
+        .ingress
+        .tls
+        .as_ref()
+        .map(|tls| certificate(state, row.route, tls, now));
+    let of_certificate = certificate.as_ref().and_then(|certificate| certificate.status.clone());
+    let worse = of_certificate.filter(|status| severity(status.condition()) < severity(serving.condition));
+    RouteSummary {
+        namespace: row.route.namespace.to_string(),
+        name: row.route.name.to_string(),
+        frontend: row.frontend.to_string(),
+        rule: Some(row.ingress.to_proto()),
+        endpoints: Some(api::EndpointStatus {
+            ready: count(ready),
+            problem: problem.unwrap_or_default().to_string(),
+        }),
+        status: Some(worse.unwrap_or_else(|| serving.message())),
+        certificate,
+    }
+}
+
+fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Timestamp) -> CertificateSummary {
+    let record = match route.source {
+        Source::Service(_) => tls.secret.id.and_then(|id| state.data(id)),
+        Source::Frontend(_) | Source::Route(_) => {
+            state.data_named(DataKind::Secret, route.namespace, &tls.secret.source)
+        }
+    };
+    let validity = record.and_then(|record| Validity::from_pem(&String::from_utf8_lossy(&record.bundle())).ok());
+    let (expires_at, is_acme) = (validity.map(|validity| validity.not_after), tls.acme.is_some());
+    let order = route.certificates().filter(|order| is_acme && order.failures > 0);
+    let secret = &tls.secret.source;
+    let status = match (expires_at, order) {
+        (Some(at), _) if at <= now => Status::new(Failed, "expired", "the certificate has expired"),
+        (Some(_), Some(order)) => Status::new(Degraded, "order failed", order.reason.as_str()),
+        (None, Some(order)) => Status::new(Failed, "order failed", order.reason.as_str()),
+        (Some(at), None) if !is_acme && at <= now.after(EXPIRY_WARNING) => Status::new(
+            Degraded,
+            "expires soon",
+            format!("replace the certificate in secret {secret}"),
+        ),
+        (Some(_), None) => Status::new(Healthy, "valid", ""),
+        (None, None) if is_acme => Status::new(Progressing, "ordering", "the certificate is being ordered"),
+        (None, None) if record.is_some() => Status::new(
+            Failed,
+            "invalid",
+            format!("secret {secret} has no certificate in PEM form"),
+        ),
+        (None, None) => Status::new(Failed, "missing", format!("secret {secret} does not exist")),
+    };
+    CertificateSummary {
+        status: Some(status.message()),
+        is_acme,
+        expires_at_ms: expires_at.map(Timestamp::millis),
+    }
+}

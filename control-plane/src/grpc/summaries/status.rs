@@ -1,0 +1,229 @@
+//! Reduces the state of a node, service or replica to a condition, a label and one line, and adds those up.
+//!
+//! **Invariant:** a status does not depend on the time, so it can be kept until the state changes.
+
+use std::borrow::Cow;
+
+use gantry_model::object::{Availability, ConditionKind, ConditionReason, Node, NodeStatus, Replica, Service};
+use gantry_model::object::{ServiceCondition, ServiceStatus};
+use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::ServiceSpec;
+use gantry_proto::api::SummaryCondition::{self, Degraded, Failed, Healthy, Inactive, Progressing, Unspecified};
+use gantry_proto::api::{self, ComputeAmount, ConditionCounts};
+use gantry_state::State;
+
+use crate::grpc::conditions;
+
+/// The state of an object, for display.
+#[derive(Debug, Clone)]
+pub struct Status<'a> {
+    pub condition: SummaryCondition,
+    pub label: &'static str,
+    pub reason: Cow<'a, str>,
+}
+
+impl<'a> Status<'a> {
+    pub fn new(condition: SummaryCondition, label: &'static str, reason: impl Into<Cow<'a, str>>) -> Self {
+        Self {
+            condition,
+            label,
+            reason: reason.into(),
+        }
+    }
+
+    pub fn message(&self) -> api::SummaryStatus {
+        api::SummaryStatus {
+            condition: self.condition.into(),
+            label: self.label.to_string(),
+            reason: self.reason.trim_end().to_string(),
+        }
+    }
+
+    pub fn of_node(state: &State, node: &Node) -> Self {
+        if node.status == NodeStatus::Down {
+            return Self::new(Failed, "down", "its agent has stopped sending heartbeats");
+        }
+        if let Some(condition) = node.facts.conditions.iter().min_by_key(|one| !one.is_pressure()) {
+            let label = match condition.is_pressure() {
+                true => "under pressure",
+                false => "port conflict",
+            };
+            return Self::new(Degraded, label, conditions::describe(condition));
+        }
+        match node.availability {
+            Availability::Active => Self::new(Healthy, "ready", ""),
+            Availability::Pause => Self::new(Inactive, "cordoned", "it accepts no new replicas"),
+            Availability::Drain if state.replicas_on(node.id).any(Replica::holds_resources) => {
+                Self::new(Progressing, "draining", "its replicas are moving to other nodes")
+            }
+            Availability::Drain => Self::new(Inactive, "drained", "it runs no replicas"),
+        }
+    }
+
+    pub fn of_replica(state: &State, replica: &'a Replica) -> Self {
+        let (observed, is_wanted) = (&replica.observed, replica.desired == Desired::Run);
+        let message = observed.message.as_str();
+        let failure = |label| Self::new(if is_wanted { Failed } else { Inactive }, label, message);
+        let stop_reason = || replica.desired_reason.to_string();
+        match observed.phase {
+            Phase::Failed => failure("failed"),
+            Phase::Rejected => failure("rejected"),
+            Phase::Lost => failure("lost"),
+            Phase::Completed => Self::new(Inactive, "completed", message),
+            Phase::Stopped if is_wanted => Self::new(Inactive, "stopped", message),
+            Phase::Stopped => Self::new(Inactive, "stopped", stop_reason()),
+            _ if replica.node.is_some_and(|node| !state.is_ready(node)) => {
+                Self::new(Degraded, "unreachable", "its node is down")
+            }
+            _ if replica.desired == Desired::Drain => Self::new(Progressing, "draining", stop_reason()),
+            _ if !is_wanted => Self::new(Progressing, "stopping", stop_reason()),
+            Phase::Pending => match replica.explanation.as_deref() {
+                Some(why) if !why.rejections.is_empty() || state.counts().nodes_ready == 0 => {
+                    Self::new(Degraded, "unschedulable", why.summary.as_str())
+                }
+                why => Self::new(Progressing, "pending", why.map_or("", |why| why.summary.as_str())),
+            },
+            Phase::Assigned | Phase::Preparing => Self::new(Progressing, "preparing", message),
+            Phase::Running if observed.ready && replica.held => {
+                Self::new(Progressing, "held", "it gets traffic when the rollout switches over")
+            }
+            Phase::Running if observed.ready => Self::new(Healthy, "ready", message),
+            _ if observed.is_unhealthy() => Self::new(Degraded, "unhealthy", message),
+            _ if observed.total_restarts() > 0 => Self::new(Degraded, "restarting", message),
+            _ if observed.ready_since.is_some() => Self::new(Degraded, "not ready", message),
+            Phase::Starting | Phase::Running => Self::new(Progressing, "starting", message),
+        }
+    }
+
+    /// Visits the service's replicas only while it waits for them.
+    pub fn of_service(state: &'a State, service: &Service) -> Self {
+        let stored = state.status_of(service.id);
+        let Some((status, converged)) = stored.and_then(|one| Some((one, one.condition(ConditionKind::Converged)?)))
+        else {
+            return Self::new(Progressing, "starting", "");
+        };
+        let summary = |condition, label| Self::new(condition, label, status.summary.as_str());
+        let failure = |label| Self::new(Failed, label, converged.message.as_str());
+        let waiting = |label| match impairment(state, service, status, converged) {
+            Some(impairment) => summary(Degraded, impairment),
+            None => summary(Progressing, label),
+        };
+        match converged.reason {
+            ConditionReason::ReplicasReady | ConditionReason::UpdateFailed | ConditionReason::RollbackRequested => {
+                Self::of_converged(service, status)
+            }
+            ConditionReason::ReplicasPending if service.spec.mode.is_job() => waiting("running"),
+            ConditionReason::ReplicasPending => waiting("converging"),
+            ConditionReason::RollingOut => waiting("rolling out"),
+            ConditionReason::PullingImage => summary(Progressing, "pulling image"),
+            ConditionReason::WaitingForDependency => summary(Progressing, "waiting"),
+            ConditionReason::Monitoring => summary(Progressing, "monitoring"),
+            ConditionReason::AwaitingPromotion => summary(Progressing, "awaiting promotion"),
+            ConditionReason::Deleting => summary(Progressing, "deleting"),
+            ConditionReason::Stopped if converged.holds => Self::new(Inactive, "stopped", ""),
+            ConditionReason::Stopped => summary(Progressing, "stopping"),
+            ConditionReason::RolloutPaused if service.rollout.as_ref().is_some_and(|one| one.paused_by_user) => {
+                Self::new(Degraded, "paused", converged.message.as_str())
+            }
+            ConditionReason::RolloutPaused => failure("rollout failed"),
+            ConditionReason::Quarantined => failure("quarantined"),
+            ConditionReason::ImagePullFailed => failure("pull failed"),
+            ConditionReason::DependencyFailed => failure("dependency failed"),
+            ConditionReason::JobFailed | ConditionReason::ReplicaFailed => failure("failed"),
+            ConditionReason::CrashLoop => failure("crash loop"),
+            ConditionReason::ProgressDeadlineExceeded => failure("deadline exceeded"),
+        }
+    }
+
+    fn of_converged(service: &Service, status: &'a ServiceStatus) -> Self {
+        let rolled_back = status.condition(ConditionKind::RolledBack);
+        if let Some(failure) = rolled_back.filter(|one| one.reason == ConditionReason::UpdateFailed) {
+            return Self::new(Degraded, "rolled back", failure.message.as_str());
+        }
+        let (condition, label) = match (service.spec.cron.as_deref(), status.replicas) {
+            (Some(cron), _) if cron.suspend => (Inactive, "suspended"),
+            (Some(_), _) => (Healthy, "scheduled"),
+            (None, counts) if counts.ready == 0 && counts.completed > 0 => (Inactive, "completed"),
+            (None, counts) if counts.desired == 0 => (Inactive, "no replicas"),
+            (None, _) => (Healthy, "ready"),
+        };
+        Self::new(condition, label, status.summary.as_str())
+    }
+}
+
+/// Returns a label for what holds up a service, unless that is only the start of its replicas.
+fn impairment(
+    state: &State,
+    service: &Service,
+    status: &ServiceStatus,
+    converged: &ServiceCondition,
+) -> Option<&'static str> {
+    let is_blocked = status.replicas.active == 0 && !converged.message.is_empty();
+    let active = state.replicas_of(service.id).filter(|one| one.is_active());
+    let mut statuses = active.map(|one| Status::of_replica(state, one));
+    let problem = statuses.find(|one| is_problem(one.condition));
+    problem.map(|one| one.label).or(is_blocked.then_some("blocked"))
+}
+
+/// Returns whether an object in this condition needs attention.
+pub const fn is_problem(condition: SummaryCondition) -> bool {
+    matches!(condition, Failed | Degraded)
+}
+
+/// Orders conditions from the worst to the best.
+pub const fn severity(condition: SummaryCondition) -> u8 {
+    match condition {
+        Failed => 0,
+        Degraded => 1,
+        Progressing => 2,
+        Healthy => 3,
+        Inactive | Unspecified => 4,
+    }
+}
+
+/// The sort key that puts problems first. Other rows keep their place when their condition changes.
+pub fn problems_first(condition: SummaryCondition) -> u8 {
+    severity(condition).min(severity(Progressing))
+}
+
+/// Counts objects by condition.
+pub fn tally(conditions: impl Iterator<Item = SummaryCondition>) -> ConditionCounts {
+    let mut counts = ConditionCounts::default();
+    for condition in conditions {
+        counts.total += 1;
+        *match condition {
+            Healthy => &mut counts.healthy,
+            Progressing => &mut counts.progressing,
+            Degraded => &mut counts.degraded,
+            Failed => &mut counts.failed,
+            Inactive | Unspecified => &mut counts.inactive,
+        } += 1;
+    }
+    counts
+}
+
+/// Returns what one replica reserves.
+pub fn reservation(spec: &ServiceSpec) -> ComputeAmount {
+    let (cpu, memory) = spec.reserved();
+    ComputeAmount {
+        cpu_millis: cpu.0,
+        memory_bytes: memory.0,
+    }
+}
+
+/// Adds a multiple of an amount to a sum.
+pub fn add_amount(sum: &mut ComputeAmount, amount: ComputeAmount, times: u32) {
+    let add = |sum: u64, amount: u64| sum.saturating_add(amount.saturating_mul(times.into()));
+    sum.cpu_millis = add(sum.cpu_millis, amount.cpu_millis);
+    sum.memory_bytes = add(sum.memory_bytes, amount.memory_bytes);
+}
+
+/// Adds replica counts to a sum.
+pub const fn add_replicas(sum: &mut api::ReplicaCounts, counts: api::ReplicaCounts) {
+    sum.desired = sum.desired.saturating_add(counts.desired);
+    sum.active = sum.active.saturating_add(counts.active);
+    sum.ready = sum.ready.saturating_add(counts.ready);
+    sum.updated = sum.updated.saturating_add(counts.updated);
+    sum.completed = sum.completed.saturating_add(counts.completed);
+    sum.failed = sum.failed.saturating_add(counts.failed);
+}

@@ -1,0 +1,220 @@
+//! Turns a function of the state into a stream of its results.
+//!
+//! **Invariant:** a result is computed only after the state has changed, and a server computes one at a time, off its async threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_proto::api::{self, ClusterStatusReply, Freshness};
+use gantry_rpc::status::from_error;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::MissedTickBehavior;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Response, Status};
+
+use super::index::Index;
+use super::reader::Reader;
+use crate::call::Call;
+use crate::context::Context;
+use crate::grpc::proxy::ResponseStream;
+use crate::grpc::{members, wire};
+
+/// Interval at which a stream checks the quorum and repeats its result.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long that check waits. It covers the election after a leader has died.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// After a computation, a stream pauses for this multiple of its duration, which limits it to 1 % of a core.
+const PAUSE_FACTOR: u64 = 100;
+const PAUSE_MIN: DurationMs = DurationMs(250);
+const PAUSE_MAX: DurationMs = DurationMs::secs(5);
+
+/// A result of this age is computed again even if the state is the same, because certificates expire.
+const AGE_MAX: DurationMs = DurationMs::secs(300);
+
+/// The message of a stream.
+pub trait Summary: Clone + PartialEq + Send + Sync + 'static {
+    /// Whether it includes the status of the servers.
+    const HAS_CLUSTER: bool = false;
+
+    /// Sets the fields that do not come from the state.
+    fn stamp(&mut self, freshness: Freshness, cluster: Option<&ClusterStatusReply>);
+}
+
+macro_rules! summaries {
+    ($($message:ident)*) => {$(
+        impl Summary for api::$message {
+            fn stamp(&mut self, freshness: Freshness, _: Option<&ClusterStatusReply>) {
+                self.freshness = Some(freshness);
+            }
+        }
+    )*};
+}
+
+summaries! {
+    NodeSummaries NodeDetail ApplicationSummaries ServiceSummaries ServiceDetail ReplicaSummaries
+    VolumeSummaries RouteSummaries EventSummaries DataSummaries ImageSummaries
+}
+
+impl Summary for api::Overview {
+    const HAS_CLUSTER: bool = true;
+
+    fn stamp(&mut self, freshness: Freshness, cluster: Option<&ClusterStatusReply>) {
+        (self.freshness, self.cluster) = (Some(freshness), cluster.cloned());
+    }
+}
+
+/// What the streams of a server share.
+#[derive(Clone)]
+pub struct Streams {
+    pub context: Arc<Context>,
+    index: Arc<Mutex<Index>>,
+}
+
+type Query<T> = Arc<dyn Fn(&Reader<'_>) -> Result<T, ApiError> + Send + Sync>;
+
+/// One open stream.
+struct Stream<T> {
+    shared: Streams,
+    call: Arc<Call>,
+    query: Query<T>,
+    has_quorum: bool,
+    cluster: Option<ClusterStatusReply>,
+    /// The revision, monotonic time and duration of the last computation.
+    revision: u64,
+    computed_at: DurationMs,
+    cost_us: u64,
+    /// The monotonic time before which there is no other computation.
+    paused_until: DurationMs,
+}
+
+impl Streams {
+    pub fn new(context: Arc<Context>) -> Self {
+        Self {
+            context,
+            index: Arc::default(),
+        }
+    }
+
+    /// Starts a stream for the current call.
+    ///
+    /// # Errors
+    /// Fails if the first computation does.
+    pub async fn open<R: Send + Sync + 'static, T: Summary>(
+        &self,
+        request: R,
+        query: fn(&Reader<'_>, &R) -> Result<T, ApiError>,
+    ) -> Result<Response<ResponseStream<T>>, Status> {
+        let mut stream = Stream {
+            shared: self.clone(),
+            call: wire::caller().map_err(|problem| from_error(&problem))?,
+            query: Arc::new(move |reader: &Reader<'_>| query(reader, &request)),
+            has_quorum: false,
+            cluster: None,
+            revision: 0,
+            computed_at: DurationMs::ZERO,
+            cost_us: 0,
+            paused_until: DurationMs::ZERO,
+        };
+        // This also waits until the server has applied the caller's earlier writes.
+        stream.check_quorum().await;
+        let first = stream.compute().await.map_err(|problem| from_error(&problem))?;
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let ended = tokio::select! {
+                () = sender.closed() => Ok(()),
+                ended = stream.run(first, &sender) => ended,
+            };
+            if let Err(problem) = ended {
+                let _ = sender.send(Err(from_error(&problem))).await;
+            }
+        });
+        let messages: ResponseStream<T> = Box::pin(ReceiverStream::new(receiver));
+        Ok(Response::new(messages))
+    }
+}
+
+impl<T: Summary> Stream<T> {
+    /// Runs until the client disconnects, the query fails or the server stops.
+    async fn run(&mut self, mut result: T, sender: &mpsc::Sender<Result<T, Status>>) -> Result<(), ApiError> {
+        let context = self.shared.context.clone();
+        let mut running = context.raft.resource_history().subscribe(&[]);
+        let mut heartbeats = tokio::time::interval(HEARTBEAT_INTERVAL);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        heartbeats.reset();
+        let mut is_due = true;
+        loop {
+            if is_due && sender.send(Ok(self.stamped(&result))).await.is_err() {
+                return Ok(());
+            }
+            let is_heartbeat = tokio::select! {
+                _ = heartbeats.tick() => true,
+                () = self.until_outdated() => false,
+                Err(_) = running.changed() => {
+                    return Err(ApiError::new(ErrorCode::Unavailable, "watch", "server is shutting down"));
+                }
+            };
+            is_due = is_heartbeat;
+            if is_heartbeat {
+                self.check_quorum().await;
+            } else {
+                let next = self.compute().await?;
+                is_due = next != result;
+                result = next;
+            }
+        }
+    }
+
+    async fn until_outdated(&self) {
+        let (context, revision) = (&self.shared.context, self.revision);
+        let until = |time: DurationMs| time.saturating_sub(context.env.monotonic()).to_std();
+        tokio::time::sleep(until(self.paused_until)).await;
+        let mut applied = context.raft.revision();
+        let changed = async { applied.wait_for(|applied| *applied > revision).await.is_ok() };
+        let _ = tokio::time::timeout(until(self.computed_at.saturating_add(AGE_MAX)), changed).await;
+    }
+
+    async fn check_quorum(&mut self) {
+        let context = &self.shared.context;
+        if T::HAS_CLUSTER {
+            let status = members::status_via_leader(context).await;
+            self.has_quorum = !status.leader.is_empty();
+            self.cluster = Some(status);
+        } else {
+            self.has_quorum = context.raft.health(QUORUM_TIMEOUT).await.has_quorum();
+        }
+    }
+
+    async fn compute(&mut self) -> Result<T, ApiError> {
+        let mut index = self.shared.index.clone().lock_owned().await;
+        let (context, call, query) = (self.shared.context.clone(), self.call.clone(), self.query.clone());
+        let computing = tokio::task::spawn_blocking(move || {
+            let (state, env) = (context.raft.shared_state(), context.env.as_ref());
+            let started_us = env.monotonic_us();
+            index.update(&state, &context.raft.resource_history());
+            let result = query(&Reader::new(&state, &index, &call.principal, env));
+            (result, state.revision(), env.monotonic_us().saturating_sub(started_us))
+        });
+        let computed = computing.await;
+        let (result, revision, cost_us) =
+            computed.map_err(|error| ApiError::new(ErrorCode::Internal, "summary", error.to_string()))?;
+        // One slow computation may have built the index, or have been preempted.
+        let pause = DurationMs(cost_us.min(self.cost_us).saturating_mul(PAUSE_FACTOR) / 1000);
+        (self.revision, self.cost_us) = (revision, cost_us);
+        self.computed_at = self.shared.context.env.monotonic();
+        self.paused_until = self.computed_at.saturating_add(pause.clamp(PAUSE_MIN, PAUSE_MAX));
+        result
+    }
+
+    fn stamped(&self, result: &T) -> T {
+        let freshness = Freshness {
+            now_ms: self.shared.context.env.now().millis(),
+            has_quorum: self.has_quorum,
+        };
+        let mut message = result.clone();
+        message.stamp(freshness, self.cluster.as_ref());
+        message
+    }
+}

@@ -1,0 +1,291 @@
+//! Tests the summaries on a small state: `shop/web` runs on `alpha`, `bank/api` has no node, and `beta` is down.
+
+use gantry_auth::Principal;
+use gantry_env::Seeded;
+use gantry_model::object::{NodeFacts, Rollout, RolloutKind, RolloutState};
+use gantry_model::resource::{DataObject, Resource, RoleBindingSpec, RoleRef, Spec, Subject, UserSpec, single_entry};
+use gantry_model::{ApiError, ErrorCode, MilliCpu, Name, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_proto::api::control_rollout_request::Action;
+use gantry_proto::api::{self, SummariesRequest};
+use gantry_raft::ResourceHistory;
+use gantry_state::{Object, Op, Outcome, State, Transaction};
+use serde_json::{Value, from_value, json};
+
+use super::index::Index;
+use super::reader::Reader;
+use super::{data, nodes, overview, replicas, service_detail, services};
+
+const NOW: Timestamp = Timestamp(1_000);
+const WEB: ServiceId = ServiceId(10);
+const API: ServiceId = ServiceId(20);
+
+fn name(text: &str) -> Name {
+    Name::new(text).unwrap()
+}
+
+fn commit(state: &mut State, ops: Vec<Op>) {
+    let (outcome, _) = state.apply(state.revision() + 1, 1, &Transaction::new(NOW, ops));
+    assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
+}
+
+fn node(id: u64, name: &str, status: &str) -> Op {
+    let facts = NodeFacts {
+        cpu: MilliCpu(4_000),
+        instance: "boot".to_string(),
+        ..NodeFacts::default()
+    };
+    let node = json!({
+        "id": NodeId(id), "name": name, "address": format!("192.0.2.{id}:7601"), "subnet": format!("10.128.{id}.0/24"),
+        "status": status, "status_since": 1, "joined_at": 1, "facts": facts,
+    });
+    Op::put(Object::Node(from_value(node).unwrap()))
+}
+
+/// Returns a service with two revisions and two replicas, which have the fields of `replica`.
+fn service(id: ServiceId, (namespace, name): (&str, &str), replica: &Value) -> Vec<Op> {
+    let spec = |number: u32| {
+        let container = json!({ "name": "main", "spec": { "image": format!("{name}:{number}") }, "resources": { "cpu_reservation": MilliCpu(250) } });
+        json!({ "mode": { "replicated": { "replicas": 2 } }, "template": { "containers": [container] } })
+    };
+    let record = json!({
+        "id": id, "namespace": namespace, "name": name, "spec": spec(2), "revision": 2, "created_at": 1, "updated_at": 1,
+    });
+    let mut objects = vec![Object::Service(from_value(record).unwrap())];
+    for number in 1..=2 {
+        let revision =
+            json!({ "service": id, "number": number, "spec": spec(number), "created_at": 1, "cause": "apply" });
+        let mut fields = json!({
+            "id": ReplicaId(id.0 + u64::from(number)), "service": id, "namespace": namespace, "service_name": name,
+            "slot": { "index": number }, "revision": 2, "created_at": 1,
+        });
+        fields
+            .as_object_mut()
+            .unwrap()
+            .extend(replica.as_object().unwrap().clone());
+        objects.push(Object::Revision(from_value(revision).unwrap()));
+        objects.push(Object::Replica(from_value(fields).unwrap()));
+    }
+    objects.into_iter().map(Op::put).collect()
+}
+
+fn cluster() -> State {
+    let observed = gantry_model::phase::Observed {
+        phase: gantry_model::phase::Phase::Running,
+        ready: true,
+        ..Default::default()
+    };
+    let rejection = json!({ "filter": "memory", "reason": "full", "nodes": [], "count": 1 });
+    let why = json!({ "summary": "no suitable node", "hint": "add a node", "rejections": [rejection] });
+    let mut ops = vec![node(1, "alpha", "ready"), node(2, "beta", "down")];
+    ops.extend(service(
+        WEB,
+        ("shop", "web"),
+        &json!({ "node": NodeId(1), "observed": observed }),
+    ));
+    ops.extend(service(API, ("bank", "api"), &json!({ "explanation": why })));
+    for (namespace, user) in [("shop", "sam"), ("bank", "bea")] {
+        let binding = RoleBindingSpec {
+            role: RoleRef::ClusterRole(name("view")),
+            subjects: vec![Subject::User(user.to_string())],
+        };
+        let content = DataObject {
+            data: single_entry(b"hunter2".to_vec()),
+            ..DataObject::default()
+        };
+        for spec in [
+            Spec::RoleBinding(binding),
+            Spec::Config(content.clone()),
+            Spec::Secret(content),
+        ] {
+            ops.push(Op::put(Resource::new(Some(name(namespace)), name(user), spec)));
+        }
+    }
+    let mut state = State::default();
+    commit(&mut state, ops);
+    let later = Timestamp(60_000);
+    let statuses = state
+        .services()
+        .map(|one| gantry_reconcile::assess(&state, one, later).status);
+    let ops = statuses.map(|status| Op::put(Object::Status(status))).collect();
+    commit(&mut state, ops);
+    state
+}
+
+/// Evaluates a query as a user, or as an admin if the name is empty.
+fn read<R, T>(
+    state: &State,
+    user: &str,
+    query: fn(&Reader<'_>, &R) -> Result<T, ApiError>,
+    request: R,
+) -> Result<T, ApiError> {
+    let principal = match user {
+        "" => Principal::admin("root"),
+        user => Principal::user(&name(user), &UserSpec::default()),
+    };
+    let (mut index, env) = (Index::default(), Seeded::new(1, NOW));
+    index.update(state, &ResourceHistory::starting_at(state.revision()));
+    query(&Reader::new(state, &index, &principal, &env), &request)
+}
+
+fn window(offset: u32, limit: u32, search: &str) -> SummariesRequest {
+    let window = api::Window {
+        offset,
+        limit,
+        search: search.to_string(),
+        only_problems: false,
+    };
+    SummariesRequest {
+        namespace: String::new(),
+        window: Some(window),
+    }
+}
+
+#[test]
+fn overview_lists_failed_objects_before_degraded_ones() {
+    let overview = read(&cluster(), "", overview::summarize, api::OverviewRequest {}).unwrap();
+    let describe = |one: &api::Problem| format!("{} {}", one.name, one.status.as_ref().unwrap().label);
+    let problems: Vec<String> = overview.problems.iter().map(describe).collect();
+    assert_eq!(problems, ["beta down", "api unschedulable"]);
+    assert_eq!(overview.capacity.unwrap().cpu_millis, 4_000);
+    assert_eq!(overview.reserved.unwrap().cpu_millis, 1_000);
+    assert_eq!(overview.replicas.map(|all| (all.ready, all.desired)), Some((2, 4)));
+    assert!(!overview.is_partial);
+}
+
+#[test]
+fn windows_put_problems_first_and_count_all_matches() {
+    let state = cluster();
+    let names = |request| {
+        let list = read(&state, "", services::list, request).unwrap();
+        let names: Vec<String> = list.services.into_iter().map(|one| one.name).collect();
+        format!("{} of {}", names.join(" "), list.total)
+    };
+    assert_eq!(names(window(0, 0, "")), "api web of 2");
+    assert_eq!(names(window(1, 1, "")), "web of 2");
+    assert_eq!(names(window(u32::MAX, 1, "")), " of 2");
+    assert_eq!(names(window(0, 0, "SHOP web:2")), "web of 1");
+    assert_eq!(names(window(0, 0, "shop api")), " of 0");
+    for request in [window(0, 501, ""), window(0, 0, &"x".repeat(257))] {
+        assert_eq!(
+            read(&state, "", services::list, request).unwrap_err().code,
+            ErrorCode::Invalid
+        );
+    }
+}
+
+#[test]
+fn viewer_of_one_namespace_sees_nothing_of_another() {
+    let state = cluster();
+    let (all, alpha) = (|| window(0, 0, ""), || "alpha".to_string());
+    let everything = |user| {
+        let on_alpha = api::ReplicasRequest {
+            node: alpha(),
+            ..Default::default()
+        };
+        [
+            format!("{:?}", read(&state, user, services::applications, all()).unwrap()),
+            format!("{:?}", read(&state, user, services::list, all()).unwrap()),
+            format!("{:?}", read(&state, user, data::configs, all()).unwrap()),
+            format!("{:?}", read(&state, user, nodes::list, Default::default()).unwrap()),
+            format!(
+                "{:?}",
+                read(&state, user, nodes::detail, api::NodeDetailRequest { node: alpha() }).unwrap()
+            ),
+            format!("{:?}", read(&state, user, replicas::list, on_alpha).unwrap()),
+        ]
+    };
+    for (own, other) in everything("sam").iter().zip(everything("bea")) {
+        assert!(
+            own.contains("shop") && !own.contains("bank") && !own.contains("boot"),
+            "{own}"
+        );
+        assert!(!other.contains("shop"), "{other}");
+    }
+    let overview = read(&state, "sam", overview::summarize, api::OverviewRequest {}).unwrap();
+    assert!(overview.is_partial && !format!("{overview:?}").contains("bank"));
+    assert_eq!(overview.reserved.unwrap().cpu_millis, 500);
+    assert_eq!(read(&state, "sam", data::secrets, all()).unwrap().total, 0);
+}
+
+#[test]
+fn secrets_are_listed_without_their_values() {
+    let list = read(&cluster(), "", data::secrets, window(0, 0, "shop content")).unwrap();
+    assert_eq!((list.total, list.items[0].size_bytes), (1, 7));
+    assert!(!format!("{list:?}").contains("hunter2"));
+}
+
+#[test]
+fn node_shows_the_reservations_of_each_service() {
+    let list = read(&cluster(), "", nodes::list, Default::default()).unwrap();
+    let [beta, alpha] = &list.nodes[..] else {
+        panic!("{list:?}");
+    };
+    assert_eq!((beta.name.as_str(), beta.replicas), ("beta", 0));
+    let share = &alpha.services[0];
+    assert_eq!((share.service.as_str(), share.replicas), ("web", 2));
+    assert_eq!(
+        (share.reserved.unwrap().cpu_millis, share.reserved),
+        (500, alpha.reserved)
+    );
+}
+
+#[test]
+fn rollout_actions_follow_the_state_of_the_rollout() {
+    let cases: [(RolloutKind, RolloutState, &[Action]); 4] = [
+        (
+            RolloutKind::Update,
+            RolloutState::Running,
+            &[Action::Pause, Action::Abort],
+        ),
+        (
+            RolloutKind::Update,
+            RolloutState::Paused,
+            &[Action::Resume, Action::Abort],
+        ),
+        (RolloutKind::Rollback, RolloutState::Running, &[Action::Pause]),
+        (RolloutKind::Update, RolloutState::Completed, &[]),
+    ];
+    for (kind, rollout_state, expected) in cases {
+        let mut state = cluster();
+        let (mut web, mut rollout) = (state.service(WEB).unwrap().clone(), Rollout::new(1, 2, kind, NOW));
+        rollout.state = rollout_state;
+        web.rollout = Some(Box::new(rollout));
+        commit(&mut state, vec![Op::put(web)]);
+        let request = api::ServiceDetailRequest {
+            namespace: "shop".to_string(),
+            service: "web".to_string(),
+            slots: None,
+        };
+        let detail = read(&state, "", service_detail::detail, request).unwrap();
+        assert_eq!(
+            Vec::from_iter(detail.rollout_actions()),
+            expected,
+            "{kind:?} {rollout_state:?}"
+        );
+        assert!(detail.can_roll_back);
+        assert_eq!((detail.slots_total, detail.revisions[0].ready), (2, 2));
+    }
+}
+
+#[test]
+fn texts_of_revisions_differ_only_in_the_changed_line() {
+    let text = |revision| {
+        let request = api::RevisionTextRequest {
+            namespace: "shop".to_string(),
+            service: "web".to_string(),
+            revision,
+        };
+        service_detail::revision_text(&cluster(), &request).map(|reply| reply.text)
+    };
+    let (first, current) = (text(1).unwrap(), text(0).unwrap());
+    let changed: Vec<_> = first
+        .lines()
+        .zip(current.lines())
+        .filter(|(old, new)| old != new)
+        .collect();
+    assert!(
+        matches!(changed[..], [(old, new)] if old.contains("web:1") && new.contains("web:2")),
+        "{changed:?}"
+    );
+    assert_eq!(text(3).unwrap_err().code, ErrorCode::NotFound);
+}

@@ -1,0 +1,87 @@
+//! The volumes of services.
+
+use gantry_model::object::VolumeRecord;
+use gantry_model::resource::{Kind, Spec};
+use gantry_model::spec::LocalKind;
+use gantry_model::{ApiError, NodeId};
+use gantry_proto::Convert;
+use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy, Inactive, Progressing};
+use gantry_proto::api::{SummariesRequest, VolumeSummaries, VolumeSummary};
+use gantry_state::State;
+
+use super::reader::Reader;
+use super::status::{Status, problems_first};
+use super::window::{Window, count};
+
+/// The number of volumes in the detail of a node.
+const ON_NODE_MAX: usize = 200;
+
+pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<VolumeSummaries, ApiError> {
+    let (state, window) = (reader.state, Window::new(request.window.as_ref())?);
+    let mut rows = select(reader, &request.namespace, |_| true);
+    rows.retain(|(record, status)| {
+        let searched = || format!("{} {} {}", record.user, record.key, node_name(state, record));
+        window.admits(status.condition, searched)
+    });
+    let (volumes, total) = window.page(rows, |(record, status)| summary(state, record, &status));
+    Ok(VolumeSummaries {
+        freshness: None,
+        volumes: volumes.into_iter().flatten().collect(),
+        total,
+    })
+}
+
+/// Returns the first volumes on a node, and the number of all.
+pub fn on_node(reader: &Reader<'_>, node: NodeId) -> (Vec<VolumeSummary>, u32) {
+    let rows = select(reader, "", |record| record.node == node);
+    let first = rows.iter().take(ON_NODE_MAX);
+    let summaries = first.filter_map(|(record, status)| summary(reader.state, record, status));
+    (summaries.collect(), count(rows.len()))
+}
+
+/// Returns the readable volumes in the order of a list.
+fn select<'a>(
+    reader: &Reader<'a>,
+    namespace: &str,
+    is_selected: impl Fn(&VolumeRecord) -> bool,
+) -> Vec<(&'a VolumeRecord, Status<'a>)> {
+    let (state, namespaces) = (reader.state, reader.namespaces(&[Kind::Volume.plural()], namespace));
+    let records = state.volumes("").filter(|record| {
+        record.kind != LocalKind::Bind && is_selected(record) && namespaces.contains(record.user.namespace.as_str())
+    });
+    let mut rows: Vec<_> = records.map(|record| (record, status(state, record))).collect();
+    rows.sort_by_key(|&(record, ref status)| (problems_first(status.condition), &record.user.namespace));
+    rows
+}
+
+fn status<'a>(state: &State, record: &'a VolumeRecord) -> Status<'a> {
+    if record.deleted_at.is_some() {
+        Status::new(Progressing, "deleting", "its node has yet to remove the data")
+    } else if let Some(reason) = &record.lost {
+        Status::new(Failed, "lost", reason.as_str())
+    } else if !state.is_ready(record.node) {
+        Status::new(Degraded, "unreachable", "its node is down")
+    } else if state.service_named(&record.user.namespace, &record.user.name).is_none() {
+        Status::new(Inactive, "retained", "the service that used it last was deleted")
+    } else {
+        Status::new(Healthy, "bound", "")
+    }
+}
+
+fn node_name<'a>(state: &'a State, record: &VolumeRecord) -> &'a str {
+    state.node(record.node).map_or("", |node| node.name.as_str())
+}
+
+fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<VolumeSummary> {
+    let resource = record.to_resource()?;
+    let Spec::Volume(volume) = &resource.spec else {
+        return None;
+    };
+    Some(VolumeSummary {
+        namespace: record.user.namespace.to_string(),
+        name: resource.metadata.name.to_string(),
+        volume: Some(volume.to_proto()),
+        node: node_name(state, record).to_string(),
+        status: Some(status.message()),
+    })
+}

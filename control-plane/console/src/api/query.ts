@@ -40,17 +40,21 @@ export interface QueryOptions {
   keepPrevious?: boolean;
 }
 
-/** Calls a unary method, and again every `refreshMs` if that is set. */
+const REFRESH_MS_MIN = 1_000;
+
+/** Calls a unary method, and again after `refreshMs` if that is set. */
 export function useQuery<I extends DescMessage, O extends DescMessage>(
   method: DescMethodUnary<I, O>,
   input: MessageInitShape<I> | null,
-  options: QueryOptions & { refreshMs?: number } = {},
+  options: QueryOptions & { refreshMs?: number | ((reply: MessageShape<O>) => number) } = {},
 ): Query<MessageShape<O>> {
   return useSource<MessageShape<O>>(keyOf(method, input), options, async ({ signal, emit }) => {
     while (input && !signal.aborted) {
-      emit(await call(method, input, { signal }));
-      if (!options.refreshMs) return;
-      await sleep(options.refreshMs, signal);
+      const reply = await call(method, input, { signal });
+      emit(reply);
+      const { refreshMs } = options;
+      if (!refreshMs) return;
+      await sleep(Math.max(typeof refreshMs === "number" ? refreshMs : refreshMs(reply), REFRESH_MS_MIN), signal);
     }
   });
 }

@@ -17,7 +17,7 @@ const TONES: Record<SummaryCondition, Tone> = {
 };
 
 /** Returns the colour of a status. */
-export function toneOf(status: SummaryStatus | undefined): Tone {
+export function toneOf(status: { condition: SummaryCondition } | undefined): Tone {
   return TONES[status?.condition ?? SummaryCondition.UNSPECIFIED] ?? "neutral";
 }
 

@@ -28,7 +28,7 @@ export const VIEWS: View[] = [
   { pattern: "/", component: lazy(() => import("@/views/overview/OverviewPage")) },
   { pattern: "/events", component: lazy(() => import("@/views/events/EventsPage")) },
   { pattern: "/nodes", component: lazy(() => import("@/views/nodes/NodesPage")) },
-  { pattern: "/nodes/:node", component: lazy(() => import("@/views/nodes/NodePage")) },
+  { pattern: "/nodes/:node/:tab?", component: lazy(() => import("@/views/nodes/NodePage")) },
   { pattern: "/applications", component: lazy(() => import("@/views/applications/ApplicationsPage")) },
   { pattern: "/applications/:namespace", component: lazy(() => import("@/views/applications/ApplicationPage")) },
   {

@@ -1,7 +1,73 @@
-// The view Overview.
+// The state of the whole cluster, starting with what is unhealthy and why.
 
-import { Page } from "@/components/Page";
+import { Summaries, type Overview } from "@proto/summaries_pb";
+import { Rocket } from "lucide-react";
+import { useCan, useScopes } from "@/api/access";
+import { useStream } from "@/api/query";
+import { LinkButton } from "@/components/Button";
+import { Card, Page } from "@/components/Page";
+import { Prose } from "@/components/Prose";
+import { Loaded, Notice } from "@/components/States";
+import { paths } from "@/paths";
+import { EventList } from "../events/EventList";
+import { Figures } from "./Figures";
+import { Findings } from "./Findings";
+import { Problems } from "./Problems";
+import { Servers } from "./Servers";
+import "./overview.css";
+
+const EVENTS_SHOWN = 10;
 
 export default function OverviewPage() {
-  return <Page title="Overview" />;
+  const query = useStream(Summaries.method.watchOverview, {});
+  const [deploying] = useScopes([{ verb: "create", resource: "services" }]) ?? [];
+  const canDeploy = deploying?.everywhere || Boolean(deploying?.namespaces.length);
+  const deploy = canDeploy && (
+    <LinkButton variant="primary" icon={Rocket} href={paths.deploy()}>
+      Deploy
+    </LinkButton>
+  );
+  return (
+    <Page title="Overview" actions={deploy}>
+      <Loaded query={query} rows={8}>
+        {(overview) => <Sections overview={overview} />}
+      </Loaded>
+    </Page>
+  );
+}
+
+function Sections({ overview }: { overview: Overview }) {
+  const canDiagnose = useCan("get", "servers");
+  const { cluster } = overview;
+  return (
+    <>
+      {cluster?.recoveryHold && (
+        <Notice tone="warn" title="Scheduling is on hold">
+          <Prose text={cluster.recoveryHold} />
+        </Notice>
+      )}
+      <Problems overview={overview} />
+      <Figures overview={overview} />
+      {overview.isPartial && (
+        <p className="muted">Services, replicas and reservations cover only the namespaces that you may read.</p>
+      )}
+      <div className="columns overview-columns">
+        <div className="stack">
+          {cluster && <Servers cluster={cluster} hasQuorum={overview.freshness?.hasQuorum ?? false} />}
+          {canDiagnose && <Findings />}
+        </div>
+        <Card
+          title="Recent events"
+          flush
+          actions={
+            <LinkButton small variant="ghost" href={paths.events()}>
+              All events
+            </LinkButton>
+          }
+        >
+          <EventList events={overview.events.slice(0, EVENTS_SHOWN)} />
+        </Card>
+      </div>
+    </>
+  );
 }

@@ -100,6 +100,7 @@ fn stages_and_scratch_match_docker() {
 }
 
 #[test]
+#[ignore = "long: installs packages with both builders"]
 fn apt_packages_match_docker() {
     assert_matches_on_debian(&Case {
         dockerfile: "FROM base\n\

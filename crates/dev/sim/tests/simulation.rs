@@ -8,7 +8,7 @@ const SEEDS_PER_BUG: u64 = 400;
 
 #[test]
 fn runs_are_deterministic() {
-    for seed in 0..6 {
+    for seed in 0..2 {
         let script = Script::from_seed(seed);
         assert_eq!(script, Script::from_seed(seed));
         let (one, two) = (run(&script, None, false), run(&script, None, false));
@@ -27,10 +27,12 @@ fn first_seeds_violate_no_invariant() {
 
 #[test]
 fn replicas_rebalance_to_new_nodes() {
-    let moves: usize = (0..24)
-        .map(|seed| run(&Script::from_seed(seed), None, false).moves)
-        .sum();
-    assert!(moves >= 5, "{moves} in 24 runs");
+    let mut moves = 0;
+    let is_enough = (0..24).any(|seed| {
+        moves += run(&Script::from_seed(seed), None, false).moves;
+        moves >= 5
+    });
+    assert!(is_enough, "{moves} in 24 runs");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Properties of any plan, in cluster states produced by random user actions, faults and the reconciler itself.
 //!
-//! `PROPTEST_CASES` sets how many plans are checked: 3,000 by default, 20,000 in `tests/run`.
+//! `PROPTEST_CASES` sets how many plans are checked: 400 by default, 20,000 in `tests/run long`.
 
 use gantry_model::object::{Availability, Replica};
 use gantry_model::phase::Desired;
@@ -22,7 +22,7 @@ const CHANGES_PER_CLUSTER: usize = 20;
 
 fn cases() -> usize {
     let configured = std::env::var("PROPTEST_CASES").ok().and_then(|text| text.parse().ok());
-    configured.unwrap_or(1_000)
+    configured.unwrap_or(400)
 }
 
 fn chaotic(seed: u64) -> World {

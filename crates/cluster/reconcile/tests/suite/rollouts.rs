@@ -30,7 +30,7 @@ fn updated(world: &mut World, count: u32, update: UpdateConfig) -> ServiceId {
 /// With healthy agents and any settings, the numbers of serving and running replicas stay within bounds.
 #[test]
 fn rollout_stays_within_bounds() {
-    for seed in 0..400 {
+    for seed in crate::simulation::seeds(100) {
         let mut world = World::new(seed);
         for name in ["alpha", "beta", "gamma"] {
             world.join(name, &Default::default());

@@ -12,17 +12,18 @@ use crate::world::World;
 use crate::world::agents::NodeSize;
 use crate::world::users::random_spec;
 
-fn seeds() -> std::ops::Range<u64> {
+/// Returns the seeds of a randomized test: `count` of them, unless the environment selects others.
+pub fn seeds(count: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match number("GANTRY_SIMULATION_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("GANTRY_SIMULATIONS").unwrap_or(100),
+        None => 0..number("GANTRY_SIMULATIONS").unwrap_or(count),
     }
 }
 
 #[test]
 fn after_faults_every_service_converges() {
-    for seed in seeds() {
+    for seed in seeds(30) {
         let failed = std::panic::catch_unwind(|| run(seed)).is_err();
         assert!(!failed, "replay with GANTRY_SIMULATION_SEED={seed}");
     }

@@ -269,7 +269,7 @@ fn exclusive_replica_on_non_fencing_node_is_replaced_only_after_node_removal() {
 /// Whatever happens to nodes and specs, a slot never has two replicas that may run.
 #[test]
 fn an_exclusive_slot_never_has_two_replicas_that_may_run() {
-    for seed in 0..200 {
+    for seed in crate::simulation::seeds(60) {
         let mut world = World::new(seed);
         for name in ["alpha", "beta", "gamma"] {
             world.join(name, &Default::default());

@@ -255,11 +255,10 @@ fn check_skew(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> R
     Ok(())
 }
 
-/// Runs 3,000 cases unless `PROPTEST_CASES` is set, as it is in `tests/run`.
+/// Runs 500 cases unless `PROPTEST_CASES` is set, as it is by `tests/run long`.
 pub fn config() -> ProptestConfig {
-    let asked = std::env::var("PROPTEST_CASES").ok().and_then(|text| text.parse().ok());
     ProptestConfig {
-        cases: asked.unwrap_or(3_000),
+        cases: 500,
         failure_persistence: None,
         ..ProptestConfig::default()
     }

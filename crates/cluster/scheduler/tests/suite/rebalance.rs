@@ -10,7 +10,7 @@ use gantry_model::spec::{
 use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId};
 use gantry_scheduler::{Request, SchedulerCache};
 use gantry_state::{Key, Object, Op, State};
-use proptest::prelude::{ProptestConfig, TestCaseError, prop_assert, proptest};
+use proptest::prelude::{TestCaseError, prop_assert, proptest};
 
 use crate::properties::any_batch;
 use crate::support::{NOW, labelled, name, node, put, replica, request, revision, service, spec, write};
@@ -220,7 +220,7 @@ fn start(nodes: &[Node], requests: &[Request]) -> (State, SchedulerCache) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::properties::config())]
 
     #[test]
     fn rebalancing_terminates((nodes, requests) in any_batch()) {

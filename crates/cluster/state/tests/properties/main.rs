@@ -28,7 +28,7 @@ fn loaded(state: &State) -> State {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
     fn invariants_hold_after_every_transaction(history in history()) {

@@ -6,6 +6,7 @@ import { useEffect, useRef, useState } from "react";
 import { useCan } from "@/api/access";
 import { Badge } from "@/components/Badge";
 import { Button } from "@/components/Button";
+import { Prose } from "@/components/Prose";
 import { Empty, Loading, Notice } from "@/components/States";
 import { ContainerSelect, Toggle, useFlag } from "@/components/Tools";
 import { capitalize } from "@/format";
@@ -73,7 +74,7 @@ function Session({ namespace, replica, containers }: TerminalProps) {
       {typeof state === "object" && "message" in state && (
         <div className="terminal-problem" role="alert">
           <Notice tone="bad" title={state.message}>
-            {capitalize(state.hint)}
+            <Prose text={state.hint} />
           </Notice>
         </div>
       )}

@@ -1,0 +1,80 @@
+// The steps from a text to an applied manifest.
+//
+// **Invariant:** only a request that was planned is applied, and only while planning it again gives the same changes.
+
+import { equals } from "@bufbuild/protobuf";
+import { ManifestChangeSchema, Manifests, type ManifestReply } from "@proto/manifests_pb";
+import { useEffect, useState } from "react";
+import { call } from "@/api/client";
+import { toApiError, type ApiError } from "@/api/errors";
+import { useQuery } from "@/api/query";
+import type { Request } from "./draft";
+
+/** `replanned`: the cluster changed after the plan, so nothing was applied. */
+export type Step = "checked" | "planned" | "replanned" | "applied";
+
+/** What the server has replied to the current request. */
+export interface Review {
+  /** Undefined while the text is empty or not checked yet. */
+  result?: { step: Step; reply: ManifestReply };
+  /** The latest check, which may be of an earlier text. */
+  lastCheck?: ManifestReply;
+  error?: ApiError;
+  running?: "plan" | "apply";
+  plan: () => Promise<void>;
+  apply: () => Promise<void>;
+}
+
+const CHECK_DELAY_MS = 300;
+
+/** Kubernetes objects are written one by one, and there may be 500. */
+const TIMEOUT = { timeoutMs: 120_000 };
+
+type Outcome = Pick<Review, "result" | "error"> & { request: Request };
+
+/** Checks `request` whenever its identity changes, which also discards the plan. */
+export function useReview(request: Request): Review {
+  const settled = useSettled(request);
+  const check = useQuery(Manifests.method.check, settled.text.trim() ? settled : null, { keepPrevious: true });
+  const [outcome, setOutcome] = useState<Outcome>();
+  const [running, setRunning] = useState<Review["running"]>();
+  const current = outcome?.request === request ? outcome : undefined;
+  const isChecked = settled === request && !check.loading;
+  const checked = isChecked && check.data ? { step: "checked" as const, reply: check.data } : undefined;
+  const run = async (action: "plan" | "apply", perform: () => Promise<Review["result"]>) => {
+    setRunning(action);
+    const failed = (thrown: unknown) => ({ error: toApiError(thrown) });
+    setOutcome({ request, ...(await perform().then((result) => ({ result }), failed)) });
+    setRunning(undefined);
+  };
+  return {
+    result: current?.result ?? checked,
+    lastCheck: check.data,
+    error: current ? current.error : isChecked ? check.error : undefined,
+    running,
+    plan: () =>
+      run("plan", async () => ({ step: "planned", reply: await call(Manifests.method.plan, request, TIMEOUT) })),
+    apply: () => run("apply", () => applyAsPlanned(request, current?.result?.reply)),
+  };
+}
+
+async function applyAsPlanned(request: Request, plan: ManifestReply | undefined): Promise<Review["result"]> {
+  const reply = await call(Manifests.method.plan, request, TIMEOUT);
+  const isSame =
+    reply.changes.length === plan?.changes.length &&
+    plan.changes.every(
+      (change, index) => reply.changes[index] && equals(ManifestChangeSchema, change, reply.changes[index]),
+    );
+  if (!reply.ok || !isSame) return { step: "replanned", reply };
+  return { step: "applied", reply: await call(Manifests.method.apply, request, TIMEOUT) };
+}
+
+/** Returns `value` once it has stopped changing. */
+function useSettled<T>(value: T): T {
+  const [settled, setSettled] = useState(value);
+  useEffect(() => {
+    const timer = setTimeout(() => setSettled(value), CHECK_DELAY_MS);
+    return () => clearTimeout(timer);
+  }, [value]);
+  return settled;
+}

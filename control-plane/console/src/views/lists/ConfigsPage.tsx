@@ -1,7 +1,22 @@
-// The view Configs.
+// The configs, without their content.
 
-import { Page } from "@/components/Page";
+import { Summaries } from "@proto/summaries_pb";
+import { FileCog } from "lucide-react";
+import { DataPage } from "./DataPage";
 
 export default function ConfigsPage() {
-  return <Page title="Configs" />;
+  return (
+    <DataPage
+      method={Summaries.method.watchConfigs}
+      title="Configs"
+      description="Files and settings that containers receive from the cluster."
+      noun="configs"
+      icon={FileCog}
+      advice={
+        <>
+          Declare one in a manifest, or run <code>gantry config create</code>.
+        </>
+      }
+    />
+  );
 }

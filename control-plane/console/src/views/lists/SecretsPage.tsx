@@ -1,7 +1,22 @@
-// The view Secrets.
+// The secrets, without their values.
 
-import { Page } from "@/components/Page";
+import { Summaries } from "@proto/summaries_pb";
+import { KeyRound } from "lucide-react";
+import { DataPage } from "./DataPage";
 
 export default function SecretsPage() {
-  return <Page title="Secrets" />;
+  return (
+    <DataPage
+      method={Summaries.method.watchSecrets}
+      title="Secrets"
+      description="Their values are never sent to the console."
+      noun="secrets"
+      icon={KeyRound}
+      advice={
+        <>
+          Declare one in a manifest, or run <code>gantry secret create</code>.
+        </>
+      }
+    />
+  );
 }

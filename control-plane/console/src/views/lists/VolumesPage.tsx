@@ -1,7 +1,76 @@
-// The view Volumes.
+// The volumes of services, and the nodes that hold their data.
 
-import { Page } from "@/components/Page";
+import { Summaries, type VolumeSummary } from "@proto/summaries_pb";
+import { HardDrive } from "lucide-react";
+import { Link } from "wouter";
+import { useStream } from "@/api/query";
+import { StatusBadge } from "@/components/Badge";
+import { NamespaceSelect, Pager, ProblemsFilter, useWindow } from "@/components/Filters";
+import { paths, useParam } from "@/paths";
+import { Detailed, ListPage, Name, NAMESPACE, NONE, type List } from "./parts";
+
+const LIST: List<VolumeSummary> = {
+  title: "Volumes",
+  description: "The data of services. A replica stays on the node that holds its volume.",
+  noun: "volumes",
+  icon: HardDrive,
+  advice: "A volume is created when a replica that mounts it is placed on a node.",
+  rowKey: ({ namespace, name }) => `${namespace}/${name}`,
+  columns: [
+    { header: "Volume", cell: ({ name, volume }) => <Name>{volume?.nameOnNode || name}</Name> },
+    NAMESPACE,
+    {
+      header: "Service",
+      width: "15%",
+      optional: true,
+      cell: ({ namespace, volume }) => {
+        const service = volume?.status?.service;
+        return service ? (
+          <Link className="quiet" href={paths.service(namespace, service)}>
+            {service}
+          </Link>
+        ) : (
+          NONE
+        );
+      },
+    },
+    {
+      header: "Node",
+      width: "15%",
+      cell: ({ node }) =>
+        node ? (
+          <Link className="quiet" href={paths.node(node)}>
+            {node}
+          </Link>
+        ) : (
+          NONE
+        ),
+    },
+    {
+      header: "Status",
+      cell: ({ status }) => (
+        <Detailed detail={status?.reason}>
+          <StatusBadge status={status} />
+        </Detailed>
+      ),
+    },
+  ],
+};
 
 export default function VolumesPage() {
-  return <Page title="Volumes" />;
+  const window = useWindow();
+  const [namespace] = useParam("namespace");
+  const query = useStream(Summaries.method.watchVolumes, { namespace, window }, { keepPrevious: true });
+  return (
+    <ListPage
+      list={LIST}
+      query={query}
+      total={query.data?.total}
+      rows={({ volumes }) => volumes}
+      pager={({ total }) => <Pager window={window} total={total} />}
+    >
+      <NamespaceSelect />
+      <ProblemsFilter />
+    </ListPage>
+  );
 }

@@ -15,6 +15,8 @@ export const paths = {
   application: (namespace: string) => `/applications/${encode(namespace)}`,
   service: (namespace: string, service: string, tab?: string) =>
     `/applications/${encode(namespace)}/${encode(service)}${tab ? `/${tab}` : ""}`,
+  revision: (namespace: string, service: string, to: number, from?: number): string =>
+    withQuery(paths.service(namespace, service, "history"), { to: `${to}`, from: from?.toString() }),
   events: (namespace?: string, q?: string) => withQuery("/events", { namespace, q }),
   replica: (namespace: string, service: string, id: string, tab?: string): string =>
     paths.service(namespace, service, `replicas/${encode(id)}${tab ? `/${tab}` : ""}`),

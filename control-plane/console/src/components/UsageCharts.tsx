@@ -1,7 +1,7 @@
 // The CPU, memory and requests of the cluster, a node, an application, a service or a replica, for up to an hour.
 
 import { Usage, type ResourceHistory, type TrafficHistory, type UsageCoverage } from "@proto/usage_pb";
-import { useUsage } from "@/api/usage";
+import { useQuery } from "@/api/query";
 import { formatBytes, formatClock, formatCpu } from "@/format";
 import { useParam } from "@/paths";
 import { Chart, timesOf } from "./Chart";
@@ -18,6 +18,9 @@ export interface UsageScope {
   replica?: string;
 }
 
+/** The options for a query of `Usage`, which is repeated when the server has new values. */
+export const POLLING = { keepPrevious: true, refreshMs: (reply: { refreshAfterMs: number }) => reply.refreshAfterMs };
+
 const RANGES = [
   { value: "10m", label: "10 minutes" },
   { value: "1h", label: "1 hour" },
@@ -32,10 +35,11 @@ function UsageCard(scope: UsageScope) {
   const [range, setRange] = useParam("usage", "1h");
   const windowSeconds = range === "10m" ? 600 : 3600;
   const { namespace, service } = scope;
-  const resources = useUsage(Usage.method.getResourceHistory, { ...scope, windowSeconds });
-  const traffic = useUsage(
+  const resources = useQuery(Usage.method.getResourceHistory, { ...scope, windowSeconds }, POLLING);
+  const traffic = useQuery(
     Usage.method.getTrafficHistory,
     scope.node || scope.replica ? null : { namespace, service, windowSeconds },
+    POLLING,
   );
   return (
     <Card title="Usage" actions={<Segmented label="Period" value={range} options={RANGES} onChange={setRange} />}>
@@ -81,7 +85,7 @@ function Charts({ history, traffic }: { history: ResourceHistory; traffic: Traff
         {traffic && <TrafficCharts traffic={traffic} span={span} />}
       </div>
       {(first !== times[0] || hasGaps) && (
-        <p className="chart-notes">
+        <p className="caption">
           Measured since {formatClock(first)}. {hasGaps && "Shaded times were not measured."}
         </p>
       )}

@@ -107,16 +107,32 @@ function isolatedPoints(plot: uPlot, series: number): number[] {
   return values.flatMap((value, at) => (value != null && values[at - 1] == null && values[at + 1] == null ? [at] : []));
 }
 
+/** The width from which a gap has room for its label. */
+const GAP_LABEL_PX = 90;
+
 /** Shades the times before the first value and between values that were not measured. */
 function shadeGaps(plot: uPlot): void {
   const { ctx, bbox, data } = plot;
-  const clamp = (x: number) => Math.round(Math.min(Math.max(x, bbox.left), bbox.left + bbox.width));
-  const edge = (index: number) => (index < 0 ? bbox.left : clamp(plot.valToPos(data[0][index] ?? 0, "x", true)));
+  const clamp = (x: number) => Math.min(Math.max(x, bbox.left), bbox.left + bbox.width);
+  const isMeasured = (index: number) => data[1]?.[index] != null;
+  let left = bbox.left;
   ctx.save();
-  ctx.fillStyle = cssVariable("--neutral-soft");
-  for (let index = 0; index < data[0].length; index++) {
-    if (data[1]?.[index] != null && data[1][index - 1] != null) continue;
-    ctx.fillRect(edge(index - 1), bbox.top, edge(index) - edge(index - 1), bbox.height);
-  }
+  ctx.font = `${11 * devicePixelRatio}px ${cssVariable("--font")}`;
+  ctx.textAlign = "center";
+  Array.from(data[0]).forEach((ms, index) => {
+    if (!isMeasured(index) && index < data[0].length - 1) return;
+    const right = clamp(plot.valToPos(ms, "x", true));
+    if (!isMeasured(index) || !isMeasured(index - 1)) shade(plot, left, right - left);
+    left = right;
+  });
   ctx.restore();
+}
+
+function shade({ ctx, bbox }: uPlot, left: number, width: number): void {
+  ctx.fillStyle = cssVariable("--neutral-soft");
+  ctx.fillRect(left, bbox.top, width, bbox.height);
+  if (width < GAP_LABEL_PX * devicePixelRatio) return;
+  ctx.fillStyle = cssVariable("--text-muted");
+  ctx.textBaseline = "middle";
+  ctx.fillText("Not measured", left + width / 2, bbox.top + bbox.height / 4);
 }

@@ -1,7 +1,130 @@
-// The view Service.
+// One service. A single stream feeds the header and the rollout; every tab has its own address.
 
-import { Page } from "@/components/Page";
+import { Summaries, type ServiceDetail, type ServiceSummary } from "@proto/summaries_pb";
+import { lazy } from "react";
+import { useParams } from "wouter";
+import { useCan } from "@/api/access";
+import { useStream } from "@/api/query";
+import { StatusBadge } from "@/components/Badge";
+import { LinkButton } from "@/components/Button";
+import { useWindow, type RowWindow } from "@/components/Filters";
+import { Card, Page } from "@/components/Page";
+import { Loaded, Notice } from "@/components/States";
+import { UsageCharts } from "@/components/UsageCharts";
+import { capitalize } from "@/format";
+import { paths } from "@/paths";
+import { EventTable } from "../events/EventTable";
+import { RolloutTab } from "../rollout/RolloutTab";
+import { ServiceActions } from "./actions";
+import { crumbsOf, formatAmount, formatImage } from "./cells";
+import { ExplainButton, ExplanationNotice, isProblem, isUnsettled } from "./Explanation";
+import { NetworkTab } from "./NetworkTab";
+import { ReplicasTab } from "./ReplicasTab";
+import { ServiceTerminal } from "./ServiceTerminal";
+import { LogViewer, TabbedContent, type Tab } from "./TabbedContent";
+
+const HistoryTab = lazy(() => import("../rollout/HistoryTab"));
+
+/** The slots of one page of the time line. */
+const SLOTS_PER_PAGE = 12;
 
 export default function ServicePage() {
-  return <Page title="Service" />;
+  const { namespace = "", service = "", tab = "" } = useParams();
+  return <Service key={`${namespace}/${service}`} namespace={namespace} service={service} tab={tab} />;
+}
+
+function Service({ namespace, service, tab }: { namespace: string; service: string; tab: string }) {
+  const window = useWindow(SLOTS_PER_PAGE);
+  // The filters in the address of another tab are not for slots.
+  const slots = tab === "rollout" ? window : { limit: SLOTS_PER_PAGE };
+  const query = useStream(Summaries.method.watchService, { namespace, service, slots }, { keepPrevious: true });
+  const summary = query.error ? undefined : query.data?.summary;
+  return (
+    <Page
+      title={service}
+      crumbs={crumbsOf(namespace)}
+      badge={summary && <StatusBadge status={summary.status} />}
+      description={summary && describe(summary)}
+      actions={summary && query.data && <ServiceActions detail={query.data} summary={summary} />}
+    >
+      {summary && query.data ? (
+        <Content detail={query.data} summary={summary} tab={tab} window={window} />
+      ) : (
+        <Card flush>
+          <Loaded query={query}>{() => null}</Loaded>
+        </Card>
+      )}
+    </Page>
+  );
+}
+
+function describe({ kubernetesObject, mode, images, revision, reservation }: ServiceSummary): string {
+  const reserved = formatAmount(reservation);
+  const parts = [kubernetesObject || capitalize(mode), images.map(formatImage).join(", "), `revision ${revision}`];
+  return [...parts, reserved && `${reserved} per replica`].filter(Boolean).join(" · ");
+}
+
+function Content(props: { detail: ServiceDetail; summary: ServiceSummary; tab: string; window: RowWindow }) {
+  const { detail, summary, tab, window } = props;
+  const { namespace, name: service } = summary;
+  const containers = detail.slots[0]?.replicas.at(-1)?.containers;
+  const tabs: Tab[] = [
+    {
+      id: "",
+      label: "Replicas",
+      allowed: useCan("watch", "replicas", namespace),
+      content: <ReplicasTab service={summary} />,
+    },
+    { id: "rollout", label: "Rollout", allowed: true, content: <RolloutTab {...{ detail, summary, window }} /> },
+    { id: "history", label: "History", allowed: true, content: <HistoryTab {...{ detail, summary }} /> },
+    {
+      id: "usage",
+      label: "Usage",
+      allowed: useCan("get", "metrics", namespace),
+      content: <UsageCharts scope={{ namespace, service }} />,
+    },
+    { id: "network", label: "Network", allowed: true, content: <NetworkTab detail={detail} /> },
+    {
+      id: "events",
+      label: "Events",
+      allowed: useCan("watch", "events", namespace),
+      content: <EventTable namespace={namespace} service={service} />,
+    },
+    {
+      id: "logs",
+      label: "Logs",
+      allowed: useCan("get", "replicas/log", namespace),
+      content: <LogViewer {...{ namespace, service, containers }} />,
+    },
+    {
+      id: "terminal",
+      label: "Terminal",
+      allowed: useCan("create", "replicas/exec", namespace),
+      content: <ServiceTerminal service={summary} />,
+    },
+  ];
+  return (
+    <TabbedContent tabs={tabs} current={tab} hrefOf={(id) => paths.service(namespace, service, id)}>
+      {tab === "" && <Attention service={summary} />}
+    </TabbedContent>
+  );
+}
+
+/** Explains a service that is not as desired. */
+function Attention({ service }: { service: ServiceSummary }) {
+  const { namespace, name, status, isRollingOut } = service;
+  const subject = { namespace, object: name, name, status };
+  if (isProblem(status)) return <ExplanationNotice {...subject} />;
+  if (!isUnsettled(status)) return null;
+  const watch = isRollingOut && (
+    <LinkButton small href={paths.service(namespace, name, "rollout")}>
+      Watch the rollout
+    </LinkButton>
+  );
+  return (
+    <Notice
+      title={capitalize(status?.reason || status?.label || "")}
+      actions={watch || <ExplainButton {...subject} />}
+    />
+  );
 }

@@ -1,70 +1,17 @@
-// The event history of the cluster, newest first.
+// The event history of the cluster.
 
-import { Summaries, type EventSummary } from "@proto/summaries_pb";
-import { Activity } from "lucide-react";
-import { useStream } from "@/api/query";
-import { NamespaceSelect, Pager, ProblemsFilter, SearchInput, useWindow } from "@/components/Filters";
-import { Card, Page } from "@/components/Page";
-import { Empty, Loaded } from "@/components/States";
-import { Table, type Column } from "@/components/Table";
-import { Time } from "@/components/Time";
+import { NamespaceSelect } from "@/components/Filters";
+import { Page } from "@/components/Page";
 import { useParam } from "@/paths";
-import { EventKind, EventObject } from "./EventList";
-
-const COLUMNS: Column<EventSummary>[] = [
-  {
-    header: "Time",
-    width: "92px",
-    cell: ({ event }) => (
-      <span className="muted">
-        <Time ms={event?.atMs} />
-      </span>
-    ),
-  },
-  { header: "Object", width: "26%", cell: ({ event }) => <EventObject object={event?.object ?? ""} /> },
-  { header: "Event", width: "180px", optional: true, cell: (summary) => <EventKind summary={summary} /> },
-  { header: "Message", wrap: true, cell: ({ event }) => event?.message },
-  {
-    header: "User",
-    width: "120px",
-    optional: true,
-    cell: ({ event }) => <span className="muted">{event?.actor}</span>,
-  },
-];
+import { EventTable } from "./EventTable";
 
 export default function EventsPage() {
   const [namespace] = useParam("namespace");
-  const window = useWindow();
-  const query = useStream(Summaries.method.watchEventSummaries, { namespace, window }, { keepPrevious: true });
-  const isFiltered = window.search || window.onlyProblems || namespace;
-  const empty = (
-    <Empty icon={Activity} title={isFiltered ? "No events match" : "No events yet"}>
-      The cluster keeps its last 10,000 events.
-    </Empty>
-  );
   return (
     <Page title="Events">
-      <div className="toolbar">
-        <SearchInput label="Search events" />
+      <EventTable namespace={namespace}>
         <NamespaceSelect />
-        <ProblemsFilter />
-      </div>
-      <Card flush>
-        <Loaded query={query} rows={8}>
-          {({ events, total }) => (
-            <>
-              <Table
-                label="Events"
-                columns={COLUMNS}
-                rows={events}
-                rowKey={({ event }) => `${event?.sequence}`}
-                empty={empty}
-              />
-              <Pager window={window} total={total} />
-            </>
-          )}
-        </Loaded>
-      </Card>
+      </EventTable>
     </Page>
   );
 }

@@ -16,7 +16,16 @@ import { Code } from "@connectrpc/connect";
 import type { Freshness } from "@proto/summaries_pb";
 import { useCallback, useEffect, useRef, useState } from "react";
 import { call, openStream } from "./client";
-import { backoffMs, recoveries, reportCurrent, reportFreshness, reportInterrupted, sleep, visible } from "./connection";
+import {
+  backoffMs,
+  hasQuorum,
+  recoveries,
+  reportCurrent,
+  reportFreshness,
+  reportInterrupted,
+  sleep,
+  visible,
+} from "./connection";
 import { CLOSED, SILENT, toApiError, type ApiError } from "./errors";
 import { checkSession } from "./session";
 import { useStore } from "./store";
@@ -83,6 +92,8 @@ export function useStream<I extends DescMessage, O extends DescMessage>(
       }
     } finally {
       clearTimeout(timer);
+      // The next view may have no summary that would report the return of the quorum.
+      if (signal.aborted) hasQuorum.set(true);
     }
     throw CLOSED;
   });

@@ -1,7 +1,7 @@
 // The frame around every view.
 
 import { Compass } from "lucide-react";
-import { Suspense, useEffect, useRef } from "react";
+import { useEffect, useRef, useState, type ComponentType } from "react";
 import { Route, Router, Switch, useLocation } from "wouter";
 import { session, UserContext } from "@/api/session";
 import { useStore } from "@/api/store";
@@ -12,7 +12,7 @@ import { Toasts } from "@/components/Toasts";
 import { Banner } from "./Banner";
 import { ErrorBoundary } from "./ErrorBoundary";
 import { Login } from "./Login";
-import { VIEWS } from "./routes";
+import { VIEWS, type View } from "./routes";
 import { Sidebar } from "./Sidebar";
 
 /** The console. */
@@ -36,13 +36,13 @@ export function App() {
 
 function Frame() {
   const [path] = useLocation();
+  const [firstPath] = useState(path);
   const main = useRef<HTMLElement>(null);
   useEffect(() => {
     scrollTo(0, 0);
     // The link that was followed is gone, so keyboard use continues in the new view.
-    if (document.activeElement === document.body && hasNavigated) main.current?.focus({ preventScroll: true });
-    hasNavigated = true;
-  }, [path]);
+    if (document.activeElement === document.body && path !== firstPath) main.current?.focus({ preventScroll: true });
+  }, [path, firstPath]);
   useEffect(() => {
     addEventListener("keydown", focusSearch);
     return () => removeEventListener("keydown", focusSearch);
@@ -64,21 +64,37 @@ function Frame() {
   );
 }
 
-let hasNavigated = false;
-
 function Views() {
   return (
-    <Suspense fallback={<Loading />}>
-      <Switch>
-        {VIEWS.map(({ pattern, component: View }) => (
-          <Route key={pattern} path={pattern}>
-            <View />
-          </Route>
-        ))}
-        <Route component={NotFound} />
-      </Switch>
-    </Suspense>
+    <Switch>
+      {VIEWS.map((view) => (
+        <Route key={view.pattern} path={view.pattern}>
+          <LazyView view={view} />
+        </Route>
+      ))}
+      <Route component={NotFound} />
+    </Switch>
   );
+}
+
+const loadedViews = new Map<View, ComponentType>();
+
+/** Like `lazy`, whose fallback React keeps for at least 300 ms. */
+function LazyView({ view }: { view: View }) {
+  const [outcome, setOutcome] = useState<{ error?: unknown }>();
+  useEffect(() => {
+    if (loadedViews.has(view)) return;
+    view
+      .load()
+      .then((module) => loadedViews.set(view, module.default))
+      .then(
+        () => setOutcome({}),
+        (error) => setOutcome({ error }),
+      );
+  }, [view]);
+  if (outcome?.error) throw outcome.error;
+  const Component = loadedViews.get(view);
+  return Component ? <Component /> : <Loading />;
 }
 
 function NotFound() {

@@ -15,38 +15,38 @@ import {
   Users,
   type LucideIcon,
 } from "lucide-react";
-import { lazy, type ComponentType } from "react";
+import type { ComponentType } from "react";
 import type { Permission } from "@/api/access";
 
 /** A view, which reads the parameters of its pattern with `useParams`. */
 export interface View {
   pattern: string;
-  component: ComponentType;
+  load: () => Promise<{ default: ComponentType }>;
 }
 
 export const VIEWS: View[] = [
-  { pattern: "/", component: lazy(() => import("@/views/overview/OverviewPage")) },
-  { pattern: "/events", component: lazy(() => import("@/views/events/EventsPage")) },
-  { pattern: "/nodes", component: lazy(() => import("@/views/nodes/NodesPage")) },
-  { pattern: "/nodes/:node/:tab?", component: lazy(() => import("@/views/nodes/NodePage")) },
-  { pattern: "/applications", component: lazy(() => import("@/views/applications/ApplicationsPage")) },
-  { pattern: "/applications/:namespace", component: lazy(() => import("@/views/applications/ApplicationPage")) },
+  { pattern: "/", load: () => import("@/views/overview/OverviewPage") },
+  { pattern: "/events", load: () => import("@/views/events/EventsPage") },
+  { pattern: "/nodes", load: () => import("@/views/nodes/NodesPage") },
+  { pattern: "/nodes/:node/:tab?", load: () => import("@/views/nodes/NodePage") },
+  { pattern: "/applications", load: () => import("@/views/applications/ApplicationsPage") },
+  { pattern: "/applications/:namespace", load: () => import("@/views/applications/ApplicationPage") },
   {
     pattern: "/applications/:namespace/:service/replicas/:replica/:tab?",
-    component: lazy(() => import("@/views/applications/ReplicaPage")),
+    load: () => import("@/views/applications/ReplicaPage"),
   },
   {
     pattern: "/applications/:namespace/:service/:tab?",
-    component: lazy(() => import("@/views/applications/ServicePage")),
+    load: () => import("@/views/applications/ServicePage"),
   },
-  { pattern: "/deploy", component: lazy(() => import("@/views/deploy/DeployPage")) },
-  { pattern: "/images", component: lazy(() => import("@/views/lists/ImagesPage")) },
-  { pattern: "/volumes", component: lazy(() => import("@/views/lists/VolumesPage")) },
-  { pattern: "/routes", component: lazy(() => import("@/views/lists/RoutesPage")) },
-  { pattern: "/configs", component: lazy(() => import("@/views/lists/ConfigsPage")) },
-  { pattern: "/secrets", component: lazy(() => import("@/views/lists/SecretsPage")) },
-  { pattern: "/users", component: lazy(() => import("@/views/lists/UsersPage")) },
-  { pattern: "/audit", component: lazy(() => import("@/views/lists/AuditPage")) },
+  { pattern: "/deploy", load: () => import("@/views/deploy/DeployPage") },
+  { pattern: "/images", load: () => import("@/views/lists/ImagesPage") },
+  { pattern: "/volumes", load: () => import("@/views/lists/VolumesPage") },
+  { pattern: "/routes", load: () => import("@/views/lists/RoutesPage") },
+  { pattern: "/configs", load: () => import("@/views/lists/ConfigsPage") },
+  { pattern: "/secrets", load: () => import("@/views/lists/SecretsPage") },
+  { pattern: "/users", load: () => import("@/views/lists/UsersPage") },
+  { pattern: "/audit", load: () => import("@/views/lists/AuditPage") },
 ];
 
 /** An entry of the navigation. It is offered if the user has its permission in any namespace. */

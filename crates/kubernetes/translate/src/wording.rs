@@ -3,6 +3,8 @@
 //! **Invariant:** no hint names a setting that a manifest does not have. The messages of agents are not rewritten, because they contain
 //! the output of programs.
 
+use std::borrow::Cow;
+
 use gantry_model::ApiError;
 use gantry_model::explain::Explanation;
 use gantry_model::object::{Replica, Service, StopCause};
@@ -151,10 +153,13 @@ fn terms(text: &str) -> String {
     let words = text.split_inclusive(is_separator).map(|piece| {
         let word = piece.trim_end_matches(is_separator);
         match claim_of(word) {
-            Some((_, claim)) => format!("claim {claim}{}", &piece[word.len()..]),
-            None => piece.to_string(),
+            Some((_, claim)) => Cow::Owned(format!("claim {claim}{}", &piece[word.len()..])),
+            None => Cow::Borrowed(piece),
         }
     });
-    let replace = |text: String, (native, term): &(&str, &str)| text.replace(native, term);
+    let replace = |text: String, (native, term): &(&str, &str)| match text.contains(native) {
+        true => text.replace(native, term),
+        false => text,
+    };
     TERMS.iter().fold(words.collect(), replace)
 }

@@ -233,6 +233,20 @@ async fn another_server_continues_lists_and_watches() {
     first.read(&format!("{MAPS}/a")).await.expect(200);
 }
 
+/// Helm stores a release in one Secret, and those of charts with large definitions approach the limit.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_config_map_or_secret_holds_one_mebibyte() {
+    let cluster = Cluster::start(1).await;
+    for (kind, field) in [("ConfigMap", "data"), ("Secret", "stringData")] {
+        let url = MAPS.replace("configmap", &kind.to_lowercase());
+        for (bytes, code) in [((1 << 20) + 1, 422), (1 << 20, 201)] {
+            let mut object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "large"}});
+            object[field] = json!({"a": "x".repeat(bytes)});
+            cluster.admin().post(&url, &object).await.expect(code);
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_from_a_discarded_version_fails_with_410() {
     let cluster = Cluster::start(1).await;

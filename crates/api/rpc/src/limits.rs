@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tonic::transport::Channel;
 
-/// Maximum request size. A manifest with all its configs and secrets (at most 1000 KiB each) fits many times over, and
+/// Maximum request size. A manifest with all its configs and secrets (at most 1 MiB each) fits many times over, and
 /// a server that receives many at once stays within its memory.
 pub const REQUEST_BYTES_MAX: usize = 16 << 20;
 

@@ -183,9 +183,9 @@ fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resou
     if kind == DataKind::Config && args.data_type.is_some() {
         return Err(ApiError::new(ErrorCode::Invalid, "--type", "only a secret has a type"));
     }
-    let mut data = read_keys(&args.from_file, kind)?;
+    let mut data = read_keys(&args.from_file)?;
     if let Some(path) = &args.file {
-        data.insert(DEFAULT_DATA_KEY.to_string(), read(path, kind)?);
+        data.insert(DEFAULT_DATA_KEY.to_string(), read(path)?);
     }
     let object = DataObject {
         data_type: args.data_type.clone().unwrap_or_default(),
@@ -212,14 +212,14 @@ fn edit(resource: &mut Resource, kind: DataKind, args: &UpdateArgs) -> Result<()
         let Some(content) = data.values_mut().next().filter(|_| count == 1) else {
             return Err(invalid("does not have exactly one key").hint("use --from-file KEY=FILE"));
         };
-        *content = read(path, kind)?;
+        *content = read(path)?;
     }
     for key in &args.remove_key {
         if data.remove(key).is_none() {
             return Err(invalid(&format!("has no key '{key}'")));
         }
     }
-    data.extend(read_keys(&args.from_file, kind)?);
+    data.extend(read_keys(&args.from_file)?);
     // A changed copy of a shared object is the project's own, which the next apply must not overwrite.
     let is_changed = data != *stored.data;
     let object = DataObject {
@@ -236,28 +236,28 @@ fn edit(resource: &mut Resource, kind: DataKind, args: &UpdateArgs) -> Result<()
 }
 
 /// Reads the files of `--from-file` options.
-fn read_keys(entries: &[String], kind: DataKind) -> Result<BTreeMap<String, Bytes64>, ApiError> {
+fn read_keys(entries: &[String]) -> Result<BTreeMap<String, Bytes64>, ApiError> {
     let mut data = BTreeMap::new();
     for entry in entries {
         let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, format!("--from-file {entry}"), reason);
         let (key, path) = entry.split_once('=').ok_or_else(|| invalid("expected KEY=FILE"))?;
-        if data.insert(key.to_string(), read(path, kind)?).is_some() {
+        if data.insert(key.to_string(), read(path)?).is_some() {
             return Err(invalid("the key is given twice"));
         }
     }
     Ok(data)
 }
 
-fn read(path: &str, kind: DataKind) -> Result<Bytes64, ApiError> {
+fn read(path: &str) -> Result<Bytes64, ApiError> {
     let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, format!("file {path}"), reason);
     let source: Box<dyn Read> = match path {
         "-" => Box::new(std::io::stdin()),
         _ => Box::new(std::fs::File::open(path).map_err(|error| invalid(error.to_string()))?),
     };
     let mut content = Vec::new();
-    let result = source.take(kind.size_max() as u64 + 1).read_to_end(&mut content);
-    if result.map_err(|error| invalid(error.to_string()))? > kind.size_max() {
-        return Err(invalid(format!("exceeds the limit of {} bytes", kind.size_max())));
+    let result = source.take(DataKind::BYTES_MAX as u64 + 1).read_to_end(&mut content);
+    if result.map_err(|error| invalid(error.to_string()))? > DataKind::BYTES_MAX {
+        return Err(invalid(format!("exceeds the limit of {} bytes", DataKind::BYTES_MAX)));
     }
     Ok(Bytes64(content))
 }

@@ -56,7 +56,7 @@ pub const ENV_VALUES_BYTES_MAX: usize = 4 * ENV_FILE_BYTES_MAX;
 pub const DOCUMENTS_MAX: usize = 100;
 
 const _: () = assert!(
-    gantry_model::spec::DataKind::Config.size_max() * 4 < DOCUMENT_BYTES_MAX,
+    gantry_model::spec::DataKind::BYTES_MAX * 4 < DOCUMENT_BYTES_MAX,
     "several configs of the maximum size must fit inline"
 );
 const _: () = assert!(

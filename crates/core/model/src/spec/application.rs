@@ -101,14 +101,8 @@ pub enum DataKind {
 }
 
 impl DataKind {
-    /// Returns the maximum size in bytes: 1000 KiB for a config and 500 KiB for a secret, as in Swarm.
-    #[must_use]
-    pub const fn size_max(self) -> usize {
-        match self {
-            Self::Config => 1000 * 1024,
-            Self::Secret => 500 * 1024,
-        }
-    }
+    /// Maximum size of the values of a config or secret in bytes, as in Kubernetes. Helm stores a whole release in one secret.
+    pub const BYTES_MAX: usize = 1 << 20;
 }
 
 /// A config or secret of an application.

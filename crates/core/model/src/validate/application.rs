@@ -49,16 +49,13 @@ fn declarations(root: Field<'_>, application: &Application) {
         check_labels(volumes.key(name.as_str()).key("labels"), &volume.labels);
     }
     distinct_from_slots(volumes, application);
-    for (key, kind, all) in [
-        ("configs", DataKind::Config, &application.configs),
-        ("secrets", DataKind::Secret, &application.secrets),
-    ] {
+    for (key, all) in [("configs", &application.configs), ("secrets", &application.secrets)] {
         let at = root.key(key);
         at.count(all.len(), DECLARATIONS_MAX);
         for (name, data) in all {
             let at = at.key(name.as_str());
             let bytes = data.content.as_ref().map_or(0, |content| content.0.len());
-            at.key("content").length(bytes, kind.size_max());
+            at.key("content").length(bytes, DataKind::BYTES_MAX);
             check_labels(at.key("labels"), &data.labels);
         }
     }

@@ -201,7 +201,10 @@ fn check_data(at: Field<'_>, kind: DataKind, object: &DataObject) {
             check_data_key(at.key(key), key);
         }
     }
-    at.length(object.data.values().map(|value| value.0.len()).sum(), kind.size_max());
+    at.length(
+        object.data.values().map(|value| value.0.len()).sum(),
+        DataKind::BYTES_MAX,
+    );
 }
 
 /// A key becomes a file name, so it must not be able to leave its directory.

@@ -109,12 +109,12 @@ fn content(at: &Cursor<'_>, kind: Kind, external: bool, context: Option<&Context
         _ => return Some(None),
     };
     let Some(bytes) = bytes else { return Some(None) };
-    if bytes.len() > kind.size_max() {
+    if bytes.len() > DataKind::BYTES_MAX {
         let message = format!(
             "the {} is {} bytes, which exceeds the limit of {}",
             kind_name(kind),
             bytes.len(),
-            kind.size_max()
+            DataKind::BYTES_MAX
         );
         let help = "put large files into the image or a volume".to_string();
         at.deferring().error_key(message, Some(help));

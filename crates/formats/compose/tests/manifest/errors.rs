@@ -584,13 +584,13 @@ fn configs_and_secrets_need_exactly_one_source() {
 
 #[test]
 fn secret_content_is_never_shown() {
-    let content = "hunter2".repeat(80_000);
+    let content = "hunter2".repeat(160_000);
     let text = format!("services: {{a: {{image: i, secrets: [s]}}}}\nsecrets:\n  s:\n    content: {content}\n");
     let loaded = super::common::load_texts(&[&text]);
     assert_eq!(
         loaded.diagnostics.iter().map(super::common::line).collect::<Vec<_>>(),
         [
-            "error 3:3 secrets.s: the secret is 560000 bytes, which exceeds the limit of 512000 (put large files \
+            "error 3:3 secrets.s: the secret is 1120000 bytes, which exceeds the limit of 1048576 (put large files \
              into the image or a volume)"
         ]
     );

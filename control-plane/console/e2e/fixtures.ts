@@ -15,7 +15,7 @@ export function env(name: string): string {
 
 /** Runs the CLI as an admin, and returns its output. */
 export function gantry(args: string[], input?: string): string {
-  return execFileSync(env("GANTRY"), args, { input, encoding: "utf8" });
+  return execFileSync(env("GANTRY"), args, { input, encoding: "utf8", stdio: "pipe" });
 }
 
 interface Options {

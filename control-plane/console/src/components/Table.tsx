@@ -1,7 +1,8 @@
 // A table that renders only the rows in sight.
 
 import { useVirtualizer } from "@tanstack/react-virtual";
-import { useRef, type ReactNode } from "react";
+import { useEffect, useRef, type ReactNode } from "react";
+import { useSearch } from "wouter";
 
 /** One column of a table. */
 export interface Column<Row> {
@@ -49,6 +50,9 @@ function VirtualTable<Row>({ label, columns, rows, rowKey }: TableProps<Row>) {
     overscan: OVERSCAN_ROWS,
     initialRect: { width: innerWidth, height: innerHeight },
   });
+  // Another page or search starts at the top.
+  const search = useSearch();
+  useEffect(() => void scroller.current?.scrollTo(0, 0), [search]);
   const items = virtualizer.getVirtualItems();
   return (
     <div className="table-scroller" ref={scroller} tabIndex={0} role="group" aria-label={label}>

@@ -21,12 +21,12 @@ const COLUMNS: Column<EventSummary>[] = [
       </span>
     ),
   },
-  { header: "Object", width: "26%", cell: ({ event }) => <EventObject object={event?.object ?? ""} /> },
+  { header: "Object", width: "22%", cell: ({ event }) => <EventObject object={event?.object ?? ""} /> },
   { header: "Event", width: "180px", optional: true, cell: (summary) => <EventKind summary={summary} /> },
   { header: "Message", wrap: true, cell: ({ event }) => event?.message },
   {
     header: "User",
-    width: "120px",
+    width: "170px",
     optional: true,
     cell: ({ event }) => <span className="muted">{event?.actor}</span>,
   },

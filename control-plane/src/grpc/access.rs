@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::sync::Arc;
+use std::time::Duration;
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_leader::admission::{Decision, resources};
@@ -21,6 +22,9 @@ use crate::context::Context;
 
 /// Maximum lifetime of a user's token.
 const TOKEN_TTL_MAX: DurationMs = DurationMs::secs(365 * 24 * 3600);
+
+/// How long a question about the caller waits for a quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum length of a search, as for the summaries.
 const SEARCH_BYTES_MAX: usize = 256;
@@ -102,9 +106,18 @@ impl AccessService {
         Ok(response)
     }
 
+    /// Returns a linearizable view, or without a quorum the local state, so that the console can still be opened to show the
+    /// outage. The replies that use it grant nothing.
+    async fn latest_known(&self) -> State {
+        match tokio::time::timeout(QUORUM_TIMEOUT, self.context.raft.linearizable()).await {
+            Ok(Ok(state)) => state,
+            Ok(Err(_)) | Err(_) => self.context.raft.state(),
+        }
+    }
+
     async fn describe_caller(&self) -> Result<api::WhoAmIResponse, ApiError> {
         let call = caller()?;
-        let state = self.context.raft.linearizable().await?;
+        let state = self.latest_known().await;
         let namespaces = Authorizer::new(state.rbac()).namespaces(&call.principal);
         Ok(api::WhoAmIResponse {
             user: call.principal.name.clone(),
@@ -121,6 +134,8 @@ impl AccessService {
         // An admin's permissions do not depend on the state, so its deployments skip the read-index round.
         let state = if is_caller && call.principal.is_in(GROUP_MASTERS) {
             self.context.raft.state()
+        } else if is_caller {
+            self.latest_known().await
         } else {
             self.context.raft.linearizable().await?
         };

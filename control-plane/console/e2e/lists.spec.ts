@@ -25,7 +25,10 @@ test.beforeAll(() => {
   gantry(["user", "add", "lena", "--role", "edit", "--group", "auditors", "-n", "listed"]);
 });
 
-test.afterAll(() => void gantry(["delete", "-n", "listed", "--all", "--volumes"]));
+test.afterAll(() => {
+  gantry(["user", "rm", "lena"]);
+  gantry(["delete", "-n", "listed", "--all"]);
+});
 
 /** Collects the text of every response, including streams that never end. */
 async function recordResponses(page: Page): Promise<() => string> {

@@ -12,7 +12,7 @@ const talker = () => ({
   image: env("CONSOLE_IMAGE"),
   command: ["sh", "-c", script],
   stop_grace_period: "0s",
-  deploy: { replicas: 2 },
+  deploy: { replicas: 2, update_config: { monitor: "1ms" } },
 });
 
 /** Sends the output of a command to the log of the first replica. */

@@ -43,7 +43,7 @@ test("a Compose file is corrected, planned, applied and pruned", async ({ page }
   await expect(review(page)).toContainText("Applied: 2 created");
 
   await write(page, manifest("one"));
-  await page.getByLabel("Delete services that are not in the manifest").check();
+  await page.getByLabel("Delete services not in the manifest").check();
   await plan(page, "1 to delete");
   await expectAccessible(page);
   // The plan does not cover this service, so it must not be pruned.

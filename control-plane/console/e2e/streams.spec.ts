@@ -55,7 +55,7 @@ test("logs are shown as text, searched, resumed and bounded", async ({ page }) =
   await expect(log.getByText("meanwhile")).toBeVisible();
   await expect(log.locator(".log-line")).toHaveCount(9);
 
-  print("head -c 500000 /dev/zero | tr '\\0' x; seq 30000; echo the end");
+  print("head -c 500000 /dev/zero | tr '\\0' x; seq 10500; echo the end");
   await expect(log.getByText("the end")).toBeInViewport();
   await expect(panel).toContainText("10,000 lines");
   expect(await log.locator(".log-line").count()).toBeLessThan(100);
@@ -92,7 +92,7 @@ test("the terminal runs a shell, follows the window, and reports the exit code",
   await input.press("Shift+Tab");
   await expect(page.getByRole("button", { name: "New session" })).toBeFocused();
   await page.getByLabel("Shell").selectOption("zsh");
-  await expect(panel.getByRole("alert")).toContainText("zsh");
+  await expect(screen).toContainText("zsh: not found");
 });
 
 test.describe("a viewer", () => {

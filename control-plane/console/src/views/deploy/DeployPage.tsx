@@ -125,7 +125,7 @@ function ComposeOptions() {
         <textarea
           rows={3}
           value={variables}
-          placeholder="NAME=value, one per line, without quotes"
+          placeholder="NAME=value, one per line"
           spellCheck={false}
           autoComplete="off"
           onChange={(event) => edit({ variables: event.target.value })}
@@ -143,7 +143,7 @@ function ComposeOptions() {
         </label>
         <label className="row">
           <input type="checkbox" checked={prune} onChange={(event) => edit({ prune: event.target.checked })} />
-          Delete services that are not in the manifest
+          Delete services not in the manifest
         </label>
       </div>
     </div>

@@ -81,30 +81,47 @@ export function Changes({ reply, isApplied }: { reply: ManifestReply; isApplied:
     <ul className="list changes" aria-label="Changes">
       {rows.map(({ change, tone, planned, applied }, index) => (
         <li key={index}>
-          <span className="action">
+          <div className="row">
             <Badge tone={tone}>{isApplied ? applied : planned}</Badge>
-          </span>
-          <div className="grow">
-            <div className="row">
-              <span className="grow">
-                <span className="muted">{capitalize(change.kind)}</span>{" "}
-                <strong>
-                  {reply.namespaces.length > 1 && change.namespace ? `${change.namespace}/${change.name}` : change.name}
-                </strong>
-              </span>
-              {isApplied ? <ServiceLink change={change} /> : change.rollout && <Badge>Replaces replicas</Badge>}
-            </div>
-            {change.action === Action.KEPT && <p className="muted">It is not in the manifest.</p>}
-            {change.details.length > 0 && (
-              <pre className="details">{change.details.join("\n").replaceAll(" -> ", " → ")}</pre>
-            )}
-            {change.kind === "service" && (
-              <Placements placements={reply.placements.filter(({ service }) => service === change.name)} />
+            <span className="grow">
+              <span className="muted">{capitalize(change.kind)}</span>{" "}
+              <strong>
+                {reply.namespaces.length > 1 && change.namespace ? `${change.namespace}/${change.name}` : change.name}
+              </strong>
+            </span>
+            {change.action === Action.KEPT && <span className="muted">Not in the manifest</span>}
+            {isApplied ? (
+              <ServiceLink change={change} />
+            ) : (
+              change.rollout && <span className="muted">Replaces replicas</span>
             )}
           </div>
+          {change.details.length > 0 && <div className="details mono">{change.details.map(toDetail)}</div>}
+          {change.kind === "service" && (
+            <Placements placements={reply.placements.filter(({ service }) => service === change.name)} />
+          )}
         </li>
       ))}
     </ul>
+  );
+}
+
+/** Colours the parts of `FIELD: OLD -> NEW` or `FIELD: VALUE`. */
+function toDetail(detail: string, index: number) {
+  const [, field = "", value = detail] = /^(\S+: )(.*)$/s.exec(detail) ?? [];
+  const [before, after, ...rest] = value.split(" -> ");
+  const isChange = after !== undefined && rest.length === 0;
+  return (
+    <p key={index}>
+      <span className="muted">{field}</span>
+      {isChange ? (
+        <>
+          <span className="tone-bad toned">{before}</span> → <span className="tone-ok toned">{after}</span>
+        </>
+      ) : (
+        value
+      )}
+    </p>
   );
 }
 
@@ -139,7 +156,7 @@ function Placements({ placements }: { placements: PlannedPlacement[] }) {
         .filter(({ node }) => !node)
         .map(({ count, reason }) => (
           <p key={reason} className="tone-warn toned">
-            {plural(count, "replica")} would stay pending: {reason}
+            {plural(count, "replica")} would not start yet: {reason}
           </p>
         ))}
     </>

@@ -147,7 +147,7 @@ function DeletionDialog({
       onConfirm={async () => onConfirm()}
       onClose={onClose}
     >
-      <p>They are not in the manifest. The replicas of a deleted service are stopped; its volumes are kept.</p>
+      <p>Deleting a service stops its replicas. Its volumes are kept.</p>
       <ul>
         {deletions.map(({ kind, namespace, name }) => (
           <li key={`${kind} ${name}`}>

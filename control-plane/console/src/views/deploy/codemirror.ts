@@ -65,6 +65,15 @@ const theme = EditorView.theme({
   ".cm-panel.cm-search [name=close]": { color: "var(--text-muted)" },
 });
 
+/** When Chromium itself replaces a selection, it adds a `style` attribute, which violates the content security policy. */
+const replaceSelection = EditorView.domEventHandlers({
+  beforeinput({ inputType, data }, view) {
+    if (inputType !== "insertText" || !data || view.state.selection.main.empty) return false;
+    view.dispatch(view.state.replaceSelection(data), { userEvent: "input.type", scrollIntoView: true });
+    return true;
+  },
+});
+
 /** Everything but the listeners. Tab indents; Escape followed by Tab leaves the editor. */
 export const EXTENSIONS = [
   EditorView.cspNonce.of(STYLE_NONCE),
@@ -77,6 +86,7 @@ export const EXTENSIONS = [
   history(),
   search({ top: true }),
   keymap.of([...defaultKeymap, ...historyKeymap, ...searchKeymap, indentWithTab]),
+  replaceSelection,
   yaml(),
   syntaxHighlighting(highlighting),
   theme,

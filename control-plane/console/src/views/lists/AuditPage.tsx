@@ -36,6 +36,7 @@ const LIST: List<AuditRecord> = {
   noun: "records",
   icon: ScrollText,
   advice: "A record appears when a user changes something.",
+  isWide: true,
   rowKey: ({ sequence }) => `${sequence}`,
   columns: [
     {
@@ -54,7 +55,7 @@ const LIST: List<AuditRecord> = {
     },
     {
       header: "Action",
-      width: "26%",
+      width: "22%",
       cell: ({ verb, resource, method }) => (
         <Detailed detail={method.replace("gantry.api.v1.", "")}>
           {verb} {resource}

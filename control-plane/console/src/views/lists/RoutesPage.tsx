@@ -42,6 +42,7 @@ const LIST: List<RouteSummary> = {
       Add <code>x-gantry.ingress</code> to a Compose service, or deploy a Kubernetes Ingress.
     </>
   ),
+  isWide: true,
   rowKey: (route) => `${route.namespace}/${route.name} ${addressOf(route)}`,
   columns: [
     { header: "Host and path", cell: (route) => <Name>{addressOf(route)}</Name> },

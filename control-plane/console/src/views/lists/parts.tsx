@@ -26,6 +26,8 @@ export interface List<Row> {
   icon: LucideIcon;
   /** How a first row comes about. */
   advice: ReactNode;
+  /** Scrolls sideways on a narrow screen, because too few of its columns are optional. */
+  isWide?: boolean;
   columns: Column<Row>[];
   rowKey: (row: Row) => string;
 }
@@ -59,7 +61,7 @@ export function ListPage<Data, Row>({ list, query, rows, pager, total, children 
         <SearchInput label={`Search ${noun}`} />
         {children}
       </div>
-      <Card flush>
+      <Card flush className={list.isWide ? "wide-list" : undefined}>
         <Loaded query={query}>
           {(data) => (
             <>

@@ -149,5 +149,5 @@ const SERIES = 8;
 /** Gives consecutive slots different colours, and a replica the same one on every visit. */
 function colorOf(replica: string): CSSProperties {
   const sum = [...replica].reduce((total, character) => total + character.charCodeAt(0), 0);
-  return { color: `color-mix(in srgb, var(--series-${(sum % SERIES) + 1}) 62%, var(--text))` };
+  return { "--series": `var(--series-${(sum % SERIES) + 1})` } as CSSProperties;
 }

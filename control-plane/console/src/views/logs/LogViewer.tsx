@@ -191,14 +191,16 @@ function Following({ log, isPaused, onPause, onFollow, children }: FollowingProp
           Reconnect
         </Button>
       )}
-      <Button
-        small
-        variant={isPaused ? "primary" : "default"}
-        icon={isPaused ? ArrowDownToLine : Pause}
-        onClick={isPaused ? onFollow : onPause}
-      >
-        {isPaused ? "Follow" : "Pause"}
-      </Button>
+      {(isPaused || !log.ended) && (
+        <Button
+          small
+          variant={isPaused ? "primary" : "default"}
+          icon={isPaused ? ArrowDownToLine : Pause}
+          onClick={isPaused ? onFollow : onPause}
+        >
+          {isPaused ? "Follow" : "Pause"}
+        </Button>
+      )}
     </>
   );
 }

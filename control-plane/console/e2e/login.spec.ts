@@ -13,7 +13,7 @@ test("a link logs in once and leaves no code in the address", async ({ page }) =
   await expect(page.getByRole("region", { name: "Doctor" }).getByText("Quorum", { exact: true })).toBeVisible();
   await expectAccessible(page);
 
-  await page.getByRole("button", { name: "Log out" }).click();
+  await Promise.all([page.waitForEvent("load"), page.getByRole("button", { name: "Log out" }).click()]);
   await page.goto(env("CONSOLE_LINK"));
   await expect(page.getByRole("alert")).toBeVisible();
   await expect(page.getByRole("heading", { level: 1 })).toHaveText("Log in to your cluster");

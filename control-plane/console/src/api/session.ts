@@ -71,8 +71,10 @@ export async function logIn(secret: string): Promise<ApiError | undefined> {
 export async function logOut(): Promise<void> {
   const headers = { [SESSION_KEY_HEADER]: sessionKey() };
   localStorage.removeItem(SESSION_KEY_ITEM);
-  session.set({ state: "anonymous" });
-  await fetch(SESSION_PATH, { method: "DELETE", headers }).catch(() => undefined);
+  const signal = AbortSignal.timeout(PROBE_TIMEOUT_MS);
+  await fetch(SESSION_PATH, { method: "DELETE", headers, signal }).catch(() => undefined);
+  // The next user must not find what this one left in memory, such as the draft of a manifest.
+  location.reload();
 }
 
 const EXPIRED: ApiError = {

@@ -12,6 +12,7 @@ const talker = () => ({
   image: env("CONSOLE_IMAGE"),
   command: ["sh", "-c", script],
   stop_grace_period: "0s",
+  healthcheck: { test: "true", interval: "500ms" },
   deploy: { replicas: 2, update_config: { monitor: "1ms" } },
 });
 

@@ -30,7 +30,7 @@ const THEME: ITheme = {
   brightWhite: "#ffffff",
 };
 
-/** Opens a terminal in `parent`. Returns it with the function that removes it. */
+/** Opens a terminal in `parent`. Returns it with the function that removes it. Only one may be open at a time. */
 export function openScreen(parent: HTMLElement): { terminal: Terminal; dispose: () => void } {
   const terminal = new Terminal({
     theme: THEME,
@@ -38,7 +38,6 @@ export function openScreen(parent: HTMLElement): { terminal: Terminal; dispose: 
     fontSize: 13,
     lineHeight: 1.2,
     scrollback: 5_000,
-    documentOverride: compliantDocument,
     // A container chooses the text and the target of a link independently.
     linkHandler: { activate: () => {} },
   });
@@ -49,26 +48,25 @@ export function openScreen(parent: HTMLElement): { terminal: Terminal; dispose: 
     const isCopying = event.key === "c" && event.ctrlKey && terminal.hasSelection();
     return !isLeaving && !isCopying;
   });
-  // The scroll bar's style element ignores `documentOverride`. It is created during this call.
   document.createElement = createElement;
-  try {
-    terminal.open(parent);
-  } finally {
-    Reflect.deleteProperty(document, "createElement");
-  }
+  terminal.open(parent);
   fit.fit();
   const observer = new ResizeObserver(() => fit.fit());
   observer.observe(parent);
   const dispose = () => {
     observer.disconnect();
     terminal.dispose();
+    Reflect.deleteProperty(document, "createElement");
   };
   return { terminal, dispose };
 }
 
-/** xterm.js has no option for a nonce, and sets 24-bit colours with a `style` attribute, which the policy blocks. */
-const createElement = ((tag: string) => {
-  const element = Document.prototype.createElement.call(document, tag);
+/**
+ * Replaces the document's method while a terminal is open. xterm.js has no option for a nonce, sets 24-bit colours with
+ * a `style` attribute, which the policy blocks, and ignores its option `documentOverride` for both.
+ */
+const createElement = ((tag: string, options?: ElementCreationOptions) => {
+  const element = Document.prototype.createElement.call(document, tag, options);
   if (tag === "style") element.nonce = STYLE_NONCE;
   if (tag === "span") element.setAttribute = setAttribute;
   return element;
@@ -78,10 +76,3 @@ function setAttribute(this: HTMLElement, name: string, value: string): void {
   if (name === "style") this.style.cssText = value;
   else Element.prototype.setAttribute.call(this, name, value);
 }
-
-const compliantDocument = new Proxy(document, {
-  get(target, property) {
-    const value: unknown = property === "createElement" ? createElement : Reflect.get(target, property);
-    return typeof value === "function" ? value.bind(target) : value;
-  },
-});

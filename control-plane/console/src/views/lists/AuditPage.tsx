@@ -47,6 +47,7 @@ const LIST: List<AuditRecord> = {
     },
     {
       header: "User",
+      width: "22%",
       cell: ({ user, source }) => (
         <Detailed detail={source}>
           <Name>{user}</Name>
@@ -55,7 +56,6 @@ const LIST: List<AuditRecord> = {
     },
     {
       header: "Action",
-      width: "22%",
       cell: ({ verb, resource, method }) => (
         <Detailed detail={method.replace("gantry.api.v1.", "")}>
           {verb} {resource}

@@ -157,6 +157,9 @@ fn manifests_are_valid() {
             pending.extend(entries.map(|entry| entry.expect("the entry is readable").path()));
             continue;
         }
+        if path.extension().is_none_or(|extension| extension != "md") {
+            continue;
+        }
         let page = fs::read_to_string(&path).expect("the page is readable");
         for (_, code) in code_blocks(&page).filter(|(tag, _)| ["yaml", "yaml kubernetes"].contains(tag)) {
             fs::write(&manifest, code).expect("the manifest can be written");

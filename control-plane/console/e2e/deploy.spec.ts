@@ -31,6 +31,8 @@ test("a Compose file is corrected, planned, applied and pruned", async ({ page }
   await expect(button(page, "Apply")).toBeDisabled();
   await expectAccessible(page);
 
+  await write(page, manifest("one"));
+  await expect(review(page)).toContainText("Set it under Compose options");
   await button(page, "Compose options").click();
   await page.getByLabel("Variables").fill(`IMAGE=${env("CONSOLE_IMAGE")}`);
   await write(page, manifest("one"));
@@ -94,6 +96,24 @@ spec:
   await expect(page.getByRole("heading", { level: 1 })).toHaveText("sleeper");
   expect(services("opened")).toContain("sleeper");
   gantry(["delete", "-f", "-"], text("1"));
+});
+
+test.describe("an apply whose response is lost", () => {
+  test.use({ expectedErrors: /ERR_CONNECTION_RESET/ });
+
+  test("is reported as uncertain, and a new plan shows its effect", async ({ page }) => {
+    await page.route("**/*.Manifests/Apply", async (route) => {
+      await route.fetch();
+      await route.abort("connectionreset");
+    });
+    await open(page, "/deploy");
+    await write(page, `name: lost\nservices:\n  one: ${SLEEPER.replace("${IMAGE}", env("CONSOLE_IMAGE"))}\n`);
+    await plan(page, "1 to create");
+    await button(page, "Apply").click();
+    await expect(review(page)).toContainText("The apply was interrupted");
+    await plan(page, "Nothing would change");
+    gantry(["delete", "-n", "lost", "--all"]);
+  });
 });
 
 test.describe("a viewer", () => {

@@ -20,6 +20,7 @@ import type { Query } from "@/api/query";
 import { capitalize } from "@/format";
 import type { Tone } from "./Badge";
 import { Button } from "./Button";
+import { Prose } from "./Prose";
 
 /** A placeholder. With `background`, the view counts as usable meanwhile. */
 export function Loading({ rows = 4, background }: { rows?: number; background?: boolean }) {
@@ -104,7 +105,7 @@ export function ErrorNotice({ error }: { error: ApiError }) {
   return (
     <div role="alert">
       <Notice tone="bad" title={error.message}>
-        {capitalize(error.hint)}
+        {error.hint && <Prose text={error.hint} />}
       </Notice>
     </div>
   );

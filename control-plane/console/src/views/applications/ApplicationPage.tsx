@@ -50,8 +50,16 @@ const COLUMNS: Column<ServiceSummary>[] = [
   { header: "Updated", width: "92px", optional: true, end: true, cell: (row) => <Time ms={row.updatedAtMs} /> },
 ];
 
+const KINDS: Record<string, string> = {
+  cronjob: "CronJob",
+  daemonset: "DaemonSet",
+  replicaset: "ReplicaSet",
+  statefulset: "StatefulSet",
+};
+
 function kindOf({ kubernetesObject, mode }: ServiceSummary): string {
-  return capitalize(kubernetesObject.split("/")[0] || mode);
+  const kind = kubernetesObject.split("/")[0] || mode;
+  return KINDS[kind] ?? capitalize(kind);
 }
 
 export default function ApplicationPage() {

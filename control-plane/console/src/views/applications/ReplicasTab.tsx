@@ -10,7 +10,7 @@ import { Table, type Column } from "@/components/Table";
 import { Time } from "@/components/Time";
 import { formatCount } from "@/format";
 import { paths, useParam } from "@/paths";
-import { NodeLink, NoMatches, StatusCell } from "./cells";
+import { isJob, NodeLink, NoMatches, StatusCell } from "./cells";
 import { ExplainButton } from "./Explanation";
 
 const COLUMNS: Column<ReplicaSummary>[] = [
@@ -35,7 +35,8 @@ const COLUMNS: Column<ReplicaSummary>[] = [
 ];
 
 /** A searchable list that the server pages. */
-export function ReplicasTab({ service: { namespace, name, replicas } }: { service: ServiceSummary }) {
+export function ReplicasTab({ service }: { service: ServiceSummary }) {
+  const { namespace, name, replicas } = service;
   const window = useWindow();
   const [ended, setEnded] = useParam("ended");
   const request = { namespace, service: name, window, includeEnded: Boolean(ended) };
@@ -55,7 +56,8 @@ export function ReplicasTab({ service: { namespace, name, replicas } }: { servic
       <ProblemsFilter />
     </>
   );
-  const counts = `${formatCount(replicas?.ready ?? 0)} of ${formatCount(replicas?.desired ?? 0)} ready`;
+  const goal = isJob(service) ? "completed" : "ready";
+  const counts = `${formatCount(replicas?.[goal] ?? 0)} of ${formatCount(replicas?.desired ?? 0)} ${goal}`;
   return (
     <Card flush title="Replicas" description={counts} actions={filters}>
       <Loaded query={query}>

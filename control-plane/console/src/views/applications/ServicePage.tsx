@@ -16,10 +16,11 @@ import { paths } from "@/paths";
 import { EventTable } from "../events/EventTable";
 import { RolloutTab } from "../rollout/RolloutTab";
 import { ServiceActions } from "./actions";
-import { crumbsOf, formatAmount, formatImage } from "./cells";
+import { crumbsOf, formatAmount, formatImage, isCronJob } from "./cells";
 import { ExplainButton, ExplanationNotice, isProblem, isUnsettled } from "./Explanation";
 import { NetworkTab } from "./NetworkTab";
 import { ReplicasTab } from "./ReplicasTab";
+import { RunsTab } from "./RunsTab";
 import { ServiceTerminal } from "./ServiceTerminal";
 import { LogViewer, TabbedContent, type Tab } from "./TabbedContent";
 
@@ -68,14 +69,15 @@ function Content(props: { detail: ServiceDetail; summary: ServiceSummary; tab: s
   const { detail, summary, tab, window } = props;
   const { namespace, name: service } = summary;
   const containers = detail.slots[0]?.replicas.at(-1)?.containers;
+  const hasReplicas = !isCronJob(summary);
   const tabs: Tab[] = [
     {
       id: "",
-      label: "Replicas",
-      allowed: useCan("watch", "replicas", namespace),
-      content: <ReplicasTab service={summary} />,
+      label: hasReplicas ? "Replicas" : "Runs",
+      allowed: useCan("watch", hasReplicas ? "replicas" : "services", namespace),
+      content: hasReplicas ? <ReplicasTab service={summary} /> : <RunsTab service={summary} />,
     },
-    { id: "rollout", label: "Rollout", allowed: true, content: <RolloutTab {...{ detail, summary, window }} /> },
+    { id: "rollout", label: "Rollout", allowed: hasReplicas, content: <RolloutTab {...{ detail, summary, window }} /> },
     { id: "history", label: "History", allowed: true, content: <HistoryTab {...{ detail, summary }} /> },
     {
       id: "usage",
@@ -99,13 +101,13 @@ function Content(props: { detail: ServiceDetail; summary: ServiceSummary; tab: s
     {
       id: "terminal",
       label: "Terminal",
-      allowed: useCan("create", "replicas/exec", namespace),
+      allowed: useCan("create", "replicas/exec", namespace) && hasReplicas,
       content: <ServiceTerminal service={summary} />,
     },
   ];
   return (
     <TabbedContent tabs={tabs} current={tab} hrefOf={(id) => paths.service(namespace, service, id)}>
-      {tab === "" && <Attention service={summary} />}
+      {tab === "" && hasReplicas && <Attention service={summary} />}
     </TabbedContent>
   );
 }

@@ -1,8 +1,8 @@
-// Scales and restarts a service. The server reports which of the two apply, and whether the user may.
+// Scales and restarts a service, and controls a cron job. The server reports what applies, and whether the user may.
 
-import { Cluster, type ServiceReply } from "@proto/cluster_pb";
+import { Cluster, ControlCronJobRequest_Action as CronAction, type ServiceReply } from "@proto/cluster_pb";
 import type { ServiceDetail, ServiceSummary } from "@proto/summaries_pb";
-import { RotateCw, Scaling } from "lucide-react";
+import { Pause, Play, RotateCw, Scaling } from "lucide-react";
 import { useState } from "react";
 import { useCan } from "@/api/access";
 import { call } from "@/api/client";
@@ -12,6 +12,7 @@ import { ConfirmDialog } from "@/components/Dialog";
 import { Notice } from "@/components/States";
 import { toast } from "@/components/Toasts";
 import { capitalize, plural } from "@/format";
+import { isCronJob, isJob } from "./cells";
 
 /** A service as its stream reports it. */
 export interface ServiceProps {
@@ -35,7 +36,6 @@ export function ServiceActions({ detail, summary }: ServiceProps) {
   const mayScale = useCan("update", "services/scale", namespace, service);
   const mayUpdate = useCan("update", "services", namespace, service);
   const [isScaling, setScaling] = useState(false);
-  const body = <p>A rollout replaces every replica with a new one of the same spec.</p>;
   return (
     <>
       {(mayScale === undefined || mayUpdate === undefined) && <span hidden aria-busy />}
@@ -45,16 +45,54 @@ export function ServiceActions({ detail, summary }: ServiceProps) {
         </Button>
       )}
       {isScaling && <ScaleDialog detail={detail} summary={summary} onClose={() => setScaling(false)} />}
-      {mayUpdate && detail.canRestart && (
+      {mayUpdate && isCronJob(summary) && <CronActions summary={summary} />}
+      {mayUpdate && detail.canRestart && !isCronJob(summary) && (
         <ActionButton
           icon={RotateCw}
           run={() => call(Cluster.method.restartService, { namespace, service }).then(showWarnings)}
           done={`Restarting ${service}`}
-          confirm={{ title: `Restart ${service}?`, body }}
+          confirm={{ title: `Restart ${service}?`, body: <RestartEffects summary={summary} /> }}
         >
           Restart
         </ActionButton>
       )}
+    </>
+  );
+}
+
+function RestartEffects({ summary }: { summary: ServiceSummary }) {
+  if (isJob(summary)) return <p>The job runs again from the start, even if it has completed.</p>;
+  return (
+    <>
+      <p>A rollout replaces every replica with a new one of the same spec.</p>
+      {summary.isRollingOut && (
+        <Notice tone="warn">
+          It replaces the rollout in progress and uses the spec of revision {summary.revision}. To keep the previous
+          revision, abort that rollout instead.
+        </Notice>
+      )}
+    </>
+  );
+}
+
+function CronActions({ summary: { namespace, name: service, status } }: { summary: ServiceSummary }) {
+  const control = (action: CronAction) => () =>
+    call(Cluster.method.controlCronJob, { namespace, service, action }).then(showWarnings);
+  const confirm = { title: `Run ${service} now?`, body: <p>A run starts outside the schedule.</p>, label: "Run" };
+  return (
+    <>
+      {status?.label === "suspended" ? (
+        <ActionButton icon={Play} run={control(CronAction.RESUME)} done={`Resumed ${service}`}>
+          Resume
+        </ActionButton>
+      ) : (
+        <ActionButton icon={Pause} run={control(CronAction.SUSPEND)} done={`Suspended ${service}`}>
+          Suspend
+        </ActionButton>
+      )}
+      <ActionButton icon={Play} run={control(CronAction.RUN)} done={`Started a run of ${service}`} confirm={confirm}>
+        Run now
+      </ActionButton>
     </>
   );
 }

@@ -2,7 +2,7 @@
 
 import { PortMode, Protocol, type PortSpec } from "@proto/container_pb";
 import type { ReplicaCounts } from "@proto/status_pb";
-import { SummaryCondition, type ComputeAmount, type SummaryStatus } from "@proto/summaries_pb";
+import { SummaryCondition, type ComputeAmount, type ServiceSummary, type SummaryStatus } from "@proto/summaries_pb";
 import { CircleCheck, SearchX } from "lucide-react";
 import type { ReactNode } from "react";
 import { Link } from "wouter";
@@ -13,6 +13,12 @@ import { Empty } from "@/components/States";
 import { formatBytes, formatCount, formatCpu } from "@/format";
 import { paths } from "@/paths";
 import "./applications.css";
+
+/** Returns whether a service starts runs on a schedule, and so has no replicas of its own. */
+export const isCronJob = ({ mode }: ServiceSummary) => mode === "cron job";
+
+/** Returns whether the replicas of a service run to completion. */
+export const isJob = ({ mode }: ServiceSummary) => mode === "job" || mode === "global job";
 
 /** A status with its reason unless it is healthy, followed by `children`. */
 export function StatusCell({ status, children }: { status: SummaryStatus | undefined; children?: ReactNode }) {

@@ -41,6 +41,11 @@ export function ReviewPanel({ review, isEmpty, problem, onReveal }: PanelProps) 
       <div className="review" tabIndex={0} role="group" aria-label="Problems and changes">
         <div className="verdict" role="status">
           {problem && <Notice tone="bad" title={problem} />}
+          {review.isUncertain && (
+            <Notice tone="warn" title="The apply was interrupted">
+              All, some or none of the changes may have been made. Plan again to see what remains.
+            </Notice>
+          )}
           {error ? <ErrorNotice error={error} /> : shown && <Verdict {...shown} />}
         </div>
         {shown && <Diagnostics diagnostics={shown.reply.diagnostics} onReveal={onReveal} />}

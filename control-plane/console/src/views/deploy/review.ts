@@ -20,6 +20,8 @@ export interface Review {
   /** The latest check, which may be of an earlier text. */
   lastCheck?: ManifestReply;
   error?: ApiError;
+  /** The error is that of an apply that was sent, so any part of the manifest may have been applied. */
+  isUncertain?: boolean;
   running?: "plan" | "apply";
   plan: () => Promise<void>;
   apply: () => Promise<void>;
@@ -30,7 +32,10 @@ const CHECK_DELAY_MS = 300;
 /** Kubernetes objects are written one by one, and there may be 500. */
 const TIMEOUT = { timeoutMs: 120_000 };
 
-type Outcome = Pick<Review, "result" | "error"> & { request: Request };
+type Outcome = Pick<Review, "result" | "error" | "isUncertain"> & { request: Request };
+
+/** An apply whose result is unknown. */
+class Interrupted extends Error {}
 
 /** Checks `request` whenever its identity changes, which also discards the plan. */
 export function useReview(request: Request): Review {
@@ -43,7 +48,10 @@ export function useReview(request: Request): Review {
   const checked = isChecked && check.data ? { step: "checked" as const, reply: check.data } : undefined;
   const run = async (action: "plan" | "apply", perform: () => Promise<Review["result"]>) => {
     setRunning(action);
-    const failed = (thrown: unknown) => ({ error: toApiError(thrown) });
+    const failed = (thrown: unknown) =>
+      thrown instanceof Interrupted
+        ? { error: toApiError(thrown.cause), isUncertain: true }
+        : { error: toApiError(thrown) };
     setOutcome({ request, ...(await perform().then((result) => ({ result }), failed)) });
     setRunning(undefined);
   };
@@ -51,6 +59,7 @@ export function useReview(request: Request): Review {
     result: current?.result ?? checked,
     lastCheck: check.data,
     error: current ? current.error : isChecked ? check.error : undefined,
+    isUncertain: current?.isUncertain,
     running,
     plan: () =>
       run("plan", async () => ({ step: "planned", reply: await call(Manifests.method.plan, request, TIMEOUT) })),
@@ -66,7 +75,11 @@ async function applyAsPlanned(request: Request, plan: ManifestReply | undefined)
       (change, index) => reply.changes[index] && equals(ManifestChangeSchema, change, reply.changes[index]),
     );
   if (!reply.ok || !isSame) return { step: "replanned", reply };
-  return { step: "applied", reply: await call(Manifests.method.apply, request, TIMEOUT) };
+  try {
+    return { step: "applied", reply: await call(Manifests.method.apply, request, TIMEOUT) };
+  } catch (cause) {
+    throw toApiError(cause).transient ? new Interrupted("the apply was interrupted", { cause }) : cause;
+  }
 }
 
 /** Returns `value` once it has stopped changing. */

@@ -161,6 +161,8 @@ async fn transfer_messages(
 ) {
     let config = WebSocketConfig::default()
         .read_buffer_size(CHUNK_BYTES)
+        // Replies to pings accumulate there while the client does not read.
+        .max_write_buffer_size(MESSAGE_BYTES_MAX)
         .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_frame_size(Some(MESSAGE_BYTES_MAX));
     let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;

@@ -1,7 +1,9 @@
 //! Serves the files of the console below `/ui/`. They contain nothing about the cluster, so they need no credentials.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 
 use axum::Router;
 use axum::extract::State;
@@ -42,6 +44,10 @@ const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("cross-origin-opener-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
 ];
+
+/// The embedded files that have been decompressed, by the address of their content. Responses share them, because any client can
+/// leave thousands of responses unread.
+static DECOMPRESSED: Mutex<BTreeMap<usize, Bytes>> = Mutex::new(BTreeMap::new());
 
 /// The relative path and the gzip-compressed content of each file. Empty in a binary without the console.
 pub type Files = &'static [(&'static str, &'static [u8])];
@@ -115,9 +121,14 @@ impl Assets {
         if matches!(self, Self::Directory(_)) {
             return Some(stored);
         }
+        let mut decompressed = DECOMPRESSED.lock().unwrap_or_else(PoisonError::into_inner);
+        let address = stored.as_ptr().addr();
+        if let Some(plain) = decompressed.get(&address) {
+            return Some(plain.clone());
+        }
         let mut plain = Vec::new();
         GzDecoder::new(&stored[..]).read_to_end(&mut plain).ok()?;
-        Some(plain.into())
+        Some(decompressed.entry(address).or_insert(plain.into()).clone())
     }
 }
 
@@ -224,6 +235,13 @@ mod tests {
             assert!(!headers.contains_key(CONTENT_ENCODING));
             assert_eq!(body, "1");
         }
+    }
+
+    #[tokio::test]
+    async fn responses_share_one_decompressed_copy() {
+        let assets = console();
+        let (first, second) = (assets.plain("assets/a.js").await, assets.plain("assets/a.js").await);
+        assert_eq!(first.as_ref().unwrap().as_ptr(), second.as_ref().unwrap().as_ptr());
     }
 
     #[tokio::test]

@@ -31,7 +31,7 @@ use crate::session::{self, Cookie};
 use crate::terminal::Terminals;
 
 const SESSION_PATH: &str = "/ui/session";
-const WHO_AM_I_PATH: &str = "/gantry.api.v1.Access/WhoAmI";
+pub(crate) const WHO_AM_I_PATH: &str = "/gantry.api.v1.Access/WhoAmI";
 pub(crate) const EXEC_PATH: &str = "/gantry.api.v1.Cluster/Exec";
 
 /// What a gateway sends its calls to.
@@ -48,7 +48,12 @@ pub trait Backend: Send + Sync + 'static {
         Ok(presented)
     }
 
-    /// Invalidates a secret that [`Backend::redeem`] has created.
+    /// Returns what the browser stores in place of a secret that has proved valid.
+    fn keep(&self, secret: String) -> String {
+        secret
+    }
+
+    /// Invalidates a secret that this backend has created.
     fn forget(&self, _secret: &str) {}
 }
 
@@ -82,7 +87,7 @@ async fn log_in(State(gateway): State<Arc<Gateway>>, head: Parts) -> Result<Resp
     let presented = session::bearer(&head.headers).ok_or_else(not_logged_in)?;
     let secret = gateway.backend.redeem(presented, &head.extensions)?;
     gateway.user(&secret, head.extensions).await?;
-    let (cookie, key) = gateway.cookie.seal(&secret);
+    let (cookie, key) = gateway.cookie.seal(&gateway.backend.keep(secret));
     let headers = [
         (SET_COOKIE, cookie.as_str()),
         (CONTENT_TYPE, "application/json"),

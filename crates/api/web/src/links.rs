@@ -13,11 +13,20 @@ pub(crate) const CODE_LIFETIME_MINUTES: u64 = 10;
 /// The state of an established connection in `/proc/net/tcp`. A closed one is listed with the user ID 0.
 const ESTABLISHED: &str = "01";
 
-/// The valid codes and session secrets. Only the user of the process can add any.
+/// The valid codes and session secrets. Only the user of the process and the holders of valid tokens can add any.
 #[derive(Default)]
 pub(crate) struct Links {
     codes: Vec<Code>,
-    sessions: Vec<String>,
+    sessions: Vec<(String, Holder)>,
+}
+
+/// Whose credentials a session uses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Holder {
+    /// Those of the CLI.
+    Owner,
+    /// A user's bearer token.
+    Token(String),
 }
 
 struct Code {
@@ -49,16 +58,28 @@ impl Links {
         }
         self.codes.swap_remove(position);
         let secret = random(env);
-        self.sessions.push(secret.clone());
+        self.sessions.push((secret.clone(), Holder::Owner));
         Some(secret)
     }
 
-    pub(crate) fn has_session(&self, secret: &str) -> bool {
-        self.sessions.iter().any(|own| is_equal(own, secret))
+    /// Returns the secret of the one session of a verified token.
+    pub(crate) fn open_session(&mut self, env: &dyn Env, token: String) -> String {
+        let holder = Holder::Token(token);
+        if let Some((secret, _)) = self.sessions.iter().find(|(_, other)| *other == holder) {
+            return secret.clone();
+        }
+        let secret = random(env);
+        self.sessions.push((secret.clone(), holder));
+        secret
+    }
+
+    pub(crate) fn holder(&self, secret: &str) -> Option<Holder> {
+        let found = self.sessions.iter().find(|(own, _)| is_equal(own, secret));
+        found.map(|(_, holder)| holder.clone())
     }
 
     pub(crate) fn end_session(&mut self, secret: &str) {
-        self.sessions.retain(|own| !is_equal(own, secret));
+        self.sessions.retain(|(own, _)| !is_equal(own, secret));
     }
 }
 
@@ -120,14 +141,14 @@ mod tests {
     fn a_code_opens_one_session_for_its_user_until_it_expires() {
         let mut links = Links::default();
         let code = links.issue(&System, Some(1000));
-        assert!(!links.has_session(&code));
+        assert_eq!(links.holder(&code), None);
         assert_eq!(links.redeem(&System, &code, || Some(1001)), None);
         assert_eq!(links.redeem(&System, &code, || None), None);
         let secret = links.redeem(&System, &code, || Some(1000)).unwrap();
         assert_eq!(links.redeem(&System, &code, || Some(1000)), None);
-        assert!(links.has_session(&secret));
+        assert_eq!(links.holder(&secret), Some(Holder::Owner));
         links.end_session(&secret);
-        assert!(!links.has_session(&secret));
+        assert_eq!(links.holder(&secret), None);
 
         let code = links.issue(&System, None);
         links.codes[0].expires_at_ms -= CODE_LIFETIME_MINUTES * 60_000;

@@ -2,9 +2,12 @@
 //!
 //! **Invariant:** those credentials are used only for a session that a one-time link has opened. Other local users can reach the
 //! port, and so can any page in the browser.
+//!
+//! **Invariant:** a browser stores no token, because an open page sends its session to whichever program listens on the port next.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -30,17 +33,17 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tonic::Status;
 use tower::ServiceExt;
 
 use crate::assets::{self, Assets, BASE, MISSING_HINT, MISSING_REASON, MISSING_STATUS};
-use crate::frames::Messages;
-use crate::gateway::{Backend, EXEC_PATH, gateway};
-use crate::links::{CODE_LIFETIME_MINUTES, Connection, Links};
+use crate::frames::{Messages, framed};
+use crate::gateway::{Backend, EXEC_PATH, WHO_AM_I_PATH, gateway};
+use crate::links::{CODE_LIFETIME_MINUTES, Connection, Holder, Links};
 use crate::refusal::{Refusal, not_logged_in};
 
-/// Further connections wait in the listener's queue. A browser opens 6.
+/// A further connection replaces the oldest one that has not presented a session. A browser opens 6.
 const CONNECTIONS_MAX: usize = 256;
 
 /// Delay after a failed accept, which recurs at once if there are no file descriptors left.
@@ -64,6 +67,10 @@ struct Upstream {
     anonymous: Client,
     links: Mutex<Links>,
 }
+
+/// Whether a connection has presented a session.
+#[derive(Clone, Default)]
+struct HasSession(Arc<AtomicBool>);
 
 impl Proxy {
     /// How long a link is valid, in minutes.
@@ -111,21 +118,27 @@ impl Proxy {
 
     /// Serves connections until it is dropped.
     pub async fn serve(&self, listener: TcpListener) {
-        let mut open = JoinSet::new();
+        let (mut tasks, mut open) = (JoinSet::new(), Vec::<(AbortHandle, HasSession)>::new());
         loop {
-            tokio::select! {
-                accepted = listener.accept(), if open.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((socket, _)) => drop(open.spawn(serve_connection(socket, self.router.clone()))),
-                    Err(_) => tokio::time::sleep(ACCEPT_DELAY).await,
-                },
-                Some(_) = open.join_next() => {}
+            let Ok((socket, _)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_DELAY).await;
+                continue;
+            };
+            while tasks.try_join_next().is_some() {}
+            open.retain(|(task, _)| !task.is_finished());
+            if open.len() >= CONNECTIONS_MAX {
+                let oldest = open.iter().position(|(_, session)| !session.0.load(Ordering::Relaxed));
+                open.remove(oldest.unwrap_or(0)).0.abort();
             }
+            let has_session = HasSession::default();
+            let serving = serve_connection(socket, self.router.clone(), has_session.clone());
+            open.push((tasks.spawn(serving), has_session));
         }
     }
 }
 
 /// Returns `None` if the connection fails, which only its browser needs to know.
-async fn serve_connection(socket: TcpStream, router: Router) -> Option<()> {
+async fn serve_connection(socket: TcpStream, router: Router, has_session: HasSession) -> Option<()> {
     socket.set_nodelay(true).ok()?;
     let connection = Connection {
         client: socket.peer_addr().ok()?,
@@ -133,6 +146,7 @@ async fn serve_connection(socket: TcpStream, router: Router) -> Option<()> {
     };
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(connection);
+        request.extensions_mut().insert(has_session.clone());
         let router = router.clone();
         async move {
             if !is_direct_host(request.headers()) {
@@ -195,21 +209,31 @@ impl Upstream {
         Err(ApiError::new(ErrorCode::NotFound, "console", reason).hint(hint))
     }
 
-    /// Returns the client for a secret, after adding a user's token to the request.
-    fn client(&self, secret: &str, headers: &mut HeaderMap) -> Result<&Client, Status> {
-        if self.links().has_session(secret) {
-            return Ok(&self.own);
+    /// Returns the client for a secret, after adding a user's token to the request. Without a session, a caller can only have a
+    /// token verified, and its body is not read.
+    fn client(&self, secret: &str, request: &mut Request) -> Result<&Client, Status> {
+        let holder = self.links().holder(secret);
+        if let Some(has_session) = request.extensions().get::<HasSession>().filter(|_| holder.is_some()) {
+            has_session.0.store(true, Ordering::Relaxed);
         }
-        let token = AccessSecret::parse(secret).ok_or_else(not_logged_in)?;
+        let token = match holder {
+            Some(Holder::Owner) => return Ok(&self.own),
+            Some(Holder::Token(token)) => token,
+            None if request.uri().path() == WHO_AM_I_PATH && AccessSecret::parse(secret).is_some() => {
+                *request.body_mut() = Body::from(framed(&[]));
+                secret.to_string()
+            }
+            None => return Err(not_logged_in()),
+        };
         let header = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| not_logged_in())?;
-        headers.insert(AUTHORIZATION, header);
+        request.headers_mut().insert(AUTHORIZATION, header);
         Ok(&self.anonymous)
     }
 
-    async fn send(&self, secret: &str, request: Request) -> Result<Response, Status> {
+    async fn send(&self, secret: &str, mut request: Request) -> Result<Response, Status> {
+        let client = self.client(secret, &mut request)?;
         let (mut head, body) = request.into_parts();
         head.extensions.clear();
-        let client = self.client(secret, &mut head.headers)?;
         let response = if head.uri.path() == EXEC_PATH {
             let request = Request::from_parts(head, tonic::body::Body::new(body));
             client.forward_stream(request).await
@@ -253,6 +277,14 @@ impl Backend for Upstream {
             );
             unauthenticated(&problem.hint("for a new link, run `gantry console` again or press Enter in its terminal"))
         })
+    }
+
+    fn keep(&self, secret: String) -> String {
+        let mut links = self.links();
+        match links.holder(&secret) {
+            Some(_) => secret,
+            None => links.open_session(&System, secret),
+        }
     }
 
     fn forget(&self, secret: &str) {

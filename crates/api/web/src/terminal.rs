@@ -124,6 +124,8 @@ impl Upgrade {
 async fn run(connection: Upgraded, inputs: mpsc::Sender<Bytes>, response: impl Future<Output = Response>) {
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER_BYTES)
+        // Replies to pings accumulate there while the client does not read.
+        .max_write_buffer_size(MESSAGE_BYTES_MAX)
         .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_frame_size(Some(MESSAGE_BYTES_MAX));
     let socket: Socket = WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config)).await;

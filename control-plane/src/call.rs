@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_model::audit::AuditRecord;
+use gantry_model::resource::{Kind, ResourceKey, Spec};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_state::{Op, State, Transaction};
 
@@ -49,6 +50,19 @@ impl Call {
     #[must_use]
     pub fn current() -> Option<Arc<Self>> {
         CURRENT.try_with(Arc::clone).ok()
+    }
+
+    /// Returns the caller with the groups that it has in `state`, for a call that stays open.
+    #[must_use]
+    pub fn principal_in(&self, state: &State) -> Principal {
+        if self.principal.name.contains(':') {
+            return self.principal.clone();
+        }
+        let user = state.resource(&ResourceKey::new(Kind::User, "", &self.principal.name));
+        match user.map(|user| (&user.metadata.name, &user.spec)) {
+            Some((name, Spec::User(spec))) => Principal::user(name, spec),
+            Some(_) | None => Principal::anonymous(),
+        }
     }
 
     /// Returns whether the caller may change the image tags that all namespaces share.

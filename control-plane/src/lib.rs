@@ -45,6 +45,7 @@ mod term;
 mod term_state;
 
 pub use config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
+pub use grpc::run_manifest_trial_if_invoked;
 pub use init::{InitReport, identity_dir, init};
 pub use keys::{export_identity, unlock};
 pub use restore::restore;

@@ -147,7 +147,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         local_keys,
         upgrade,
         udp_heartbeats.clone(),
-        manifests(&context, kubernetes.clone()),
+        manifests(&context, kubernetes.clone(), &config),
     );
     let console = crate::console::paths(config.console, &api);
     let serving = tokio::spawn(gantry_rpc::serve_with_options(
@@ -259,11 +259,12 @@ fn routes(
 }
 
 /// Returns the `Manifests` service, with the APIs that it calls as its caller.
-fn manifests(context: &Arc<Context>, kubernetes: axum::Router) -> ManifestsService {
+fn manifests(context: &Arc<Context>, kubernetes: axum::Router, config: &ServerConfig) -> ManifestsService {
     let services = Routes::new(ClusterServer::new(ClusterService::new(context.clone())).with_limits())
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())));
     let services = gantry_rpc::check_compatibility(services, context.raft.versions());
-    ManifestsService::new(access::guard(context, services.into_axum_router()).merge(kubernetes))
+    let api = access::guard(context, services.into_axum_router()).merge(kubernetes);
+    ManifestsService::new(api, config.manifest_trial.as_deref())
 }
 
 /// Loads the identity from disk, or enrolls with the join token.

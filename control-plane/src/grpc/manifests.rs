@@ -7,7 +7,9 @@ mod compose;
 mod kubernetes;
 mod loopback;
 mod reply;
+mod trial;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +19,13 @@ use gantry_manifests::kubernetes::is_kubernetes;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::manifests_server::Manifests;
 use gantry_proto::api::{ManifestReply, ManifestRequest};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use self::loopback::Loopback;
+pub use self::trial::run_manifest_trial_if_invoked;
+use super::turns::Turns;
 use super::wire;
 
 /// Maximum size of the text. The largest Compose files in public repositories have a tenth of it.
@@ -31,10 +34,11 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 /// Maximum total size of the other fields of a request.
 const OPTIONS_BYTES_MAX: usize = 64 << 10;
 
-/// Manifests that are processed at once. Each may occupy a thread, and some 100 MB in the worst case.
+/// Manifests that are processed at once, and those of one user. Each may occupy a thread, and the memory that `trial` allows.
 const RUNNING_MAX: usize = 4;
+const RUNNING_PER_USER_MAX: usize = 2;
 
-/// How long a request waits for its turn, and then for the parser.
+/// How long a request waits for its turn.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time for all requests of a plan or an apply. Webhooks may take seconds per object.
@@ -43,7 +47,8 @@ const REQUESTS_TIMEOUT: Duration = Duration::from_secs(120);
 /// The service of one server.
 pub struct ManifestsService {
     api: Router,
-    turns: Arc<Semaphore>,
+    trial_program: Option<Arc<Path>>,
+    turns: Turns,
 }
 
 /// How far a manifest is taken.
@@ -63,10 +68,11 @@ enum Parsed {
 impl ManifestsService {
     /// Creates the service. `api` serves `Cluster`, `Resources` and the Kubernetes API, each behind the access layer.
     #[must_use]
-    pub fn new(api: Router) -> Self {
+    pub fn new(api: Router, trial_program: Option<&Path>) -> Self {
         Self {
             api,
-            turns: Arc::new(Semaphore::new(RUNNING_MAX)),
+            trial_program: trial_program.map(Arc::from),
+            turns: Turns::new(RUNNING_MAX, RUNNING_PER_USER_MAX),
         }
     }
 
@@ -74,14 +80,21 @@ impl ManifestsService {
         let api = Loopback::for_caller(self.api.clone(), &request)?;
         let request = request.into_inner();
         check_size(&request)?;
-        let Ok(Ok(turn)) = timeout(WAIT_TIMEOUT, self.turns.clone().acquire_owned()).await else {
+        let call = wire::caller()?;
+        let Ok(turn) = timeout(WAIT_TIMEOUT, self.turns.acquire(&call.authenticated)).await else {
             let problem = ApiError::new(ErrorCode::Unavailable, "server", "is busy with other manifests");
             return Err(problem.hint("try again"));
         };
+        let trial_program = self.trial_program.clone();
         // In its own task, so that a lost connection does not end an apply halfway.
-        tokio::spawn(run(api, goal, request, Arc::new(turn)))
-            .await
-            .map_err(panicked)?
+        let running = tokio::spawn(async move {
+            let _turn = turn;
+            if let Some(program) = trial_program {
+                trial::run(&program, &request).await?;
+            }
+            run(api, goal, request).await
+        });
+        running.await.map_err(panicked)?
     }
 }
 
@@ -100,24 +113,8 @@ impl Manifests for ManifestsService {
     }
 }
 
-async fn run(
-    api: Loopback,
-    goal: Goal,
-    request: ManifestRequest,
-    turn: Arc<OwnedSemaphorePermit>,
-) -> Result<ManifestReply, ApiError> {
-    // A parser cannot be interrupted, so it keeps the turn after a timeout.
-    let parser_turn = turn.clone();
-    let parsing = tokio::task::spawn_blocking(move || {
-        let _turn = parser_turn;
-        parse(request)
-    });
-    let Ok(parsed) = timeout(WAIT_TIMEOUT, parsing).await else {
-        return Err(too_large(format!(
-            "takes more than {} s to check",
-            WAIT_TIMEOUT.as_secs()
-        )));
-    };
+async fn run(api: Loopback, goal: Goal, request: ManifestRequest) -> Result<ManifestReply, ApiError> {
+    let parsed = tokio::task::spawn_blocking(move || parse(request)).await;
     match parsed.map_err(panicked)?? {
         Parsed::Compose(project) => project.run(&api, goal).await,
         Parsed::Kubernetes(objects) => objects.run(&api, goal).await,
@@ -131,7 +128,7 @@ fn parse(mut request: ManifestRequest) -> Result<Parsed, ApiError> {
     };
     Ok(match is_kubernetes(&source.text) {
         true => Parsed::Kubernetes(Box::new(kubernetes::Objects::parse(source, request)?)),
-        false => Parsed::Compose(Box::new(compose::Project::parse(source, request))),
+        false => Parsed::Compose(Box::new(compose::Project::parse(source, request)?)),
     })
 }
 

@@ -74,6 +74,7 @@ impl Server {
             backups: None,
             force_new_cluster: false,
             console: &[],
+            manifest_trial: None,
         };
         let task = tokio::spawn(gantry_control_plane::run(config, shutdown.clone()));
         self.running = Some((task, shutdown));

@@ -3,10 +3,11 @@
 use std::fmt::Debug;
 
 use gantry_model::Name;
+use gantry_proto::api::resource::Spec;
 use gantry_proto::api::{self, Kind, SummariesRequest};
 use tonic::{Code, Streaming};
 
-use crate::client::binding;
+use crate::client::{binding, strings};
 use crate::servers::{Cluster, DEADLINE};
 use crate::services::{application, with_agents};
 
@@ -78,6 +79,30 @@ async fn streams_follow_changes_within_the_namespaces_of_the_caller() {
         }
     });
     assert_eq!(ended.await, Ok(Code::PermissionDenied));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_loses_the_namespaces_of_a_group_that_its_user_leaves() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let (admin, viewer) = (cluster.admin(), cluster.add_user("vera", "view", "bank").await);
+    let mut of_group = binding("shop", "staff", "view", &[]);
+    if let Some(Spec::RoleBinding(spec)) = &mut of_group.spec {
+        spec.groups = strings(&["staff"]);
+    }
+    admin.create(of_group).await.expect("the binding is created");
+    let set_groups = async |groups: &[&str]| {
+        let mut user = admin.get(Kind::User, "", "vera").await.expect("the user exists");
+        let groups = strings(groups);
+        user.spec = Some(Spec::User(api::User { groups }));
+        admin.update(user).await.expect("the user is updated");
+    };
+    set_groups(&["staff"]).await;
+    cluster.apply(&application(1, "app:v1")).await.expect("apply succeeds");
+    let stream = viewer.summaries().watch_applications(SummariesRequest::default()).await;
+    let mut stream = stream.expect("a stream").into_inner();
+    until(&mut stream, |list| list.total == 1).await;
+    set_groups(&[]).await;
+    until(&mut stream, |list| list.total == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -44,6 +44,9 @@ const EXIT_USAGE: u8 = 2;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
+    if let Some(code) = gantry_control_plane::run_manifest_trial_if_invoked() {
+        exit_fast(code);
+    }
     if let Some(outcome) = gantry_upgrade::run_step(check_configuration) {
         exit_fast(outcome.map_or_else(|problem| Failure::from(problem).report(), |()| 0));
     }

@@ -18,15 +18,19 @@ pub const ANNOTATION_SHARED: &str = "gantry.shared";
 /// The label of a copy, which every apply refreshes.
 pub const LABEL_COPIED: &str = "gantry.copied-from";
 
+/// Maximum total size of the copies, which is that of a request. Any number of declarations can name one object.
+const COPIED_BYTES_MAX: usize = 16 << 20;
+
 /// Gives each external config and secret that the namespace lacks the content of the shared one. Returns a note for each.
 ///
 /// # Errors
-/// Fails if the cluster is unreachable. An object that remains missing is reported by the apply.
+/// Fails if the cluster is unreachable or the copies are too large. An object that remains missing is reported by the apply.
 pub async fn copy(cluster: &dyn Cluster, application: &mut Application) -> Result<Vec<String>, ApiError> {
     let (namespace, mut notes) = (application.namespace.as_str(), Vec::new());
     if namespace == DEFAULT_NAMESPACE {
         return Ok(notes);
     }
+    let mut copied_bytes = 0;
     for (kind, word, specs) in [
         (DataKind::Config, "config", &mut application.configs),
         (DataKind::Secret, "secret", &mut application.secrets),
@@ -48,6 +52,12 @@ pub async fn copy(cluster: &dyn Cluster, application: &mut Application) -> Resul
                 && copied.is_none_or(|(_, copy)| copy.data.values().ne(object.data.values()))
             {
                 spec.content = object.data.values().next().cloned();
+                copied_bytes += spec.content.as_ref().map_or(0, |content| content.0.len());
+                if copied_bytes > COPIED_BYTES_MAX {
+                    let reason = format!("the shared configs and secrets exceed {} MiB", COPIED_BYTES_MAX >> 20);
+                    let problem = ApiError::new(ErrorCode::Invalid, format!("{word} {namespace}/{key}"), reason);
+                    return Err(problem.hint("create them in this namespace"));
+                }
                 spec.labels
                     .insert(LABEL_COPIED.to_string(), DEFAULT_NAMESPACE.to_string());
                 notes.push(format!(

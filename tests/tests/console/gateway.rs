@@ -57,7 +57,8 @@ impl Browser<'_> {
     fn call(&self, method: &str, headers: &[&str]) -> String {
         let body = format!("@{}", self.cluster.manifest("empty", "\0\0\0\0\0"));
         let headers = [headers, &["content-type: application/grpc-web+proto"]].concat();
-        self.request(method, &["--data-binary", &body], &headers)
+        // Over HTTP/2, curl 7.88 sometimes discards a refusal that arrives before it has sent the body.
+        self.request(method, &["--http1.1", "--data-binary", &body], &headers)
     }
 
     fn call_as(&self, session: &Session, method: &str) -> String {
@@ -121,6 +122,19 @@ fn a_session_needs_both_parts_and_its_own_origin_and_survives_a_server() {
     let [server, local] = [SERVER, PROXY].map(|url| Browser { cluster, url });
     let [viewer, _] = [&server, &local].map(|browser| check_viewer(browser, &token));
 
+    // What a page sends to the proxy's port is of no use elsewhere, and a token alone makes the proxy read no body.
+    let stolen = local.log_in(&token);
+    let cookie = stolen.cookie.replace("gantry-session-7680", "__Host-gantry-session");
+    assert_eq!(
+        grpc_status(&server.call_as(&Session { cookie, ..stolen }, WHO_AM_I)),
+        "16"
+    );
+    let bearer = format!("authorization: Bearer {token}");
+    assert_eq!(
+        grpc_status(&local.call("gantry.api.v1.Cluster/ClusterStatus", &[&bearer])),
+        "16"
+    );
+
     let headers = [viewer.cookie.as_str(), &viewer.key_header(), OWN_PAGE];
     for path in ["api/v1/namespaces", "v2/"] {
         assert_eq!(http_status(&server.request(path, &[], &headers)), "401", "{path}");
@@ -145,6 +159,37 @@ fn a_session_needs_both_parts_and_its_own_origin_and_survives_a_server() {
         let response = local.call_as(&admin, "gantry.api.v1.Cluster/ListTokens");
         (grpc_status(&response) == "0").then_some(()).ok_or(response)
     });
+}
+
+#[test]
+fn a_manifest_that_expands_without_bounds_is_refused() {
+    let cluster = &Cluster::start(ClusterSpec {
+        servers: 1,
+        agents: 0,
+        lease_s: 20,
+    });
+    let bearer = format!("authorization: Bearer {}", add_user(cluster, "victor", "view"));
+    let check = |services: usize| {
+        let mut text = "name: shop\nservices:\n  web: &web {image: a, environment: [A]}\n".to_string();
+        text.extend((0..services).map(|index| format!("  web{index}: *web\n")));
+        let variable = [field(1, b"A"), field(2, &vec![b'a'; 60_000])].concat();
+        let message = [field(1, text.as_bytes()), field(3, &variable)].concat();
+        let length = u32::try_from(message.len()).expect("it is small").to_be_bytes();
+        let file = cluster.dir().join("request");
+        std::fs::write(&file, [&[0][..], &length, &message].concat()).expect("the file can be written");
+        let options = ["--data-binary", &format!("@{}", file.display())];
+        let headers = [bearer.as_str(), "content-type: application/grpc-web+proto"];
+        Browser { cluster, url: SERVER }.request("gantry.api.v1.Manifests/Check", &options, &headers)
+    };
+    let refused = check(5000);
+    assert!(refused.contains("128%20MiB"), "{refused}");
+    assert_eq!(grpc_status(&check(1)), "0");
+}
+
+/// Encodes a length-delimited protobuf field of under 2 MiB.
+fn field(number: u8, content: &[u8]) -> Vec<u8> {
+    let bits = |shift: usize| u8::try_from((content.len() >> shift) & 0x7f).expect("seven bits");
+    [&[(number << 3) | 2, bits(0) | 0x80, bits(7) | 0x80, bits(14)], content].concat()
 }
 
 /// Logs in with a viewer's token, and checks what is needed to use that session and what it allows.

@@ -9,10 +9,12 @@ use gantry_proto::Convert;
 use gantry_proto::api::{
     ApplyRequest, Change, ManifestChange, ManifestFormat, ManifestReply, ManifestRequest, PlanRequest,
 };
+use gantry_rpc::REQUEST_BYTES_MAX;
+use prost::Message as _;
 
 use super::loopback::Loopback;
 use super::reply::Reply;
-use super::{Goal, with_deadline};
+use super::{Goal, too_large, with_deadline};
 
 /// A parsed project.
 pub(super) struct Project {
@@ -24,7 +26,8 @@ pub(super) struct Project {
 }
 
 impl Project {
-    pub(super) fn parse(source: Source, request: ManifestRequest) -> Self {
+    /// Fails if the project is too large for a request.
+    pub(super) fn parse(source: Source, request: ManifestRequest) -> Result<Self, ApiError> {
         let options = Options {
             project_name: Some(request.namespace).filter(|name| !name.is_empty()),
             environment: request.variables,
@@ -53,14 +56,19 @@ impl Project {
         }
         if let Some(application) = &mut application {
             Pulls::of(application, &images).store(application);
+            let message: gantry_proto::api::Application = application.to_proto();
+            if message.encoded_len() > REQUEST_BYTES_MAX {
+                let problem = too_large(format!("expands to more than {} MiB", REQUEST_BYTES_MAX >> 20));
+                return Err(problem.hint("split it into several projects"));
+            }
             reply.namespaces.insert(application.namespace.to_string());
         }
-        Self {
+        Ok(Self {
             application,
             declarations,
             prune: request.prune,
             reply,
-        }
+        })
     }
 
     pub(super) async fn run(mut self, api: &Loopback, goal: Goal) -> Result<ManifestReply, ApiError> {

@@ -11,6 +11,9 @@ use gantry_proto::api::{
 /// Maximum number of changed fields that are listed for one object.
 const DETAILS_MAX: usize = 100;
 
+/// Maximum length of each text of a diagnostic, which may quote a value of any size.
+const TEXT_CHARS_MAX: usize = 2000;
+
 /// A reply that is not complete yet.
 pub(super) struct Reply {
     format: ManifestFormat,
@@ -79,8 +82,15 @@ fn diagnostic(diagnostic: Diagnostic) -> ManifestDiagnostic {
             end_line: span.end_line,
             end_column: span.end_column,
         }),
-        path: diagnostic.path,
-        message: diagnostic.message,
-        hint: diagnostic.help.unwrap_or_default(),
+        path: shortened(&diagnostic.path),
+        message: shortened(&diagnostic.message),
+        hint: shortened(&diagnostic.help.unwrap_or_default()),
+    }
+}
+
+fn shortened(text: &str) -> String {
+    match text.char_indices().nth(TEXT_CHARS_MAX) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_string(),
     }
 }

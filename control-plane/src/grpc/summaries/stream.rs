@@ -18,6 +18,7 @@ use super::reader::Reader;
 use crate::call::Call;
 use crate::context::Context;
 use crate::grpc::proxy::ResponseStream;
+use crate::grpc::turns::{Turn, Turns};
 use crate::grpc::{members, wire};
 
 /// Interval at which a stream checks the quorum and repeats its result.
@@ -33,6 +34,9 @@ const PAUSE_MAX: DurationMs = DurationMs::secs(5);
 
 /// A result of this age is computed again even if the state is the same, because certificates expire.
 const AGE_MAX: DurationMs = DurationMs::secs(300);
+
+/// Open streams of one user on a server. Each keeps its last result.
+const STREAMS_PER_USER_MAX: usize = 256;
 
 /// The message of a stream.
 pub trait Summary: Clone + PartialEq + Send + Sync + 'static {
@@ -71,6 +75,9 @@ impl Summary for api::Overview {
 pub struct Streams {
     pub context: Arc<Context>,
     index: Arc<Mutex<Index>>,
+    /// Users take turns at the index, however many streams each has.
+    computations: Arc<Turns>,
+    slots: Arc<Turns>,
 }
 
 type Query<T> = Arc<dyn Fn(&Reader<'_>) -> Result<T, ApiError> + Send + Sync>;
@@ -79,6 +86,7 @@ type Query<T> = Arc<dyn Fn(&Reader<'_>) -> Result<T, ApiError> + Send + Sync>;
 struct Stream<T> {
     shared: Streams,
     call: Arc<Call>,
+    _slot: Turn,
     query: Query<T>,
     has_quorum: bool,
     cluster: Option<ClusterStatusReply>,
@@ -95,21 +103,30 @@ impl Streams {
         Self {
             context,
             index: Arc::default(),
+            computations: Arc::new(Turns::per_user(1)),
+            slots: Arc::new(Turns::per_user(STREAMS_PER_USER_MAX)),
         }
     }
 
     /// Starts a stream for the current call.
     ///
     /// # Errors
-    /// Fails if the first computation does.
+    /// Fails if the caller has too many streams, or if the first computation fails.
     pub async fn open<R: Send + Sync + 'static, T: Summary>(
         &self,
         request: R,
         query: fn(&Reader<'_>, &R) -> Result<T, ApiError>,
     ) -> Result<Response<ResponseStream<T>>, Status> {
+        let call = wire::caller().map_err(|problem| from_error(&problem))?;
+        let Some(slot) = self.slots.try_acquire(&call.authenticated) else {
+            let reason = format!("the limit is {STREAMS_PER_USER_MAX} per user and server");
+            let problem = ApiError::new(ErrorCode::Exhausted, "summary streams", reason);
+            return Err(from_error(&problem.hint("close a tab of the console")));
+        };
         let mut stream = Stream {
             shared: self.clone(),
-            call: wire::caller().map_err(|problem| from_error(&problem))?,
+            call,
+            _slot: slot,
             query: Arc::new(move |reader: &Reader<'_>| query(reader, &request)),
             has_quorum: false,
             cluster: None,
@@ -188,13 +205,14 @@ impl<T: Summary> Stream<T> {
     }
 
     async fn compute(&mut self) -> Result<T, ApiError> {
+        let _turn = self.shared.computations.acquire(&self.call.authenticated).await;
         let mut index = self.shared.index.clone().lock_owned().await;
         let (context, call, query) = (self.shared.context.clone(), self.call.clone(), self.query.clone());
         let computing = tokio::task::spawn_blocking(move || {
             let (state, env) = (context.raft.shared_state(), context.env.as_ref());
             let started_us = env.monotonic_us();
             index.update(&state, &context.raft.resource_history());
-            let result = query(&Reader::new(&state, &index, &call.principal, env));
+            let result = query(&Reader::new(&state, &index, &call.principal_in(&state), env));
             (result, state.revision(), env.monotonic_us().saturating_sub(started_us))
         });
         let computed = computing.await;

@@ -19,10 +19,11 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::UsageQuery;
 use prost::Message;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 use tonic::{Request, Response, Status};
 
-use super::wire::respond;
+use super::turns::Turns;
+use super::wire::{caller, respond};
 use crate::context::Context;
 use agents::Agents;
 use expiring::Expiring;
@@ -32,8 +33,9 @@ use selection::Selection;
 /// Maximum number of nodes that one request calls, as `usage.proto` states it.
 const NODES_MAX: usize = 64;
 
-/// Requests that call nodes at the same time. Others wait.
+/// Requests that call nodes at the same time, and those of one user. Others wait.
 const COLLECTIONS_MAX: usize = 16;
+const COLLECTIONS_PER_USER_MAX: usize = 8;
 
 /// Maximum number of cached replies of each kind. A history has 9 KiB.
 const REPLIES_MAX: usize = 128;
@@ -60,7 +62,7 @@ type Shared<T> = Arc<OnceCell<(T, Timestamp)>>;
 pub struct UsageService {
     context: Arc<Context>,
     agents: Agents,
-    collections: Semaphore,
+    collections: Turns,
     /// By the encoded request.
     resources: Expiring<Vec<u8>, Shared<ResourceHistory>>,
     traffic: Expiring<Vec<u8>, Shared<TrafficHistory>>,
@@ -73,7 +75,7 @@ impl UsageService {
     pub fn new(context: Arc<Context>) -> Self {
         Self {
             agents: Agents::new(context.clone()),
-            collections: Semaphore::new(COLLECTIONS_MAX),
+            collections: Turns::new(COLLECTIONS_MAX, COLLECTIONS_PER_USER_MAX),
             resources: Expiring::new(REPLIES_MAX),
             traffic: Expiring::new(REPLIES_MAX),
             nodes: Expiring::new(4 * NODES_MAX),
@@ -86,7 +88,7 @@ impl UsageService {
         check_lengths(&[&request.namespace, &request.service, &request.replica, &request.node])?;
         let collect = async {
             let selection = Selection::of_resources(&self.context.raft.state(), &request)?;
-            let (merged, until) = self.collect(selection, window_seconds, STEP_MS).await;
+            let (merged, until) = self.collect(selection, window_seconds, STEP_MS).await?;
             let [cpu_millis, memory_bytes, replicas] = merged.columns([1.0, 1024.0, 1.0]);
             let reply = ResourceHistory {
                 axis: Some(merged.axis),
@@ -121,7 +123,7 @@ impl UsageService {
                     next_interval(self.context.env.now(), STEP_MS),
                 ));
             };
-            let (merged, until) = self.collect(selection, window_seconds, step_ms).await;
+            let (merged, until) = self.collect(selection, window_seconds, step_ms).await?;
             let [requests, client_errors, server_errors] = merged.columns([1000.0 / f64::from(step_ms); 3]);
             let reply = TrafficHistory {
                 axis: Some(merged.axis),
@@ -152,7 +154,7 @@ impl UsageService {
             let id: NodeId = text.parse().map_err(invalid)?;
             measuring.push(self.reuse(&self.nodes, id, self.measure(id)));
         }
-        let _permit = self.collections.acquire().await;
+        let _turn = self.collections.acquire(&caller()?.authenticated).await;
         let mut reply = ListNodeUsageReply::default();
         for measured in join_all(measuring).await {
             let (node, refresh_after_ms) = measured?;
@@ -177,8 +179,13 @@ impl UsageService {
     }
 
     /// Returns the sums of the selected nodes, and the time until which they are reused.
-    async fn collect(&self, selection: Selection, window_seconds: u32, step_ms: u32) -> (Merged, Timestamp) {
-        let _permit = self.collections.acquire().await;
+    async fn collect(
+        &self,
+        selection: Selection,
+        window_seconds: u32,
+        step_ms: u32,
+    ) -> Result<(Merged, Timestamp), ApiError> {
+        let _turn = self.collections.acquire(&caller()?.authenticated).await;
         let (now, count) = (self.context.env.now(), (window_seconds * 1000).div_ceil(step_ms));
         let next = next_interval(now, step_ms);
         let axis = UsageAxis {
@@ -201,7 +208,7 @@ impl UsageService {
         // Selecting among more nodes than the limit has its own cost.
         let cost = if selection.is_limited() { NODES_MAX } else { sums.len() };
         let until = next.max(now.after(DurationMs(REUSE_PER_NODE_MS * cost as u64)));
-        (Merged::of(&selection, axis, count, sums), until)
+        Ok((Merged::of(&selection, axis, count, sums), until))
     }
 
     /// Returns the cached reply, or else that of `compute`, and the milliseconds for which it remains cached.

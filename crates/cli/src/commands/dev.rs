@@ -70,6 +70,7 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
         backups: None,
         force_new_cluster: false,
         console: gantry_console_assets::FILES,
+        manifest_trial: Some(gantry_upgrade::RUNNING_BINARY.into()),
         versions: gantry_rpc::supported_versions()?,
     };
     let server = gantry_control_plane::run(server, shutdown.clone());

@@ -100,6 +100,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
         backups: args.backups.into_schedule(),
         force_new_cluster: args.force_new_cluster,
         console: gantry_console_assets::FILES,
+        manifest_trial: Some(gantry_upgrade::RUNNING_BINARY.into()),
         unlock_key_file: args.unlock_key_file,
         names: [vec![daemon::host_name()], args.name].concat(),
         join: join.map(|(servers, token)| JoinConfig { servers, token }),

@@ -55,7 +55,8 @@ fn compare(path: &str, (old, new): (&Value, &Value), is_secret: bool, lines: &mu
         (Value::Object(before), Value::Object(after)) => {
             let added = after.keys().filter(|key| !before.contains_key(*key));
             for key in before.keys().chain(added) {
-                let path = format!("{path}{}{key}", if path.is_empty() { "" } else { "." });
+                // Every line below a key repeats it.
+                let path = format!("{path:.512}{}{key:.320}", if path.is_empty() { "" } else { "." });
                 compare(&path, (&old[key], &new[key]), is_secret, lines);
             }
         }

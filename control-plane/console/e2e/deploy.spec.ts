@@ -17,7 +17,7 @@ async function write(page: Page, text: string): Promise<void> {
 
 async function plan(page: Page, summary: string): Promise<void> {
   await button(page, "Plan").click();
-  await expect(review(page).getByRole("status")).toContainText(summary);
+  await expect(review(page).locator(".verdict")).toContainText(summary);
 }
 
 test("a Compose file is corrected, planned, applied and pruned", async ({ page }) => {

@@ -35,6 +35,6 @@ test.describe("on a server", () => {
     await open(page, "/nodes");
 
     gantry(["user", "rm", "temporary"]);
-    await expect(page.getByRole("alert")).toContainText("session has ended");
+    await expect(page.getByRole("alert").filter({ hasText: "session has ended" })).toBeVisible();
   });
 });

@@ -59,6 +59,6 @@ test.describe("a viewer", () => {
     expect(await page.evaluate(() => document.documentElement.scrollWidth)).toBe(390);
 
     await open(page, "/users");
-    await expect(page.getByRole("alert")).toContainText("You do not have access");
+    await expect(page.getByRole("alert")).toContainText(["You do not have access"]);
   });
 });

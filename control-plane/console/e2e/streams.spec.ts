@@ -76,7 +76,7 @@ test("the terminal runs a shell, follows the window, and reports the exit code",
     await input.press("Enter");
   };
   await open(page, `${SERVICE}/terminal`);
-  await expect(panel.getByRole("status")).toHaveText("Connected");
+  await expect(panel.getByRole("status")).toHaveText(["Connected"]);
   await run("printf '\\033[38;2;1;200;3m%s\\033[0m\\n' $((6*7))");
   await expect(screen.getByText("42", { exact: true })).toHaveCSS("color", "rgb(1, 200, 3)");
   await expectAccessible(page);
@@ -89,7 +89,7 @@ test("the terminal runs a shell, follows the window, and reports the exit code",
   await expect(screen).toContainText(`size ${await rows.count()} `);
 
   await run("exit 3");
-  await expect(panel.getByRole("status")).toHaveText("Exited with code 3");
+  await expect(panel.getByRole("status")).toHaveText(["Exited with code 3"]);
   await input.press("Shift+Tab");
   await expect(page.getByRole("button", { name: "New session" })).toBeFocused();
   await page.getByLabel("Shell").selectOption("zsh");

@@ -96,7 +96,6 @@ struct Driver {
     usage_task: Option<JoinHandle<()>>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "only one value exists at a time")]
 enum Event {
     Feed(Result<Update, FeedError>),
     Reports(Option<Vec<Op>>),

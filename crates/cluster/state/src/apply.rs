@@ -346,7 +346,7 @@ impl State {
 
     pub(crate) fn delete(&mut self, key: &Key, changes: &mut Vec<Change>) {
         let Some(stored) = self.objects.remove(key) else { return };
-        self.indexes.remove(&stored.object);
+        self.indexes_mut().remove(&stored.object);
         self.release_volumes_of(&stored.object, changes);
         self.delete_versions_of(&stored.object, changes);
         changes.push(Change {
@@ -370,8 +370,8 @@ impl State {
         let modified_before = replaced.as_ref().map_or(0, |stored| stored.modified);
         let before = replaced.map(|stored| stored.object);
         match &before {
-            Some(before) => self.indexes.replace(before, &object),
-            None => self.indexes.insert(&object),
+            Some(before) => self.indexes_mut().replace(before, &object),
+            None => self.indexes_mut().insert(&object),
         }
         changes.push(Change {
             revision: self.revision,

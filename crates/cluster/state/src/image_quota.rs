@@ -175,7 +175,7 @@ mod tests {
             images: NODE_IMAGES_MAX - 1,
             bytes: 0,
         };
-        state.indexes.image_usage.0.insert(NODE, usage);
+        state.indexes_mut().image_usage.0.insert(NODE, usage);
         state
     }
 
@@ -209,7 +209,7 @@ mod tests {
             images: 1,
             bytes: NODE_IMAGES_BYTES_MAX - 2 * RECORD_BYTES,
         };
-        state.indexes.image_usage.0.insert(NODE, usage);
+        state.indexes_mut().image_usage.0.insert(NODE, usage);
         hold(&mut state, NODE, image(1, 1));
         let refused = state.image_quota(NODE).hold(&image(1, 4000));
         assert_eq!(refused.map_err(|problem| problem.code), Err(ErrorCode::Exhausted));

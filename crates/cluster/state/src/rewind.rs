@@ -31,10 +31,10 @@ impl State {
 
     fn restore(&mut self, change: &Change, stored: Option<Stored>) {
         if let Some(current) = self.objects.remove(&change.key) {
-            self.indexes.remove(&current.object);
+            self.indexes_mut().remove(&current.object);
         }
         if let Some(stored) = stored {
-            self.indexes.insert(&stored.object);
+            self.indexes_mut().insert(&stored.object);
             self.objects.insert(&change.key, stored);
         }
     }

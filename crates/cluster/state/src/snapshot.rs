@@ -82,7 +82,7 @@ impl<'de> Deserialize<'de> for State {
             if let Some(object) = Arc::get_mut(&mut object) {
                 state.intern(object, &mut interner);
             }
-            state.indexes.insert(&object);
+            state.indexes_mut().insert(&object);
             state.objects.insert(&object.key(), Stored { modified, object });
         }
         Ok(state)

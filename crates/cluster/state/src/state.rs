@@ -25,7 +25,8 @@ pub struct State {
     pub(crate) objects: Tables,
     pub(crate) history: History,
     pub(crate) audit: AuditLog,
-    pub(crate) indexes: Indexes,
+    /// Shared as a whole, because a request clones the state several times and each index has a reference count.
+    pub(crate) indexes: Arc<Indexes>,
 }
 
 macro_rules! getter {
@@ -61,6 +62,10 @@ impl State {
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
+    }
+
+    pub(crate) fn indexes_mut(&mut self) -> &mut Indexes {
+        Arc::make_mut(&mut self.indexes)
     }
 
     /// Returns the object with this key.
@@ -257,7 +262,7 @@ impl State {
 
     /// Returns the cluster's object counts.
     #[must_use]
-    pub const fn counts(&self) -> ClusterCounts {
+    pub fn counts(&self) -> ClusterCounts {
         self.indexes.counts
     }
 

@@ -36,6 +36,8 @@ pub struct Call {
     pub created_name: Mutex<String>,
     /// The replica to which a call of `Engine` is confined, with the namespace in which it was authorized.
     pub replica: Option<(Name, ReplicaId)>,
+    /// Whether it was authorized on a linearizable view, so that the server's state has every write that preceded the call.
+    pub is_synchronized: bool,
     /// Whether the audit record has been committed.
     pub is_recorded: AtomicBool,
 }

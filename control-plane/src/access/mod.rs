@@ -269,6 +269,7 @@ impl Layer {
             audited_namespace: (auditor.audit != Audit::Read).then(|| auditor.record.namespace.clone()),
             created_name: Mutex::default(),
             replica: admitted.requirement.replica.clone(),
+            is_synchronized: admitted.credential.is_user() && auditor.audit != Audit::Read,
             is_recorded: AtomicBool::new(false),
         });
         auditor.call = Some(call.clone());

@@ -153,7 +153,7 @@ impl Context {
         cost: Cost,
         decide: impl FnOnce(&State) -> Result<Decision, ApiError>,
     ) -> Result<Option<Committed>, ApiError> {
-        let Some((state, term)) = self.raft.as_leader().await else {
+        let Some((state, term)) = self.view_as_leader().await else {
             return Ok(None);
         };
         let decided = self.isolation.run(cost, || decide(&state)).await;
@@ -172,5 +172,16 @@ impl Context {
             Outcome::Committed { revision } => Some(Committed { decision, revision }),
             Outcome::Rejected(_) => None,
         })
+    }
+
+    /// Returns the state and the term if this server leads. A call that has already waited for Raft does not wait again: the
+    /// leader applies each later write before it is acknowledged.
+    async fn view_as_leader(&self) -> Option<(State, u64)> {
+        if Call::current().is_some_and(|call| call.is_synchronized) {
+            let leadership = self.raft.leadership();
+            let leadership = leadership.borrow();
+            return leadership.is_leader.then(|| (self.raft.state(), leadership.term));
+        }
+        self.raft.as_leader().await
     }
 }

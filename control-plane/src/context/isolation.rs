@@ -161,6 +161,7 @@ mod tests {
                 audited_namespace: None,
                 created_name: Mutex::default(),
                 replica: None,
+                is_synchronized: false,
                 is_recorded: false.into(),
             });
             let decided = call.scope(isolation.run(Cost::High, || Ok(()))).now_or_never();

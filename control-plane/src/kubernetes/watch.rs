@@ -4,6 +4,7 @@
 //! error; a client that reads too slowly falls out of the history instead of filling a queue.
 
 use std::collections::VecDeque;
+use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::{FutureExt, stream};
+use futures::stream;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_kube_translate::{ObjectKey, version};
 use gantry_model::{ApiError, ErrorCode};
@@ -81,6 +82,8 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
     let mut bookmarks = tokio::time::interval(BOOKMARK_INTERVAL);
     bookmarks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     bookmarks.reset();
+    let mut log = hub.subscribe();
+    log.mark_changed();
     let watch = Box::new(Watch {
         context: request.context.clone(),
         selection,
@@ -92,7 +95,7 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         pending: VecDeque::new(),
         handled: 0,
         defined_at,
-        log: hub.subscribe(),
+        log,
         _hub: hub,
         bookmarks,
         timeout: Box::pin(tokio::time::sleep(timeout.unwrap_or(TIMEOUT_DEFAULT))),
@@ -134,42 +137,31 @@ async fn step(watch: Option<Box<Watch>>) -> Option<(Bytes, Option<Box<Watch>>)> 
 impl Watch {
     /// Writes some events, or waits until there may be some. Returns whether the watch continues.
     async fn advance(&mut self, buffer: &mut Vec<u8>) -> Result<bool, Status> {
-        if let Some(reason) = (&mut self.denied).now_or_never() {
-            return end(reason);
-        }
-        if self.initial.is_some() {
-            self.write_initial(buffer);
-            tokio::task::yield_now().await;
-            return Ok(true);
-        }
-        if !self.pending.is_empty() {
-            self.write_pending(buffer);
-            return Ok(true);
-        }
-        if (&mut self.timeout).now_or_never().is_some() {
-            return Ok(false);
-        }
-        if self.bookmarks.tick().now_or_never().is_some() {
-            return self.bookmark(buffer).await;
-        }
-        if self.fetch().await? {
-            return Ok(true);
-        }
         tokio::select! {
-            reason = &mut self.denied => end(reason),
-            () = &mut self.timeout => Ok(false),
-            changed = self.log.changed() => Ok(changed.is_ok()),
-            _ = self.bookmarks.tick() => self.bookmark(buffer).await,
+            biased;
+            reason = &mut self.denied => return end(reason),
+            () = ready(()), if self.initial.is_some() => {
+                self.write_initial(buffer);
+                tokio::task::yield_now().await;
+            }
+            () = ready(()), if !self.pending.is_empty() => self.write_pending(buffer),
+            () = &mut self.timeout => return Ok(false),
+            _ = self.bookmarks.tick() => return self.bookmark(buffer).await,
+            changed = self.log.changed() => match changed {
+                Ok(()) => self.fetch().await?,
+                Err(_) => return Ok(false),
+            },
         }
+        Ok(true)
     }
 
-    /// Moves the next events to `pending`, and returns whether more may be available at once.
-    async fn fetch(&mut self) -> Result<bool, Status> {
+    /// Moves the next events to `pending`. If more may be available at once, the log stays marked as changed.
+    async fn fetch(&mut self) -> Result<(), Status> {
         let cached = self.log.borrow_and_update().after(self.revision);
-        let is_behind = cached.is_none();
         let (batches, reached) = match cached {
             Some(cached) => cached,
             None => {
+                self.log.mark_changed();
                 let (context, resource, revision) = (&*self.context, &self.selection.served.resource, self.revision);
                 let read = || {
                     Ok(history::events_after(
@@ -188,7 +180,7 @@ impl Watch {
         };
         self.pending.extend(batches);
         self.revision = reached;
-        Ok(is_behind || !self.pending.is_empty())
+        Ok(())
     }
 
     fn write_initial(&mut self, buffer: &mut Vec<u8>) {

@@ -60,6 +60,7 @@ struct Inner {
     start: u64,
     revision: u64,
     is_closed: bool,
+    /// One sender for each list of topics, so that a write does not visit every open call.
     subscribers: Vec<(Vec<Topic>, watch::Sender<()>)>,
 }
 
@@ -120,8 +121,11 @@ impl ResourceHistory {
     /// the server stops.
     #[must_use]
     pub fn subscribe(&self, topics: &[Topic]) -> watch::Receiver<()> {
-        let (sender, receiver) = watch::channel(());
         let mut inner = self.lock();
+        if let Some((_, sender)) = inner.subscribers.iter().find(|(known, _)| known == topics) {
+            return sender.subscribe();
+        }
+        let (sender, receiver) = watch::channel(());
         if !inner.is_closed {
             inner.subscribers.push((topics.to_vec(), sender));
         }
@@ -253,6 +257,22 @@ mod tests {
         let history = history(&[&["role"], &churn]);
         assert!(history.after(&USERS, 0, 1).is_none());
         assert_eq!(history.after(&ROLES, 0, 1).expect("retained").0.len(), 1);
+    }
+
+    #[test]
+    fn subscribers_of_the_same_topics_are_notified_of_later_changes_only() {
+        let (history, write) = (history(&[]), history(&[&["a"]]));
+        let (changes, _) = write.after(&USERS, 0, 1).expect("retained");
+        let (early, other) = (history.subscribe(&USERS), history.subscribe(&ROLES));
+        history.record(&changes, 1);
+        let late = history.subscribe(&USERS);
+        let has_changed = |receiver: &watch::Receiver<()>| receiver.has_changed().expect("open");
+        assert_eq!([&early, &other, &late].map(has_changed), [true, false, false]);
+        drop(early);
+        history.record(&changes, 2);
+        assert!(has_changed(&late));
+        history.close();
+        assert!(late.has_changed().is_err() && history.subscribe(&USERS).has_changed().is_err());
     }
 
     #[test]

@@ -150,6 +150,8 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
                 format!("iifname \"{link}\" ip saddr != {pool} ct state new ct mark set @ll,64,32"),
                 // Probes from other nodes must test both directions of the tunnel.
                 format!("iifname \"{link}\" ip daddr {gateway} ct state new ct mark set @ll,64,32"),
+                // All probes of a node share one conntrack entry, which may be older than these rules and never expires.
+                format!("iifname \"{link}\" ip daddr {gateway} icmp type echo-request ct mark set @ll,64,32"),
                 mark_replies.clone(),
             ],
         ),

@@ -100,6 +100,20 @@ fn published_port_works_while_a_firewall_blocks_the_tunnel() {
     });
 }
 
+#[test]
+fn tunnel_works_after_probes_have_arrived_before_the_rules() {
+    let lab = Lab::start(2);
+    lab.connect_tunnels();
+    let (sender, receiver) = (&lab.nodes[0], &lab.nodes[1]);
+    let _repairing = sender.repair_drift();
+    let table = format!("{}_tunnels", receiver.config.table);
+    receiver.machine.command(&format!("nft flush chain ip {table} back"));
+    receiver.machine.command("conntrack -F");
+    eventually("replies bypass the tunnel", || sender.reached() == 0);
+    let _repairing = receiver.repair_drift();
+    eventually("the tunnel works again", || sender.reached() == 1);
+}
+
 /// Connects to the published port of node 1 and reads the replica's greeting.
 fn connect(lab: &Lab) -> std::net::TcpStream {
     let connected = lab.outside.run(|| async {

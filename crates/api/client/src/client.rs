@@ -8,6 +8,7 @@ mod keys;
 mod kubernetes;
 mod objects;
 mod servers;
+mod volumes;
 mod watch;
 
 use gantry_env::{Env, System};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::container::Container;
 use gantry_model::object::Replica;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::Convert;
 use gantry_proto::api::ContainerRequest;
 use gantry_proto::api::engine_client::EngineClient;
@@ -76,6 +76,24 @@ impl Engine {
             node: replica.node.and_then(|node| node.to_string().parse().ok()),
         };
         Ok((engine, format!("{}/{}", replica.namespace, replica.id)))
+    }
+
+    /// Connects to the node that the cluster chooses.
+    ///
+    /// # Errors
+    /// Fails if no server is reachable.
+    pub async fn relayed(client: &Client) -> Result<Self, ApiError> {
+        let channel = client.channel().await?;
+        Ok(Self { channel, node: None })
+    }
+
+    /// Addresses another node over the connection of [`Self::relayed`].
+    #[must_use]
+    pub fn on(&self, node: NodeId) -> Self {
+        Self {
+            channel: self.channel.clone(),
+            node: node.to_string().parse().ok(),
+        }
     }
 
     /// Connects to the local agent, if one is running and accessible.

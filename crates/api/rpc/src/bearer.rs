@@ -63,4 +63,5 @@ limits! {
     api::resources_client::ResourcesClient<BearerChannel>,
     api::cluster_client::ClusterClient<BearerChannel>,
     api::engine_client::EngineClient<BearerChannel>,
+    api::summaries_client::SummariesClient<BearerChannel>,
 }

@@ -1,11 +1,12 @@
-//! `gantry volume`: manages the volumes of one node.
+//! `gantry volume`: manages volumes.
+
+mod list;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use gantry_client::{Client, Engine, stream_problem};
-use gantry_env::{Env, System};
 use gantry_model::container::Volume;
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 use super::container::{NodeArgs, confirm, for_each_container, inspect_each, labels, name_line};
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
-use crate::output::{self, Column, InspectedObject, Table, age};
+use crate::output::{self, InspectedObject, age};
 
 /// Interval between checks whether a deleted volume has been removed.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,8 +29,8 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Command {
-    /// List volumes
-    Ls(ListArgs),
+    /// List the volumes of all nodes
+    Ls(list::ListArgs),
     /// Create a volume
     Create(CreateArgs),
     /// Display detailed information on one or more volumes
@@ -38,22 +39,6 @@ pub enum Command {
     Rm(RemoveArgs),
     /// Remove unused volumes
     Prune(PruneArgs),
-}
-
-// Arguments of `gantry volume ls`.
-#[derive(Debug, Args)]
-pub struct ListArgs {
-    #[command(flatten)]
-    node: NodeArgs,
-    /// Provide filter values: name=TEXT, label=KEY[=VALUE], dangling=true
-    #[arg(short, long, value_name = "FILTER")]
-    filter: Vec<String>,
-    /// Display volume sizes (scans all files)
-    #[arg(short, long)]
-    size: bool,
-    /// Only display volume names
-    #[arg(short, long)]
-    quiet: bool,
 }
 
 // Arguments of `gantry volume create`.
@@ -119,7 +104,7 @@ pub struct PruneArgs {
 /// Runs a `gantry volume` subcommand.
 pub async fn run(global: &Global, command: &Command) -> Outcome {
     match command {
-        Command::Ls(args) => list(global, args).await,
+        Command::Ls(args) => list::run(global, args).await,
         Command::Create(args) => create(global, args).await,
         Command::Inspect(args) => inspect(global, args).await,
         Command::Rm(args) => remove(global, args).await,
@@ -141,49 +126,6 @@ async fn volumes_on(engine: &Engine) -> Vec<Volume> {
         .await;
     let items = response.map(|response| response.into_inner().items).unwrap_or_default();
     items.into_iter().flat_map(Volume::from_proto).collect()
-}
-
-async fn list(global: &Global, args: &ListArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let request = ListVolumesRequest {
-        filters: args.filter.clone(),
-        sizes: args.size,
-    };
-    let response = engine.client().list_volumes(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let mut columns = vec![Column::new("NAME"), Column::new("MOUNTED BY"), Column::new("CREATED")];
-    columns.extend(args.size.then(|| Column::new("SIZE")));
-    columns.extend([Column::wide("NODE"), Column::wide("PATH")]);
-    let mut table = Table::new(columns);
-    let now = System.now();
-    let mut names = String::new();
-    for item in &reply.items {
-        let found = Volume::from_proto(item.clone())?;
-        let json = json!(found);
-        names.push_str(&format!("{}\n", found.name));
-        let fields = docker(&found);
-        let [name, users, created] = [
-            found.name.clone(),
-            found.users.join(", "),
-            age::ago(now, found.created_at),
-        ];
-        let [node, path] = [found.node, found.path];
-        match found.size {
-            Some(size) => table.push(found.name, [name, users, created, size.to_string(), node, path], json),
-            None => table.push(found.name, [name, users, created, node, path], json),
-        }
-        table.add_docker(fields);
-    }
-    if args.quiet {
-        output::emit(&names)?;
-        return Ok(());
-    }
-    let if_empty = match args.node.name() {
-        Some(node) => format!("no volumes found on node {node}"),
-        None => "no volumes found on this node; use --node to list those of another".to_string(),
-    };
-    output::list(global.output, &table, &if_empty)?;
-    Ok(())
 }
 
 async fn create(global: &Global, args: &CreateArgs) -> Outcome {

@@ -1,0 +1,259 @@
+//! `gantry volume ls`: the volumes of all nodes, or of one.
+//!
+//! **Invariant:** output that scripts pass to `volume rm` covers only the node on which that command acts, because volumes of
+//! different nodes can have the same name.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::Args;
+use futures::StreamExt;
+use gantry_auth::{resource, verb};
+use gantry_client::{Client, Engine, stream_problem};
+use gantry_env::{Env, System};
+use gantry_model::container::Volume;
+use gantry_model::object::{Node, NodeStatus};
+use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::api::{ListVolumesRequest, VolumeSummary};
+use serde_json::json;
+
+use crate::args::Global;
+use crate::commands::container::NodeArgs;
+use crate::failure::Outcome;
+use crate::output::{self, Column, Format, Table, age};
+
+/// Maximum number of nodes that are called at once.
+const CONCURRENT_NODES_MAX: usize = 32;
+
+/// Time after which a node counts as unreachable, unless it has to scan its files.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+// Arguments of `gantry volume ls`.
+#[derive(Debug, Args)]
+#[command(mut_arg("node", |node| node.help("List only this node [default: all; with -q, -o name or --format, this machine]")))]
+pub struct ListArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Provide filter values: name=TEXT, label=KEY[=VALUE], dangling=true
+    #[arg(short, long, value_name = "FILTER")]
+    filter: Vec<String>,
+    /// Measure volume sizes (scans all files)
+    #[arg(short, long)]
+    size: bool,
+    /// Only display the volume names of one node
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+/// A volume as its node lists it, as the cluster records it, or both.
+enum Entry<'a> {
+    Listed(Volume, Option<&'a VolumeSummary>),
+    Recorded(&'a VolumeSummary),
+}
+
+/// Lists volumes.
+pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
+    let is_for_script = args.quiet || matches!(global.output, Format::Name | Format::Template(_));
+    if is_for_script || args.node.name().is_some() {
+        return list_node(global, args).await;
+    }
+    let Ok(client) = Client::open(global).await else {
+        return list_node(global, args).await;
+    };
+    match client.volume_summaries(&global.namespace()).await {
+        Ok(summaries) => list_cluster(global, args, &client, &summaries).await,
+        Err(problem) if Engine::local().await.is_some() => {
+            output::note(&format!("listing only this machine: {problem}"));
+            list_node(global, args).await
+        }
+        Err(problem) => Err(problem.into()),
+    }
+}
+
+async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
+    let volumes = fetch(&Engine::open(global, args.node.name()).await?, args).await?;
+    let entries = volumes.into_iter().map(|volume| Entry::Listed(volume, None));
+    let table = table(entries.collect(), args.size, false, System.now());
+    if args.quiet {
+        return Ok(output::emit(&table.first_column())?);
+    }
+    let if_empty = match args.node.name() {
+        Some(node) => format!("no volumes found on node {node}"),
+        None => "no volumes found on this node; use --node to list those of another".to_string(),
+    };
+    Ok(output::list(global.output, &table, &if_empty)?)
+}
+
+async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summaries: &[VolumeSummary]) -> Outcome {
+    // Nodes evaluate filters and measure sizes, so a caller without access to them gets their error.
+    let needs_nodes = args.size || !args.filter.is_empty();
+    let mut volumes = Vec::new();
+    if needs_nodes || client.is_allowed(verb::CREATE, resource::NODES_PROXY).await? {
+        volumes = fetch_all(client, args).await?;
+    }
+    let mut entries = join(volumes, summaries);
+    entries.retain(|entry| match entry {
+        Entry::Listed(_, summary) => summary.is_some() || global.namespace.is_none(),
+        Entry::Recorded(_) => args.filter.is_empty(),
+    });
+    let table = table(entries, args.size, true, System.now());
+    Ok(output::list(global.output, &table, "no volumes found")?)
+}
+
+async fn fetch(engine: &Engine, args: &ListArgs) -> Result<Vec<Volume>, ApiError> {
+    let request = ListVolumesRequest {
+        filters: args.filter.clone(),
+        sizes: args.size,
+    };
+    let response = engine.client().list_volumes(engine.request(request)).await;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    Ok(Convert::from_proto(reply.items)?)
+}
+
+/// Returns the volumes of the nodes that respond, and prints a note for each of the others.
+async fn fetch_all(client: &Client, args: &ListArgs) -> Result<Vec<Volume>, ApiError> {
+    let (nodes, any) = (client.nodes().await?, Engine::relayed(client).await?);
+    let timeout = if args.size { Duration::MAX } else { NODE_TIMEOUT };
+    let ask = async |node: &Node| {
+        let unavailable = |reason: &str| ApiError::new(ErrorCode::Unavailable, format!("node {}", node.name), reason);
+        if node.status != NodeStatus::Ready {
+            return Err(unavailable("is down"));
+        }
+        let reply = tokio::time::timeout(timeout, fetch(&any.on(node.id), args)).await;
+        reply.unwrap_or_else(|_| Err(unavailable("did not respond")))
+    };
+    let replies = futures::stream::iter(nodes.iter().map(|node| ask(node))).buffered(CONCURRENT_NODES_MAX);
+    let mut volumes = Vec::new();
+    for reply in replies.collect::<Vec<_>>().await {
+        match reply {
+            Ok(listed) => volumes.extend(listed),
+            Err(problem) if matches!(problem.code, ErrorCode::Invalid | ErrorCode::Denied) => return Err(problem),
+            Err(problem) => output::note(&format!("the list may be incomplete: {problem}")),
+        }
+    }
+    Ok(volumes)
+}
+
+/// Returns the name on the node, or for the anonymous volumes of a slot, what their names have before the last dot.
+fn recorded_name(summary: &VolumeSummary) -> &str {
+    let on_node = summary.volume.as_ref().map(|volume| volume.name_on_node.as_str());
+    on_node.filter(|name| !name.is_empty()).unwrap_or(&summary.name)
+}
+
+/// Pairs volumes with their records, in order of name and node.
+fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
+    let place = |name: &str, node: &str| (name.to_string(), node.to_string());
+    let records = summaries.iter().map(|one| (place(recorded_name(one), &one.node), one));
+    let records: BTreeMap<_, _> = records.collect();
+    let unlisted = records.iter().map(|(key, one)| (key.clone(), Entry::Recorded(one)));
+    let mut entries: BTreeMap<_, _> = unlisted.collect();
+    for volume in volumes {
+        let slot = volume.name.rsplit_once('.').map(|(slot, _)| slot);
+        let slot = slot.filter(|_| gantry_model::spec::is_anonymous_volume(&volume.name));
+        let key = place(slot.unwrap_or(&volume.name), &volume.node);
+        entries.remove(&key);
+        let summary = records.get(&key).copied();
+        entries.insert(place(&volume.name, &volume.node), Entry::Listed(volume, summary));
+    }
+    entries.into_values().collect()
+}
+
+fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timestamp) -> Table {
+    let column = |title, is_shown| match is_shown {
+        true => Column::new(title),
+        false => Column::wide(title),
+    };
+    let mut table = Table::new(vec![
+        Column::new("NAME"),
+        column("NODE", is_cluster),
+        column("SIZE", has_sizes),
+        column("STATUS", is_cluster),
+        Column::new("MOUNTED BY"),
+        Column::new("CREATED"),
+        Column::wide("PATH"),
+    ]);
+    for entry in entries {
+        push(&mut table, &entry, now);
+    }
+    table
+}
+
+fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
+    let (name, node, volume, summary) = match entry {
+        Entry::Listed(volume, summary) => (volume.name.as_str(), &volume.node, Some(volume), *summary),
+        Entry::Recorded(summary) => (recorded_name(summary), &summary.node, None, Some(*summary)),
+    };
+    let size = volume.and_then(|volume| volume.size);
+    let status = summary.and_then(|summary| summary.status.as_ref());
+    let status = status.map(|status| status.label.as_str());
+    let mut json = volume.map_or_else(|| json!({ "name": name, "node": node }), |volume| json!(volume));
+    if let Some(status) = status {
+        json["status"] = json!(status);
+    }
+    let cells = [
+        Some(name.to_string()),
+        Some(node.clone()),
+        size.map(|size| size.to_string()),
+        status.map(str::to_string),
+        volume.map(|volume| volume.users.join(", ")),
+        volume.map(|volume| age::ago(now, volume.created_at)),
+        volume.map(|volume| volume.path.clone()),
+    ];
+    table.push(name, cells.map(Option::unwrap_or_default), json);
+    if let Some(volume) = volume {
+        table.add_docker(super::docker(volume));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::ServiceId;
+    use gantry_model::object::Slot;
+    use gantry_model::spec::{anonymous_prefix, anonymous_volume};
+    use gantry_proto::api::{ClusterVolume, SummaryStatus};
+
+    use super::*;
+
+    fn listed(name: &str, node: &str) -> Volume {
+        let volume = json!({ "name": name, "node": node, "path": "/data", "created_at": 0 });
+        serde_json::from_value(volume).expect("a volume")
+    }
+
+    fn recorded(name: &str, name_on_node: &str, node: &str, label: &str) -> VolumeSummary {
+        VolumeSummary {
+            name: name.to_string(),
+            node: node.to_string(),
+            volume: Some(ClusterVolume {
+                name_on_node: name_on_node.to_string(),
+                status: None,
+            }),
+            status: Some(SummaryStatus {
+                label: label.to_string(),
+                ..SummaryStatus::default()
+            }),
+            ..VolumeSummary::default()
+        }
+    }
+
+    #[test]
+    fn volumes_are_paired_with_the_records_of_their_own_node() {
+        let slot = anonymous_prefix(ServiceId(1), Slot::Index(1));
+        let anonymous = anonymous_volume(&slot, "", "/data");
+        let volumes = vec![listed("data", "b"), listed("data", "a"), listed(&anonymous, "a")];
+        let summaries = [
+            recorded("data", "data", "b", "bound"),
+            recorded("logs", "logs", "c", "unreachable"),
+            recorded(slot.trim_end_matches('.'), "", "a", "retained"),
+        ];
+        let table = table(join(volumes, &summaries), false, true, Timestamp(0));
+        let rows = table.rows.iter().map(|row| [0, 1, 3].map(|at| row.cells[at].as_str()));
+        let expected = [
+            [anonymous.as_str(), "a", "retained"],
+            ["data", "a", ""],
+            ["data", "b", "bound"],
+            ["logs", "c", "unreachable"],
+        ];
+        assert_eq!(rows.collect::<Vec<_>>(), expected);
+    }
+}

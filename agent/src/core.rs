@@ -292,6 +292,10 @@ impl Core {
         if delta.complete || view.changes_pods_of(&before) {
             self.shared.pod_data.send_replace(true);
         }
+        let moves = self.set.node().map(|node| node.volume_moves.clone());
+        self.shared
+            .volume_moves
+            .send_if_modified(|known| std::mem::replace(known, moves) != *known);
         // Publish before notifying the workers, so that the bridge is ready sooner when they attach.
         self.publish_network();
         if delta.complete && self.is_recovered {

@@ -11,6 +11,7 @@
 //! | `replicas/ID/boot.json` | for a container that may complete, the boot in which it was last started |
 //! | `replicas/ID/…` | bundle, log and anonymous volumes (owned by the drivers) |
 //! | `retained-logs/` | logs of removed replicas (see `retained_logs`) |
+//! | `volumes/.moves/` | records and incoming copies of volume moves (see `moves`) |
 //! | `volumes/`, `images/`, `shim/` | owned by the drivers |
 //!
 //! Secrets are stored only in `run_dir`, readable only by the owner. They survive an agent restart but not a reboot.

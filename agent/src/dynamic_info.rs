@@ -8,7 +8,8 @@ use gantry_datapath::TunnelStatus;
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts};
 use gantry_model::spec::DOCKER_SOCKET;
-use gantry_model::{ReplicaId, Timestamp};
+use gantry_model::volume_move::{MOVE_REPORTS_MAX, MoveReport};
+use gantry_model::{ByteSize, MoveId, ReplicaId, Timestamp};
 use tokio::sync::watch;
 
 use crate::drivers::{blocking, cdi};
@@ -45,6 +46,10 @@ pub struct NodeDynamicInfo {
     /// Named volumes, each with the time a replica last started using it or its creation time. This lets a recreated
     /// service find its data.
     pub volumes: BTreeMap<String, Timestamp>,
+    /// The approximate sizes of the volumes.
+    pub volume_sizes: BTreeMap<String, ByteSize>,
+    /// What the node has done for each move that it has a record of.
+    pub volume_moves: BTreeMap<MoveId, MoveReport>,
     /// CDI device names, and the Docker socket.
     pub devices: Vec<String>,
     /// Current problems of the host.
@@ -85,6 +90,8 @@ impl NodeDynamicInfo {
             tunnel_renewed_in: self.tunnels.rotated_in,
             attached: self.attached.values().cloned().collect(),
             volumes: self.volumes.clone(),
+            volume_sizes: self.volume_sizes.clone(),
+            volume_moves: self.volume_moves.values().take(MOVE_REPORTS_MAX).cloned().collect(),
             devices: Some(self.devices.clone()),
             conditions: self.conditions.iter().copied().take(NODE_CONDITIONS_MAX).collect(),
             ..facts.clone()

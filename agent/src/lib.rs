@@ -32,6 +32,7 @@ mod lease;
 mod limits;
 mod membership;
 mod metrics;
+mod moves;
 mod one_off;
 mod outbox;
 mod pressure;
@@ -91,6 +92,7 @@ use crate::ingress::NodeIngress;
 use crate::lease::Lease;
 use crate::limits::{INCOMING_QUEUE_CAPACITY, LINK_NAME_MAX};
 use crate::membership::Rejected;
+use crate::moves::Moves;
 use crate::outbox::StatusOutbox;
 use crate::session::{NodeInfo, RecoveryService, Session};
 use crate::shared::Shared;
@@ -151,6 +153,7 @@ struct Agent {
     node_info: NodeInfo,
     containers: Containers,
     engine: Engine,
+    moves: Moves,
     standalone: Containers,
     images: NodeImages,
     registries: Registries,
@@ -186,7 +189,7 @@ impl Agent {
             let dir = config.data_dir.join("images");
             Arc::new(blocking(move || Store::open(dir)).await?)
         };
-        let images = NodeImages::new(store, servers.clone(), channels);
+        let images = NodeImages::new(store, servers.clone(), channels.clone());
         let datapath = datapath(&config)?;
         datapath.init_encryption().await;
         let tunnels = datapath.tunnels();
@@ -211,6 +214,8 @@ impl Agent {
             one_offs: Default::default(),
             restarts: Default::default(),
             pod_data: Default::default(),
+            volume_moves: Default::default(),
+            volume_gate: volumes.gate(),
             has_session: Default::default(),
             session_server: Default::default(),
             standalone: Default::default(),
@@ -222,12 +227,15 @@ impl Agent {
                 ..NodeDynamicInfo::default()
             }),
         });
+        moves::restore(&shared, &config.data_dir).await?;
         let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
         pressure.check().await;
         containers.adopt_user_ids();
         let standalone = containers.with_dir(config.data_dir.join("containers"));
         standalone.adopt_user_ids();
-        let engine = engine(&config, &shared, &standalone, volumes, &node_info.name, &shutdown).await?;
+        let engine = engine(&config, &shared, &standalone, &volumes, &node_info.name, &shutdown).await?;
+        let node = (Arc::clone(&shared), engine.clone());
+        let moves = Moves::new(member.id, node, volumes, channels, shutdown.clone());
         let registries = Registries::new(images.clone(), Arc::new(System), node_info.name.clone())?;
         let builder = grpc::build::builder(grpc::build::BuilderDeps {
             data_dir: &config.data_dir,
@@ -256,6 +264,7 @@ impl Agent {
             node_info,
             containers,
             engine,
+            moves,
             standalone,
             images,
             registries,
@@ -282,6 +291,7 @@ impl Agent {
         self.spawn_persistence(&mut tasks, session.opened(), &scope);
         let (rejected, mut rejection) = oneshot::channel::<Rejected>();
         tasks.spawn(core.run());
+        tasks.spawn(self.moves.clone().run());
         tasks.spawn(async move {
             datapath.run().await;
             Ok(())
@@ -413,6 +423,7 @@ impl Agent {
             shared: self.shared,
             containers: self.containers,
             engine: self.engine.clone(),
+            moves: self.moves,
             standalone: self.standalone,
             images: self.images,
             registries: self.registries,
@@ -501,7 +512,7 @@ async fn engine(
     config: &AgentConfig,
     shared: &Arc<Shared>,
     standalone: &Containers,
-    volumes: LocalVolumes,
+    volumes: &LocalVolumes,
     node: &str,
     shutdown: &CancellationToken,
 ) -> Result<Engine, ApiError> {

@@ -10,6 +10,7 @@ use gantry_model::object::DataRecord;
 use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::version::VersionRange;
+use gantry_model::volume_move::MoveAssignment;
 use gantry_model::{DataId, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
 use tokio::sync::{Notify, watch};
@@ -17,6 +18,7 @@ use tokio::sync::{Notify, watch};
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::drivers::Drivers;
+use crate::drivers::volumes::gate::MoveGate;
 use crate::dynamic_info::NodeDynamicInfo;
 use crate::ingress::NodeIngress;
 use crate::lease::Lease;
@@ -49,6 +51,10 @@ pub struct Shared {
     pub restarts: watch::Sender<BTreeMap<ReplicaId, u64>>,
     /// Whether a leader has sent a set. Notifies whenever a config, a secret or the assignment of a pod changes in `cluster_view`.
     pub pod_data: watch::Sender<bool>,
+    /// The moves from and to this node; `None` until a leader has sent a set.
+    pub volume_moves: watch::Sender<Option<Vec<MoveAssignment>>>,
+    /// The volume names that moves have reserved.
+    pub volume_gate: MoveGate,
     /// The one-off commands that start with a client attached.
     pub one_offs: OneOffs,
     /// Notified when the host firewall changes, since it may now drop inbound traffic.

@@ -233,6 +233,7 @@ fn takeover(
         transaction.ops.push(Op::put(Object::Volume(Box::new(kept))));
         transaction.ops.push(warning(message));
     }
+    transaction.ops.extend(gantry_leader::suspend_moves(state, now));
     if !state.supports(Feature::Backups) {
         cluster.config.version = Feature::Backups.since();
         let message = format!(

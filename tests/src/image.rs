@@ -81,7 +81,13 @@ pub fn web_rootfs(dir: &Path, load: &Path) -> PathBuf {
 pub fn postgres_rootfs(dir: &Path, installation: &Path) -> PathBuf {
     let _ = busybox_rootfs(dir);
     let root = dir.join("root");
-    for file in ["bin/postgres", "bin/initdb", "lib/plpgsql.so", "lib/dict_snowball.so"] {
+    for file in [
+        "bin/postgres",
+        "bin/initdb",
+        "lib/plpgsql.so",
+        "lib/dict_snowball.so",
+        "lib/amcheck.so",
+    ] {
         let path = installation.join(file);
         add_program(&root, &path, path.to_string_lossy().trim_start_matches('/'));
     }

@@ -101,7 +101,7 @@ fn services_that_share_a_volume_stay_on_one_node() {
     }
     let _ = apply(&cluster, &services("", ""));
     let home = host(&cluster, "writer");
-    let drain = cluster.gantry(&["node", "drain", &home, "--timeout", "30s"]);
+    let drain = cluster.gantry(&["node", "drain", &home, "--keep-volumes", "--timeout", "30s"]);
     assert!(
         drain.code == 0 && drain.err.contains("3 pinned replicas remaining"),
         "{drain:?}"

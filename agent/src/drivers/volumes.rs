@@ -8,7 +8,9 @@
 mod checks;
 mod device;
 mod ephemeral;
+pub(crate) mod gate;
 pub(crate) mod image;
+pub(crate) mod metadata;
 pub(crate) mod shipped;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +37,7 @@ use super::{NamedVolume, ReadyMount, ReadySource, VolumeOwner, Volumes, blocking
 pub(crate) use device::MountGuard;
 use device::Mounts;
 pub(crate) use ephemeral::open_if_unused;
+use gate::{MoveGate, original_name};
 
 /// File with a volume's labels, stored next to its data directory.
 const LABELS: &str = "labels.json";
@@ -60,6 +63,7 @@ pub(crate) struct LocalVolumes {
     /// Held while a volume is being named, so that concurrent requests get the same volume.
     sharing: Arc<Mutex<()>>,
     mounts: Arc<Mounts>,
+    gate: MoveGate,
 }
 
 impl LocalVolumes {
@@ -70,7 +74,29 @@ impl LocalVolumes {
             data_dir: Arc::new(data_dir),
             owners: "replicas",
             sharing: Arc::default(),
+            gate: MoveGate::default(),
         }
+    }
+
+    /// Returns the agent's data directory.
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
+    /// Returns the names that moves have reserved.
+    pub(crate) fn gate(&self) -> MoveGate {
+        self.gate.clone()
+    }
+
+    /// Returns the old copies of moved volumes that are due for removal.
+    pub(crate) fn expired_copies(&self, now: Timestamp) -> Vec<String> {
+        let is_due =
+            |name: &String| metadata::expiry(&self.data_dir.join("volumes").join(name)).is_some_and(|at| at <= now);
+        let names = self.list(false).into_iter().map(|volume| volume.name);
+        names
+            .filter(|name| original_name(name).is_some())
+            .filter(is_due)
+            .collect()
     }
 
     /// Returns a driver with the same named volumes whose anonymous volumes belong to standalone containers.
@@ -85,7 +111,8 @@ impl LocalVolumes {
     /// Returns each named volume with the time a replica last started using it (or its creation time), plus the volumes
     /// of modified shipped files.
     pub(crate) fn last_used(&self) -> BTreeMap<String, Timestamp> {
-        let named = self.list(false).into_iter().filter(|volume| !volume.anonymous);
+        let is_current = |volume: &NamedVolume| !volume.anonymous && original_name(&volume.name).is_none();
+        let named = self.list(false).into_iter().filter(is_current);
         let used = |volume: &NamedVolume| {
             let marked = fs::metadata(volume.path.with_file_name(USED)).and_then(|found| found.modified());
             marked.map_or(volume.created_at, timestamp)
@@ -266,7 +293,13 @@ impl LocalVolumes {
         Ok(device.cloned())
     }
 
+    /// Returns the directory of a volume that may be created and mounted.
     fn dir_of(&self, name: &str) -> Result<PathBuf, Failure> {
+        self.gate.check(name)?;
+        self.path_of(name)
+    }
+
+    fn path_of(&self, name: &str) -> Result<PathBuf, Failure> {
         let is_plain = !name.is_empty() && !name.contains('/') && !name.starts_with('.');
         if !is_plain {
             return Err(permanent_failure(format!("invalid volume name '{name}'")));
@@ -281,10 +314,16 @@ impl LocalVolumes {
             .flatten();
         let volume = |entry: fs::DirEntry| {
             let (name, dir) = (entry.file_name().into_string().ok()?, entry.path());
+            if name.starts_with('.') {
+                return None;
+            }
             let (path, metadata) = (dir.join("_data"), entry.metadata().ok()?);
             let created_at = metadata.created().or_else(|_| metadata.modified()).ok()?;
             let labels = fs::read(dir.join(LABELS)).ok();
             let labels = labels.and_then(|text| serde_json::from_slice(&text).ok());
+            let labels = original_name(&name)
+                .map(|original| metadata::old_copy_labels(&dir, original))
+                .or(labels);
             let is_generated = is_generated_name(&name);
             Some(NamedVolume {
                 created_at: timestamp(created_at),
@@ -321,7 +360,8 @@ impl LocalVolumes {
     }
 
     fn delete_named(&self, name: &str) -> Result<(), Failure> {
-        let dir = self.dir_of(name)?;
+        self.gate.check_unreserved(name)?;
+        let dir = self.path_of(name)?;
         self.mounts.remove(name);
         match gantry_sys::tree::remove_all(&dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_failure("remove", &dir, &error)),
@@ -747,6 +787,32 @@ mod tests {
                 "{name}"
             );
         }
+    }
+
+    #[test]
+    fn reserved_volumes_and_old_copies_cannot_be_mounted() {
+        let dir = tempfile::tempdir().expect("a temp dir");
+        let volumes = LocalVolumes::new(dir.path().to_path_buf());
+        let transfer = gantry_model::volume_move::Transfer {
+            id: gantry_model::MoveId(9),
+            source: gantry_model::NodeId(1),
+            target: gantry_model::NodeId(2),
+            names: ["db".to_string()].into(),
+            prefixes: BTreeSet::new(),
+        };
+        let mount = |name: &str| volumes.for_standalone().ensure_named(&owner(), name, None).map(drop);
+        volumes.gate().set_reserved(&transfer, true);
+        assert!(mount("db").is_err() && volumes.delete_named("db").is_err());
+        assert!(volumes.create_named("db", &BTreeMap::new(), None).is_err());
+        volumes.gate().set_reserved(&transfer, false);
+        mount("db").expect("released");
+
+        let (old, all) = (gate::old_copy_name(transfer.id, "db"), dir.path().join("volumes"));
+        fs::rename(all.join("db"), all.join(&old)).expect("renamed");
+        assert!(mount(&old).is_err() && volumes.last_used().is_empty());
+        assert!(volumes.expired_copies(volumes.list(false)[0].created_at).is_empty());
+        assert_eq!(volumes.expired_copies(Timestamp(u64::MAX)), std::slice::from_ref(&old));
+        volumes.delete_named(&old).expect("removed");
     }
 
     #[test]

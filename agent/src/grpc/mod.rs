@@ -30,8 +30,8 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
-    GetBlobRequest, PinImageRequest, PutManifestRequest, RetainBlobRequest, UploadPiece, UploadReply, UploadRequest,
-    UsageQuery, UsageSums,
+    DescribeMoveReply, DescribeMoveRequest, GetBlobRequest, PinImageRequest, PullVolumeRequest, PutManifestRequest,
+    RetainBlobRequest, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::from_error;
@@ -46,6 +46,7 @@ use crate::drivers::containers::Containers;
 use crate::drivers::images::NodeImages;
 use crate::engine::{ContainerHandle, Engine};
 use crate::limits::{DATAPATH_HEAL_INTERVAL, GC_INTERVAL};
+use crate::moves::Moves;
 use crate::shared::Shared;
 use crate::usage::Recorder;
 pub(crate) use blobs::TransferLimiter;
@@ -68,6 +69,7 @@ pub(crate) struct NodeService {
     pub(crate) engine: Engine,
     /// The runtime driver for standalone containers.
     pub(crate) standalone: Containers,
+    pub(crate) moves: Moves,
     pub(crate) images: NodeImages,
     pub(crate) registries: Registries,
     /// Limits concurrent blob transfers.
@@ -257,6 +259,7 @@ impl NodeAgent for NodeService {
     type PortForwardStream = ResponseStream<PortForwardOutput>;
     type GetBlobStream = ResponseStream<Chunk>;
     type ExportImageStream = ResponseStream<Chunk>;
+    type PullVolumeStream = ResponseStream<Chunk>;
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         authorize(&request, &[Role::Server])?;
@@ -282,6 +285,22 @@ impl NodeAgent for NodeService {
         authorize(&request, &[Role::Agent, Role::Server])?;
         let stream = blobs::get(self, &request).await;
         stream.map(Response::new).map_err(|problem| from_error(&problem))
+    }
+
+    async fn describe_move(
+        &self,
+        request: Request<DescribeMoveRequest>,
+    ) -> Result<Response<DescribeMoveReply>, Status> {
+        let caller = require(&request, &[Role::Agent])?;
+        respond(self.moves.describe(caller, request.into_inner()).await)
+    }
+
+    async fn pull_volume(
+        &self,
+        request: Request<Streaming<PullVolumeRequest>>,
+    ) -> Result<Response<Self::PullVolumeStream>, Status> {
+        let caller = require(&request, &[Role::Agent])?;
+        respond(self.moves.serve(caller, request.into_inner()).await)
     }
 
     async fn import_image(

@@ -29,6 +29,12 @@ const LAYER_POLL_INTERVAL: DurationMs = DurationMs::secs(5);
 /// How long the next eviction waits for the previous victim to stop.
 const VICTIM_WAIT_MAX: DurationMs = DurationMs::secs(30);
 
+/// Returns the free space below which the file system of `path` is under pressure.
+pub(crate) fn disk_reserve_bytes(path: &std::path::Path) -> u64 {
+    let total = rustix::fs::statvfs(path).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
+    Resource::DiskSpace.threshold(total)
+}
+
 /// Watches the node's resources.
 #[derive(Clone)]
 pub(crate) struct Monitor {

@@ -39,7 +39,7 @@ impl Resource {
     }
 
     /// Returns the available amount below which pressure starts. It is 0 for a total of 0, which Btrfs reports for inodes.
-    fn threshold(self, total: u64) -> u64 {
+    pub(super) fn threshold(self, total: u64) -> u64 {
         // A percentage, and an amount that suffices on a node of any size.
         let (percent, enough) = match self {
             Self::Memory => (10, 100 << 20),

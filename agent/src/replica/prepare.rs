@@ -167,6 +167,9 @@ async fn prepare_content(
     let owner = volume_owner(item, target);
     let mut container = expand(item, &target.spec, node)?;
     let image = shared.drivers.images.ensure(&container).await?;
+    let mut names = volumes::named(Some(&item.namespace), &container);
+    names.push(anonymous_prefix(item.service, item.slot));
+    shared.volume_gate.wait_for(&names).await;
     project_files::prepare(shared, item, owner.id, &mut container).await?;
     project_files::require_file_sources(&mut container, &image);
     let missing = project_files::missing_sources(&container);
@@ -323,6 +326,10 @@ async fn inherit(
                 )
             });
             let owner = volume_owner(&item, other);
+            shared
+                .volume_gate
+                .wait_for(&[anonymous_prefix(item.service, item.slot)])
+                .await;
             let mut mounts = volumes.ensure(&owner, &spec.mounts, &config).await?;
             if owner.slot.is_some() {
                 return Ok(mounts);

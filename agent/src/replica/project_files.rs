@@ -54,6 +54,7 @@ pub(super) async fn prepare(
             }
             Delivery::Seed { volume, .. } => {
                 let name = volumes::name_on_node(Some(&item.namespace), Some(volume), None).unwrap_or_default();
+                shared.volume_gate.check(&name)?;
                 let data = shared.disk.volume_data(&name);
                 install(shared, mount, &data, id).await?;
                 volumes::label_seeded(&data, &item.namespace)?;
@@ -128,6 +129,7 @@ async fn install_for_slot(
     volume: &str,
     id: ReplicaId,
 ) -> Result<PathBuf, Failure> {
+    shared.volume_gate.check(volume)?;
     let data = shared.disk.volume_data(volume);
     volumes::shipped::claim(&data, volumes::shipped::Purpose::Copy)?;
     let path = data.join(PROJECT_CONTENT);

@@ -29,6 +29,7 @@ pub(crate) fn node() -> NodeAssignment {
         user_defined: Default::default(),
         static_addresses: Default::default(),
         refused_addresses: Default::default(),
+        volume_moves: Vec::new(),
         internal: Default::default(),
     }
 }

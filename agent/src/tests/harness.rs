@@ -76,6 +76,8 @@ impl Fixture {
             one_offs: Default::default(),
             restarts: Default::default(),
             pod_data: Default::default(),
+            volume_moves: Default::default(),
+            volume_gate: Default::default(),
             has_session: Default::default(),
             session_server: Default::default(),
             standalone: Default::default(),

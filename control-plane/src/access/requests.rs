@@ -225,6 +225,23 @@ pub fn delete(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement.targeting(&request.services.join(",")))
 }
 
+pub fn move_volume(message: Bytes, _: &Identity) -> Derived {
+    let request: api::MoveVolumeRequest = decode(message)?;
+    Ok(on_volume_move(&request.namespace, &request.volume))
+}
+
+pub fn cancel_volume_move(message: Bytes, _: &Identity) -> Derived {
+    let request: api::CancelVolumeMoveRequest = decode(message)?;
+    Ok(on_volume_move(&request.namespace, &request.volume))
+}
+
+/// The permission is cluster-wide, because a move restarts every service that shares the volume, in any namespace.
+fn on_volume_move(namespace: &str, volume: &str) -> Requirement {
+    let (namespace, volume) = qualify(namespace, volume);
+    let target = format!("{namespace}/{volume}");
+    Requirement::new(UPDATE, Kind::Volume.plural(), Scope::Cluster).targeting(target.trim_start_matches('/'))
+}
+
 pub fn suspend_services(message: Bytes, _: &Identity) -> Derived {
     let request: api::ServicesRequest = decode(message)?;
     Ok(Requirement::new(UPDATE, SERVICES, Scope::of(&request.namespace)).targeting(&request.services.join(",")))

@@ -11,6 +11,7 @@ use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 use gantry_auth::{Attributes, Scope};
 use gantry_model::ApiError;
 use gantry_model::object::Role;
+use gantry_model::resource::Kind;
 use gantry_proto::METHOD_PATHS;
 
 use super::identity::Identity;
@@ -146,6 +147,9 @@ fn cluster(name: &str) -> Option<Method> {
         "ControlCronJob" => write(requests::control_cron_job),
         "Explain" => read(requests::explain),
         "UpdateNode" => cluster_write(UPDATE, NODES),
+        "MoveVolume" => write(requests::move_volume),
+        "CancelVolumeMove" => write(requests::cancel_volume_move),
+        "GetVolumeMove" => unary(Rule::Fixed(GET, Kind::Volume.plural(), Scope::Cluster), Audit::Read),
         "RemoveNode" => cluster_write(DELETE, NODES),
         "ClusterStatus" | "GetClusterConfig" => unary(Rule::Fixed(GET, CLUSTER, Scope::Shared), Audit::Read),
         "UpdateCluster" => cluster_write(UPDATE, CLUSTER),

@@ -88,13 +88,13 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
         .then(|| probe_request(state, target, context.env.now()))
         .flatten();
     let mut reply = ExplainReply {
-        failure: String::new(),
         nodes: probe.map_or_else(Vec::new, |probe| verdicts(context, state, &probe)),
         object: explanation.object,
         summary: explanation.summary,
         reasons,
         hint: explanation.hint,
         replicas: replicas.map(Convert::to_proto).collect(),
+        ..ExplainReply::default()
     };
     let service = match target {
         Target::Service(id) => state.service(id),
@@ -231,6 +231,8 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
         0 => "no replicas remaining".to_string(),
         count => format!("{} remaining", plural(count, "replica")),
     };
+    let volumes = gantry_reconcile::moves::left_to_drain(state, node.id);
+    let count = |stays| u32::try_from(volumes.iter().filter(|one| one.stays == stays).count()).unwrap_or(u32::MAX);
     let with_hint = left.iter().find(|one| !one.hint.is_empty());
     // A drain is complete when only pinned replicas are left.
     let leaving = left.iter().filter(|one| !one.stays);
@@ -240,7 +242,14 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
         summary: format!("{}, {}: {summary}", node.status, node.availability),
         replicas: replicas.map(Convert::to_proto).collect(),
         hint: with_hint.map(|one| one.hint.clone()).unwrap_or_default(),
-        reasons: left.into_iter().map(|one| one.reason).collect(),
+        moving_volumes: count(false),
+        staying_volumes: count(true),
+        reasons: left
+            .iter()
+            .map(|one| &one.reason)
+            .chain(volumes.iter().map(|one| &one.reason))
+            .cloned()
+            .collect(),
         nodes: Vec::new(),
         failure: gantry_reconcile::drain_failure(state, node.id, now).unwrap_or_default(),
     }

@@ -39,6 +39,7 @@ mod usage;
 mod users;
 mod version;
 mod views;
+mod volume_moves;
 mod wire;
 
 pub use access::AccessService;

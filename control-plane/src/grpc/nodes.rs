@@ -1,6 +1,7 @@
 //! Node updates and removal.
 
 use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
+use gantry_model::version::Feature;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
@@ -22,6 +23,8 @@ pub async fn update(context: &Context, request: &UpdateNodeRequest) -> Result<No
             let node = find::node(state, &request.node)?;
             let mut edited = node.clone();
             edit(&mut edited, request)?;
+            // A cluster that cannot move volumes keeps them anyway, and its older servers cannot read the field.
+            edited.keeps_volumes &= state.supports(Feature::VolumeMoves);
             let unchanged = edited == *node;
             let ops = if unchanged {
                 Vec::new()
@@ -54,6 +57,14 @@ fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
         if std::mem::replace(&mut node.availability, requested) != requested {
             node.metadata.spec_changes += 1;
         }
+        node.keeps_volumes = request.keep_volumes;
+    }
+    if request.keep_volumes && (request.availability.is_none() || node.availability != Availability::Drain) {
+        return Err(ApiError::new(
+            ErrorCode::Invalid,
+            object,
+            "keep_volumes requires the availability drain",
+        ));
     }
     if !request.annotations.is_empty() {
         node.metadata.annotations.extend(request.annotations.clone());
@@ -143,6 +154,6 @@ fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) ->
     if request.abandon_volumes {
         return Ok(Some(NewEvent::new(object, EVENT_WARNING, format!("abandoned {list}"))));
     }
-    let hint = "keep the node until its data is copied, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory";
+    let hint = "move its volumes with `gantry node drain`, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory";
     Err(ApiError::new(ErrorCode::Conflict, object, format!("removing it would abandon {list}")).hint(hint))
 }

@@ -8,13 +8,13 @@ use gantry_leader::admission::Decision;
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::spec::Mode;
-use gantry_model::{Name, NodeId, Timestamp};
+use gantry_model::{Name, NodeId, ServiceId, Timestamp};
 use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlannedPlacement};
 use gantry_reconcile::{Acks, View, reconcile};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::{Object, Op, State, Transaction};
 
-use super::{explain, wire};
+use super::{explain, volume_moves, wire};
 
 /// Treats every replica as drained, so that a plan shows everything that can be placed at once.
 struct AllDrained;
@@ -113,6 +113,16 @@ impl DryRun {
 
     /// Computes the impact of removing the given nodes.
     pub fn simulate_node_removal(&mut self, nodes: &[NodeId]) {
+        let (planned, moved) = volume_moves::preview(&self.state, nodes);
+        self.reply.volume_moves = planned;
+        let mut following: BTreeMap<ServiceId, u32> = BTreeMap::new();
+        for replica in nodes.iter().flat_map(|node| self.state.replicas_on(*node)) {
+            let runs = replica.desired == Desired::Run && replica.holds_resources();
+            let claims = self.state.claims_of(replica);
+            if runs && claims.iter().any(|claim| claim.pinned && moved.contains(&claim.key)) {
+                *following.entry(replica.service).or_default() += 1;
+            }
+        }
         let impact = |impact: gantry_scheduler::NodeRemovalImpact| {
             let service = self.state.service(impact.service);
             NodeRemovalImpact {
@@ -121,6 +131,9 @@ impl DryRun {
                 moved: impact.moved,
                 unschedulable: impact.unschedulable,
                 losing_volumes: impact.losing_volumes,
+                moved_with_volumes: following
+                    .get(&impact.service)
+                    .map_or(0, |count| impact.unschedulable.min(*count)),
                 reason: impact.why.map(|why| why.to_string()).unwrap_or_default(),
             }
         };

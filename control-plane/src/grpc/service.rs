@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::proxy::ResponseStream;
 use super::{
     actions, applications, deletion, events, explain, lists, logs, members, nodes, plan, proxy, removal, settings,
-    suspension, tags, tokens, wire,
+    suspension, tags, tokens, volume_moves, wire,
 };
 use crate::call::Call;
 use crate::context::{Context, Cost};
@@ -348,6 +348,23 @@ impl Cluster for ClusterService {
             .await
             .map_err(to_status)?;
         Ok(Response::new(Empty {}))
+    }
+
+    async fn move_volume(&self, request: Request<api::MoveVolumeRequest>) -> RpcResult<api::VolumeMoveReply> {
+        wire::respond(volume_moves::start(&self.context, request.get_ref()).await)
+    }
+
+    async fn cancel_volume_move(
+        &self,
+        request: Request<api::CancelVolumeMoveRequest>,
+    ) -> RpcResult<api::VolumeMoveReply> {
+        wire::respond(volume_moves::cancel(&self.context, request.get_ref()).await)
+    }
+
+    async fn get_volume_move(&self, request: Request<api::GetVolumeMoveRequest>) -> RpcResult<api::VolumeMoveReply> {
+        let id = gantry_model::MoveId::from_proto(request.into_inner().id);
+        let id = id.map_err(|error| to_status(error.within("id").into()))?;
+        wire::respond(volume_moves::get(&self.context, id).await)
     }
 
     async fn cluster_status(&self, request: Request<Empty>) -> RpcResult<ClusterStatusReply> {

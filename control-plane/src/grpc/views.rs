@@ -224,6 +224,8 @@ impl View {
 pub fn redact(node: &mut api::Node) {
     if let Some(facts) = &mut node.facts {
         facts.volumes_ms.clear();
+        facts.volume_sizes_bytes.clear();
+        facts.volume_moves.clear();
         facts.attached.clear();
         facts.refused_networks.clear();
         facts.refused_addresses.clear();

@@ -165,6 +165,7 @@ fn node() -> Node {
         facts: NodeFacts::default(),
         metadata: Default::default(),
         joined_at: Timestamp(1),
+        keeps_volumes: false,
     }
 }
 

@@ -360,6 +360,7 @@ mod tests {
             facts: NodeFacts::default(),
             metadata: Default::default(),
             joined_at: Timestamp(1),
+            keeps_volumes: false,
         })
     }
 

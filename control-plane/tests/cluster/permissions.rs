@@ -436,7 +436,12 @@ fn administration(table: &mut Table) {
         CLUSTER_ADMINS,
     );
     // The first field of each of these requests is a name.
-    let methods = "UpdateNode RemoveNode RevokeTokens RevokeRegistryToken RevokeIdentity";
+    table.add(
+        "GetVolumeMove",
+        CLUSTER_VIEWERS,
+        message!(api::GetVolumeMoveRequest { id: MISSING }),
+    );
+    let methods = "MoveVolume CancelVolumeMove UpdateNode RemoveNode RevokeTokens RevokeRegistryToken RevokeIdentity";
     table.add(methods, CLUSTER_ADMINS, message!(api::VolumeRequest { name: MISSING }));
 }
 
@@ -517,7 +522,7 @@ fn nodes(table: &mut Table) {
     table.add_empty("Check Plan Apply", AUTHENTICATED);
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
-        RetainBlob PutManifest PinImage UnpinImage Diagnose SumUsage GetCurrentUsage";
+        RetainBlob PutManifest PinImage UnpinImage Diagnose SumUsage GetCurrentUsage DescribeMove PullVolume";
     table.add_empty(methods, NONE);
 }
 

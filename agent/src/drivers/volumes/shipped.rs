@@ -18,7 +18,7 @@ use crate::dynamic_info::NodeDynamicInfo;
 use crate::limits::DISK_POLL_INTERVAL;
 
 /// File with the [`Stamp`] of the copy before any container used it.
-const ORIGINAL: &str = "shipped.json";
+pub(super) const ORIGINAL: &str = "shipped.json";
 
 /// Symlink whose text records the [`Purpose`] of a volume. Creating a symlink is atomic and fails if it exists.
 const PURPOSE: &str = "purpose";
@@ -50,6 +50,28 @@ pub(crate) fn claim(data: &Path, purpose: Purpose) -> Result<(), Failure> {
     }
     let reason = "an anonymous volume and a shipped file have the same generated name: change one of their paths";
     Err(permanent_failure(reason.to_string()))
+}
+
+/// Returns the recorded purpose of the volume in `dir`; empty if it has none.
+pub(super) fn purpose(dir: &Path) -> io::Result<String> {
+    match fs::read_link(dir.join(PURPOSE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        text => Ok(text?.to_string_lossy().into_owned()),
+    }
+}
+
+/// Records the purpose of a volume that has arrived from another node, which is not trusted to choose a bind source.
+pub(super) fn adopt(dir: &Path, name: &str, purpose: &str) -> io::Result<()> {
+    let data = dir.join("_data");
+    let is_plain = fs::symlink_metadata(data.join(PROJECT_CONTENT)).map_or(true, |one| one.is_file() || one.is_dir());
+    let purpose = match purpose {
+        _ if !is_anonymous_volume(name) => return Ok(()),
+        "mounted" => Purpose::Mounted,
+        _ if !is_plain => return Err(io::Error::other("a shipped file is neither a file nor a directory")),
+        "copy" => Purpose::Copy,
+        _ => return Ok(()),
+    };
+    claim(&data, purpose).map_err(|failure| io::Error::other(failure.reason))
 }
 
 /// Modification time in seconds and nanoseconds, and size in bytes.

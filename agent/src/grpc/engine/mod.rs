@@ -9,7 +9,7 @@ mod events;
 mod files;
 pub(super) mod images;
 mod stats;
-mod volumes;
+pub(crate) mod volumes;
 
 use gantry_model::ApiError;
 use gantry_model::object::Role;

@@ -18,15 +18,17 @@ use super::super::NodeService;
 use crate::disk::Record;
 use crate::drivers::volumes::name_on_node;
 use crate::dynamic_info::NodeDynamicInfo;
+use crate::engine::Engine;
 use crate::engine::filters::has_label;
 use crate::engine::journal::Attributes;
 use crate::replica::containers;
+use crate::shared::Shared;
 
 /// Lists all volumes with their users.
 pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume>, ApiError> {
     let named = service.engine.context().volumes.named(sizes).await;
     let names: Vec<&str> = named.iter().map(|one| one.name.as_str()).collect();
-    let mut users = users(service, &names, true)?;
+    let mut users = users(&service.shared, &service.engine, &names, true)?;
     let volume = |one: crate::drivers::NamedVolume| Volume {
         users: users.remove(&one.name).unwrap_or_default(),
         node: service.node.clone(),
@@ -43,15 +45,16 @@ pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume
 
 /// Maps each volume to the containers and replicas that mount it. Terminated replicas are included only with
 /// `include_terminated`. The anonymous volumes of slots are looked up only if they are among `volumes`.
-fn users(
-    service: &NodeService,
+pub(crate) fn users(
+    shared: &Shared,
+    engine: &Engine,
     volumes: &[&str],
     include_terminated: bool,
 ) -> Result<BTreeMap<String, Vec<String>>, ApiError> {
     let mut users: BTreeMap<String, Vec<String>> = BTreeMap::new();
     // A shared anonymous volume is still used by its owner.
-    for record in service.engine.records() {
-        for volume in service.engine.context().volumes.shared(record.id) {
+    for record in engine.records() {
+        for volume in engine.context().volumes.shared(record.id) {
             users.entry(volume).or_default().push(record.name.clone());
         }
     }
@@ -68,12 +71,19 @@ fn users(
             }
         }
     };
-    for record in service.engine.records() {
+    for record in engine.records() {
         add_user(None, &record.spec.container.mounts, &record.name);
     }
     let (mut slots, mut joined) = (Vec::new(), Vec::new());
-    let counts = |record: &Record| include_terminated || !record.machine.observed().phase.is_terminal();
-    for record in service.shared.disk.records()?.into_iter().filter(counts) {
+    // On a full disk, a record may lack the last phase.
+    let counts = |record: &Record| {
+        let phases = [
+            Some(record.machine.observed().phase),
+            shared.outbox.phase(record.item.id),
+        ];
+        include_terminated || !phases.into_iter().flatten().any(|phase| phase.is_terminal())
+    };
+    for record in shared.disk.records()?.into_iter().filter(counts) {
         let (namespace, item) = (&record.item.namespace, &record.item);
         slots.push((
             anonymous_prefix(item.service, item.slot),
@@ -81,7 +91,7 @@ fn users(
         ));
         let names = record.joined_volumes.values().flatten();
         joined.extend(names.map(|volume| (volume.clone(), format!("{namespace}/{}", item.name()))));
-        for container in containers(&service.shared, item) {
+        for container in containers(shared, item) {
             add_user(
                 Some(namespace),
                 &container.mounts,
@@ -165,7 +175,7 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
         Err(problem) if request.force && problem.code == ErrorCode::NotFound => return Ok(Empty {}),
         found => found?,
     };
-    if let Some(users) = users(service, &[&volume.name], false)?.remove(&volume.name) {
+    if let Some(users) = users(&service.shared, &service.engine, &[&volume.name], false)?.remove(&volume.name) {
         let reason = format!("is mounted by {}", users.join(", "));
         // Only replicas have a namespace, and users cannot remove them directly.
         let hint = match users.iter().any(|user| user.contains('/')) {
@@ -200,7 +210,8 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
     let wanted = filter(&request.filters)?;
     let mut reply = PruneVolumesReply::default();
     for volume in all(service, true).await? {
-        if volume.users.is_empty() && (request.all || volume.anonymous) && wanted(&volume) {
+        let is_moving = service.shared.volume_gate.check_unreserved(&volume.name).is_err();
+        if !is_moving && volume.users.is_empty() && (request.all || volume.anonymous) && wanted(&volume) {
             delete(service, volume.name.clone()).await?;
             reply.removed.push(volume.name);
             reply.freed_bytes += volume.size.unwrap_or_default().0;

@@ -38,6 +38,7 @@ fn node(id: u64, status: NodeStatus, since: Timestamp) -> Object {
         facts: NodeFacts::default(),
         metadata: Default::default(),
         joined_at: Timestamp(1),
+        keeps_volumes: false,
     })
 }
 

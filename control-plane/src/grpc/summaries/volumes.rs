@@ -61,6 +61,8 @@ fn status<'a>(state: &State, record: &'a VolumeRecord) -> Status<'a> {
         Status::new(Failed, "lost", reason.as_str())
     } else if !state.is_ready(record.node) {
         Status::new(Degraded, "unreachable", "its node is down")
+    } else if let Some(current) = state.move_of(&record.key).filter(|one| !one.phase.has_outcome()) {
+        Status::new(Progressing, "moving", gantry_reconcile::moves::describe(state, current))
     } else if state.service_named(&record.user.namespace, &record.user.name).is_none() {
         Status::new(Inactive, "retained", "the service that used it last was deleted")
     } else {
@@ -83,5 +85,6 @@ fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<
         volume: Some(volume.to_proto()),
         node: node_name(state, record).to_string(),
         status: Some(status.message()),
+        size_bytes: state.volume_size(record).map(|size| size.0),
     })
 }

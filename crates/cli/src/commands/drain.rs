@@ -20,10 +20,10 @@ const TIMEOUT_DEFAULT: DurationMs = DurationMs::secs(600);
 // Wait options.
 #[derive(Debug, Clone, Args)]
 pub struct WaitArgs {
-    /// Wait until only replicas pinned by volumes remain
+    /// Wait until all replicas and volumes that can move have left
     #[arg(long)]
     wait: bool,
-    /// Maximum time to wait before reporting the remaining replicas (implies --wait) [default: 10m]
+    /// Maximum time to wait before reporting the remaining replicas (implies --wait) [default: 10m without progress of a volume]
     #[arg(long, value_name = "DURATION")]
     timeout: Option<DurationMs>,
 }
@@ -38,15 +38,21 @@ pub async fn wait(client: &Client, args: &WaitArgs, nodes: &[String]) -> Outcome
     }
     let timeout = args.timeout.unwrap_or(TIMEOUT_DEFAULT);
     let mut last = Vec::new();
-    match tokio::time::timeout(timeout.to_std(), poll_until_drained(client, nodes, &mut last)).await {
-        Ok(outcome) => outcome,
-        Err(_) => {
-            for reply in last.iter().filter(|reply| !is_drained(reply)) {
-                output::note(render(&timeout_error(reply, timeout), style::on_stderr()).trim_end());
-            }
-            Err(Failure::REPORTED)
+    loop {
+        let before = last.clone();
+        let polled = tokio::time::timeout(timeout.to_std(), poll_until_drained(client, nodes, &mut last));
+        if let Ok(outcome) = polled.await {
+            return outcome;
+        }
+        let is_copying = last != before && last.iter().any(|reply| reply.moving_volumes > 0);
+        if args.timeout.is_some() || !is_copying {
+            break;
         }
     }
+    for reply in last.iter().filter(|reply| !is_drained(reply)) {
+        output::note(render(&timeout_error(reply, timeout), style::on_stderr()).trim_end());
+    }
+    Err(Failure::REPORTED)
 }
 
 /// Polls until all nodes are empty. `last` receives the most recent replies.
@@ -91,20 +97,35 @@ async fn explain_node(client: &Client, node: &str) -> Result<ExplainReply, ApiEr
 }
 
 fn is_drained(reply: &ExplainReply) -> bool {
-    reply.replicas.is_empty()
+    reply.replicas.is_empty() && reply.moving_volumes == 0
+}
+
+/// Returns the number of reasons that are about replicas.
+fn replica_reasons(reply: &ExplainReply) -> usize {
+    let volumes = reply.moving_volumes as usize + reply.staying_volumes as usize;
+    reply.reasons.len().saturating_sub(volumes)
 }
 
 fn pinned_note(reply: &ExplainReply, colored: bool) -> String {
-    let count = plural(reply.reasons.len(), "pinned replica");
+    let count = match replica_reasons(reply) {
+        0 => plural(reply.staying_volumes, "volume"),
+        replicas => plural(replicas, "pinned replica"),
+    };
     let help = style::help("help:", colored);
-    format!("{}: {count} remaining\n{help} {}", reply.object, reply.hint)
+    match reply.hint.as_str() {
+        "" => format!("{}: {count} remaining", reply.object),
+        hint => format!("{}: {count} remaining\n{help} {hint}", reply.object),
+    }
 }
 
 fn timeout_error(reply: &ExplainReply, timeout: DurationMs) -> ApiError {
     let remaining = reply.reasons.join("; ");
-    let count = plural(reply.replicas.len(), "replica");
+    let count = match reply.replicas.len() {
+        0 => plural(reply.moving_volumes, "volume"),
+        replicas => plural(replicas, "replica"),
+    };
     // The reasons also cover pinned replicas, which the drain does not wait for.
-    let pinned = if reply.reasons.len() > reply.replicas.len() {
+    let pinned = if replica_reasons(reply) > reply.replicas.len() {
         ", not counting pinned replicas"
     } else {
         ""

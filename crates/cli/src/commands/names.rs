@@ -105,6 +105,26 @@ pub async fn service(global: &Global, client: &Client, text: &str) -> Result<(St
     Err(ApiError::new(ErrorCode::Invalid, text, reason).hint(hint))
 }
 
+/// Returns the namespace and the name to send for a volume that a command changes. In a project directory, a bare name denotes
+/// a volume of that project.
+///
+/// # Errors
+/// Fails for a bare name if the project of the directory cannot be read.
+pub fn volume(global: &Global, text: &str) -> Result<(String, String), ApiError> {
+    let (namespace, name) = global.qualified(text);
+    if !namespace.is_empty() {
+        return Ok((namespace, name));
+    }
+    let project = current_project().map_err(|Unreadable| {
+        ApiError::new(ErrorCode::Invalid, text, "the project of this directory cannot be read")
+            .hint("pass -n NAMESPACE, or use NAMESPACE/NAME")
+    })?;
+    Ok((
+        project.map(|(project, _)| project.to_string()).unwrap_or_default(),
+        name,
+    ))
+}
+
 /// Checks that a command may change what a name has matched.
 ///
 /// # Errors

@@ -31,7 +31,7 @@ pub enum Command {
     Inspect(NodeArgs),
     /// Update the labels or availability of a node
     Update(UpdateArgs),
-    /// Mark nodes unschedulable and move their replicas away (replicas pinned by volumes stay)
+    /// Mark nodes unschedulable and move their replicas and volumes away
     Drain(DrainArgs),
     /// Mark nodes schedulable
     Activate(NodeArgs),
@@ -56,6 +56,9 @@ pub struct NodeArgs {
 pub struct DrainArgs {
     #[command(flatten)]
     nodes: NodeArgs,
+    /// Leave volumes on the node, and the replicas that they pin
+    #[arg(long)]
+    keep_volumes: bool,
     #[command(flatten)]
     wait: drain::WaitArgs,
 }
@@ -122,13 +125,24 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
         Command::Inspect(args) => inspect(global, &client, &args).await,
         Command::Update(args) => {
             let labels = [args.label_add, args.label_rm].concat();
-            update(&client, &args.node, args.availability, labels).await
+            update(
+                &client,
+                UpdateNodeRequest {
+                    labels,
+                    ..request(&args.node, args.availability)
+                },
+            )
+            .await
         }
         Command::Drain(args) => {
-            for note in plan::volume_loss_warnings(&client, &args.nodes.nodes).await? {
+            for note in plan::drain_notes(&client, &args.nodes.nodes, args.keep_volumes).await? {
                 output::note(&note);
             }
-            set_availability(&client, &args.nodes, Availability::Drain).await?;
+            for node in &args.nodes.nodes {
+                let mut request = request(node, Some(Availability::Drain));
+                request.keep_volumes = args.keep_volumes;
+                update(&client, request).await?;
+            }
             drain::wait(&client, &args.wait, &args.nodes.nodes).await
         }
         Command::Activate(args) => set_availability(&client, &args, Availability::Active).await,
@@ -209,13 +223,15 @@ async fn inspect(global: &Global, client: &Client, args: &NodeArgs) -> Outcome {
     Ok(())
 }
 
-async fn update(client: &Client, node: &str, availability: Option<Availability>, labels: Vec<String>) -> Outcome {
-    let request = UpdateNodeRequest {
+fn request(node: &str, availability: Option<Availability>) -> UpdateNodeRequest {
+    UpdateNodeRequest {
         node: node.to_string(),
         availability: availability.as_ref().map(Convert::to_proto),
-        labels,
-        annotations: Default::default(),
-    };
+        ..UpdateNodeRequest::default()
+    }
+}
+
+async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
     // Retrying a label change could overwrite a concurrent update.
     let repeat = if request.labels.is_empty() {
         Idempotency::Idempotent
@@ -230,7 +246,7 @@ async fn update(client: &Client, node: &str, availability: Option<Availability>,
         .await?;
     let node = Node::from_proto(reply).map_err(ApiError::from)?;
     let result = match node.availability {
-        _ if availability.is_none() => "updated",
+        _ if request.availability.is_none() => "updated",
         Availability::Active => "is active",
         Availability::Pause => "is paused",
         Availability::Drain => "is draining",
@@ -241,7 +257,7 @@ async fn update(client: &Client, node: &str, availability: Option<Availability>,
 
 async fn set_availability(client: &Client, args: &NodeArgs, availability: Availability) -> Outcome {
     for node in &args.nodes {
-        update(client, node, Some(availability), Vec::new()).await?;
+        update(client, request(node, Some(availability))).await?;
     }
     Ok(())
 }
@@ -339,6 +355,7 @@ mod tests {
             },
             metadata: Default::default(),
             joined_at: Timestamp(0),
+            keeps_volumes: false,
         };
         let text = table(vec![node], Timestamp(300_000)).render(false);
         let expected = "\

@@ -3,9 +3,9 @@
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
-use gantry_model::{Name, plural};
+use gantry_model::{ByteSize, DurationMs, Name, plural};
 use gantry_proto::Convert;
-use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlanRequest, PlannedPlacement};
+use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlanRequest, PlannedPlacement, PlannedVolumeMove};
 use serde_json::{Value, json};
 
 use super::apply::binds::Binds;
@@ -16,6 +16,9 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, Column, Table};
+
+/// The rate per second that estimates of copy times assume: about that of gigabit Ethernet.
+const ASSUMED_RATE: ByteSize = ByteSize::mib(100);
 
 // Arguments of `gantry plan`.
 #[derive(Debug, Args)]
@@ -40,8 +43,10 @@ pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     if !args.without.is_empty() && !args.manifest.has_files() && !args.what_if {
         let client = Client::open(global).await?;
         let reply = client.plan(request(args)).await?;
-        let json = json!({ "node_removal": impacts_json(&reply.removal_impacts) });
-        output::object(global.output, "plan", &json, || impacts_text(&reply.removal_impacts))?;
+        let json = json!({ "node_removal": impacts_json(&reply.removal_impacts), "volume_moves": moves_json(&reply.volume_moves) });
+        output::object(global.output, "plan", &json, || {
+            impacts_text(&reply.removal_impacts) + &moves_text(&reply.volume_moves)
+        })?;
         return Ok(());
     }
     let options = [
@@ -78,6 +83,7 @@ pub(super) async fn preview(global: &Global, prepared: Prepared, mut request: Pl
         "namespace": namespace, "images": steps.iter().map(Step::json).collect::<Vec<_>>(),
         "changes": changes_json(&reply.changes), "placements": placements, "bind_mounts": binds.notes,
         "headroom": reply.headroom.iter().map(headroom_json).collect::<Vec<_>>(), "node_removal": impacts_json(&reply.removal_impacts),
+        "volume_moves": moves_json(&reply.volume_moves),
     });
     output::object(global.output, &namespace, &json, || {
         let mut text = steps_text(&steps, &binds) + &plan_text(&namespace, &reply);
@@ -85,6 +91,7 @@ pub(super) async fn preview(global: &Global, prepared: Prepared, mut request: Pl
         if removes_nodes {
             text.push('\n');
             text.push_str(&impacts_text(&reply.removal_impacts));
+            text.push_str(&moves_text(&reply.volume_moves));
         }
         text
     })?;
@@ -100,21 +107,65 @@ fn request(args: &PlanArgs) -> PlanRequest {
     }
 }
 
-/// Returns a warning for each service whose replicas would lose their volume data if these nodes were drained.
+/// Returns a warning for each service whose replicas would lose their volume data if these nodes were drained, and
+/// how much data the drain copies.
 ///
 /// # Errors
 /// Fails if a node does not exist or the cluster does not respond.
-pub(super) async fn volume_loss_warnings(
+pub(super) async fn drain_notes(
     client: &Client,
     nodes: &[String],
+    keeps_volumes: bool,
 ) -> Result<Vec<String>, gantry_model::ApiError> {
     let request = PlanRequest {
         without_nodes: nodes.to_vec(),
         ..PlanRequest::default()
     };
-    let impacts = client.plan(request).await?.removal_impacts;
-    let affected = impacts.iter().filter(|impact| impact.losing_volumes > 0);
-    Ok(affected.map(volume_loss_text).collect())
+    let reply = client.plan(request).await?;
+    let affected = reply.removal_impacts.iter().filter(|impact| impact.losing_volumes > 0);
+    let copied = estimate(&reply.volume_moves).filter(|_| !keeps_volumes);
+    Ok(affected.map(volume_loss_text).chain(copied).collect())
+}
+
+/// Returns how much a drain copies and how long that takes; `None` if no volume moves.
+fn estimate(moves: &[PlannedVolumeMove]) -> Option<String> {
+    let moved = moves.iter().filter(|one| !one.target.is_empty());
+    let count: usize = moved.clone().map(|one| one.volumes.len()).sum();
+    let is_measured = moved.clone().all(|one| one.size_bytes > 0);
+    let size = ByteSize(moved.map(|one| one.size_bytes).fold(0, u64::saturating_add));
+    let time = output::age::short(DurationMs::secs(size.0.div_ceil(ASSUMED_RATE.0).max(1)));
+    let volumes = plural(count, "volume");
+    (count > 0).then(|| match is_measured {
+        true => format!("a drain moves {volumes} of {size}, which takes about {time} at {ASSUMED_RATE}/s"),
+        false => format!("a drain moves {volumes}, whose size is not known yet"),
+    })
+}
+
+fn moves_json(moves: &[PlannedVolumeMove]) -> Vec<Value> {
+    let json = |one: &PlannedVolumeMove| json!({ "volumes": one.volumes, "source": one.source, "target": one.target, "size": one.size_bytes, "reason": one.reason });
+    moves.iter().map(json).collect()
+}
+
+fn moves_text(moves: &[PlannedVolumeMove]) -> String {
+    if moves.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new(
+        ["VOLUMES", "SIZE", "NODE", "DRAINED TO", "REASON"]
+            .map(Column::new)
+            .into(),
+    );
+    for one in moves {
+        let size = (one.size_bytes > 0).then(|| ByteSize(one.size_bytes).to_string());
+        let (names, size) = (one.volumes.join(", "), size.unwrap_or_default());
+        table.push(
+            &names,
+            [&names, &size, &one.source, &one.target, &one.reason],
+            Value::Null,
+        );
+    }
+    let estimate = estimate(moves).map(|line| format!("{line}\n")).unwrap_or_default();
+    format!("\n{}{estimate}", table.render(false))
 }
 
 fn volume_loss_text(impact: &NodeRemovalImpact) -> String {
@@ -236,13 +287,18 @@ fn impacts_text(impacts: &[NodeRemovalImpact]) -> String {
     ]);
     for impact in impacts {
         let name = format!("{}/{}", impact.namespace, impact.service);
+        let reason = match impact.moved_with_volumes {
+            0 => impact.reason.clone(),
+            count if count == impact.unschedulable => "pinned by volumes, which a drain would move".to_string(),
+            count => format!("a drain would move {count} with the volumes; {}", impact.reason),
+        };
         let cells = [
             name.clone(),
             impact.moved.to_string(),
             impact.unschedulable.to_string(),
             match impact.losing_volumes {
-                0 => impact.reason.clone(),
-                count => [format!("{count} would lose their volume data"), impact.reason.clone()]
+                0 => reason,
+                count => [format!("{count} would lose their volume data"), reason]
                     .join("; ")
                     .trim_end_matches("; ")
                     .to_string(),
@@ -298,6 +354,19 @@ web       1          (pending)   no node has 4 GiB free
     }
 
     #[test]
+    fn estimate_counts_only_the_volumes_that_move() {
+        let planned = |target: &str| PlannedVolumeMove {
+            volumes: vec!["shop_data".to_string()],
+            target: target.to_string(),
+            size_bytes: ByteSize::mib(2048).0,
+            ..PlannedVolumeMove::default()
+        };
+        let expected = "a drain moves 1 volume of 2 GiB, which takes about 21s at 100 MiB/s";
+        assert_eq!(estimate(&[planned("beta"), planned("")]).as_deref(), Some(expected));
+        assert_eq!(estimate(&[planned("")]), None);
+    }
+
+    #[test]
     fn what_if_shows_headroom_and_node_removal_impact() {
         let headroom = |service: &str, additional, limit: &str| Headroom {
             service: service.to_string(),
@@ -321,6 +390,7 @@ web       3          no suitable node: 2 nodes lack memory
             unschedulable: 1,
             reason: "no suitable node".to_string(),
             losing_volumes: 2,
+            moved_with_volumes: 0,
         };
         let expected = "\
 SERVICE    RESCHEDULED   UNSCHEDULABLE   REASON

@@ -1,6 +1,7 @@
 //! `gantry volume`: manages volumes.
 
 mod list;
+mod relocate;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,6 +36,8 @@ pub enum Command {
     Create(CreateArgs),
     /// Display detailed information on one or more volumes
     Inspect(NamesArgs),
+    /// Move a volume and the replicas that use it to another node
+    Move(relocate::MoveArgs),
     /// Remove one or more volumes and their data
     Rm(RemoveArgs),
     /// Remove unused volumes
@@ -107,6 +110,7 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         Command::Ls(args) => list::run(global, args).await,
         Command::Create(args) => create(global, args).await,
         Command::Inspect(args) => inspect(global, args).await,
+        Command::Move(args) => relocate::run(global, args).await,
         Command::Rm(args) => remove(global, args).await,
         Command::Prune(args) => prune(global, args).await,
     }

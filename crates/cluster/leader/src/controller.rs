@@ -19,12 +19,13 @@ use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::panic::contain;
 use gantry_model::phase::Desired;
 use gantry_model::spec::Usage;
-use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{DurationMs, MoveId, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{Acks, InvariantViolation, View, check_invariants};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 
 use crate::autoscale::{Autoscaler, MetricSample};
+use crate::moves::Mover;
 use crate::operations::{assumed_replica, estimated_size, limit_new, replicas_added, service_record};
 use crate::rebalance::Rebalancer;
 use crate::work::Work;
@@ -92,6 +93,9 @@ pub struct Controller {
     work: Work,
     autoscaler: Autoscaler,
     rebalancer: Rebalancer,
+    mover: Mover,
+    /// The last pass was a step of a volume move.
+    has_moved: bool,
     quarantine: Quarantine,
     statuses: StatusWriter,
     /// Objects that the scheduler omits and for which an event was already recorded.
@@ -191,6 +195,8 @@ impl Controller {
         Self {
             autoscaler,
             rebalancer: Rebalancer::begin(&state),
+            mover: Mover::begin(&state),
+            has_moved: false,
             quarantine: Quarantine::default(),
             statuses: StatusWriter::default(),
             omissions_recorded: BTreeSet::new(),
@@ -242,6 +248,7 @@ impl Controller {
         for change in changes {
             self.autoscaler.on_change(change);
             self.rebalancer.on_change(change);
+            self.mover.on_change(change);
             if let Key::Node(id) = change.key {
                 // A removed or down node no longer needs to acknowledge.
                 self.acknowledged = true;
@@ -260,6 +267,7 @@ impl Controller {
         self.work = Work::everything(&state);
         self.autoscaler.resync(&state);
         self.rebalancer.resync();
+        self.mover = Mover::begin(&state);
         self.arrived.extend(ready(&state));
         self.state = state;
     }
@@ -339,7 +347,12 @@ impl Controller {
         self.in_flight = self.take_reports();
         let mut transaction = Transaction::new(clocks.now, Vec::new()).requiring(Precondition::Term(self.term));
         let may_decide = !self.uncertain && !is_alone;
-        if may_decide {
+        // The services follow each step of a move before the next one is decided, which may depend on their budgets.
+        let is_mover_deferred = may_decide && std::mem::take(&mut self.has_moved) && self.work.is_pending(clocks.now);
+        if may_decide && !is_mover_deferred {
+            self.move_volumes(&mut transaction, clocks, ids);
+        }
+        if may_decide && transaction.ops.is_empty() {
             // Adjustments go first. Their consequences are reconciled in the next pass.
             let mut bytes = 0;
             for (unchanged, ops) in contain(|| self.adjust(clocks)).unwrap_or_default() {
@@ -376,6 +389,7 @@ impl Controller {
         transaction.ops.extend(self.in_flight.iter().cloned());
         if transaction.ops.is_empty() && !self.uncertain {
             self.decided = PassDecisions::default();
+            self.has_more |= is_mover_deferred;
             return None;
         }
         self.decided.is_suspect_report = is_alone;
@@ -404,6 +418,22 @@ impl Controller {
         self.laggard = last.map(|(_, id)| id);
         self.work
             .note_acknowledgement(last.map_or(u64::MAX, |(revision, _)| revision));
+    }
+
+    /// Adds the next step of a volume move, if one is due.
+    fn move_volumes(
+        &mut self,
+        transaction: &mut Transaction,
+        clocks: Clocks,
+        ids: &mut dyn FnMut(ServiceId) -> ReplicaId,
+    ) {
+        // Move and replica IDs are equally random.
+        let mut fresh_id = |node: NodeId| MoveId(ids(ServiceId(node.0)).0);
+        if let Ok(Some(step)) = contain(|| self.mover.decide(&self.state, clocks, &mut fresh_id)) {
+            transaction.require.extend(step.require);
+            transaction.ops.extend(step.ops);
+            self.has_moved = true;
+        }
     }
 
     /// Runs the autoscaler or the rebalancer. Returns their operations, each with a precondition on its service.

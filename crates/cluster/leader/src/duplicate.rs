@@ -107,6 +107,7 @@ mod tests {
             facts: facts("a"),
             metadata: Default::default(),
             joined_at: Timestamp(1),
+            keeps_volumes: false,
         };
         let request = NodeInfo {
             id: known.id,

@@ -8,6 +8,7 @@
 //! | `controller` | reconciles the stored state, one transaction at a time |
 //! | `autoscale` | scales services by load |
 //! | `rebalance` | moves replicas to new nodes |
+//! | `moves` | moves volumes between nodes |
 //! | `rotation` | rotates the nodes' tunnel keys |
 //! | `dispatch` | computes node assignments and tracks acknowledgements |
 //! | `session`, `lease`, `register`, `report` | node liveness, registration and status reports |
@@ -26,6 +27,7 @@ mod declared;
 pub mod dispatch;
 pub mod duplicate;
 mod lease;
+mod moves;
 mod operations;
 mod rebalance;
 mod register;
@@ -39,6 +41,7 @@ pub use autoscale::{AUTOSCALE_INTERVAL, MetricSample};
 pub use controller::{Clocks, Controller, EVENT_QUARANTINED, OutcomeUnknown, TermStatus, VolatileState};
 pub use declared::record_once;
 pub use lease::Leases;
+pub use moves::suspend_moves;
 pub use register::{NodeInfo, is_valid_name, register, register_all};
 pub use report::{Report, report};
 pub use rotation::rotate_tunnels;

@@ -206,6 +206,7 @@ impl<'a> Registration<'a> {
             facts: node_info.facts.clone(),
             metadata: Default::default(),
             joined_at: at,
+            keeps_volumes: false,
         };
         declared::validate(self.state, &mut node, at);
         static_addresses::grant(self.state, &mut node, &mut self.transaction);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use gantry_model::object::{Availability, Replica, Rollout, Service, VolumeRecord};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
+use gantry_model::volume_move::VolumeMove;
 use gantry_model::{NodeId, ServiceId, Timestamp};
 use gantry_scheduler::Backlog;
 use gantry_state::{Change, Key, Object, State};
@@ -83,6 +84,7 @@ impl Work {
                     }
                     Object::Replica(replica) => self.note_replica(replica, change.revision),
                     Object::Volume(volume) => self.note_volume(state, volume, change),
+                    Object::VolumeMove(record) => self.note_move(state, record),
                     Object::Resource(_) => self.note_claim(state, change),
                     Object::Node(_) | Object::Cluster(_) | Object::Image(_) => {}
                     Object::Revision(_)
@@ -160,6 +162,17 @@ impl Work {
             self.dirty.extend(std::mem::take(&mut self.unschedulable));
             self.dirty.extend(state.replicas_on(volume.node).map(|one| one.service));
         }
+    }
+
+    /// A move stops and holds back the users of its volumes, and global services leave a drained node after it.
+    fn note_move(&mut self, state: &State, record: &VolumeMove) {
+        for volume in record.keys.iter().filter_map(|key| state.volume(key)) {
+            let last = state.service_named(&volume.user.namespace, &volume.user.name);
+            self.dirty
+                .extend(state.volume_users(&volume.name).chain(last).map(|one| one.id));
+        }
+        self.dirty
+            .extend(state.replicas_on(record.transfer.source).map(|one| one.service));
     }
 
     /// Queues the unschedulable and global services after a change to the nodes or images.

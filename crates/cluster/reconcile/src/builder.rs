@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a replica is retired at most once per plan, and never placed in the plan that retires it.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -9,6 +10,7 @@ use gantry_model::explain::Explanation;
 use gantry_model::object::{NodeStatus, Replica, Service, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Mode, ServiceSpec};
+use gantry_model::volume_move::VolumeMove;
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{Request, eligible};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
@@ -45,6 +47,8 @@ pub(crate) struct PlanBuilder<'a> {
     /// By revision, the nodes that rejected replicas of the service, each with its latest rejected replica.
     rejected: BTreeMap<u32, BTreeMap<NodeId, ReplicaId>>,
     retired: BTreeSet<ReplicaId>,
+    /// The volume moves whose users must not run.
+    holding_moves: Vec<&'a VolumeMove>,
     /// The current revision's spec, cached because nearly every replica needs it.
     current_spec: &'a Arc<ServiceSpec>,
     ids: &'a mut dyn FnMut() -> ReplicaId,
@@ -71,6 +75,11 @@ impl<'a> PlanBuilder<'a> {
             disrupted: 0,
             rejected,
             retired: BTreeSet::new(),
+            holding_moves: view
+                .state
+                .volume_moves()
+                .filter(|one| view.state.holds_users(one))
+                .collect(),
             current_spec: stored_spec(view, service, service.revision),
             ids,
             plan: ServicePlan::default(),
@@ -303,6 +312,9 @@ impl<'a> PlanBuilder<'a> {
 
     /// Requests placement of an unscheduled replica.
     pub(crate) fn place(&mut self, replica: &Replica) {
+        if self.holding_move(replica).is_some() {
+            return;
+        }
         let request = self.request(replica);
         self.plan.place.push(request);
     }
@@ -327,6 +339,12 @@ impl<'a> PlanBuilder<'a> {
         let predecessor = self.has_data(replica).then(|| self.last_user(slot)).flatten();
         let (mut volumes_on, mut volumes) = volumes::demand(self.view.state, (self.service, spec), slot, predecessor);
         volumes.is_successor &= !self.slot(slot).iter().any(|one| one.holds_resources());
+        if let Some(home) = self
+            .stopped_for_move_on(slot)
+            .filter(|home| volumes.nodes == Some(vec![*home]))
+        {
+            (volumes_on, volumes.is_successor, volumes.is_resuming) = (vec![home], true, true);
+        }
         let avoid = self.avoided_nodes(slot, replica.revision);
         if volumes_on.is_empty() && spec.has_writable_copies() {
             let home = volumes::home_of_copies(self.view.state, replica, predecessor);
@@ -349,6 +367,20 @@ impl<'a> PlanBuilder<'a> {
             volumes,
             may_preempt: !self.was_preempted(replica),
         }
+    }
+
+    /// Returns the node on which a volume move has stopped the slot's last replica.
+    fn stopped_for_move_on(&self, slot: Slot) -> Option<NodeId> {
+        let last = self.slot(slot).iter().rev().find(|one| one.node.is_some())?;
+        let is_stopped = last.desired_reason.is(StopCause::VolumeMoved) && !last.holds_resources();
+        last.node.filter(|_| is_stopped)
+    }
+
+    /// Returns the move that keeps the replica from running.
+    pub(crate) fn holding_move(&self, replica: &Replica) -> Option<&'a VolumeMove> {
+        let keys = LazyCell::new(|| volumes::keys_of(self.view.state, replica));
+        let mut holding = self.holding_moves.iter().copied();
+        holding.find(|one| keys.iter().any(|key| one.keys.contains(key)))
     }
 
     /// Whether the slot's replica of the revision waits for the node that has its data.

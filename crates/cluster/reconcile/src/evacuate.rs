@@ -6,7 +6,7 @@ use gantry_model::{NodeId, ReplicaId, plural};
 use gantry_state::State;
 
 use crate::names::{display_name, replica_name};
-use crate::{budget, global, volumes};
+use crate::{budget, global, moves, volumes};
 
 /// A replica that holds resources of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,9 +27,18 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
     let mut left: Vec<&Replica> = state.replicas_on(node).filter(|one| one.holds_resources()).collect();
     left.sort_by_key(|one| (&one.namespace, &one.service_name, one.slot, one.created_at, one.id));
     let down = state.node(node).is_some_and(|node| node.status == NodeStatus::Down);
+    let data = moves::left_to_drain(state, node);
     let describe = |one: &Replica| {
-        let pinned = volumes::explain(state, one);
-        let stays = pinned.is_some();
+        let mut pinned = volumes::explain(state, one);
+        let keys = pinned
+            .as_ref()
+            .map(|_| volumes::keys_of(state, one))
+            .unwrap_or_default();
+        let own = data.iter().find(|volume| keys.contains(&volume.key));
+        let stays = pinned.is_some() && own.is_none_or(|volume| volume.stays);
+        if own.is_some() && !stays {
+            pinned = Some(("it moves with its volumes".to_string(), String::new()));
+        }
         let (reason, hint) = pinned.unwrap_or_else(|| match one.desired {
             _ if down => ("its node is down and cannot stop it".to_string(), String::new()),
             Desired::Run => waits_for(state, one),

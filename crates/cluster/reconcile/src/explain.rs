@@ -191,6 +191,13 @@ fn stored_failure<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
 
 /// Why a replica has no successor although its node is down or drained, and a hint.
 fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)> {
+    let keys = std::cell::LazyCell::new(|| volumes::keys_of(state, replica));
+    let mut unfinished = state
+        .volume_moves()
+        .filter(|one| replica.is_active() && !one.phase.has_outcome());
+    if let Some(record) = unfinished.find(|one| keys.iter().any(|key| one.keys.contains(key))) {
+        return Some((crate::moves::describe(state, record), String::new()));
+    }
     volumes::explain(state, replica).or_else(|| fence::explain(state, replica))
 }
 

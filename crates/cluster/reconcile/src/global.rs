@@ -46,8 +46,11 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
     wanted
 }
 
-/// Whether replicas of replicated services or jobs have yet to leave a drained node. Pinned ones stay.
+/// Whether replicas of replicated services or jobs, or volumes, have yet to leave a drained node. Other pinned replicas stay.
 pub(crate) fn is_still_draining(state: &State, node: NodeId) -> bool {
     let mut replicas = state.replicas_on(node).filter(|one| one.holds_resources());
     replicas.any(|one| matches!(one.slot, Slot::Index(_)) && volumes::explain(state, one).is_none())
+        || crate::moves::left_to_drain(state, node)
+            .iter()
+            .any(|volume| !volume.stays)
 }

@@ -54,6 +54,22 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
     }
 }
 
+/// Stops the replicas whose volumes are about to move. Jobs run to their end instead.
+pub(crate) fn stop_for_moves(builder: &mut PlanBuilder<'_>) {
+    if builder.service.spec.mode.is_job() {
+        return;
+    }
+    for replica in builder.replicas().filter(|one| one.is_active() && one.node.is_some()) {
+        let holding = builder.holding_move(replica);
+        if let Some(record) = holding.filter(|one| replica.node == Some(one.transfer.source))
+            && builder.may_disrupt(replica)
+        {
+            let reason = StopReason::new(StopCause::VolumeMoved, format!("move of {}", record.transfer));
+            builder.retire(replica, reason, Disposition::Stop);
+        }
+    }
+}
+
 /// Stops the pinned pods whose nodes have a `NoExecute` taint that they do not tolerate. Their successors wait for that node.
 pub(crate) fn evict_pinned_pods(builder: &mut PlanBuilder<'_>) {
     if builder.service.spec.template.pod.is_none() {

@@ -38,6 +38,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         reap::reap(&mut builder, &wanted);
         return builder.finish_plan();
     }
+    placement_status::stop_for_moves(&mut builder);
     placement_status::evict_pinned_pods(&mut builder);
     match service.spec.mode {
         Mode::Replicated { .. } | Mode::Global => replicated::reconcile_slots(&mut builder, &wanted),

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use gantry_model::limits::VOLUME_GROUP_MAX;
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot};
 use gantry_model::spec::{LocalKind, Mode, PortMode, ServiceAffinityRule, ServiceSpec, VOLUME_SLOT, VolumeRule};
-use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId};
+use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ServiceId};
 use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
@@ -138,6 +138,41 @@ fn slot_claims(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot)
     claims
 }
 
+/// The keys of the data that a slot's replica with `spec` must share a node with. A join binds every slot to the first.
+pub(crate) fn group_keys(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot) -> Vec<String> {
+    let group = Group::of(state, service, spec);
+    let has_joins = group.specs().any(|spec| spec.joined_services().next().is_some());
+    let first = has_joins.then(|| group.claims(Slot::Index(1))).unwrap_or_default();
+    let claims = group.claims(slot).into_iter().chain(first);
+    claims.map(|claim| claim.key).collect()
+}
+
+/// The [`group_keys`] of a replica.
+pub(crate) fn keys_of(state: &State, replica: &Replica) -> Vec<String> {
+    let (service, revision) = (
+        state.service(replica.service),
+        state.revision_of(replica.service, replica.revision),
+    );
+    let known = service.zip(revision);
+    known.map_or_else(Vec::new, |(service, one)| {
+        group_keys(state, service, &one.spec, replica.slot)
+    })
+}
+
+/// The service and those that must share its node.
+pub(crate) fn group_services(state: &State, service: &Service) -> Vec<ServiceId> {
+    let members = Group::of(state, service, &service.spec).members;
+    members.into_iter().map(|(member, _)| member.id).collect()
+}
+
+/// Whether a move has taken data of the slot's group from the node. Replicas that ended there no longer have their volumes.
+fn has_left(state: &State, (service, spec): (&Service, &ServiceSpec), slot: Slot, node: NodeId) -> bool {
+    let keys = std::cell::LazyCell::new(|| group_keys(state, service, spec, slot));
+    let outgoing = state.volume_moves().filter(|one| one.transfer.source == node);
+    let mut moved = outgoing.flat_map(|one| &one.keys);
+    moved.any(|key| keys.contains(key) && state.volume_node(key).is_some_and(|home| home != node))
+}
+
 /// Whether a modified file pins the slot's replica with `spec`.
 fn has_modified_file(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot) -> bool {
     !state.file_claims(service.id, spec, slot).is_empty()
@@ -265,6 +300,7 @@ pub(crate) fn demand(
     let nodes = match (joined, fixed) {
         (Some(mut nodes), _) => {
             nodes.retain(|node| own_pins().all(|(_, other)| other == node));
+            nodes.retain(|node| !has_left(state, (service, spec), slot, *node));
             Some(nodes)
         }
         (None, Some((_, node))) if own_pins().any(|(_, other)| other != node) => Some(Vec::new()),
@@ -277,6 +313,7 @@ pub(crate) fn demand(
         keys: claims.iter().map(|claim| claim.key.clone()).collect(),
         reserved: group.reserved(),
         is_successor: fixed.is_some_and(|(_, node)| predecessor.is_some_and(|one| one.node == Some(*node))),
+        is_resuming: false,
         description: describe_slot(&own, spec),
     };
     (Vec::from_iter(preferred.or_else(|| predecessor?.node)), demand)

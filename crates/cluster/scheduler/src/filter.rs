@@ -127,6 +127,7 @@ impl SchedulingContext<'_> {
             return Some(FilterFailure::Down);
         }
         match node.availability {
+            Availability::Pause | Availability::Drain if self.request.volumes.is_resuming => {}
             Availability::Pause => return Some(FilterFailure::Paused),
             Availability::Drain => return Some(FilterFailure::Drained),
             Availability::Active if self.request.volumes.is_successor => {}

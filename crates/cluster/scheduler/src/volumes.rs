@@ -22,6 +22,8 @@ pub struct VolumeDemand {
     /// The replica replaces one that has terminated on the only acceptable node. Node pressure does not reject it,
     /// since it adds no replica there.
     pub is_successor: bool,
+    /// Its predecessor was stopped for a volume move. A paused or drained node takes it back if the move was aborted.
+    pub is_resuming: bool,
     /// For messages: `volume shop_data`.
     pub description: String,
 }

@@ -533,6 +533,7 @@ mod tests {
             facts: gantry_model::object::NodeFacts::default(),
             metadata: Default::default(),
             joined_at: Timestamp(1),
+            keeps_volumes: false,
         }
     }
 

@@ -78,6 +78,7 @@ impl ClusterCounts {
             | Object::Revision(_)
             | Object::Data(_)
             | Object::Volume(_)
+            | Object::VolumeMove(_)
             | Object::Image(_)
             | Object::Tag(_)
             | Object::Status(_)

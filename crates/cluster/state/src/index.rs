@@ -107,6 +107,7 @@ impl Indexes {
             }
             Object::Cluster(_)
             | Object::Volume(_)
+            | Object::VolumeMove(_)
             | Object::Tag(_)
             | Object::Status(_)
             | Object::Identity(_)
@@ -154,6 +155,7 @@ impl Indexes {
             }
             Object::Cluster(_)
             | Object::Volume(_)
+            | Object::VolumeMove(_)
             | Object::Tag(_)
             | Object::Status(_)
             | Object::Identity(_)

@@ -66,6 +66,7 @@ impl State {
             | Object::Node(_)
             | Object::Data(_)
             | Object::Volume(_)
+            | Object::VolumeMove(_)
             | Object::Image(_)
             | Object::Tag(_)
             | Object::Status(_)

@@ -36,6 +36,7 @@ mod tables;
 mod transaction;
 mod trie;
 mod version;
+mod volume_moves;
 mod volumes;
 
 pub use allocation_index::Claim;

@@ -8,7 +8,8 @@ use gantry_model::object::{
     RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UploadedBlob, VolumeRecord,
 };
 use gantry_model::resource::{Kind, Resource, ResourceKey};
-use gantry_model::{DataId, Digest, NodeId, ReplicaId, ServiceId, TokenId};
+use gantry_model::volume_move::VolumeMove;
+use gantry_model::{DataId, Digest, MoveId, NodeId, ReplicaId, ServiceId, TokenId};
 use serde::{Deserialize, Serialize};
 
 /// An object of any table.
@@ -45,6 +46,8 @@ pub enum Object {
     Resource(Box<Resource>),
     /// The status of a service. Storing it has no effect if the service does not exist, and it is deleted with the service.
     Status(ServiceStatus),
+    /// A move of volumes to another node.
+    VolumeMove(Box<VolumeMove>),
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
@@ -127,6 +130,8 @@ pub enum Key {
     Resource(ResourceKey),
     /// The status of a service.
     Status(ServiceId),
+    /// A move of volumes to another node.
+    VolumeMove(MoveId),
 }
 
 /// The key of a registry object.
@@ -171,6 +176,8 @@ pub enum Table {
     Resource,
     /// Statuses of services.
     Status,
+    /// Moves of volumes.
+    VolumeMove,
 }
 
 impl Table {
@@ -188,6 +195,7 @@ impl Table {
             Self::Replica => Key::Replica(ReplicaId(0))..=Key::Replica(ReplicaId(ID_MAX)),
             Self::Data => Key::Data(DataId(0))..=Key::Data(DataId(ID_MAX)),
             Self::Volume => Key::Volume(String::new())..=Key::Volume(text_max()),
+            Self::VolumeMove => Key::VolumeMove(MoveId(0))..=Key::VolumeMove(MoveId(ID_MAX)),
             Self::Image => Key::Image(String::new())..=Key::Image(text_max()),
             Self::Tag => Key::Tag(String::new())..=Key::Tag(text_max()),
             Self::Token => Key::Token(TokenId(0))..=Key::Token(TokenId(ID_MAX)),
@@ -217,6 +225,7 @@ impl Object {
             Self::Replica(replica) => Key::Replica(replica.id),
             Self::Data(data) => Key::Data(data.id),
             Self::Volume(volume) => Key::Volume(volume.key.clone()),
+            Self::VolumeMove(record) => Key::VolumeMove(record.id()),
             Self::Image(image) => Key::Image(image.digest.clone()),
             Self::Tag(tag) => Key::Tag(tag.reference.clone()),
             Self::Token(token) => Key::Token(token.id),
@@ -262,6 +271,7 @@ impl Key {
             Self::Replica(_) => Table::Replica,
             Self::Data(_) => Table::Data,
             Self::Volume(_) => Table::Volume,
+            Self::VolumeMove(_) => Table::VolumeMove,
             Self::Image(_) => Table::Image,
             Self::Tag(_) => Table::Tag,
             Self::Token(_) => Table::Token,
@@ -283,6 +293,7 @@ impl fmt::Display for Key {
             Self::Replica(id) => write!(formatter, "replica {id}"),
             Self::Data(id) => write!(formatter, "config or secret {id}"),
             Self::Volume(key) => write!(formatter, "volume {key}"),
+            Self::VolumeMove(id) => write!(formatter, "volume move {id}"),
             Self::Image(digest) => write!(formatter, "image {digest}"),
             Self::Tag(reference) => write!(formatter, "tag {reference}"),
             Self::Token(id) => write!(formatter, "token {id}"),

@@ -39,6 +39,7 @@ macro_rules! other {
         Key::Cluster
             | Key::Data(_)
             | Key::Volume(_)
+            | Key::VolumeMove(_)
             | Key::Image(_)
             | Key::Tag(_)
             | Key::Token(_)
@@ -105,6 +106,7 @@ impl Tables {
             Table::Cluster
             | Table::Data
             | Table::Volume
+            | Table::VolumeMove
             | Table::Image
             | Table::Tag
             | Table::Token

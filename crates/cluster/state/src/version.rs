@@ -178,8 +178,10 @@ impl Object {
                 let has_addresses = !facts.refused_addresses.is_empty()
                     || facts.attached.iter().any(|one| one.static_address.is_some());
                 let conditions = facts.conditions.iter().filter_map(|one| one.feature());
+                let has_moves = node.keeps_volumes || !facts.volume_sizes.is_empty() || !facts.volume_moves.is_empty();
                 conditions
                     .chain(has_addresses.then_some(Feature::StaticAddresses))
+                    .chain(has_moves.then_some(Feature::VolumeMoves))
                     .collect()
             }
             Self::Revision(revision) => revision.spec.features().collect(),
@@ -205,6 +207,7 @@ impl Object {
                 ];
                 used.into_iter().flatten().collect()
             }
+            Self::VolumeMove(_) => vec![Feature::VolumeMoves],
             Self::Status(_)
             | Self::Replica(_)
             | Self::Data(_)

@@ -297,7 +297,9 @@ impl State {
         let here = records.filter(|record| record.node == node.id && record.lost.is_none());
         for record in here.cloned().collect::<Vec<_>>() {
             let reason = format!("the volume was deleted from node {}", node.name);
-            if self.is_mounted(&record) {
+            // After a recovery, the replica may have stopped and the volume moved in the lost history.
+            let is_recovered = self.cluster().is_some_and(|cluster| cluster.recovery.is_some());
+            if self.is_mounted(&record) && !is_recovered {
                 let message = format!("{} lost its data: {reason}", record.kind.describe(&record.name));
                 let object = format!("service {}", record.user);
                 self.record(NewEvent::new(object, EVENT_WARNING, message), at);

@@ -15,6 +15,7 @@ use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec};
 use crate::version::ClusterVersion;
+use crate::volume_move::MoveAssignment;
 use crate::{
     ByteSize, Bytes64, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId,
     SmallMap, TunnelKey,
@@ -106,6 +107,9 @@ pub struct NodeAssignment {
     /// Those that they were refused, with the reasons.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub refused_addresses: BTreeMap<Ipv4Addr, String>,
+    /// The volume moves that the node is the source or the target of, in order of id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_moves: Vec<MoveAssignment>,
 }
 
 /// A replica assigned to this node.

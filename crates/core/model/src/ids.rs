@@ -186,6 +186,10 @@ id! {
     DataId
 }
 id! {
+    /// One attempt to move volumes to another node.
+    MoveId
+}
+id! {
     /// A join token.
     TokenId
 }

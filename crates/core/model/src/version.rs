@@ -101,6 +101,8 @@ pub enum Feature {
     StaticAddresses,
     /// Objects of the Kubernetes API, and the settings that only they use.
     Kubernetes,
+    /// Moves of volumes between nodes, and the sizes of volumes.
+    VolumeMoves,
 }
 
 impl Feature {
@@ -131,6 +133,7 @@ impl Feature {
             Self::ReplicaNames => (2, "the DNS name of a replica"),
             Self::StaticAddresses => (2, "a network subnet or a static container address"),
             Self::Kubernetes => (2, "a Kubernetes object"),
+            Self::VolumeMoves => (2, "a volume move"),
             Self::AbsoluteHostNames => (2, "a host name that ends with a dot"),
             Self::LinkAliases => (2, "a link alias"),
             Self::Backups => (2, "a record of a backup or recovery"),

@@ -245,6 +245,8 @@ impl World {
                         "pause" => Availability::Pause,
                         _ => Availability::Active,
                     };
+                    // The simulated nodes do not move volumes.
+                    one.keeps_volumes = one.availability == Availability::Drain;
                 }),
                 ScriptAction::Label { node, zone } => edit_node(view, now, self.nodes[*node].id, |one| {
                     one.labels.insert("zone".to_string(), zone.clone());

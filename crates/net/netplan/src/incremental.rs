@@ -432,6 +432,7 @@ mod tests {
             user_defined: Default::default(),
             static_addresses: Default::default(),
             refused_addresses: Default::default(),
+            volume_moves: Vec::new(),
             internal: Default::default(),
         });
         for service in services {

@@ -34,6 +34,7 @@ fn node() -> Assignment {
         user_defined: Default::default(),
         static_addresses: Default::default(),
         refused_addresses: Default::default(),
+        volume_moves: Vec::new(),
         internal: Default::default(),
     })
 }

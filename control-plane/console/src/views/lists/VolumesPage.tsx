@@ -6,6 +6,7 @@ import { Link } from "wouter";
 import { useStream } from "@/api/query";
 import { StatusBadge } from "@/components/Badge";
 import { NamespaceSelect, Pager, ProblemsFilter, useWindow } from "@/components/Filters";
+import { formatBytes } from "@/format";
 import { paths, useParam } from "@/paths";
 import { Detailed, ListPage, Name, NAMESPACE, NONE, type List } from "./parts";
 
@@ -45,6 +46,12 @@ const LIST: List<VolumeSummary> = {
         ) : (
           NONE
         ),
+    },
+    {
+      header: "Size",
+      width: "10%",
+      optional: true,
+      cell: ({ sizeBytes }) => (sizeBytes === undefined ? NONE : formatBytes(sizeBytes)),
     },
     {
       header: "Status",

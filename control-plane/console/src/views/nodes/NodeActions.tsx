@@ -1,6 +1,6 @@
 // Cordons, drains and uncordons a node.
 
-import { Cluster, type NodeRemovalImpact } from "@proto/cluster_pb";
+import { Cluster, type NodeRemovalImpact, type PlannedVolumeMove } from "@proto/cluster_pb";
 import { Availability } from "@proto/node_pb";
 import type { NodeSummary } from "@proto/summaries_pb";
 import { Ban, CirclePlay, LogOut } from "lucide-react";
@@ -11,7 +11,7 @@ import { Badge } from "@/components/Badge";
 import { Card } from "@/components/Page";
 import { Prose } from "@/components/Prose";
 import { Empty, Loaded } from "@/components/States";
-import { formatCount, plural } from "@/format";
+import { formatBytes, formatCount, plural } from "@/format";
 
 /** The changes of availability that apply to the node. Needs `update nodes`. */
 export function NodeActions({ node: { id, name, availability }, small }: { node: NodeSummary; small?: boolean }) {
@@ -52,10 +52,30 @@ function DrainPreview({ node }: { node: string }) {
         The node gets no new replicas, and its replicas move to other nodes. Those of global services stop.
       </p>
       <Loaded query={query} rows={3}>
-        {({ removalImpacts }) => <Impacts impacts={removalImpacts} />}
+        {({ removalImpacts, volumeMoves }) => (
+          <>
+            <Impacts impacts={removalImpacts.map(withVolumes)} />
+            <VolumeMoves moves={volumeMoves} />
+          </>
+        )}
       </Loaded>
     </>
   );
+}
+
+/** Turns the impact of losing the node into that of a drain, which takes volumes along. */
+function withVolumes(impact: NodeRemovalImpact): NodeRemovalImpact {
+  const unschedulable = impact.unschedulable - impact.movedWithVolumes;
+  const reason = unschedulable > 0 ? impact.reason : "";
+  return { ...impact, moved: impact.moved + impact.movedWithVolumes, unschedulable, reason };
+}
+
+function VolumeMoves({ moves }: { moves: PlannedVolumeMove[] }) {
+  return moves.map(({ volumes, sizeBytes, target, reason }) => (
+    <p className="muted" key={volumes.join()}>
+      {volumes.join(", ")} ({formatBytes(sizeBytes)}): {target ? `moves to ${target}` : `stays, ${reason}`}
+    </p>
+  ));
 }
 
 function Impacts({ impacts }: { impacts: NodeRemovalImpact[] }) {

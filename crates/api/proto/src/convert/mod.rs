@@ -28,6 +28,7 @@ mod template;
 mod tests;
 mod values;
 mod version;
+mod volume_move;
 
 use std::fmt::{self, Display};
 

@@ -7,7 +7,7 @@ use crate::api;
 
 message! { object::Node => api::Node {
     id, name, address, subnet, labels, availability, status, status_since as status_since_ms, facts,
-    joined_at as joined_at_ms,
+    joined_at as joined_at_ms, keeps_volumes,
 } except { metadata: Default::default() } }
 
 enumeration! { object::Availability => api::Availability { Active, Pause, Drain } default Active }
@@ -18,6 +18,7 @@ message! { object::NodeFacts => api::NodeFacts {
     os, arch, kernel, version, cluster_versions, cpu as cpu_millis, memory as memory_bytes, generic, devices, labels,
     runs_server, instance, refused_networks, tunnel_key, second_tunnel_key, tunnel_renewed_in, attached,
     volumes as volumes_ms, conditions, ingress, listen_port, fences, refused_addresses,
+    volume_sizes as volume_sizes_bytes, volume_moves,
 } }
 
 message! { container::AttachedContainer => api::AttachedContainer { name, aliases, network, address, static_address } }

@@ -62,7 +62,7 @@ message! { phase::Observed => api::Observed {
 message! { object::Relocation => api::Relocation { since as since_ms, reason, cancelled } }
 
 enumeration! { object::StopCause => api::StopCause {
-    ScaledIn, NodeExcluded, Preempted, Replaced, Relocated, ServiceDeleted, Other,
+    ScaledIn, NodeExcluded, Preempted, Replaced, Relocated, ServiceDeleted, Other, VolumeMoved,
 } }
 
 enumeration! { phase::Phase => api::Phase {

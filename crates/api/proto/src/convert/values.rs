@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gantry_model::net::{Ipv4Net, LinkName};
 use gantry_model::{
-    BoxedOrDefault, ByteSize, Bytes64, DataId, Digest, DurationMs, ImageReference, MaybeTime, MilliCpu, Name, NodeId,
-    ReplicaId, ServerId, ServiceId, SessionId, SmallMap, StaticDefault, Text, Timestamp, TokenId, Uid,
+    BoxedOrDefault, ByteSize, Bytes64, DataId, Digest, DurationMs, ImageReference, MaybeTime, MilliCpu, MoveId, Name,
+    NodeId, ReplicaId, ServerId, ServiceId, SessionId, SmallMap, StaticDefault, Text, Timestamp, TokenId, Uid,
 };
 
 use super::{Convert, DecodeError};
@@ -18,7 +18,9 @@ use crate::api;
 
 text!(Name, Digest, ImageReference, LinkName);
 text!(Ipv4Net, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr);
-text!(DataId, NodeId, ReplicaId, ServerId, ServiceId, SessionId, TokenId, Uid);
+text!(
+    DataId, MoveId, NodeId, ReplicaId, ServerId, ServiceId, SessionId, TokenId, Uid
+);
 
 /// Implements conversions that cannot fail.
 macro_rules! lossless {

@@ -13,7 +13,7 @@ use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
 use gantry_model::object::{Node, NodeStatus};
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{ListVolumesRequest, VolumeSummary};
 use serde_json::json;
@@ -28,6 +28,9 @@ const CONCURRENT_NODES_MAX: usize = 32;
 
 /// Time after which a node counts as unreachable, unless it has to scan its files.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The label of the copy that a move leaves on its source.
+const LABEL_MOVED_FROM: &str = "gantry.moved-from";
 
 // Arguments of `gantry volume ls`.
 #[derive(Debug, Args)]
@@ -167,7 +170,7 @@ fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timest
     let mut table = Table::new(vec![
         Column::new("NAME"),
         column("NODE", is_cluster),
-        column("SIZE", has_sizes),
+        column("SIZE", has_sizes || is_cluster),
         column("STATUS", is_cluster),
         Column::new("MOUNTED BY"),
         Column::new("CREATED"),
@@ -184,12 +187,21 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
         Entry::Listed(volume, summary) => (volume.name.as_str(), &volume.node, Some(volume), *summary),
         Entry::Recorded(summary) => (recorded_name(summary), &summary.node, None, Some(*summary)),
     };
-    let size = volume.and_then(|volume| volume.size);
+    // The record of a slot has the size of all its anonymous volumes.
+    let reported = summary.filter(|summary| recorded_name(summary) == name);
+    let reported = reported.and_then(|summary| summary.size_bytes).map(ByteSize);
+    let size = volume.and_then(|volume| volume.size).or(reported);
+    let is_old_copy = volume.is_some_and(|volume| volume.labels.contains_key(LABEL_MOVED_FROM));
     let status = summary.and_then(|summary| summary.status.as_ref());
-    let status = status.map(|status| status.label.as_str());
+    let status = status
+        .map(|status| status.label.as_str())
+        .or(is_old_copy.then_some("old copy"));
     let mut json = volume.map_or_else(|| json!({ "name": name, "node": node }), |volume| json!(volume));
     if let Some(status) = status {
         json["status"] = json!(status);
+    }
+    if let Some(size) = size {
+        json["size"] = json!(size);
     }
     let cells = [
         Some(name.to_string()),

@@ -23,6 +23,7 @@ pub mod suspend;
 mod update_cause;
 mod validate;
 pub mod volume_deletion;
+pub mod volume_moves;
 mod volumes;
 mod workload;
 

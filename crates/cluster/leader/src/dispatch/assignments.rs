@@ -185,6 +185,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
             .filter_map(|one| one.static_address)
             .collect(),
         refused_addresses: node.facts.refused_addresses.clone(),
+        volume_moves: state.move_assignments(id),
         labels,
         internal: user_defined()
             .filter(|(_, internal)| *internal)

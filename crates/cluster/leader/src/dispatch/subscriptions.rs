@@ -293,6 +293,11 @@ impl Subscriptions {
             (Some(Object::Cluster(_)), _) | (_, Some(Object::Cluster(_))) => {
                 fanout.all_nodes.insert(AssignmentKey::Node);
             }
+            (Some(Object::VolumeMove(record)), _) | (_, Some(Object::VolumeMove(record))) => {
+                for node in [record.transfer.source, record.transfer.target] {
+                    fanout.of(node).keys.insert(AssignmentKey::Node);
+                }
+            }
             // No revision is pinned to a new config or secret yet.
             (None, Some(Object::Data(data))) => self.note_data(state, data, fanout),
             (Some(Object::Data(data)), _) => {

@@ -4,6 +4,7 @@ mod claims;
 mod frontends;
 mod limits;
 mod migrations;
+mod moves;
 mod objects;
 mod pod_network;
 mod policy;
@@ -94,6 +95,7 @@ impl Cluster {
             facts,
             metadata: Default::default(),
             joined_at: Timestamp(1),
+            keeps_volumes: false,
         };
         self.commit(&Transaction::new(Timestamp(1), vec![Op::put(node)]));
     }

@@ -23,7 +23,7 @@ use gantry_model::spec::{
 };
 use gantry_model::version::{ClusterVersion, VersionRange};
 use gantry_model::{
-    ByteSize, Bytes64, DataId, Digest, DurationMs, Name, NodeId, QualifiedName, ReplicaId, ServerId, ServiceId,
+    ByteSize, Bytes64, DataId, Digest, DurationMs, MoveId, Name, NodeId, QualifiedName, ReplicaId, ServerId, ServiceId,
     Timestamp, TokenId, Uid,
 };
 use gantry_state::{Claim, Key, NewEvent, Object, Op, Precondition, RegistryObject, Transaction};
@@ -294,7 +294,14 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
             .collect(),
         ..NodeFacts::default()
     };
+    let transfer = json!({
+        "id": MoveId(4), "source": NODE, "target": NodeId(2), "names": ["shop_data"], "prefixes": ["anon."],
+    });
     if version > ClusterVersion::BASE {
+        facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
+        facts.volume_moves = record(json!([
+            { "transfer": transfer, "state": "sealed", "total": 2_000, "copied": 1_000, "error": "failed" },
+        ]));
         facts.attached = record(json!([
             { "name": "box", "network": "static", "address": "10.128.0.250", "static_address": "172.28.0.10" },
         ]));
@@ -305,6 +312,7 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
         Object::from(record::<Node>(json!({
             "id": NODE, "name": "alpha", "address": "192.0.2.1:7601", "subnet": "10.128.0.0/24", "labels": { "zone": "a" },
             "status": "ready", "status_since": AT, "facts": facts, "joined_at": AT,
+            "keeps_volumes": version > ClusterVersion::BASE,
         }))),
         Object::from(record::<Service>(json!({
             "id": SERVICE, "namespace": "shop", "name": "web", "spec": ServiceSpec::default(), "revision": 1,
@@ -368,6 +376,10 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
     if version > ClusterVersion::BASE {
         let network = Spec::Network(record(json!({ "subnet": "172.28.0.0/24" })));
         objects.push(Object::from(Resource::new(None, name("static"), network)));
+        objects.push(Object::VolumeMove(Box::new(record(json!({
+            "transfer": transfer, "keys": ["shop_data"], "namespace": "shop", "phase": "aborted", "started_at": AT,
+            "phase_since": AT, "is_drain": true, "rate_limit": 1_000, "size": 2_000, "failure": "it was cancelled",
+        })))));
     }
     objects
 }

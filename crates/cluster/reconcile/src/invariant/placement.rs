@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::NodeId;
-use gantry_model::object::{Availability, Node, NodeStatus, Replica};
+use gantry_model::object::{Availability, Node, NodeStatus, Replica, StopCause};
 
 use super::Step;
 
@@ -27,9 +27,11 @@ fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
             && node.availability == Availability::Active
             && step.before.replicas_on(id).any(is_predecessor)
     };
+    let was_moving = |one: &Replica| is_predecessor(one) && one.desired_reason.is(StopCause::VolumeMoved);
+    let resumes = |node: &Node| node.status == NodeStatus::Ready && step.before.replicas_on(id).any(was_moving);
     let Some(node) = state
         .node(id)
-        .filter(|node| node.is_schedulable() || takes_successor(node))
+        .filter(|node| node.is_schedulable() || takes_successor(node) || resumes(node))
     else {
         return Some("it is unschedulable".to_string());
     };

@@ -73,6 +73,7 @@ pub fn node(number: u64) -> Node {
         },
         metadata: Default::default(),
         joined_at: Timestamp(0),
+        keeps_volumes: false,
     }
 }
 

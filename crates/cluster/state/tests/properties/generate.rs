@@ -141,6 +141,7 @@ fn node() -> impl Strategy<Value = Object> {
             facts: NodeFacts::default(),
             metadata: Default::default(),
             joined_at: Timestamp(since),
+            keeps_volumes: false,
         })
     })
 }

@@ -12,7 +12,8 @@ use crate::net::Ipv4Net;
 use crate::resource::RecordMeta;
 use crate::spec::{DOCKER_SOCKET, GenericResource, Taint, TaintEffect};
 use crate::version::{ClusterVersion, VersionRange};
-use crate::{BoxedOrDefault, ByteSize, MilliCpu, NodeId, Timestamp, TunnelKey};
+use crate::volume_move::MoveReport;
+use crate::{BoxedOrDefault, ByteSize, MilliCpu, MoveId, NodeId, Timestamp, TunnelKey};
 
 /// One machine with an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +33,9 @@ pub struct Node {
     /// The availability that the operator set.
     #[serde(default)]
     pub availability: Availability,
+    /// Whether a drain leaves the volumes, and the replicas that they pin, on the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_volumes: bool,
     /// Lease status; the leader writes it on each change.
     pub status: NodeStatus,
     /// When the status last changed.
@@ -112,6 +116,12 @@ pub struct NodeFacts {
     /// Whether the agent stops exclusive replicas when the node loses its lease.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fences: bool,
+    /// The approximate sizes of the node's volumes, by name. Sampled, and reported again only after a large change.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volume_sizes: BTreeMap<String, ByteSize>,
+    /// The volume moves that the node has a record of, in order of id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_moves: Vec<MoveReport>,
 }
 
 /// The availability of a node, set by the operator.
@@ -161,6 +171,12 @@ impl Node {
     #[must_use]
     pub fn zone(&self) -> Option<&String> {
         self.labels.get(LABEL_ZONE)
+    }
+
+    /// Returns what the node reports about a volume move.
+    #[must_use]
+    pub fn move_report(&self, id: MoveId) -> Option<&MoveReport> {
+        self.facts.volume_moves.iter().find(|one| one.transfer.id == id)
     }
 
     /// Whether the scheduler may place new replicas here.

@@ -23,6 +23,8 @@ pub enum StopCause {
     ServiceDeleted,
     /// A cause that no decision depends on.
     Other,
+    /// The replica's volumes move to another node.
+    VolumeMoved,
 }
 
 /// Why the leader wants a replica stopped; empty by default. Pointer-sized, because every replica holds one.

@@ -9,6 +9,7 @@ use crate::limits::{
     LABELS_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
 };
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
+use crate::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MoveReport};
 use crate::{Digest, DurationMs};
 
 /// Checks the labels of a node, network, volume, config or secret.
@@ -76,9 +77,23 @@ impl NodeFacts {
             });
             check_labels(root.key("labels"), &self.labels);
             root.key("ingress").count(self.ingress.len(), RULES_MAX);
+            root.key("volume_moves")
+                .list(&self.volume_moves, MOVE_REPORTS_MAX, check_move_report);
             root.encoded(self, NODE_FACTS_BYTES_MAX);
         })
     }
+}
+
+/// The leader may pass the transfer on to another node, where the names are those of directories.
+fn check_move_report(at: Field<'_>, report: &MoveReport) {
+    let (names, prefixes) = (&report.transfer.names, &report.transfer.prefixes);
+    at.key("names").count(names.len() + prefixes.len(), MOVE_VOLUMES_MAX);
+    let is_invalid = |name: &String| name.is_empty() || name.contains('/') || name.starts_with('.');
+    if names.iter().chain(prefixes).any(is_invalid) {
+        at.key("names").reject("invalid volume name");
+    }
+    at.key("total").size(report.total);
+    at.key("copied").size(report.copied);
 }
 
 impl ImageRecord {

@@ -97,6 +97,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         user_defined: Default::default(),
         static_addresses: Default::default(),
         refused_addresses: Default::default(),
+        volume_moves: Vec::new(),
         internal: Default::default(),
     });
     for number in 1..=nodes {

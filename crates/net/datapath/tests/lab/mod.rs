@@ -381,6 +381,7 @@ impl Node {
             user_defined: Default::default(),
             static_addresses: Default::default(),
             refused_addresses: Default::default(),
+            volume_moves: Vec::new(),
             internal: Default::default(),
         };
         let mut network = NodeNetwork::new(&node);

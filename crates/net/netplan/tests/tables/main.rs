@@ -39,6 +39,7 @@ fn network() -> NodeNetwork {
         user_defined: Default::default(),
         static_addresses: Default::default(),
         refused_addresses: Default::default(),
+        volume_moves: Vec::new(),
         internal: Default::default(),
     })
 }

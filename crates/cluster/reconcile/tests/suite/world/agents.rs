@@ -53,6 +53,7 @@ impl World {
             },
             metadata: Default::default(),
             joined_at: self.now,
+            keeps_volumes: false,
         };
         self.write(vec![Op::put(node)]);
         id

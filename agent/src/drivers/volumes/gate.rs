@@ -1,0 +1,73 @@
+//! Keeps containers and users away from volumes that are sealed, still arriving, or left behind by a move.
+
+use std::collections::BTreeMap;
+
+use gantry_lifecycle::Failure;
+use gantry_model::MoveId;
+use gantry_model::volume_move::Transfer;
+use tokio::sync::watch;
+
+/// First part of the name of an old copy, `moved.MOVE.NAME`.
+const OLD_COPY: &str = "moved.";
+
+/// Longest name of a directory (`NAME_MAX`, linux/limits.h).
+const NAME_BYTES_MAX: usize = 255;
+
+/// The volume names that moves have reserved on this node. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct MoveGate(watch::Sender<BTreeMap<MoveId, Transfer>>);
+
+impl MoveGate {
+    /// Reserves or releases the names of a transfer.
+    pub(crate) fn set_reserved(&self, transfer: &Transfer, is_reserved: bool) {
+        self.0.send_if_modified(|reserved| match is_reserved {
+            true => reserved.insert(transfer.id, transfer.clone()).is_none(),
+            false => reserved.remove(&transfer.id).is_some(),
+        });
+    }
+
+    /// Fails if the volume must not be created, mounted or changed.
+    pub(crate) fn check(&self, name: &str) -> Result<(), Failure> {
+        if let Some(original) = original_name(name) {
+            return Err(Failure {
+                reason: format!("{name} is an old copy of volume {original}, which has moved to another node"),
+                retryable: false,
+            });
+        }
+        self.check_unreserved(name)
+    }
+
+    /// Fails if a move has reserved the name.
+    pub(crate) fn check_unreserved(&self, name: &str) -> Result<(), Failure> {
+        match self.0.borrow().values().any(|transfer| transfer.includes(name)) {
+            true => Err(Failure {
+                reason: format!("volume {name} is moving between nodes: wait for the move, or cancel it"),
+                retryable: true,
+            }),
+            false => Ok(()),
+        }
+    }
+
+    /// Waits until none of the names is reserved. The prefix of a slot stands for its anonymous volumes.
+    pub(crate) async fn wait_for(&self, names: &[String]) {
+        let is_needed = |transfer: &Transfer| names.iter().any(|name| transfer.includes(name));
+        let mut reserved = self.0.subscribe();
+        // The sender is `self`, so the channel stays open.
+        drop(reserved.wait_for(|reserved| !reserved.values().any(is_needed)).await);
+    }
+}
+
+/// Returns the name under which the source keeps its copy of a volume that has moved.
+pub(crate) fn old_copy_name(id: MoveId, volume: &str) -> String {
+    let mut name = format!("{OLD_COPY}{id}.{volume}");
+    while name.len() > NAME_BYTES_MAX {
+        name.pop();
+    }
+    name
+}
+
+/// Returns the volume that `name` is an old copy of, if it is one.
+pub(crate) fn original_name(name: &str) -> Option<&str> {
+    let (id, original) = name.strip_prefix(OLD_COPY)?.split_once('.')?;
+    id.parse::<MoveId>().is_ok().then_some(original)
+}

@@ -1,0 +1,63 @@
+//! The files next to a volume's data directory that move with it, and those that describe an old copy.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{fs, io};
+
+use gantry_model::{DurationMs, Timestamp};
+use gantry_proto::internal::MovedVolume;
+
+use super::{DEVICE, LABELS, TARGET, USED, shipped, timestamp};
+
+/// The files that move. [`DEVICE`] is not among them, because it would let the source mount any path of the target.
+const MOVED_FILES: [&str; 3] = [LABELS, TARGET, shipped::ORIGINAL];
+
+/// How long the source keeps its copy of a volume that has moved.
+const OLD_COPY_RETENTION: DurationMs = DurationMs::secs(24 * 3600);
+
+/// Returns whether the volume in `dir` has driver options.
+pub(crate) fn has_device(dir: &Path) -> bool {
+    dir.join(DEVICE).exists()
+}
+
+/// Reads the metadata of the volume in `dir`.
+pub(crate) fn read(dir: &Path, name: String) -> io::Result<MovedVolume> {
+    let mut files = BTreeMap::new();
+    for file in MOVED_FILES {
+        match fs::read(dir.join(file)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            content => drop(files.insert(file.to_string(), content?.into())),
+        }
+    }
+    Ok(MovedVolume {
+        purpose: shipped::purpose(dir)?,
+        name,
+        files,
+        ..MovedVolume::default()
+    })
+}
+
+/// Writes the metadata of a complete copy, and marks it as the most recently used volume of its name. The caller flushes it.
+pub(crate) fn write(dir: &Path, volume: &MovedVolume) -> io::Result<()> {
+    for file in MOVED_FILES {
+        if let Some(content) = volume.files.get(file) {
+            fs::write(dir.join(file), content)?;
+        }
+    }
+    fs::write(dir.join(USED), "null")?;
+    shipped::adopt(dir, &volume.name, &volume.purpose)
+}
+
+/// Returns when the old copy in `dir` is removed.
+pub(super) fn expiry(dir: &Path) -> Option<Timestamp> {
+    let retired_at = fs::metadata(dir).and_then(|found| found.modified()).ok()?;
+    Some(timestamp(retired_at).after(OLD_COPY_RETENTION))
+}
+
+/// Returns the labels of the old copy in `dir`.
+pub(super) fn old_copy_labels(dir: &Path, original: &str) -> BTreeMap<String, String> {
+    let time = |at: Timestamp| jiff::Timestamp::from_second(i64::try_from(at.millis() / 1000).ok()?).ok();
+    let expires = expiry(dir).and_then(time).map(|at| ("gantry.expires", at.to_string()));
+    let labels = [("gantry.moved-from", original.to_string())].into_iter().chain(expires);
+    labels.map(|(key, value)| (key.to_string(), value)).collect()
+}

@@ -1,0 +1,276 @@
+//! The node's side of volume moves: performs the actions of [`next_action`], and reports their results in the node's facts.
+//!
+//! **Invariant:** a move has one task, which runs one action at a time and awaits a cancelled one.
+//! **Invariant:** actions follow only assignments that a leader has sent to this process, never the saved set.
+//! **Invariant:** a state is durable, and its names are reserved or released, before it is reported.
+
+mod inventory;
+mod source;
+mod store;
+mod stream;
+mod target;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use gantry_model::volume_move::{CopyState, MoveAction, MoveAssignment, MoveReport, MoveRole, Transfer, next_action};
+use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, NodeId};
+use gantry_rpc::Channels;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::drivers::blocking;
+use crate::drivers::volumes::LocalVolumes;
+use crate::engine::Engine;
+use crate::shared::Shared;
+use store::MoveStore;
+
+/// Delay before a failed action is repeated, unless the assignment changes.
+const RETRY_DELAY: DurationMs = DurationMs::secs(5);
+
+/// Maximum length of a reported error, which is stored in the cluster's state.
+const ERROR_BYTES_MAX: usize = 1024;
+
+/// Carries out the moves from and to this node.
+#[derive(Clone)]
+pub(crate) struct Moves {
+    node: NodeId,
+    shared: Arc<Shared>,
+    engine: Engine,
+    volumes: LocalVolumes,
+    store: MoveStore,
+    channels: Channels,
+    shutdown: CancellationToken,
+}
+
+/// Reserves the names and restores the reports of the recorded moves. It must precede the start of any container.
+pub(crate) async fn restore(shared: &Shared, data_dir: &Path) -> Result<(), ApiError> {
+    let store = MoveStore::new(data_dir);
+    let reports = blocking(move || store.load()).await.map_err(|error| {
+        let reason = format!("failed to read {}/volumes/.moves: {error}", data_dir.display());
+        ApiError::new(ErrorCode::Internal, "agent", reason)
+    })?;
+    for report in reports {
+        let is_reserved = reserves_names(Some(report.state));
+        shared.volume_gate.set_reserved(&report.transfer, is_reserved);
+        shared.dynamic_info.send_modify(|info| {
+            info.volume_moves.insert(report.transfer.id, report);
+        });
+    }
+    Ok(())
+}
+
+impl Moves {
+    pub(crate) fn new(
+        node: NodeId,
+        (shared, engine): (Arc<Shared>, Engine),
+        volumes: LocalVolumes,
+        channels: Channels,
+        shutdown: CancellationToken,
+    ) -> Self {
+        Self {
+            store: MoveStore::new(volumes.data_dir()),
+            node,
+            shared,
+            engine,
+            volumes,
+            channels,
+            shutdown,
+        }
+    }
+
+    /// Runs until shutdown.
+    ///
+    /// # Errors
+    /// Fails if the task of a move crashed, in which case the agent must be restarted.
+    pub(crate) async fn run(self) -> Result<(), ApiError> {
+        let mut assignments = self.shared.volume_moves.subscribe();
+        let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
+        let inventory = self.shutdown.run_until_cancelled(self.maintain_inventory());
+        tokio::pin!(inventory);
+        loop {
+            assignments.mark_unchanged();
+            for (transfer, role) in self.transfers() {
+                if running.insert(transfer.id) {
+                    tasks.spawn(self.clone().follow(transfer, role));
+                }
+            }
+            tokio::select! {
+                biased;
+                _ = &mut inventory => return Ok(()),
+                Some(ended) = tasks.join_next() => {
+                    let crashed = |_| ApiError::new(ErrorCode::Internal, "agent", "a volume move crashed");
+                    running.remove(&ended.map_err(crashed)?);
+                }
+                _ = assignments.changed() => {}
+            }
+        }
+    }
+
+    /// Returns the assigned and the recorded transfers; none before a leader has sent a set.
+    fn transfers(&self) -> Vec<(Transfer, MoveRole)> {
+        let Some(assigned) = self.shared.volume_moves.borrow().clone() else {
+            return Vec::new();
+        };
+        let recorded = self.shared.dynamic_info.borrow().volume_moves.clone();
+        let assigned = assigned.into_iter().map(|one| one.transfer);
+        let all = assigned.chain(recorded.into_values().map(|one| one.transfer));
+        all.filter_map(|transfer| transfer.role_of(self.node).map(|role| (transfer, role)))
+            .collect()
+    }
+
+    fn assignment(&self, id: MoveId) -> Option<MoveAssignment> {
+        let assigned = self.shared.volume_moves.borrow();
+        assigned.iter().flatten().find(|one| one.transfer.id == id).cloned()
+    }
+
+    fn state(&self, id: MoveId) -> Option<CopyState> {
+        let info = self.shared.dynamic_info.borrow();
+        info.volume_moves.get(&id).map(|report| report.state)
+    }
+
+    /// Performs the actions of one move until it is neither assigned nor recorded.
+    async fn follow(self, transfer: Transfer, role: MoveRole) -> MoveId {
+        let id = transfer.id;
+        let mut assignments = self.shared.volume_moves.subscribe();
+        let next = || next_action(role, self.assignment(id).map(|one| one.phase), self.state(id));
+        while self.assignment(id).is_some() || self.state(id).is_some() {
+            let Some(action) = next() else {
+                drop(assignments.changed().await);
+                continue;
+            };
+            let cancel = self.shutdown.child_token();
+            let work = self.perform(&transfer, action, &cancel);
+            tokio::pin!(work);
+            let outcome = loop {
+                tokio::select! {
+                    outcome = &mut work => break outcome,
+                    _ = assignments.changed() => if next() != Some(action) { cancel.cancel() },
+                }
+            };
+            match outcome {
+                Ok(()) => {
+                    tracing::info!(%id, %transfer, ?action, "volume move advanced");
+                    self.report(&transfer, action.result(), None);
+                }
+                Err(_) if cancel.is_cancelled() && !self.shutdown.is_cancelled() => {
+                    self.report(&transfer, self.state(id), None);
+                }
+                Err(_) if cancel.is_cancelled() => std::future::pending().await,
+                Err(problem) => {
+                    tracing::warn!(%id, %transfer, ?action, %problem, "volume move failed");
+                    let state = self.state(id).unwrap_or(CopyState::Idle);
+                    self.report(&transfer, Some(state), Some(describe(&problem)));
+                    drop(tokio::time::timeout(RETRY_DELAY.to_std(), assignments.changed()).await);
+                }
+            }
+        }
+        id
+    }
+
+    async fn perform(
+        &self,
+        transfer: &Transfer,
+        action: MoveAction,
+        cancel: &CancellationToken,
+    ) -> Result<(), ApiError> {
+        match action {
+            MoveAction::Offer => self.offer(transfer).await,
+            MoveAction::Seal => self.seal(transfer, cancel).await,
+            MoveAction::Copy => self.copy(transfer, cancel).await,
+            MoveAction::Finalize => self.finalize(transfer, cancel).await,
+            MoveAction::Activate => {
+                self.save(transfer, CopyState::Activating).await?;
+                self.report(transfer, Some(CopyState::Activating), None);
+                self.on_disk(transfer, "activate the copy", MoveStore::activate).await?;
+                self.refresh_volumes(transfer).await;
+                Ok(())
+            }
+            MoveAction::Retire => {
+                self.on_disk(transfer, "retire the old copy", MoveStore::retire).await?;
+                self.refresh_volumes(transfer).await;
+                Ok(())
+            }
+            MoveAction::Discard => {
+                self.report(transfer, Some(CopyState::Copying), None);
+                self.on_disk(transfer, "remove the copy", MoveStore::forget).await
+            }
+            MoveAction::Acknowledge => {
+                // A recovering leader concludes from the sizes which node has the anonymous volumes.
+                self.measure_new_volumes().await;
+                self.on_disk(transfer, "remove the record", MoveStore::forget).await
+            }
+            MoveAction::Unseal | MoveAction::Forget => {
+                self.on_disk(transfer, "remove the record", MoveStore::forget).await
+            }
+        }
+    }
+
+    async fn save(&self, transfer: &Transfer, state: CopyState) -> Result<(), ApiError> {
+        let save = move |store: &MoveStore, transfer: &Transfer| store.save(transfer, state);
+        self.on_disk(transfer, "record the move", save).await
+    }
+
+    /// Runs a blocking operation; `action` names it in the error.
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        transfer: &Transfer,
+        action: &str,
+        operation: impl FnOnce(&MoveStore, &Transfer) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (store, own) = (self.store.clone(), transfer.clone());
+        let outcome = blocking(move || operation(&store, &own)).await;
+        outcome.map_err(|error| conflict(transfer, format!("failed to {action}: {error}")))
+    }
+
+    /// Makes the reported volumes agree with the disk for the names of the transfer.
+    async fn refresh_volumes(&self, transfer: &Transfer) {
+        let volumes = self.volumes.clone();
+        let mut found = blocking(move || volumes.last_used()).await;
+        found.retain(|name, _| transfer.includes(name));
+        // Without a notification: the report that follows sends both changes in one message.
+        self.shared.dynamic_info.send_if_modified(|info| {
+            info.volumes.retain(|name, _| !transfer.includes(name));
+            info.volume_sizes.retain(|name, _| !transfer.includes(name));
+            info.volumes.extend(found);
+            false
+        });
+    }
+
+    fn report(&self, transfer: &Transfer, state: Option<CopyState>, error: Option<String>) {
+        self.shared.volume_gate.set_reserved(transfer, reserves_names(state));
+        self.shared.dynamic_info.send_if_modified(|info| {
+            let before = info.volume_moves.remove(&transfer.id);
+            let after = state.map(|state| {
+                let known = before.clone();
+                let known = known.unwrap_or_else(|| MoveReport::new(transfer.clone(), state));
+                MoveReport { state, error, ..known }
+            });
+            let is_changed = after != before;
+            info.volume_moves.extend(after.map(|report| (transfer.id, report)));
+            is_changed
+        });
+    }
+}
+
+fn reserves_names(state: Option<CopyState>) -> bool {
+    state.is_some_and(|state| match state {
+        CopyState::Sealed | CopyState::Copying | CopyState::Synced | CopyState::Staged | CopyState::Activating => true,
+        CopyState::Idle | CopyState::Offered | CopyState::Activated => false,
+    })
+}
+
+/// Creates an error that another attempt would repeat.
+fn conflict(transfer: &Transfer, reason: String) -> ApiError {
+    ApiError::new(ErrorCode::Conflict, transfer.to_string(), reason)
+}
+
+fn describe(problem: &ApiError) -> String {
+    let mut text = problem.reason.clone();
+    while text.len() > ERROR_BYTES_MAX {
+        text.pop();
+    }
+    text
+}

@@ -1,0 +1,225 @@
+//! The source of a move: checks and seals the volumes, and serves them to the target.
+//!
+//! **Invariant:** a volume is served only to the agent that the current assignment names as its target, and a final pass only for as
+//! long as the volume is sealed for that move.
+
+use std::num::NonZeroU64;
+
+use futures::{StreamExt, TryStreamExt};
+use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, Transfer};
+use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId};
+use gantry_pki::Peer;
+use gantry_proto::api::Chunk;
+use gantry_proto::internal::pull_volume_request::Piece;
+use gantry_proto::internal::{DescribeMoveReply, DescribeMoveRequest, MovedVolume, PullVolumeRequest};
+use gantry_volume_sync::{Control, Pass, SendOptions};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Status, Streaming};
+
+use super::store::MoveStore;
+use super::stream::{CallStream, QUEUE_CAPACITY, controlled};
+use super::{Moves, conflict};
+use crate::drivers::volumes::metadata;
+use crate::grpc::engine::volumes::users;
+
+/// How long a call waits for this node to reach the step that the target is at, and for its own first message.
+const CALL_WAIT_MAX: DurationMs = DurationMs::secs(10);
+
+/// Interval between checks whether the replicas have terminated. The leader knows of no running one, so a wait is rare.
+const SEAL_POLL_INTERVAL: DurationMs = DurationMs(100);
+
+/// Number of such checks before sealing fails.
+const SEAL_POLLS_MAX: u32 = 100;
+
+/// A request of the target.
+#[derive(Clone)]
+struct Access {
+    caller: String,
+    id: MoveId,
+    is_final: bool,
+}
+
+impl Moves {
+    /// Checks what can be checked before anything stops, and records the move.
+    pub(super) async fn offer(&self, transfer: &Transfer) -> Result<(), ApiError> {
+        self.check_movable(transfer).await?;
+        self.save(transfer, CopyState::Offered).await
+    }
+
+    /// Reserves the names before it looks for users, so that a starting container is either refused or found.
+    pub(super) async fn seal(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
+        self.shared.volume_gate.set_reserved(transfer, true);
+        for polls in 0.. {
+            let replicas = self.check_movable(transfer).await?;
+            if replicas.is_empty() {
+                break;
+            }
+            if polls == SEAL_POLLS_MAX || cancel.is_cancelled() {
+                return Err(conflict(transfer, format!("still mounted by {}", replicas.join(", "))));
+            }
+            tokio::time::sleep(SEAL_POLL_INTERVAL.to_std()).await;
+        }
+        self.save(transfer, CopyState::Sealed).await
+    }
+
+    /// Fails if a volume cannot move. Returns the replicas that use the volumes and have not terminated.
+    async fn check_movable(&self, transfer: &Transfer) -> Result<Vec<String>, ApiError> {
+        let names = self.on_disk(transfer, "list the volumes", MoveStore::existing).await?;
+        for name in &names {
+            let dir = self.store.volume(name);
+            if metadata::has_device(&dir) || !self.store.is_plain(name).unwrap_or(false) {
+                let reason = format!("volume {name} has driver options, or is a mount point or a symbolic link");
+                return Err(conflict(transfer, reason));
+            }
+        }
+        let all = names.iter().chain(&transfer.prefixes).map(String::as_str);
+        let mut users = users(&self.shared, &self.engine, &all.collect::<Vec<_>>(), false)?;
+        users.retain(|name, _| transfer.includes(name));
+        for (name, users) in &users {
+            // Only replicas have a namespace.
+            if let Some(container) = users.iter().find(|user| !user.contains('/')) {
+                let reason = format!("volume {name} is mounted by the standalone container {container}: remove it");
+                return Err(conflict(transfer, reason));
+            }
+        }
+        Ok(users.into_values().flatten().collect())
+    }
+
+    /// Returns the assignment if the request may be served now.
+    fn permission(&self, access: &Access) -> Result<Option<MoveAssignment>, ApiError> {
+        let Some(assignment) = self.assignment(access.id) else {
+            return Ok(None);
+        };
+        let (transfer, phase, state) = (&assignment.transfer, assignment.phase, self.state(access.id));
+        if transfer.source != self.node || transfer.target.to_string() != access.caller {
+            return Err(denied(access.id, "the caller is not the target of this move"));
+        }
+        let is_served = match access.is_final {
+            true => phase == MovePhase::Finalizing && state == Some(CopyState::Sealed),
+            false => phase.is_cancellable() && matches!(state, Some(CopyState::Offered | CopyState::Sealed)),
+        };
+        Ok(is_served.then_some(assignment))
+    }
+
+    /// Waits until `accept` returns a value for the current permission.
+    async fn watch_permission<T>(
+        &self,
+        access: &Access,
+        accept: impl Fn(Result<Option<MoveAssignment>, ApiError>) -> Option<T>,
+    ) -> T {
+        let mut assignments = self.shared.volume_moves.subscribe();
+        let mut reports = self.shared.dynamic_info.subscribe();
+        loop {
+            if let Some(value) = accept(self.permission(access)) {
+                return value;
+            }
+            tokio::select! {
+                _ = assignments.changed() => {}
+                _ = reports.changed() => {}
+            }
+        }
+    }
+
+    async fn admit(&self, access: &Access) -> Result<MoveAssignment, ApiError> {
+        let admitted = self.watch_permission(access, Result::transpose);
+        let admitted = tokio::time::timeout(CALL_WAIT_MAX.to_std(), admitted).await;
+        admitted.map_err(|_| {
+            let reason = "the source is not ready for this step";
+            ApiError::new(ErrorCode::Unavailable, format!("move {}", access.id), reason)
+        })?
+    }
+
+    /// Serves `NodeAgent.DescribeMove` to an agent.
+    pub(crate) async fn describe(
+        &self,
+        caller: Peer,
+        request: DescribeMoveRequest,
+    ) -> Result<DescribeMoveReply, ApiError> {
+        let access = Access {
+            caller: caller.id,
+            id: MoveId(request.move_id),
+            is_final: request.is_final,
+        };
+        let transfer = self.admit(&access).await?.transfer;
+        let read = |store: &MoveStore, transfer: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
+            let names = store.existing(transfer)?.into_iter();
+            // A volume whose creation was interrupted has no data.
+            let mut volumes = Vec::new();
+            for name in names {
+                if store.volume(&name).join("_data").try_exists()? {
+                    volumes.push(metadata::read(&store.volume(&name), name)?);
+                }
+            }
+            Ok(volumes)
+        };
+        let mut volumes = self.on_disk(&transfer, "read the metadata", read).await?;
+        for volume in volumes.iter_mut().filter(|_| !request.is_final) {
+            let data = self.store.volume(&volume.name).join("_data");
+            let measure = move |control: &Control| gantry_volume_sync::measure(&data, control);
+            let usage = controlled(Control::default(), &self.shutdown, measure).await;
+            let usage = usage.map_err(|error| super::target::transfer_error(&volume.name, &error))?;
+            (volume.bytes, volume.inodes) = (usage.bytes, usage.inodes);
+        }
+        Ok(DescribeMoveReply { volumes })
+    }
+
+    /// Serves `NodeAgent.PullVolume` to an agent.
+    pub(crate) async fn serve(
+        &self,
+        caller: Peer,
+        mut input: Streaming<PullVolumeRequest>,
+    ) -> Result<ReceiverStream<Result<Chunk, Status>>, ApiError> {
+        let first = tokio::time::timeout(CALL_WAIT_MAX.to_std(), input.message()).await;
+        let Some(Piece::Start(start)) = first.ok().and_then(|first| first.ok()??.piece) else {
+            let reason = "expected a start message first";
+            return Err(ApiError::new(ErrorCode::Unavailable, "volume transfer", reason));
+        };
+        let access = Access {
+            caller: caller.id,
+            id: MoveId(start.move_id),
+            is_final: start.is_final,
+        };
+        let assignment = self.admit(&access).await?;
+        let existing = self.on_disk(&assignment.transfer, "list the volumes", MoveStore::existing);
+        if !existing.await?.contains(&start.volume) {
+            return Err(denied(
+                access.id,
+                "the volume does not exist or is not part of this move",
+            ));
+        }
+        let mut options = SendOptions::new(if start.is_final { Pass::Final } else { Pass::Live });
+        let limit = assignment.rate_limit.filter(|_| !start.is_final);
+        options.bytes_per_second_max = limit.and_then(|limit| NonZeroU64::new(limit.0));
+        let (outgoing, responses) = mpsc::channel(QUEUE_CAPACITY);
+        let incoming = input.map_ok(|request| match request.piece {
+            Some(Piece::Data(data)) => data,
+            Some(Piece::Start(_)) | None => bytes::Bytes::new(),
+        });
+        let (own, cancel) = (self.clone(), self.shutdown.child_token());
+        let stream = CallStream::new(
+            incoming.boxed(),
+            outgoing.clone(),
+            |data| Ok(Chunk { data }),
+            cancel.clone(),
+        );
+        let data = self.store.volume(&start.volume).join("_data");
+        tokio::spawn(async move {
+            let _guard = cancel.clone().drop_guard();
+            let send = move |control: &Control| gantry_volume_sync::send(stream, &data, &options, control);
+            let revoked = own.watch_permission(&access, |now| (!matches!(now, Ok(Some(_)))).then_some(()));
+            tokio::select! {
+                // The target receives the error too, and reports it.
+                sent = controlled(Control::default(), &cancel, send) => drop(sent),
+                () = revoked => {}
+                () = outgoing.closed() => {}
+            }
+        });
+        Ok(ReceiverStream::new(responses))
+    }
+}
+
+fn denied(id: MoveId, reason: &str) -> ApiError {
+    ApiError::new(ErrorCode::Denied, format!("move {id}"), reason)
+}

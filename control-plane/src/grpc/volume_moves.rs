@@ -1,0 +1,156 @@
+//! Starts, cancels, shows and previews moves of volumes. `gantry_leader::admission::volume_moves` decides whether one is allowed.
+
+use std::collections::BTreeSet;
+
+use gantry_leader::admission::volume_moves::{self, MoveRequest};
+use gantry_model::object::VolumeRecord;
+use gantry_model::spec::LocalKind;
+use gantry_model::volume_move::VolumeMove;
+use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId};
+use gantry_proto::{Convert, api};
+use gantry_reconcile::moves::{self, MoveGroup};
+use gantry_state::State;
+
+use super::explain::node_name;
+use crate::context::Context;
+use crate::find;
+
+/// Maximum number of candidates in the error for an ambiguous name.
+const CANDIDATES_MAX: usize = 10;
+
+/// Serves `Cluster.MoveVolume`.
+pub async fn start(context: &Context, request: &api::MoveVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
+    if request.rate_limit_bytes == Some(0) {
+        let problem = ApiError::new(ErrorCode::Invalid, "rate limit", "must not be 0");
+        return Err(problem.hint("omit it to copy without a limit"));
+    }
+    let fresh = MoveId(context.env.random_u64());
+    let mut id = fresh;
+    let decide = |state: &State| {
+        let request = MoveRequest {
+            key: find_volume(state, &request.namespace, &request.volume)?.key.clone(),
+            target: find::node(state, &request.node)?.id,
+            rate_limit: request.rate_limit_bytes.map(ByteSize),
+        };
+        let (started, decision) = volume_moves::start(state, context.env.now(), fresh, &request)?;
+        id = started;
+        Ok(decision)
+    };
+    context.commit(decide).await?;
+    get(context, id).await
+}
+
+/// Serves `Cluster.CancelVolumeMove`.
+pub async fn cancel(
+    context: &Context,
+    request: &api::CancelVolumeMoveRequest,
+) -> Result<api::VolumeMoveReply, ApiError> {
+    let mut id = MoveId(0);
+    let decide = |state: &State| {
+        let record = find_volume(state, &request.namespace, &request.volume)?;
+        let unfinished = state.move_of(&record.key).filter(|one| !one.phase.has_outcome());
+        let idle = || ApiError::new(ErrorCode::Conflict, record.describe(), "is not moving");
+        id = unfinished.ok_or_else(idle)?.id();
+        volume_moves::cancel(state, context.env.now(), id)
+    };
+    context.commit(decide).await?;
+    get(context, id).await
+}
+
+/// Serves `Cluster.GetVolumeMove`.
+pub async fn get(context: &Context, id: MoveId) -> Result<api::VolumeMoveReply, ApiError> {
+    let state = context.raft.linearizable().await?;
+    let missing = || {
+        ApiError::new(ErrorCode::NotFound, format!("volume move {id}"), "not found")
+            .hint("a move is kept for an hour after its end; see `gantry events`")
+    };
+    Ok(reply(&state, state.volume_move(id).ok_or_else(missing)?))
+}
+
+fn reply(state: &State, one: &VolumeMove) -> api::VolumeMoveReply {
+    let (copied, total) = state.move_progress(one);
+    api::VolumeMoveReply {
+        volume_move: Some(one.to_proto()),
+        source: node_name(state, one.transfer.source),
+        target: node_name(state, one.transfer.target),
+        copied_bytes: copied.0,
+        total_bytes: total.0,
+        description: moves::describe(state, one),
+    }
+}
+
+/// Returns what a drain of the nodes would do with their data, and the keys of the records that would move.
+pub fn preview(state: &State, nodes: &[NodeId]) -> (Vec<api::PlannedVolumeMove>, BTreeSet<String>) {
+    let (mut planned, mut seen, mut moved) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    for record in nodes.iter().flat_map(|node| moves::volumes_to_drain(state, *node)) {
+        if !seen.insert(record.key.clone()) {
+            continue;
+        }
+        let mut entry = api::PlannedVolumeMove {
+            volumes: vec![unique_name(record)],
+            source: node_name(state, record.node),
+            size_bytes: state.volume_size(record).unwrap_or_default().0,
+            ..api::PlannedVolumeMove::default()
+        };
+        let target = MoveGroup::of(state, record).and_then(|group| {
+            let records = group.keys.iter().filter_map(|key| state.volume(key));
+            entry.volumes = records.map(unique_name).collect();
+            entry.size_bytes = group.size(state).0;
+            seen.extend(group.keys.iter().cloned());
+            let target = group.choose_target(state)?;
+            moved.extend(group.keys.iter().cloned());
+            Ok(target)
+        });
+        match target {
+            Ok(target) => entry.target = node_name(state, target),
+            Err(reason) => entry.reason = reason,
+        }
+        planned.push(entry);
+    }
+    (planned, moved)
+}
+
+/// Returns the name of the volume's resource, or the host path.
+fn unique_name(record: &VolumeRecord) -> String {
+    let resource = record.to_resource();
+    resource.map_or_else(|| record.name.clone(), |resource| resource.metadata.name.to_string())
+}
+
+/// Finds a volume by its name on the node, by that name without its namespace, or by the name of its resource.
+fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a VolumeRecord, ApiError> {
+    let (namespace, name) = find::qualify(namespace, name);
+    let is_named = |record: &&VolumeRecord| match record.kind {
+        LocalKind::Bind => false,
+        LocalKind::Anonymous => name.starts_with(&record.key) || record.key.strip_suffix('.') == Some(name),
+        LocalKind::Named | LocalKind::Memory => {
+            let short = record.name.strip_prefix(record.user.namespace.as_str());
+            record.name == name
+                || short.and_then(|rest| rest.strip_prefix('_')) == Some(name)
+                || unique_name(record) == name
+        }
+    };
+    let within = state
+        .volumes("")
+        .filter(|record| find::is_within(&record.user.namespace, namespace));
+    let found: Vec<&VolumeRecord> = within.filter(is_named).collect();
+    let object = match namespace {
+        "" => format!("volume {name}"),
+        _ => format!("volume {namespace}/{name}"),
+    };
+    match found[..] {
+        [one] => Ok(one),
+        [] => Err(
+            ApiError::new(ErrorCode::NotFound, object, "not found among the volumes of services")
+                .hint("`gantry volume ls` shows a status for each volume that a service has used"),
+        ),
+        _ => {
+            let describe = |one: &&VolumeRecord| {
+                let (namespace, node) = (&one.user.namespace, node_name(state, one.node));
+                format!("{namespace}/{} on node {node}", unique_name(one))
+            };
+            let candidates: Vec<String> = found.iter().take(CANDIDATES_MAX).map(describe).collect();
+            let reason = format!("matches {} volumes: {}", found.len(), candidates.join(", "));
+            Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("use one of these names"))
+        }
+    }
+}

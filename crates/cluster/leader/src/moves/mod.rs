@@ -1,0 +1,121 @@
+//! The leader's side of volume moves: advances the stored moves, and starts those of drains. See `docs/design/volumes.md`.
+//!
+//! **Invariant:** every step is a function of the stored state, so a new leader continues where the last one stopped.
+//! Out of scope: stopping and placing the users of the volumes (`reconcile`).
+
+mod drain;
+mod phases;
+mod recovery;
+pub(crate) mod writes;
+
+use std::collections::BTreeSet;
+
+use gantry_model::object::{Availability, Node};
+use gantry_model::volume_move::VolumeMove;
+use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
+use gantry_state::{Change, Key, Object, Op, State, Transaction};
+
+use crate::admission::unchanged;
+use crate::controller::Clocks;
+pub use recovery::suspend_moves;
+
+/// Minimum interval between searches for work that no report triggers: timeouts, drains and expired records.
+const SCAN_INTERVAL: DurationMs = DurationMs::secs(1);
+
+/// The same interval while nothing changes.
+const IDLE_SCAN_INTERVAL: DurationMs = DurationMs::secs(5);
+
+/// How long the record of an ended move is kept, for clients and for the backoff of drains.
+const RETENTION: DurationMs = DurationMs::secs(3600);
+
+/// Number of ended moves above which the oldest are deleted sooner. Planning a service reads all records.
+const ENDED_MAX: usize = 256;
+
+/// Decides the steps of all moves, one per transaction.
+#[derive(Debug, Default)]
+pub(crate) struct Mover {
+    /// The nodes that are drained or report a move.
+    nodes: BTreeSet<NodeId>,
+    /// The moves have been checked since the last change.
+    is_checked: bool,
+    /// Nothing has changed since the last scan.
+    is_scanned: bool,
+    scanned_at: Option<DurationMs>,
+}
+
+impl Mover {
+    pub(crate) fn begin(state: &State) -> Self {
+        Self {
+            nodes: state
+                .nodes()
+                .filter(|node| is_watched(node))
+                .map(|node| node.id)
+                .collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn on_change(&mut self, change: &Change) {
+        if let Key::Node(id) = change.key {
+            match change.after.as_deref() {
+                Some(Object::Node(node)) if is_watched(node) => self.nodes.insert(id),
+                _ => self.nodes.remove(&id),
+            };
+        }
+        self.is_checked = false;
+        self.is_scanned &= !matches!(change.key, Key::Node(_) | Key::Volume(_) | Key::VolumeMove(_));
+    }
+
+    /// Returns the next step, if one is due. `fresh_id` generates the id of a move from the given node.
+    pub(crate) fn decide(
+        &mut self,
+        state: &State,
+        clocks: Clocks,
+        fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
+    ) -> Option<Transaction> {
+        let interval = if self.is_scanned {
+            IDLE_SCAN_INTERVAL
+        } else {
+            SCAN_INTERVAL
+        };
+        let is_scan_due = self
+            .scanned_at
+            .is_none_or(|at| clocks.monotonic.saturating_sub(at) >= interval);
+        if std::mem::replace(&mut self.is_checked, true) && !is_scan_due {
+            return None;
+        }
+        let now = clocks.now;
+        let nodes = || self.nodes.iter().filter_map(|id| state.node(*id));
+        let mut step = nodes()
+            .find_map(|node| recovery::adopt(state, now, node))
+            .or_else(|| state.volume_moves().find_map(|one| phases::advance(state, now, one)));
+        if step.is_none() && is_scan_due {
+            step = nodes()
+                .find_map(|node| drain::start(state, now, node, fresh_id))
+                .or_else(|| expire(state, now));
+            if step.is_none() && (!self.nodes.is_empty() || state.volume_moves().next().is_some()) {
+                (self.is_scanned, self.scanned_at) = (true, Some(clocks.monotonic));
+            }
+        }
+        // The step may be rejected.
+        self.is_checked = step.is_none();
+        step
+    }
+}
+
+fn is_watched(node: &Node) -> bool {
+    node.availability == Availability::Drain || !node.facts.volume_moves.is_empty()
+}
+
+/// Deletes the oldest ended move that no node has a record of, if it is due.
+fn expire(state: &State, now: Timestamp) -> Option<Transaction> {
+    let is_forgotten = |one: &&VolumeMove| {
+        let nodes = [one.transfer.source, one.transfer.target];
+        one.phase.has_ended() && nodes.iter().all(|node| state.move_report(*node, one.id()).is_none())
+    };
+    let ended: Vec<&VolumeMove> = state.volume_moves().filter(is_forgotten).collect();
+    let oldest = ended.iter().min_by_key(|one| one.phase_since)?;
+    let key = Key::VolumeMove(oldest.id());
+    (ended.len() > ENDED_MAX || now.since(oldest.phase_since) >= RETENTION)
+        .then(|| Transaction::new(now, vec![Op::Delete(key.clone())]).requiring(unchanged(state, key)))
+}

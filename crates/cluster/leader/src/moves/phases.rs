@@ -1,0 +1,113 @@
+//! When a move enters its next phase.
+//!
+//! **Invariant:** the volumes change their node only when the source has reported its seal and the target a complete copy.
+//! **Invariant:** they go back only while the source is still sealed, and no user can have run on the target.
+
+use gantry_model::volume_move::{CopyState, MovePhase, VolumeMove};
+use gantry_model::{DurationMs, NodeId, Timestamp};
+use gantry_reconcile::moves::{MoveGroup, is_evacuating, stop_blocker, users};
+use gantry_state::{State, Transaction};
+
+use super::{recovery, writes};
+
+/// How long some users stay stopped while a disruption budget keeps another one running.
+const STOP_WAIT_MAX: DurationMs = DurationMs::secs(60);
+
+/// Returns the move's next step, if it is due.
+pub(super) fn advance(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
+    let enter = |phase| Some(writes::enter(state, now, record, phase));
+    let (source, target) = (record.transfer.source, record.transfer.target);
+    match record.phase {
+        MovePhase::Copying | MovePhase::Stopping | MovePhase::Finalizing => match before_switch(state, now, record) {
+            Ok(None) => None,
+            Ok(Some(phase @ MovePhase::Activating)) => Some(writes::switch(state, now, record, phase)),
+            Ok(Some(phase)) => enter(phase),
+            Err(reason) => Some(writes::abort(state, now, record, &reason)),
+        },
+        MovePhase::Activating => match reported(state, target, record) {
+            Some(CopyState::Activated) => enter(MovePhase::Retiring),
+            Some(CopyState::Idle) => Some(writes::revert(state, now, record, "the target has lost its copy")),
+            _ if state.node(target).is_none() => Some(writes::revert(state, now, record, "the target was removed")),
+            _ => None,
+        },
+        MovePhase::Retiring if state.node(source).is_none() => enter(MovePhase::Done),
+        MovePhase::Retiring if reported(state, source, record) == Some(CopyState::Idle) => enter(MovePhase::Done),
+        MovePhase::Recovering => recovery::resolve(state, now, record),
+        MovePhase::Retiring | MovePhase::Done | MovePhase::Aborted => None,
+    }
+}
+
+/// Returns the state that a node reports, unless its last action has failed.
+pub(super) fn reported(state: &State, node: NodeId, record: &VolumeMove) -> Option<CopyState> {
+    let report = state.move_report(node, record.id())?;
+    report.error.is_none().then_some(report.state)
+}
+
+/// Returns the next phase of a move that can be cancelled, `None` to wait, or why it is aborted.
+fn before_switch(state: &State, now: Timestamp, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+    check_nodes(state, record)?;
+    check_volumes(state, record)?;
+    let (source, target) = (record.transfer.source, record.transfer.target);
+    let states = (reported(state, source, record), reported(state, target, record));
+    let next = match record.phase {
+        MovePhase::Copying => {
+            let is_synced = states == (Some(CopyState::Offered), Some(CopyState::Synced));
+            (is_synced && stop_blocker(state, record).is_none()).then_some(MovePhase::Stopping)
+        }
+        MovePhase::Stopping => {
+            let users = users(state, source, &record.keys);
+            let running = users.iter().find(|one| one.is_active());
+            if let Some(replica) = running.filter(|_| now.since(record.phase_since) > STOP_WAIT_MAX) {
+                return Err(format!("{} could not be stopped for {STOP_WAIT_MAX}", replica.object()));
+            }
+            users.is_empty().then_some(MovePhase::Finalizing)
+        }
+        _ => (states == (Some(CopyState::Sealed), Some(CopyState::Staged))).then_some(MovePhase::Activating),
+    };
+    if next.is_some() {
+        check_group(state, record)?;
+    }
+    Ok(next)
+}
+
+fn check_nodes(state: &State, record: &VolumeMove) -> Result<(), String> {
+    for (role, id) in [("source", record.transfer.source), ("target", record.transfer.target)] {
+        let node = state.node(id).ok_or_else(|| format!("the {role} was removed"))?;
+        if let Some(error) = node.move_report(record.id()).and_then(|report| report.error.as_ref()) {
+            return Err(format!("node {}: {error}", node.name));
+        }
+        if !state.is_ready(id) {
+            return Err(format!("node {} is down", node.name));
+        }
+        if record.is_drain && id == record.transfer.source && !is_evacuating(state, node) {
+            return Err(format!("node {} is no longer drained of its volumes", node.name));
+        }
+    }
+    Ok(())
+}
+
+fn check_volumes(state: &State, record: &VolumeMove) -> Result<(), String> {
+    for key in &record.keys {
+        let volume = state.volume(key).filter(|volume| volume.deleted_at.is_none());
+        if volume.is_none() || state.volume_node(key) != Some(record.transfer.source) {
+            return Err(format!("volume {key} was deleted or has left the source"));
+        }
+    }
+    Ok(())
+}
+
+/// The services may have changed since the move began.
+fn check_group(state: &State, record: &VolumeMove) -> Result<(), String> {
+    let mut unchecked = record.keys.clone();
+    while let Some(volume) = unchecked.pop_first().and_then(|key| state.volume(&key)) {
+        let group = MoveGroup::of(state, volume)?;
+        if let Some(key) = group.keys.difference(&record.keys).next() {
+            return Err(format!("its replicas have begun to use volume {key}"));
+        }
+        if let Some(target) = state.node(record.transfer.target) {
+            group.check_target(state, target)?;
+        }
+        unchecked.retain(|key| !group.keys.contains(key));
+    }
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! Finds the outcome of moves after a restore, when the nodes may be ahead of the state.
+//!
+//! **Invariant:** a node cannot take a volume by its own report. The source must have sealed or given up the data.
+
+use gantry_model::object::{Node, VolumeRecord};
+use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, VolumeMove};
+use gantry_model::{ByteSize, Name, Timestamp};
+use gantry_state::{Object, Op, State, Transaction};
+
+use super::phases::reported;
+use super::writes;
+
+const INTERRUPTED: &str = "it was interrupted by a recovery of the cluster";
+
+/// Returns the operations that a restore adds to its first transaction: the lost history may have decided the unfinished moves, and
+/// has outdated the nodes' reports.
+#[must_use]
+pub fn suspend_moves(state: &State, now: Timestamp) -> Vec<Op> {
+    let unfinished = state.volume_moves().filter(|one| !one.phase.has_outcome());
+    let suspended = unfinished.flat_map(|one| writes::enter(state, now, one, MovePhase::Recovering).ops);
+    let reporting = state.nodes().filter(|node| !node.facts.volume_moves.is_empty());
+    let cleared = reporting.cloned().map(|mut node| {
+        node.facts.volume_moves.clear();
+        Op::put(Object::from(node))
+    });
+    suspended.chain(cleared).collect()
+}
+
+/// Stores a move that began in the lost history, if the node holds something for it that only the leader can release.
+pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transaction> {
+    state.cluster()?.recovery.as_ref()?;
+    let is_orphan = |report: &&MoveReport| {
+        let transfer = &report.transfer;
+        let holder = match report.state {
+            CopyState::Sealed => Some(transfer.source),
+            CopyState::Staged | CopyState::Activating | CopyState::Activated => Some(transfer.target),
+            CopyState::Idle | CopyState::Offered | CopyState::Copying | CopyState::Synced => None,
+        };
+        holder == Some(node.id) && transfer.source != transfer.target && state.volume_move(transfer.id).is_none()
+    };
+    let transfer = &node.facts.volume_moves.iter().find(is_orphan)?.transfer;
+    let is_covered = |volume: &&VolumeRecord| volume.node == transfer.source && transfer.covers(volume);
+    let volumes: Vec<&VolumeRecord> = state.volumes("").filter(is_covered).collect();
+    let namespace = volumes.first().map(|volume| volume.user.namespace.clone());
+    let record = VolumeMove {
+        transfer: transfer.clone(),
+        keys: volumes.iter().map(|volume| volume.key.clone()).collect(),
+        namespace: namespace.or_else(|| Name::new("default").ok())?,
+        phase: MovePhase::Recovering,
+        started_at: now,
+        phase_since: now,
+        is_drain: false,
+        rate_limit: None,
+        size: ByteSize::ZERO,
+        failure: None,
+    };
+    Some(writes::create(state, record))
+}
+
+/// Completes or aborts a move once its nodes have said how far they got. A target that has not begun to activate discards its copy.
+pub(super) fn resolve(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
+    let (source, target) = (record.transfer.source, record.transfer.target);
+    let state_of = |node| match state.node(node) {
+        Some(_) => reported(state, node, record),
+        None => Some(CopyState::Idle),
+    };
+    let has_data = |node| state.has_data_of(node, &record.transfer);
+    let revert = || Some(writes::revert(state, now, record, INTERRUPTED));
+    let switch = |phase| Some(writes::switch(state, now, record, phase));
+    match (state_of(source)?, state_of(target)) {
+        (CopyState::Idle, _) if has_data(source) => revert(),
+        (CopyState::Idle | CopyState::Sealed, Some(CopyState::Activated)) => switch(MovePhase::Retiring),
+        // Both nodes have finished the move and forgotten it.
+        (CopyState::Idle, Some(CopyState::Idle)) if has_data(target) => switch(MovePhase::Done),
+        (CopyState::Idle, Some(CopyState::Idle)) => Some(writes::abort(state, now, record, INTERRUPTED)),
+        (CopyState::Sealed, Some(CopyState::Idle)) => revert(),
+        _ => None,
+    }
+}

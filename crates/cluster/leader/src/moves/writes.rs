@@ -1,0 +1,140 @@
+//! The transactions that create a move and change its phase.
+//!
+//! **Invariant:** each requires that the move and the volume records that it writes are unchanged. So of a cancellation and a change
+//! of owner, or of two moves of one volume, only one commits.
+
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
+use gantry_model::object::VolumeRecord;
+use gantry_model::volume_move::{MovePhase, Transfer, VolumeMove};
+use gantry_model::{MoveId, NodeId, Timestamp};
+use gantry_reconcile::moves::{MoveGroup, describe};
+use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
+
+use crate::admission::unchanged;
+
+/// The kind of the events for the start and the end of a move.
+const EVENT_MOVE: &str = "move";
+
+/// Returns the record of a new move of `volume` with its group, without a rate limit.
+pub(crate) fn new_move(
+    state: &State,
+    now: Timestamp,
+    id: MoveId,
+    (volume, group): (&VolumeRecord, MoveGroup),
+    target: NodeId,
+) -> VolumeMove {
+    VolumeMove {
+        size: group.size(state),
+        transfer: Transfer {
+            id,
+            source: group.source,
+            target,
+            names: group.names,
+            prefixes: group.prefixes,
+        },
+        keys: group.keys,
+        namespace: volume.user.namespace.clone(),
+        phase: MovePhase::Copying,
+        started_at: now,
+        phase_since: now,
+        is_drain: false,
+        rate_limit: None,
+        failure: None,
+    }
+}
+
+/// Stores a new move. Its volume records are written back unchanged, which makes a concurrent start fail.
+pub(crate) fn create(state: &State, record: VolumeMove) -> Transaction {
+    let mut transaction = Transaction::new(record.started_at, Vec::new());
+    for volume in record.keys.iter().filter_map(|key| state.volume(key)) {
+        put_volume(state, volume.clone(), &mut transaction);
+    }
+    store(state, record, transaction)
+}
+
+/// Changes the phase, and nothing else.
+pub(crate) fn enter(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> Transaction {
+    store(
+        state,
+        in_phase(state, now, record, phase),
+        Transaction::new(now, Vec::new()),
+    )
+}
+
+/// Gives the volumes to the target.
+pub(crate) fn switch(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> Transaction {
+    let transaction = rebind(state, now, record, record.transfer.target);
+    store(state, in_phase(state, now, record, phase), transaction)
+}
+
+/// Ends a move, and leaves the volumes where they are bound.
+pub(crate) fn abort(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> Transaction {
+    store(
+        state,
+        aborted(state, now, record, reason),
+        Transaction::new(now, Vec::new()),
+    )
+}
+
+/// Ends a move, and gives the volumes back to the source. The caller knows that no user has run on the target.
+pub(crate) fn revert(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> Transaction {
+    let transaction = rebind(state, now, record, record.transfer.source);
+    store(state, aborted(state, now, record, reason), transaction)
+}
+
+fn aborted(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> VolumeMove {
+    VolumeMove {
+        failure: Some(truncate(reason, MESSAGE_BYTES_MAX).to_string()),
+        ..in_phase(state, now, record, MovePhase::Aborted)
+    }
+}
+
+fn in_phase(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> VolumeMove {
+    VolumeMove {
+        phase,
+        phase_since: now,
+        size: state.move_progress(record).1,
+        ..record.clone()
+    }
+}
+
+/// Binds the move's volumes to one of its nodes, unless that was removed.
+fn rebind(state: &State, now: Timestamp, record: &VolumeMove, node: NodeId) -> Transaction {
+    let mut transaction = Transaction::new(now, Vec::new());
+    let volumes = record.keys.iter().filter_map(|key| state.volume(key));
+    let is_own = |volume: &&VolumeRecord| record.transfer.role_of(volume.node).is_some();
+    for volume in volumes.filter(is_own).filter(|_| state.node(node).is_some()) {
+        let bound = VolumeRecord {
+            node,
+            lost: None,
+            ..volume.clone()
+        };
+        put_volume(state, bound, &mut transaction);
+    }
+    transaction
+}
+
+fn put_volume(state: &State, volume: VolumeRecord, transaction: &mut Transaction) {
+    transaction
+        .require
+        .push(unchanged(state, Key::Volume(volume.key.clone())));
+    transaction.ops.push(Op::put(Object::Volume(Box::new(volume))));
+}
+
+fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Transaction {
+    let kind = match record.phase {
+        MovePhase::Copying | MovePhase::Done | MovePhase::Recovering => Some(EVENT_MOVE),
+        MovePhase::Aborted => Some(EVENT_WARNING),
+        MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating | MovePhase::Retiring => None,
+    };
+    if let Some(kind) = kind {
+        let name = record.transfer.names.first().or(record.keys.first());
+        let object = format!("volume {}/{}", record.namespace, name.map_or("", String::as_str));
+        let message = describe(state, &record);
+        let event = NewEvent::new(object, kind, truncate(&message, MESSAGE_BYTES_MAX));
+        transaction.ops.push(Op::Record(event));
+    }
+    transaction.require.push(unchanged(state, Key::VolumeMove(record.id())));
+    transaction.ops.push(Op::put(Object::VolumeMove(Box::new(record))));
+    transaction
+}

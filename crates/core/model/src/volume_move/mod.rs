@@ -1,0 +1,265 @@
+//! Moves of volumes between nodes: the stored record, what each node is told and what it reports. See `docs/design/volumes.md`.
+//!
+//! Out of scope: the leader's decisions (`leader`), and the transfer of files.
+
+mod node;
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use node::{MoveAction, MoveRole, next_action};
+
+use crate::object::VolumeRecord;
+use crate::spec::LocalKind;
+use crate::{ByteSize, DurationMs, MoveId, Name, NodeId, Timestamp};
+
+/// Minimum time between two reports that differ only in their byte counts, since each is a log entry.
+pub const PROGRESS_INTERVAL: DurationMs = DurationMs(5_000);
+
+/// Maximum number of moves that a node reports.
+pub const MOVE_REPORTS_MAX: usize = 64;
+
+/// Maximum number of names and prefixes in one move. The node's facts repeat them.
+pub const MOVE_VOLUMES_MAX: usize = 256;
+
+/// Which volumes go where. It never changes during a move.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Transfer {
+    /// Move id.
+    pub id: MoveId,
+    /// The node that has the volumes.
+    pub source: NodeId,
+    /// The node that receives them.
+    pub target: NodeId,
+    /// Volume names. One that does not exist on the source has no data yet, and is skipped.
+    pub names: BTreeSet<String>,
+    /// The [prefixes](crate::spec::anonymous_prefix) of slots whose anonymous volumes move. The source expands them.
+    pub prefixes: BTreeSet<String>,
+}
+
+impl Transfer {
+    /// Returns whether the volume with this name on the node moves.
+    #[must_use]
+    pub fn includes(&self, volume: &str) -> bool {
+        self.names.contains(volume) || self.prefixes.iter().any(|prefix| volume.starts_with(prefix))
+    }
+
+    /// Returns whether the record describes data of this transfer, on whichever node.
+    #[must_use]
+    pub fn covers(&self, record: &VolumeRecord) -> bool {
+        match record.kind {
+            LocalKind::Named => self.includes(&record.name),
+            LocalKind::Anonymous => self.prefixes.contains(&record.key),
+            LocalKind::Memory | LocalKind::Bind => false,
+        }
+    }
+
+    /// Returns the node's part in the transfer, if it has one.
+    #[must_use]
+    pub fn role_of(&self, node: NodeId) -> Option<MoveRole> {
+        let roles = [(self.source, MoveRole::Source), (self.target, MoveRole::Target)];
+        roles.into_iter().find(|(id, _)| *id == node).map(|(_, role)| role)
+    }
+}
+
+impl fmt::Display for Transfer {
+    /// Writes `volume shop_data`, `volumes a, b` or `volume shop_data and anonymous volumes`.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// Further names are only counted.
+        const NAMES_MAX: usize = 4;
+        let names: Vec<&str> = self.names.iter().take(NAMES_MAX).map(String::as_str).collect();
+        let named = match self.names.len() {
+            0 if self.prefixes.is_empty() => return formatter.write_str("volumes in memory"),
+            0 => return formatter.write_str("anonymous volumes"),
+            1 => format!("volume {}", names.join("")),
+            2..=NAMES_MAX => format!("volumes {}", names.join(", ")),
+            count => format!("volumes {} and {} more", names.join(", "), count - NAMES_MAX),
+        };
+        let anonymous = (!self.prefixes.is_empty()).then_some(" and anonymous volumes");
+        write!(formatter, "{named}{}", anonymous.unwrap_or_default())
+    }
+}
+
+/// The step that a move has reached. Only the leader changes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MovePhase {
+    /// The target copies the volumes while their users run.
+    Copying,
+    /// The users are drained and stopped.
+    Stopping,
+    /// The source seals the volumes, and the target copies the rest.
+    Finalizing,
+    /// The volumes belong to the target, which gives its copies their names.
+    Activating,
+    /// The users start on the target, and the source retires its copies.
+    Retiring,
+    /// The volumes have moved.
+    Done,
+    /// The volumes stay on the source.
+    Aborted,
+    /// The state was restored from a backup that lacks the outcome, so both nodes are asked.
+    Recovering,
+}
+
+impl MovePhase {
+    /// All phases.
+    pub const ALL: [Self; 8] = [
+        Self::Copying,
+        Self::Stopping,
+        Self::Finalizing,
+        Self::Activating,
+        Self::Retiring,
+        Self::Done,
+        Self::Aborted,
+        Self::Recovering,
+    ];
+
+    /// Returns whether the move has ended. Its nodes may still be cleaning up.
+    #[must_use]
+    pub const fn has_ended(self) -> bool {
+        matches!(self, Self::Done | Self::Aborted)
+    }
+
+    /// Returns whether it is final which node has the volumes.
+    #[must_use]
+    pub const fn has_outcome(self) -> bool {
+        matches!(self, Self::Retiring | Self::Done | Self::Aborted)
+    }
+
+    /// Returns whether the volumes still belong to the source, so that the move can be cancelled.
+    #[must_use]
+    pub const fn is_cancellable(self) -> bool {
+        matches!(self, Self::Copying | Self::Stopping | Self::Finalizing)
+    }
+}
+
+impl fmt::Display for MovePhase {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(match self {
+            Self::Copying => "copying",
+            Self::Stopping => "stopping",
+            Self::Finalizing => "finalizing",
+            Self::Activating => "activating",
+            Self::Retiring => "retiring",
+            Self::Done => "done",
+            Self::Aborted => "aborted",
+            Self::Recovering => "recovering",
+        })
+    }
+}
+
+/// The stored record of a move. It remains for an hour after its end, and until both nodes have cleaned up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeMove {
+    /// The volumes and the nodes.
+    pub transfer: Transfer,
+    /// The [keys](VolumeRecord::key) of the records that change their node.
+    pub keys: BTreeSet<String>,
+    /// The namespace of the volume that was requested.
+    pub namespace: Name,
+    /// The current step.
+    pub phase: MovePhase,
+    /// When the move began.
+    pub started_at: Timestamp,
+    /// When the phase last changed.
+    pub phase_since: Timestamp,
+    /// Whether a drain of the source started it, as opposed to a user.
+    pub is_drain: bool,
+    /// Bytes per second while the users run; unlimited if absent.
+    pub rate_limit: Option<ByteSize>,
+    /// The size of the volumes, as far as it was known at the last change of phase.
+    pub size: ByteSize,
+    /// Why it was aborted.
+    pub failure: Option<String>,
+}
+
+impl VolumeMove {
+    /// Returns the move's id.
+    #[must_use]
+    pub const fn id(&self) -> MoveId {
+        self.transfer.id
+    }
+}
+
+/// A move as its source and its target are told about it, until it has ended and the node has forgotten it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MoveAssignment {
+    /// The volumes and the nodes. The other node's address is in its peer assignment.
+    pub transfer: Transfer,
+    /// The current step.
+    pub phase: MovePhase,
+    /// Bytes per second while the users run; unlimited if absent.
+    pub rate_limit: Option<ByteSize>,
+}
+
+/// What a node has done for a move. The states that are marked as durable survive a loss of power.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyState {
+    /// The node holds nothing for the move.
+    Idle,
+    /// The source has found the volumes movable, and serves them to the target.
+    Offered,
+    /// Nothing on the source mounts the volumes or can start to. Durable.
+    Sealed,
+    /// The target has an incomplete copy, and has reserved the names.
+    Copying,
+    /// The target's copy lacks only recent changes.
+    Synced,
+    /// The target has a verified copy of the sealed volumes. Durable.
+    Staged,
+    /// The target has begun to give its copies their names. Durable.
+    Activating,
+    /// The target's copies are the volumes. Durable.
+    Activated,
+}
+
+impl CopyState {
+    /// All states.
+    pub const ALL: [Self; 8] = [
+        Self::Idle,
+        Self::Offered,
+        Self::Sealed,
+        Self::Copying,
+        Self::Synced,
+        Self::Staged,
+        Self::Activating,
+        Self::Activated,
+    ];
+}
+
+/// A node's account of a move, in its facts. It repeats the transfer, so that a leader that lacks the move can finish it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MoveReport {
+    /// The volumes and the nodes.
+    pub transfer: Transfer,
+    /// What the node has done.
+    pub state: CopyState,
+    /// The size of the volumes; 0 until it is known.
+    pub total: ByteSize,
+    /// How much of it the target has.
+    pub copied: ByteSize,
+    /// Why the last action failed for good. It aborts a move that can still be cancelled.
+    pub error: Option<String>,
+}
+
+impl MoveReport {
+    /// Creates a report without progress or error.
+    #[must_use]
+    pub const fn new(transfer: Transfer, state: CopyState) -> Self {
+        Self {
+            transfer,
+            state,
+            total: ByteSize::ZERO,
+            copied: ByteSize::ZERO,
+            error: None,
+        }
+    }
+}

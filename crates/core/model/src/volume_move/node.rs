@@ -1,0 +1,169 @@
+//! A node's side of a move, as a function that the agent and the tests of the leader share.
+//!
+//! **Invariant:** a seal and a complete copy are given up only on the leader's explicit word, never because an assignment is missing.
+
+use super::{CopyState, MovePhase};
+
+/// A node's part in a move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveRole {
+    /// It has the volumes.
+    Source,
+    /// It receives them.
+    Target,
+}
+
+/// What a node does next. Each action can be repeated after an interruption.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveAction {
+    /// Checks that the volumes can move: they have no driver options, and no standalone container uses them.
+    Offer,
+    /// Durably forbids new mounts of the volumes. Fails if anything mounts them.
+    Seal,
+    /// Allows mounts again.
+    Unseal,
+    /// Takes the names from the sealed copies, which are kept for a while.
+    Retire,
+    /// Reserves the names, checks the free space, and copies until the remainder is small. The state is `Copying` meanwhile.
+    Copy,
+    /// Copies the rest, which the source serves only while it is `Sealed`, then verifies and syncs it.
+    Finalize,
+    /// Durably records `Activating`, then gives the copies their names.
+    Activate,
+    /// Deletes the copies and releases the names.
+    Discard,
+    /// Only reports that the node holds nothing.
+    Acknowledge,
+    /// Deletes the node's record of the move, which ends its report.
+    Forget,
+}
+
+impl MoveAction {
+    /// Returns the state after the action has succeeded; `None` if the node no longer knows the move.
+    #[must_use]
+    pub const fn result(self) -> Option<CopyState> {
+        match self {
+            Self::Offer => Some(CopyState::Offered),
+            Self::Seal => Some(CopyState::Sealed),
+            Self::Copy => Some(CopyState::Synced),
+            Self::Finalize => Some(CopyState::Staged),
+            Self::Activate => Some(CopyState::Activated),
+            Self::Unseal | Self::Retire | Self::Discard | Self::Acknowledge => Some(CopyState::Idle),
+            Self::Forget => None,
+        }
+    }
+}
+
+/// Returns a node's next action. `phase` is `None` if the move is not among its assignments, and `state` if it has no record of it.
+///
+/// A running action is cancelled when the result changes. One that has failed is reported and retried after a delay.
+#[must_use]
+pub const fn next_action(role: MoveRole, phase: Option<MovePhase>, state: Option<CopyState>) -> Option<MoveAction> {
+    match role {
+        MoveRole::Source => of_source(phase, state),
+        MoveRole::Target => of_target(phase, state),
+    }
+}
+
+const fn of_source(phase: Option<MovePhase>, state: Option<CopyState>) -> Option<MoveAction> {
+    use MovePhase::{Aborted, Activating, Copying, Done, Finalizing, Recovering, Retiring, Stopping};
+    if matches!(state, Some(CopyState::Sealed)) {
+        return match phase {
+            Some(Retiring | Done) => Some(MoveAction::Retire),
+            Some(Aborted) => Some(MoveAction::Unseal),
+            Some(Copying | Stopping | Finalizing | Activating | Recovering) | None => None,
+        };
+    }
+    match phase {
+        Some(Copying | Stopping) if !matches!(state, Some(CopyState::Offered)) => Some(MoveAction::Offer),
+        Some(Finalizing) => Some(MoveAction::Seal),
+        Some(Retiring | Recovering) if !matches!(state, Some(CopyState::Idle)) => Some(MoveAction::Acknowledge),
+        Some(Done | Aborted) | None if state.is_some() => Some(MoveAction::Forget),
+        Some(Copying | Stopping | Activating | Retiring | Recovering | Done | Aborted) | None => None,
+    }
+}
+
+const fn of_target(phase: Option<MovePhase>, state: Option<CopyState>) -> Option<MoveAction> {
+    use MovePhase::{Aborted, Activating, Copying, Done, Finalizing, Recovering, Retiring, Stopping};
+    match state {
+        Some(CopyState::Activating) => Some(MoveAction::Activate),
+        Some(CopyState::Activated) => match phase {
+            Some(Done | Aborted) => Some(MoveAction::Forget),
+            Some(Copying | Stopping | Finalizing | Activating | Retiring | Recovering) | None => None,
+        },
+        Some(CopyState::Staged) => match phase {
+            Some(Activating | Retiring | Done) => Some(MoveAction::Activate),
+            Some(Aborted | Recovering) => Some(MoveAction::Discard),
+            Some(Copying | Stopping | Finalizing) | None => None,
+        },
+        Some(CopyState::Copying | CopyState::Synced) => match phase {
+            Some(Copying | Stopping) if matches!(state, Some(CopyState::Synced)) => None,
+            Some(Copying | Stopping) => Some(MoveAction::Copy),
+            Some(Finalizing) => Some(MoveAction::Finalize),
+            Some(Activating | Retiring | Done | Aborted | Recovering) | None => Some(MoveAction::Discard),
+        },
+        Some(CopyState::Idle | CopyState::Offered | CopyState::Sealed) | None => match phase {
+            Some(Copying | Stopping | Finalizing) => Some(MoveAction::Copy),
+            Some(Activating | Recovering) if state.is_none() => Some(MoveAction::Acknowledge),
+            Some(Done | Aborted) | None if state.is_some() => Some(MoveAction::Forget),
+            Some(Activating | Retiring | Recovering | Done | Aborted) | None => None,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One row for each state, with the action for each phase in the order of [`MovePhase::ALL`], and then without an assignment.
+    fn table(role: MoveRole, states: &[Option<CopyState>]) -> Vec<String> {
+        let row = |state: &Option<CopyState>| {
+            let phases = MovePhase::ALL.map(Some).into_iter().chain([None]);
+            let cell = |phase| next_action(role, phase, *state).map_or("-".to_string(), |one| format!("{one:?}"));
+            phases.map(cell).collect::<Vec<_>>().join(" ")
+        };
+        states.iter().map(row).collect()
+    }
+
+    #[test]
+    fn the_source_follows_the_transition_table() {
+        use CopyState::{Idle, Offered, Sealed};
+        let expected = [
+            "Offer Offer Seal - Acknowledge - - Acknowledge -",
+            "Offer Offer Seal - - Forget Forget - Forget",
+            "- - Seal - Acknowledge Forget Forget Acknowledge Forget",
+            "- - - - Retire Retire Unseal - -",
+        ];
+        let states = [None, Some(Idle), Some(Offered), Some(Sealed)];
+        assert_eq!(table(MoveRole::Source, &states), expected);
+    }
+
+    #[test]
+    fn the_target_follows_the_transition_table() {
+        use CopyState::{Activated, Activating, Copying, Idle, Staged, Synced};
+        let expected = [
+            "Copy Copy Copy Acknowledge - - - Acknowledge -",
+            "Copy Copy Copy - - Forget Forget - Forget",
+            "Copy Copy Finalize Discard Discard Discard Discard Discard Discard",
+            "- - Finalize Discard Discard Discard Discard Discard Discard",
+            "- - - Activate Activate Activate Discard Discard -",
+            "Activate Activate Activate Activate Activate Activate Activate Activate Activate",
+            "- - - - - Forget Forget - -",
+        ];
+        let known = [Idle, Copying, Synced, Staged, Activating, Activated].map(Some);
+        assert_eq!(table(MoveRole::Target, &[&[None], &known[..]].concat()), expected);
+    }
+
+    #[test]
+    fn a_node_comes_to_rest_under_every_assignment() {
+        for role in [MoveRole::Source, MoveRole::Target] {
+            for phase in MovePhase::ALL.map(Some).into_iter().chain([None]) {
+                for first in CopyState::ALL.map(Some).into_iter().chain([None]) {
+                    let next = |state: &Option<CopyState>| next_action(role, phase, *state).map(MoveAction::result);
+                    let steps = std::iter::successors(Some(first), next).take(5).count();
+                    assert!(steps < 5, "{role:?} {phase:?} {first:?}");
+                }
+            }
+        }
+    }
+}

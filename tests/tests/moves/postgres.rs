@@ -1,0 +1,209 @@
+//! PostgreSQL under `pgbench` is drained repeatedly, with a fault at a random step of each move.
+//!
+//! Not covered: loss of unflushed data. The kernel outlives the killed processes and keeps their writes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use gantry_tests::{Cluster, ClusterSpec, Stopwatch, postgres_rootfs, until, within};
+
+use super::{SHAPE, volumes_dir};
+
+const CLIENT: &str = "h1";
+
+/// A move that a fault has aborted is started again only after a delay.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(300);
+
+const MANIFEST: &str = r#"
+name: bank
+services:
+  db:
+    image: postgres:v1
+    user: web
+    command:
+      - sh
+      - -ec
+      - |
+        if [ ! -d /data/db ]; then
+          POSTGRES/bin/initdb --auth trust --no-locale --data-checksums --wal-segsize 1 /data/db
+          echo 'host all all all trust' >>/data/db/pg_hba.conf
+        fi
+        exec POSTGRES/bin/postgres -D /data/db -h '*' -k '' -c shared_buffers=16MB -c max_wal_size=16MB
+    ports: ["5432:5432"]
+    volumes: ["data:/data"]
+    stop_signal: SIGINT
+volumes: { data: {} }
+"#;
+
+/// Runs `pgbench`, and inserts rows of which it records the acknowledged ones. `$0` is the directory of the programs.
+const LOAD: &str = r#"
+export PGUSER=web PGDATABASE=postgres PGCONNECT_TIMEOUT=2 PGHOST=10.77.0.2,10.77.0.3
+while :; do timeout 20 "$0/pgbench" -n -c 2 -R 50 -T 10 >/dev/null 2>&1 || sleep 0.2; done &
+row=0
+while :; do
+    row=$((row + 1))
+    if timeout 5 "$0/psql" -Xq -c "insert into rows values ($row)" 2>/dev/null; then echo "$row" >>/srv/acknowledged; fi
+    sleep 0.02
+done
+"#;
+
+struct Bank {
+    cluster: Cluster,
+    programs: PathBuf,
+}
+
+impl Bank {
+    fn start(installation: PathBuf) -> Self {
+        let cluster = Cluster::start(ClusterSpec { lease_s: 5, ..SHAPE });
+        let tar = postgres_rootfs(cluster.dir(), &installation);
+        let _ = cluster
+            .gantry(&["image", "import", &tar.to_string_lossy(), "postgres:v1"])
+            .ok();
+        let path = cluster.manifest(
+            "bank.yaml",
+            &MANIFEST.replace("POSTGRES", &installation.to_string_lossy()),
+        );
+        let _ = cluster
+            .gantry(&["apply", "-f", &path, "--wait", "--timeout", "100s"])
+            .ok();
+        let programs = installation.join("bin");
+        let bank = Self { cluster, programs };
+        bank.run(
+            "psql",
+            &["-Xc", "create table if not exists rows (id bigint primary key)"],
+        );
+        bank.run("pgbench", &["-i", "-q"]);
+        let lab = &bank.cluster.lab;
+        let _ = lab.write(CLIENT, "acknowledged", "");
+        let _ = lab.spawn(
+            CLIENT,
+            "load.log",
+            &["sh", "-c", LOAD, &bank.programs.to_string_lossy()],
+        );
+        bank
+    }
+
+    /// Runs a client program until it succeeds.
+    fn run(&self, program: &str, arguments: &[&str]) -> String {
+        let program = self.programs.join(program).display().to_string();
+        let variables = ["PGUSER=web", "PGDATABASE=postgres", "PGHOST=10.77.0.2"];
+        let command = [&["timeout", "50", "env"], &variables[..], &[&program], arguments].concat();
+        until(&format!("{program} succeeds"), || {
+            match self.cluster.lab.exec(CLIENT, &command) {
+                output if output.code == 0 => Ok(output.out),
+                output => Err(format!("{output:?}")),
+            }
+        })
+    }
+
+    fn acknowledged(&self) -> Vec<String> {
+        let text = fs::read_to_string(self.cluster.lab.srv(CLIENT, "acknowledged")).expect("the file exists");
+        let complete = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        complete.map(String::from).collect()
+    }
+
+    /// Waits until a node records one of the steps of a move, or has passed it unnoticed.
+    fn await_step(&self, host: &str, record: &str, target: &str) {
+        let watch = Stopwatch::start();
+        while watch.elapsed() < DRAIN_TIME_MAX && !volumes_dir(&self.cluster, target).join("bank_data").exists() {
+            let moves = fs::read_dir(volumes_dir(&self.cluster, host).join(".moves"));
+            if moves
+                .into_iter()
+                .flatten()
+                .flatten()
+                .any(|one| one.path().join(record).exists())
+            {
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+
+    fn inject(&self, host: &str, is_partition: bool) {
+        let cluster = &self.cluster;
+        if is_partition {
+            cluster.lab.disconnect(host);
+            // Shorter or longer than the lease.
+            std::thread::sleep(Duration::from_millis(random(8_000) as u64));
+            cluster.lab.reconnect(host);
+        } else if host == "h1" {
+            cluster.process("server", host).kill();
+            cluster.start_server(host);
+        } else {
+            cluster.process("agent", host).kill();
+            cluster.start_agent(host);
+        }
+    }
+
+    fn drain_with_fault(&self, source: &str, target: &str) {
+        let cluster = &self.cluster;
+        let _ = cluster.gantry(&["node", "drain", source]).ok();
+        let steps = [
+            (target, "copying"),
+            (source, "sealed"),
+            (target, "staged"),
+            (target, "activated"),
+        ];
+        let (host, step) = steps[random(steps.len())];
+        let (victim, is_partition) = (["h1", source, target][random(3)], random(2) == 0);
+        println!("{source} to {target}: at {step}, {victim}, partition: {is_partition}");
+        self.await_step(host, &format!("{step}.json"), target);
+        self.inject(victim, is_partition);
+        within(DRAIN_TIME_MAX, "the database runs on the target alone", || {
+            let replicas = cluster.replicas("db")?;
+            let is_there = |one: &serde_json::Value| one["observed"]["ready"] == true && cluster.host_of(one) == target;
+            let is_retired = !volumes_dir(cluster, source).join("bank_data").exists();
+            (is_retired && replicas.iter().any(is_there))
+                .then_some(())
+                .ok_or(format!("{replicas:?}"))
+        });
+        let before = self.acknowledged().len();
+        until("rows are acknowledged", || {
+            (self.acknowledged().len() > before + 3)
+                .then_some(())
+                .ok_or(format!("{before} rows"))
+        });
+        let _ = cluster.gantry(&["node", "activate", source]).ok();
+        let _ = cluster.gantry_on(source, &["volume", "prune", "--all", "--force"]).ok();
+    }
+}
+
+fn random(below: usize) -> usize {
+    RandomState::new().hash_one(()) as usize % below
+}
+
+#[test]
+#[ignore = "takes several minutes; GANTRY_MOVE_ROUNDS sets the number of drains"]
+fn postgres_loses_no_row_in_drains_with_faults() {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let Some(installation) = versions
+        .map(|one| one.path())
+        .find(|dir| dir.join("bin/pg_amcheck").exists())
+    else {
+        return eprintln!("SKIP: PostgreSQL is not installed");
+    };
+    let bank = Bank::start(installation);
+    let mut hosts = ["h2", "h3"];
+    if bank.cluster.host_of(&bank.cluster.until_ready("db", 1)[0]) != hosts[0] {
+        hosts.reverse();
+    }
+    let rounds = std::env::var("GANTRY_MOVE_ROUNDS")
+        .ok()
+        .and_then(|text| text.parse().ok());
+    for _ in 0..rounds.unwrap_or(20) {
+        bank.drain_with_fault(hosts[0], hosts[1]);
+        hosts.reverse();
+        let acknowledged = bank.acknowledged();
+        let stored = bank.run("psql", &["-XAtc", "select id from rows"]);
+        let stored: BTreeSet<&str> = stored.lines().collect();
+        let lost: Vec<_> = acknowledged
+            .iter()
+            .filter(|row| !stored.contains(row.as_str()))
+            .collect();
+        assert!(lost.is_empty(), "lost rows: {lost:?}");
+    }
+    assert_eq!(bank.run("pg_amcheck", &["--install-missing", "--heapallindexed"]), "");
+}

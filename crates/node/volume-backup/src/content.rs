@@ -1,0 +1,141 @@
+//! Turns the content of files and directories into blobs, and queues those that the repository does not have.
+
+use std::fs::File;
+use std::io::{Read, Seek};
+use std::path::Path;
+use std::sync::LazyLock;
+use std::sync::atomic::AtomicBool;
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+
+use crate::chunker::{CHUNK_BYTES_MAX, Chunker};
+use crate::error::Context;
+use crate::id::Id;
+use crate::index::{BlobType, Index};
+use crate::listing::ListingBuilder;
+use crate::lock::check_cancel;
+use crate::node::{Kind, Node, escape};
+use crate::pack::Queue;
+use crate::reader::Reader;
+use crate::store::Store;
+use crate::{Error, Result};
+
+/// Holes of at least this size are not read.
+const HOLE_BYTES: u64 = CHUNK_BYTES_MAX as u64;
+
+/// Bounds the list of chunks, which a sparse file could make arbitrarily long.
+const FILE_BYTES_MAX: u64 = 4 << 40;
+
+static HOLE_ID: LazyLock<Id> = LazyLock::new(|| Id::of(&vec![0; CHUNK_BYTES_MAX]));
+
+/// The state that all passes of one backup share.
+pub struct Archiver<'a> {
+    pub reader: Reader<'a>,
+    pub cancel: &'a AtomicBool,
+    chunker: Chunker,
+}
+
+/// The chunks of a file and their total size.
+#[derive(Default)]
+pub struct Content {
+    pub chunks: Vec<Id>,
+    pub bytes: u64,
+}
+
+impl<'a> Archiver<'a> {
+    pub fn new(store: &'a Store, scratch: &Path, cancel: &'a AtomicBool) -> Result<Self> {
+        let reader = Reader::new(store, Index::load(store, scratch)?);
+        Ok(Self {
+            reader,
+            cancel,
+            chunker: Chunker::new(store.key.chunker_table()),
+        })
+    }
+
+    /// Saves the first `size` bytes of a file, or fewer if it shrinks.
+    pub fn file(&mut self, queue: &Queue, mut file: &File, size: u64, path: &Path) -> Result<Content> {
+        if size > FILE_BYTES_MAX {
+            return Err(Error::unsupported(path, "it is larger than 4 TiB"));
+        }
+        let mut content = Content::default();
+        while content.bytes < size {
+            check_cancel(self.cancel)?;
+            let (holes, end) = next_segment(file, content.bytes, size).context("find the holes of", path)?;
+            if holes > 0 && self.reader.index.add(BlobType::Data, *HOLE_ID)? {
+                queue.push(BlobType::Data, *HOLE_ID, vec![0; CHUNK_BYTES_MAX])?;
+            }
+            content.chunks.extend((0..holes).map(|_| *HOLE_ID));
+            content.bytes += holes * HOLE_BYTES;
+            file.seek(std::io::SeekFrom::Start(content.bytes))
+                .context("read", path)?;
+            self.stream(queue, file.take(end - content.bytes), path, &mut content)?;
+            if content.bytes < end {
+                break;
+            }
+        }
+        Ok(content)
+    }
+
+    /// Appends all of `input` to `content`.
+    pub fn stream(&mut self, queue: &Queue, input: impl Read, path: &Path, content: &mut Content) -> Result<()> {
+        self.chunker.split(input, path, |chunk| {
+            check_cancel(self.cancel)?;
+            let id = Id::of(chunk);
+            if self.reader.index.add(BlobType::Data, id)? {
+                queue.push(BlobType::Data, id, chunk.to_vec())?;
+            }
+            content.chunks.push(id);
+            content.bytes += chunk.len() as u64;
+            Ok(())
+        })
+    }
+
+    pub fn tree(&mut self, queue: &Queue, listing: ListingBuilder) -> Result<Id> {
+        let json = listing.finish();
+        let id = Id::of(&json);
+        if self.reader.index.add(BlobType::Tree, id)? {
+            queue.push(BlobType::Tree, id, json)?;
+        }
+        Ok(id)
+    }
+
+    /// Returns the root of a snapshot that has `node` at `path`.
+    pub fn root(&mut self, queue: &Queue, path: &str, mut node: Node) -> Result<Id> {
+        let mut tree = None;
+        for name in path.rsplit('/') {
+            if tree.is_some() {
+                node = Node {
+                    subtree: tree,
+                    ..Node::synthetic(name, Kind::Dir, jiff::Timestamp::UNIX_EPOCH)
+                };
+            }
+            node.name = escape(name.as_ref());
+            let mut listing = ListingBuilder::new();
+            listing.push(&node, path.as_ref())?;
+            tree = Some(self.tree(queue, listing)?);
+        }
+        Ok(tree.expect("a split has at least one part"))
+    }
+}
+
+/// Returns how many whole chunks at `start` are in a hole, and where the next large hole after them begins.
+fn next_segment(file: &File, start: u64, size: u64) -> rustix::io::Result<(u64, u64)> {
+    if size - start < HOLE_BYTES {
+        return Ok((0, size));
+    }
+    let find = |target| match seek(file, target) {
+        Err(Errno::NXIO) => Ok(size),
+        result => result.map(|offset| offset.min(size)),
+    };
+    let mut data = find(SeekFrom::Data(start))?;
+    let holes = (data - start) / HOLE_BYTES;
+    while data < size {
+        let hole = find(SeekFrom::Hole(data))?;
+        data = find(SeekFrom::Data(hole))?;
+        if data - hole >= HOLE_BYTES {
+            return Ok((holes, hole));
+        }
+    }
+    Ok((holes, size))
+}

@@ -1,0 +1,207 @@
+//! Deduplicated, encrypted backups of a volume in restic's repository format, in a directory or on S3.
+//!
+//! A *series* such as `shop/data` names the history of one volume. Its snapshots have the host name `gantry` and the
+//! path `/shop/data` on every node. Many series may share a repository, from several nodes at once. All calls block.
+//!
+//! **Invariant:** a snapshot file is written last, under a lock that is still held, and only if every entry was read.
+//! **Invariant:** neither a volume nor a repository is trusted. No lookup follows a symlink, and every blob is compared
+//! with its ID before it is used.
+//! **Invariant:** frozen writers never wait for the repository.
+//!
+//! Memory use does not depend on the size of a volume, but the format stores each directory as one blob, which is held
+//! in memory. The format is implemented here because `rustic_core` 0.13 has no locks, sizes its queues by the number of
+//! CPUs, and panics on some damaged repositories.
+
+mod backend;
+mod backup;
+mod chunker;
+mod content;
+mod crypto;
+mod error;
+mod id;
+mod index;
+mod listing;
+mod location;
+mod lock;
+mod metadata;
+mod node;
+mod pack;
+mod prune;
+mod reader;
+mod restore;
+mod retention;
+mod scan;
+mod snapshot;
+mod spool;
+mod stamp;
+mod store;
+mod table;
+
+use std::io::{self, Read, Write};
+use std::os::fd::BorrowedFd;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+
+pub use error::{Error, Result};
+pub use location::{Credentials, Location};
+
+/// An open repository. It holds no lock between calls and can be shared between threads.
+pub struct Repository {
+    store: store::Store,
+}
+
+/// A completed backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Snapshot {
+    /// 64 hexadecimal digits, of which restic shows the first 8.
+    pub id: String,
+    /// The history that it belongs to.
+    pub series: String,
+    /// When its last pass started, in milliseconds since the Unix epoch.
+    pub time: u64,
+    /// The number of entries other than directories.
+    pub files: u64,
+    /// The total size of the regular files, including holes.
+    pub bytes: u64,
+    /// The bytes that it added to the repository, after deduplication and compression.
+    pub added_bytes: u64,
+    /// restic's tags.
+    pub tags: Vec<String>,
+}
+
+/// The arguments of [`Repository::backup`].
+#[derive(Debug, Clone, Copy)]
+pub struct BackupRequest<'a> {
+    /// File names separated by slashes, such as `shop/data`.
+    pub series: &'a str,
+    /// The volume's directory. `O_PATH` suffices.
+    pub root: BorrowedFd<'a>,
+    /// An empty private directory outside the volume, on the same file system. It is empty again afterwards.
+    pub scratch: &'a Path,
+    /// Stored with the snapshot.
+    pub tags: &'a [String],
+    /// Ends the backup with [`Error::Cancelled`] when set.
+    pub cancel: &'a AtomicBool,
+}
+
+/// Suspends the processes that write to a volume. A backup freezes them at most once, and always thaws them.
+pub trait Freeze {
+    /// Returns whether any process may write to the volume. If not, it is called again after the only pass.
+    fn has_writers(&self) -> bool;
+
+    /// Returns when all writers are suspended.
+    ///
+    /// # Errors
+    /// An error fails the backup. [`Freeze::thaw`] is still called.
+    fn freeze(&mut self) -> io::Result<()>;
+
+    /// Resumes the writers.
+    ///
+    /// # Errors
+    /// Must fail if the freeze did not hold throughout, which fails the backup.
+    fn thaw(&mut self) -> io::Result<()>;
+}
+
+/// Which snapshots of a series to keep: the `last` ones, and the newest of each of the most recent hours, days, ISO
+/// weeks, months and years (in UTC) that have one. If all counts are 0, all snapshots are kept.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are described together")]
+pub struct Keep {
+    pub last: u32,
+    pub hourly: u32,
+    pub daily: u32,
+    pub weekly: u32,
+    pub monthly: u32,
+    pub yearly: u32,
+}
+
+/// The result of [`Repository::forget`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Forgotten {
+    /// The deleted snapshots, oldest first.
+    pub removed: Vec<Snapshot>,
+    /// By how many bytes the pack files shrank. `None` if pruning was skipped because the repository is in use; the
+    /// next call then frees the space.
+    pub freed_bytes: Option<u64>,
+}
+
+impl Repository {
+    /// Opens an existing repository. Deriving the key takes 32 MiB for a moment, or what restic chose for its own.
+    ///
+    /// # Errors
+    /// [`Error::NoRepository`], [`Error::WrongPassword`], [`Error::MissingCredential`], [`Error::Denied`] and
+    /// [`Error::Unreachable`], among others.
+    pub fn open(location: &Location, credentials: &Credentials) -> Result<Self> {
+        store::Store::open(location, credentials).map(|store| Self { store })
+    }
+
+    /// Opens a repository, and first creates it and its directory or bucket if necessary. Concurrent callers get the
+    /// same repository.
+    ///
+    /// # Errors
+    /// As for [`Repository::open`].
+    pub fn open_or_create(location: &Location, credentials: &Credentials) -> Result<Self> {
+        store::Store::open_or_create(location, credentials).map(|store| Self { store })
+    }
+
+    /// Saves a crash-consistent snapshot of a volume. Waits up to 10 minutes for an exclusive lock to be released.
+    ///
+    /// # Errors
+    /// Fails without a snapshot if an entry cannot be read, the freeze does not hold, or the lock is lost.
+    pub fn backup(&self, request: &BackupRequest<'_>, writers: &mut dyn Freeze) -> Result<Snapshot> {
+        backup::volume(&self.store, request, writers)
+    }
+
+    /// Saves a snapshot that contains `content` as the file `/SERIES/NAME`.
+    ///
+    /// # Errors
+    /// Fails without a snapshot if `content` or the repository fails.
+    pub fn backup_file(&self, series: &str, name: &str, mut content: impl Read) -> Result<Snapshot> {
+        backup::file(&self.store, series, name, &mut content)
+    }
+
+    /// Lists the snapshots of one series or of all, oldest first. Snapshots of other hosts than `gantry` are omitted.
+    ///
+    /// # Errors
+    /// Fails if a snapshot file cannot be read.
+    pub fn snapshots(&self, series: Option<&str>) -> Result<Vec<Snapshot>> {
+        let listed = snapshot::list(&self.store, series)?;
+        Ok(listed.into_iter().map(|(snapshot, _)| snapshot).collect())
+    }
+
+    /// Returns the snapshot that `selector` names: `latest`, or a prefix of its ID.
+    ///
+    /// # Errors
+    /// [`Error::NoSnapshot`] and [`Error::AmbiguousSnapshot`], besides those of [`Repository::snapshots`].
+    pub fn find(&self, series: &str, selector: &str) -> Result<Snapshot> {
+        snapshot::select(self.snapshots(Some(series))?, series, selector)
+    }
+
+    /// Restores a snapshot into an empty directory, which gets the metadata of the volume's root, and syncs it.
+    ///
+    /// # Errors
+    /// Fails if the directory is not empty, the snapshot is damaged, or anything cannot be written or set. The caller
+    /// must then discard the directory.
+    pub fn restore(&self, snapshot: &Snapshot, into: BorrowedFd<'_>, cancel: &AtomicBool) -> Result<()> {
+        restore::volume(&self.store, snapshot, into, cancel)
+    }
+
+    /// Writes the file of a snapshot from [`Repository::backup_file`] to `output`.
+    ///
+    /// # Errors
+    /// Fails if the snapshot has other content or is damaged. A part of the file may have been written.
+    pub fn dump_file(&self, snapshot: &Snapshot, mut output: impl Write) -> Result<()> {
+        restore::file(&self.store, snapshot, &mut output)
+    }
+
+    /// Deletes the snapshots of a series that `keep` does not select, then the data that no snapshot uses.
+    ///
+    /// # Errors
+    /// Fails, without deleting data, if any snapshot in the repository is incomplete. An interruption at any point
+    /// leaves the remaining snapshots intact.
+    pub fn forget(&self, series: &str, keep: &Keep) -> Result<Forgotten> {
+        let removed = retention::forget(&self.store, series, keep)?;
+        let freed_bytes = prune::run(&self.store)?;
+        Ok(Forgotten { removed, freed_bytes })
+    }
+}

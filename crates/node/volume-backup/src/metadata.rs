@@ -1,0 +1,158 @@
+//! Converts between a file system entry and its [`Node`], except for content.
+//!
+//! Entries are addressed as `/proc/self/fd/N`. That works for `O_PATH` descriptors, and refers to a symlink itself
+//! even in system calls that follow symlinks.
+
+use std::ffi::CStr;
+use std::fs::{File, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use data_encoding::BASE64;
+use gantry_sys::path::proc_path;
+use rustix::fs::{self, AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
+
+use crate::error::Context;
+use crate::node::{Attribute, Kind, Node, encode_mode, encode_time, escape};
+use crate::store::parse_time;
+use crate::{Error, Result};
+
+/// Prefixes of attributes that are neither saved nor restored: labels and signatures of the node's security modules,
+/// XFS's second name for ACLs, and Btrfs's storage options.
+const LOCAL_XATTRS: [&str; 4] = ["security.selinux", "security.evm", "trusted.SGI_ACL_", "btrfs."];
+
+/// The largest list of names and the largest value that the kernel returns (`xattr(7)`).
+const XATTR_RESULT_BYTES_MAX: usize = 64 << 10;
+
+/// The most attribute data of one entry, in Base64.
+const XATTR_BYTES_MAX: usize = 2 << 20;
+
+pub fn read(entry: &File, status: &Metadata, path: &Path) -> Result<Node> {
+    let kind = match FileType::from_raw_mode(status.mode()) {
+        FileType::RegularFile => Kind::File,
+        FileType::Directory => Kind::Dir,
+        FileType::Symlink => Kind::Symlink,
+        FileType::BlockDevice => Kind::Dev,
+        FileType::CharacterDevice => Kind::Chardev,
+        FileType::Fifo => Kind::Fifo,
+        FileType::Socket => Kind::Socket,
+        FileType::Unknown => return Err(Error::unsupported(path, "its type is unknown")),
+    };
+    let target = (kind == Kind::Symlink).then(|| fs::readlinkat(entry, c"", []));
+    let target = target.transpose().context("read the symlink", path)?;
+    let mtime = encode_time(status.mtime(), status.mtime_nsec());
+    Ok(Node {
+        name: escape(path.file_name().unwrap_or_default()),
+        kind,
+        mode: encode_mode(kind, status.mode()),
+        // The real access time would change the trees of unchanged directories.
+        atime: mtime.clone(),
+        mtime,
+        ctime: encode_time(status.ctime(), status.ctime_nsec()),
+        uid: status.uid(),
+        gid: status.gid(),
+        inode: status.ino(),
+        device_id: status.dev(),
+        size: if kind == Kind::File { status.len() } else { 0 },
+        links: if kind == Kind::Dir { 0 } else { status.nlink() },
+        linktarget: target.as_ref().map(|target| target.to_string_lossy().into()),
+        linktarget_raw: target
+            .filter(|target| target.to_str().is_err())
+            .map(|target| BASE64.encode(target.as_bytes())),
+        extended_attributes: Some(read_xattrs(&proc_path(entry), path)?).filter(|xattrs| !xattrs.is_empty()),
+        device: matches!(kind, Kind::Dev | Kind::Chardev).then(|| status.rdev()),
+        content: None,
+        subtree: None,
+    })
+}
+
+/// Sets the owner, the extended attributes, the mode and the times.
+pub fn apply(node: &Node, entry: &File, path: &Path) -> Result<()> {
+    let handle = proc_path(entry);
+    // An entry may have inherited ACLs from its directory.
+    for name in xattr_names(&handle, path)? {
+        fs::removexattr(&handle, name).context("remove an extended attribute of", path)?;
+    }
+    // A change of owner clears capabilities and set-ID bits, and an ACL changes the mode.
+    std::os::unix::fs::chown(&handle, Some(node.uid), Some(node.gid)).context("set the owner of", path)?;
+    for Attribute { name, value } in node
+        .extended_attributes
+        .iter()
+        .flatten()
+        .filter(|xattr| !is_local(&xattr.name))
+    {
+        let value = decode(node, value.as_deref().unwrap_or_default())?;
+        fs::setxattr(&handle, name, &value, XattrFlags::empty()).context("set an extended attribute of", path)?;
+    }
+    if node.kind != Kind::Symlink {
+        fs::chmod(&handle, Mode::from_bits_truncate(node.permissions())).context("set the mode of", path)?;
+    }
+    let times = Timestamps {
+        last_access: timespec(&node.atime, path)?,
+        last_modification: timespec(&node.mtime, path)?,
+    };
+    fs::utimensat(CWD, &handle, &times, AtFlags::empty()).context("set the times of", path)
+}
+
+/// Decodes a Base64 field of `node`.
+pub fn decode(node: &Node, field: &str) -> Result<Vec<u8>> {
+    BASE64
+        .decode(field.as_bytes())
+        .map_err(|_| node.damaged("a field is not Base64"))
+}
+
+fn timespec(text: &str, path: &Path) -> Result<Timespec> {
+    let nanoseconds = parse_time(text, format_args!("entry {path:?}"))?.as_nanosecond();
+    Ok(Timespec {
+        tv_sec: nanoseconds.div_euclid(1_000_000_000) as i64,
+        tv_nsec: nanoseconds.rem_euclid(1_000_000_000) as i64,
+    })
+}
+
+fn is_local(name: &str) -> bool {
+    LOCAL_XATTRS.iter().any(|prefix| name.starts_with(prefix))
+}
+
+fn xattr_names(handle: &Path, path: &Path) -> Result<Vec<String>> {
+    let list = match read_sized(|buffer| fs::listxattr(handle, buffer)) {
+        Err(Errno::NOTSUP) => Vec::new(),
+        result => result.context("list the extended attributes of", path)?,
+    };
+    let names = list
+        .split_inclusive(|byte| *byte == 0)
+        .flat_map(CStr::from_bytes_with_nul);
+    let names: Option<Vec<String>> = names.map(|name| name.to_str().ok().map(Into::into)).collect();
+    let mut names = names.ok_or_else(|| Error::unsupported(path, "the name of an extended attribute is not UTF-8"))?;
+    names.retain(|name| !is_local(name));
+    names.sort();
+    Ok(names)
+}
+
+fn read_xattrs(handle: &Path, path: &Path) -> Result<Vec<Attribute>> {
+    let (mut xattrs, mut bytes) = (Vec::new(), 0);
+    for name in xattr_names(handle, path)? {
+        let value = match read_sized(|buffer| fs::getxattr(handle, &name, buffer)) {
+            Err(Errno::NODATA) => continue,
+            result => BASE64.encode(&result.context("read an extended attribute of", path)?),
+        };
+        bytes += value.len();
+        if bytes > XATTR_BYTES_MAX {
+            return Err(Error::unsupported(path, "its extended attributes exceed 1.5 MiB"));
+        }
+        xattrs.push(Attribute {
+            name,
+            value: Some(value),
+        });
+    }
+    Ok(xattrs)
+}
+
+/// Calls `read` with a small buffer and, if that is too small, with one that always suffices.
+fn read_sized(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
+    let attempt = |buffer: &mut [u8]| read(buffer).map(|length| buffer[..length].to_vec());
+    match attempt(&mut [0; 256]) {
+        Err(Errno::RANGE) => attempt(&mut vec![0; XATTR_RESULT_BYTES_MAX]),
+        result => result,
+    }
+}

@@ -1,0 +1,151 @@
+//! Failures are reported, and leave neither a snapshot nor a lock.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::sync::atomic::Ordering;
+
+use gantry_volume_backup::{Credentials, Error, Location, Repository, Result};
+use nix::unistd::setfsuid;
+
+use crate::support::{Fixture, Hooks, NoWriters, SERIES, Top, credentials};
+
+fn assert_nothing_left(fixture: &Fixture) {
+    assert_eq!(
+        fixture.top.shell("find repository/snapshots repository/locks -type f"),
+        ""
+    );
+}
+
+#[track_caller]
+fn assert_io_error<T: std::fmt::Debug>(result: Result<T>, kind: ErrorKind) {
+    assert!(
+        matches!(&result, Err(Error::Io { cause, .. }) if cause.kind() == kind),
+        "{result:?}"
+    );
+}
+
+/// Checks concurrent creation, and the errors for a missing repository and a wrong password.
+pub fn create_concurrently(location: &Location) {
+    assert!(matches!(
+        Repository::open(location, &credentials()),
+        Err(Error::NoRepository { .. })
+    ));
+    std::thread::scope(|scope| {
+        for series in ["a", "b", "c"] {
+            scope.spawn(move || {
+                let repository = Repository::open_or_create(location, &credentials()).unwrap();
+                repository.backup_file(series, "file", series.as_bytes()).unwrap();
+            });
+        }
+    });
+    assert_eq!(
+        Repository::open(location, &credentials())
+            .unwrap()
+            .snapshots(None)
+            .unwrap()
+            .len(),
+        3
+    );
+    let wrong = Credentials {
+        password: "wrong".into(),
+        ..credentials()
+    };
+    assert!(matches!(
+        Repository::open_or_create(location, &wrong),
+        Err(Error::WrongPassword { .. })
+    ));
+}
+
+#[test]
+fn concurrent_creators_get_one_repository() {
+    let Some(top) = Top::new() else { return };
+    create_concurrently(&Location::Directory(top.join("new/repository")));
+    assert_eq!(top.shell("ls new/repository/keys | wc -l"), "1");
+}
+
+#[test]
+fn an_unreadable_file_fails_the_backup() {
+    let Some(fixture) = Fixture::new("tmpfs") else { return };
+    fixture
+        .top
+        .shell("chown -R 1000 .; echo secret >disk/volume/file; chmod 600 disk/volume/file");
+    // This applies to the current thread and those that it starts.
+    let root = setfsuid(1000.into());
+    let result = fixture.attempt(SERIES, &mut NoWriters);
+    setfsuid(root);
+    assert!(result.as_ref().is_err_and(|error| error.to_string().contains("./file")));
+    assert_io_error(result, ErrorKind::PermissionDenied);
+    assert_nothing_left(&fixture);
+}
+
+#[test]
+fn damage_to_any_file_is_detected() {
+    let Some(fixture) = Fixture::new("tmpfs") else { return };
+    fixture.shell("head -c 200K /dev/urandom >file");
+    let snapshot = fixture.backup();
+    for file in fixture
+        .top
+        .shell("find repository/{data,index,snapshots} -type f")
+        .lines()
+    {
+        let path = fixture.top.join(file);
+        let intact = fs::read(&path).unwrap();
+        let mut flipped = intact.clone();
+        flipped[40] ^= 1;
+        for damaged in [&flipped[..], &intact[..40], &[]] {
+            fs::write(&path, damaged).unwrap();
+            let result = fixture.restore_into(&snapshot, &fixture.top.join("into"));
+            assert!(matches!(result, Err(Error::Damaged { .. })), "{file}: {result:?}");
+            fixture.top.shell("rm -r into");
+        }
+        fs::write(&path, intact).unwrap();
+    }
+    assert_io_error(
+        fixture.restore_into(&snapshot, &fixture.volume),
+        ErrorKind::DirectoryNotEmpty,
+    );
+    fixture.top.shell("mount --bind -o ro repository repository");
+    fixture.assert_restores_volume(&snapshot);
+}
+
+#[test]
+fn a_full_disk_is_an_error_in_the_repository_the_spool_and_the_target() {
+    let Some(fixture) = Fixture::new("tmpfs") else { return };
+    fixture.shell("head -c 20M /dev/urandom >file; mount -o remount,size=2M ../..");
+    assert_io_error(fixture.attempt(SERIES, &mut NoWriters), ErrorKind::StorageFull);
+    assert_nothing_left(&fixture);
+
+    fixture.shell("mount -o remount,size=200M ../..; mount -o remount,size=22M ..");
+    let overwrite = || {
+        fixture.shell("head -c 20M /dev/urandom >file");
+        Ok(())
+    };
+    assert_io_error(
+        fixture.attempt(SERIES, &mut Hooks(overwrite, || Ok(()))),
+        ErrorKind::StorageFull,
+    );
+    assert_nothing_left(&fixture);
+
+    let snapshot = fixture.backup();
+    assert_io_error(
+        fixture.restore_into(&snapshot, &fixture.top.join("disk/into")),
+        ErrorKind::StorageFull,
+    );
+    fixture.assert_restores_volume(&snapshot);
+}
+
+#[test]
+fn a_cancelled_backup_thaws_the_writers() {
+    let Some(fixture) = Fixture::new("tmpfs") else { return };
+    let mut thawed = false;
+    let cancel = || {
+        fixture.cancel.store(true, Ordering::Relaxed);
+        Ok(())
+    };
+    let thaw = || {
+        thawed = true;
+        Ok(())
+    };
+    assert!(matches!(fixture.attempt(SERIES, &mut Hooks(cancel, thaw)), Err(Error::Cancelled)) && thawed);
+    assert_nothing_left(&fixture);
+}

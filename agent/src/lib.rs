@@ -235,7 +235,8 @@ impl Agent {
         standalone.adopt_user_ids();
         let engine = engine(&config, &shared, &standalone, &volumes, &node_info.name, &shutdown).await?;
         let node = (Arc::clone(&shared), engine.clone());
-        let moves = Moves::new(member.id, node, volumes, channels, shutdown.clone());
+        let drivers = (volumes, containers.clone(), standalone.clone());
+        let moves = Moves::new(member.id, node, drivers, channels, shutdown.clone());
         let registries = Registries::new(images.clone(), Arc::new(System), node_info.name.clone())?;
         let builder = grpc::build::builder(grpc::build::BuilderDeps {
             data_dir: &config.data_dir,
@@ -502,9 +503,10 @@ async fn containers(config: &AgentConfig) -> Result<Containers, ApiError> {
         .await
         .map_err(|error| internal_error(&error))?;
     let layout = blocking(Layout::detect).await.map_err(|error| internal_error(&error))?;
-    let replicas = config.data_dir.join("replicas");
-    let parent = config.cgroup_parent.clone();
-    Ok(Containers::new(replicas, shim, layout, parent, config.userns))
+    let containers = Containers::new(config, shim, layout);
+    let freezer = containers.freezer().clone();
+    blocking(move || freezer.recover()).await;
+    Ok(containers)
 }
 
 /// Opens the engine for standalone containers, which have their own network.

@@ -77,6 +77,9 @@ pub const EXEC_OUTPUT_WAIT: DurationMs = DurationMs(500);
 pub const HOOK_TIMEOUT: DurationMs = DurationMs::secs(3600);
 /// Maximum retained output of a health check, as in Docker.
 pub const PROBE_OUTPUT_MAX: usize = 4096;
+
+/// How often a check that failed during a freeze is repeated. Without a limit, frequent freezes would hide a container that hangs.
+pub const FROZEN_CHECK_RETRIES: u32 = 3;
 /// Size of one blob or archive chunk.
 pub const CHUNK_BYTES: usize = 256 * 1024;
 /// Timeout for a source node's response and for each subsequent chunk, after which another node is tried.

@@ -5,16 +5,16 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use gantry_lifecycle::{Attempt, Check, ContainerEvent, Operation, RecoveredContainer};
+use gantry_lifecycle::{Attempt, Check, ContainerEvent, HookKind, Operation, RecoveredContainer};
 use gantry_model::container::HealthResult;
 use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, HealthTest, ProbeAction};
-use gantry_model::{ApiError, ReplicaId, signal};
+use gantry_model::{ApiError, DurationMs, ReplicaId, signal};
 
 use crate::clock::Clock;
 use crate::disk::ImageMetadata;
 use crate::drivers::Runtime;
-use crate::limits::{RELEASE_ATTEMPTS, RELEASE_RETRY, WORKER_RECOVERY_WAIT};
+use crate::limits::{FROZEN_CHECK_RETRIES, RELEASE_ATTEMPTS, RELEASE_RETRY, WORKER_RECOVERY_WAIT};
 use crate::probe;
 
 /// One attempt of a container.
@@ -45,6 +45,9 @@ impl Process {
                 return Some(ContainerEvent::Checked { attempt, kind, result });
             }
             Operation::Hooks(kind, hooks) => {
+                if kind == HookKind::PreStop {
+                    self.runtime.interrupt_freeze(id);
+                }
                 let error = probe::run_hooks(self.target(), &hooks).await.err();
                 return Some(ContainerEvent::HooksFinished { attempt, kind, error });
             }
@@ -85,8 +88,8 @@ impl Process {
         Ok(())
     }
 
+    /// A check waits for a freeze to end, and is repeated if it fails during one.
     async fn check(&self, check: Check) -> HealthResult {
-        let started_at = self.clock.now();
         let (action, timeout) = match check {
             Check::Health(check) => (
                 ProbeAction::Exec(health_command(check.test, &self.shell)),
@@ -94,7 +97,20 @@ impl Process {
             ),
             Check::Probe(_, probe) => (probe.action, probe.timeout),
         };
-        let (exit_code, output) = probe::run_probe(self.target(), &action, timeout).await;
+        let mut retries = 0..FROZEN_CHECK_RETRIES;
+        loop {
+            let freezes = self.runtime.freeze_count(self.id);
+            self.runtime.thawed(self.id).await;
+            let result = self.probe(&action, timeout).await;
+            if result.exit_code == 0 || self.runtime.freeze_count(self.id) == freezes || retries.next().is_none() {
+                return result;
+            }
+        }
+    }
+
+    async fn probe(&self, action: &ProbeAction, timeout: DurationMs) -> HealthResult {
+        let started_at = self.clock.now();
+        let (exit_code, output) = probe::run_probe(self.target(), action, timeout).await;
         HealthResult {
             started_at,
             finished_at: self.clock.now(),

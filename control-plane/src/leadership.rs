@@ -15,8 +15,8 @@ use crate::context::Context;
 use crate::recovery;
 use crate::registry::replicate_images;
 use crate::term::{
-    Standby, collect_garbage, complete_deletions, expire_previous_lease, fan_out_changes, lead, publish_servers,
-    pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
+    Standby, back_up_volumes, collect_garbage, complete_deletions, expire_previous_lease, fan_out_changes, lead,
+    publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
 use crate::term_state::TermHandle;
 
@@ -163,6 +163,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     tokio::spawn(collect_garbage(context.clone(), handle.clone()));
     tokio::spawn(complete_deletions(context.clone(), handle.clone()));
     tokio::spawn(expire_previous_lease(context.clone(), handle.clone()));
+    tokio::spawn(back_up_volumes(context.clone(), handle.clone()));
     tokio::spawn(remove_volumes(context.clone(), handle.clone()));
     tokio::spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
     tokio::spawn(recovery::announce_to_absent(context.clone(), handle.clone()));

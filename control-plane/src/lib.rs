@@ -5,7 +5,7 @@
 //! components follow its change feed.
 //!
 //! The modules have no import cycles (`cargo xtask tidy`). From the bottom up: `audit`, `call`, `find`, `term_state` and `context`;
-//! `access`; the writes that several services share (`identities`, `node_images`); `registry` and `term`; `session`; `grpc`; `kubernetes`; `server`.
+//! `access`; the writes that several services share (`identities`, `node_images`, `volume_backups`); `registry` and `term`; `session`; `grpc`; `kubernetes`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
 //!
@@ -43,6 +43,7 @@ mod server;
 mod session;
 mod term;
 mod term_state;
+mod volume_backups;
 
 pub use config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
 pub use grpc::run_manifest_trial_if_invoked;

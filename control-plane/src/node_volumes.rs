@@ -44,7 +44,8 @@ fn engine(context: &Context, node: &Node) -> EngineClient<Channel> {
     EngineClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
 }
 
-async fn call<T>(
+/// Waits for the reply of an agent.
+pub async fn call<T>(
     node: &Node,
     timeout: Duration,
     reply: impl Future<Output = Result<Response<T>, Status>>,

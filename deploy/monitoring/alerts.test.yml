@@ -159,6 +159,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'gantry_volumes_at_risk{instance="s1",problem="backup_failed"}', values: 2x20 }
+      - { series: 'gantry_volumes_at_risk{instance="s1",problem="standby_stale"}', values: 0x20 }
+    alert_rule_test:
+      - { alertname: GantryVolumesAtRisk, eval_time: 14m }
+      - alertname: GantryVolumesAtRisk
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { severity: warning, problem: backup_failed }
+            exp_annotations:
+              summary: "Volumes have the problem backup_failed."
+              description: "Run `gantry doctor`."
+
+  - interval: 1m
+    input_series:
       - { series: 'gantry_metrics_omitted_objects{instance="s1"}', values: 7x20 }
       - { series: 'gantry_metrics_omitted_objects{instance="s2"}', values: 0x20 }
     alert_rule_test:

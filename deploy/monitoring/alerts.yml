@@ -80,6 +80,13 @@ groups:
         annotations:
           summary: "The cluster has had no backup for two days."
           description: "Run `gantry cluster backup FILE`, and schedule backups."
+      - alert: GantryVolumesAtRisk
+        expr: max by (problem) (gantry_volumes_at_risk) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Volumes have the problem {{ $labels.problem }}."
+          description: "Run `gantry doctor`."
       - alert: GantryMetricsOmitted
         expr: gantry_metrics_omitted_objects > 0
         for: 15m

@@ -28,11 +28,14 @@ use tokio::io::Interest;
 use tokio::net::TcpSocket;
 
 use super::cdi::allocation;
+use super::exec::Kept;
+use super::freezer::{Claim, Freezer, Scope};
 use super::user_ids::UserRanges;
 use super::{
     AttachedOutput, AttachedStreams, FileKind, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount,
-    ReadySource, Runtime, StartedContainer, blocking, cdi, exec, log_driver,
+    ReadySource, Runtime, StartedContainer, blocking, cdi, exec, log_driver, volumes,
 };
+use crate::config::AgentConfig;
 use crate::descriptor::register_fd;
 
 /// Launches and controls containers through shims.
@@ -50,6 +53,7 @@ struct Inner {
     /// Default user namespace mode.
     userns: UserNamespace,
     user_ids: Arc<UserRanges>,
+    freezer: Freezer,
     /// Held from device allocation until the container is running.
     device_lock: Mutex<()>,
     handles: Mutex<HashMap<ReplicaId, Arc<Handle>>>,
@@ -64,22 +68,16 @@ impl Containers {
         (inner.shim.clone(), inner.layout.clone(), inner.cgroup_parent.clone())
     }
 
-    /// Creates a driver that stores containers under `replicas` and creates their cgroups under `cgroup_parent`.
-    /// `userns` is the default user namespace mode.
-    pub(crate) fn new(
-        replicas: PathBuf,
-        shim: PathBuf,
-        layout: Layout,
-        cgroup_parent: String,
-        userns: UserNamespace,
-    ) -> Self {
+    /// Creates the driver for the containers of replicas.
+    pub(crate) fn new(config: &AgentConfig, shim: PathBuf, layout: Layout) -> Self {
         Self {
             inner: Arc::new(Inner {
-                replicas,
+                replicas: config.data_dir.join("replicas"),
                 shim,
+                freezer: Freezer::new(&config.run_dir, layout.clone()),
                 layout,
-                cgroup_parent,
-                userns,
+                cgroup_parent: config.cgroup_parent.clone(),
+                userns: config.userns,
                 user_ids: Arc::default(),
                 device_lock: Mutex::default(),
                 handles: Mutex::default(),
@@ -99,6 +97,7 @@ impl Containers {
                 cgroup_parent: inner.cgroup_parent.clone(),
                 userns: inner.userns,
                 user_ids: Arc::clone(&inner.user_ids),
+                freezer: inner.freezer.clone(),
                 device_lock: Mutex::default(),
                 handles: Mutex::default(),
                 spare: Arc::clone(&inner.spare),
@@ -149,6 +148,30 @@ impl Containers {
         created.await
     }
 
+    /// Returns the node's freezer.
+    pub(crate) fn freezer(&self) -> &Freezer {
+        &self.inner.freezer
+    }
+
+    /// Returns the directory that the runtime keeps for a container.
+    pub(crate) fn bundle(&self, replica: ReplicaId) -> PathBuf {
+        self.inner.bundle(replica)
+    }
+
+    /// Runs a command, and returns its exit status and the end of its output. On timeout, kills it and returns `None`.
+    pub(crate) async fn run_hook(
+        &self,
+        replica: ReplicaId,
+        args: Vec<String>,
+        timeout: DurationMs,
+    ) -> Result<Option<(i32, String)>, ApiError> {
+        let spec = ExecSpec {
+            args,
+            ..ExecSpec::default()
+        };
+        exec::run(replica, self.thawed_handle(replica).await?, spec, timeout, Kept::End).await
+    }
+
     /// Returns the path of the container's log file.
     pub(crate) fn log(&self, replica: ReplicaId) -> PathBuf {
         self.inner.log(replica)
@@ -156,6 +179,36 @@ impl Containers {
 }
 
 impl Containers {
+    async fn thawed_handle(&self, replica: ReplicaId) -> Result<Arc<Handle>, ApiError> {
+        let inner = Arc::clone(&self.inner);
+        inner.freezer.thawed(replica).await;
+        blocking(move || inner.handle(replica)).await
+    }
+
+    /// Waits until neither the container nor the named volumes are frozen for a copy, and keeps it that way.
+    async fn exclude_freezes(&self, replica: ReplicaId, names: Vec<String>) -> Claim {
+        let scope = Scope {
+            containers: [(replica, self.bundle(replica))].into(),
+            names,
+            prefixes: Vec::new(),
+        };
+        self.inner.freezer.exclude(&scope).await
+    }
+
+    /// Like `with_handle`, for an operation that freezes or thaws the container.
+    async fn between_freezes<T: Send + 'static>(
+        &self,
+        replica: ReplicaId,
+        act: impl FnOnce(&Handle) -> Result<T, HandleError> + Send + 'static,
+    ) -> Result<T, HandleError> {
+        let claim = self.exclude_freezes(replica, Vec::new()).await;
+        let act = move |handle: &Handle| {
+            let _claim = claim;
+            act(handle)
+        };
+        self.with_handle(replica, act).await
+    }
+
     /// Runs an operation on a container's handle on the blocking thread pool.
     async fn with_handle<T: Send + 'static>(
         &self,
@@ -407,6 +460,7 @@ impl Inner {
 
     fn release(&self, replica: ReplicaId) -> Result<(), ApiError> {
         self.drop_handle(replica);
+        self.freezer.forget(replica);
         self.user_ids.release(&self.dir(replica));
         match Handle::open(&self.bundle(replica), &self.layout) {
             Ok(handle) => handle.delete().map_err(|error| problem(replica, &error)),
@@ -553,7 +607,13 @@ impl Runtime for Containers {
         let inner = Arc::clone(&self.inner);
         async move {
             let (launching, again) = (Arc::clone(&inner), inner);
-            let launched = blocking(move || launching.launch(&launch, attempt)).await;
+            let names = launch.mounts.iter().filter_map(volumes::name_of).collect();
+            let claim = self.exclude_freezes(launch.id, names).await;
+            let start = move || {
+                let _claim = claim;
+                launching.launch(&launch, attempt)
+            };
+            let launched = blocking(start).await;
             // Prewarm in the background.
             drop(tokio::task::spawn_blocking(move || again.prewarm_shim()));
             launched
@@ -562,7 +622,7 @@ impl Runtime for Containers {
     }
 
     fn start_created(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Timestamp, LaunchFailure>> {
-        self.with_handle(replica, |handle| handle.start())
+        self.between_freezes(replica, |handle| handle.start())
             .map(move |started| started.map_err(|error| start_failure(&error)))
             .boxed()
     }
@@ -588,10 +648,22 @@ impl Runtime for Containers {
     }
 
     fn freeze(&self, replica: ReplicaId, frozen: bool) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.call(
-            replica,
-            move |handle| if frozen { handle.pause() } else { handle.resume() },
-        )
+        let act = move |handle: &Handle| if frozen { handle.pause() } else { handle.resume() };
+        self.between_freezes(replica, act)
+            .map(move |outcome| outcome.map_err(|error| problem(replica, &error)))
+            .boxed()
+    }
+
+    fn thawed(&self, replica: ReplicaId) -> BoxFuture<'_, ()> {
+        self.inner.freezer.thawed(replica).boxed()
+    }
+
+    fn interrupt_freeze(&self, replica: ReplicaId) {
+        self.inner.freezer.interrupt(replica);
+    }
+
+    fn freeze_count(&self, replica: ReplicaId) -> u64 {
+        self.inner.freezer.count(replica)
     }
 
     fn update_resources(&self, replica: ReplicaId, resources: Resources) -> BoxFuture<'_, Result<(), ApiError>> {
@@ -640,6 +712,7 @@ impl Runtime for Containers {
         let inner = Arc::clone(&self.inner);
         blocking(move || {
             let handle = inner.handle(replica)?;
+            inner.freezer.interrupt(replica);
             handle.signal(signal).map_err(|error| problem(replica, &error))
         })
         .boxed()
@@ -660,10 +733,8 @@ impl Runtime for Containers {
         spec: ExecSpec,
         timeout: DurationMs,
     ) -> BoxFuture<'_, Result<(i32, String), ApiError>> {
-        let inner = Arc::clone(&self.inner);
         async move {
-            let handle = blocking(move || inner.handle(replica)).await?;
-            exec::run(replica, handle, spec, timeout)
+            exec::run(replica, self.thawed_handle(replica).await?, spec, timeout, Kept::Start)
                 .await?
                 .ok_or_else(|| ApiError::new(ErrorCode::Timeout, "health check", format!("timed out after {timeout}")))
         }

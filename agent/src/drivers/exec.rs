@@ -17,6 +17,13 @@ use tokio_util::sync::CancellationToken;
 use super::containers::problem;
 use crate::limits::{EXEC_OUTPUT_WAIT, PROBE_OUTPUT_MAX};
 
+/// The part of a long output that is kept.
+#[derive(Clone, Copy)]
+pub(super) enum Kept {
+    Start,
+    End,
+}
+
 /// Creates a socket in the container's network namespace. Blocks.
 pub(super) fn socket(handle: &Handle, create: fn() -> io::Result<TcpSocket>) -> io::Result<TcpSocket> {
     let running_pid = || match handle.state().map_err(|error| io::Error::other(error.to_string()))? {
@@ -45,11 +52,12 @@ pub(super) async fn run(
     handle: Arc<Handle>,
     spec: ExecSpec,
     timeout: DurationMs,
+    part: Kept,
 ) -> Result<Option<(i32, String)>, ApiError> {
     let (streams, opened) = oneshot::channel();
     let has_ended = CancellationToken::new();
     let status = async {
-        let status = on_own_thread(move || wait(&handle, &spec, timeout, streams)).await;
+        let status = on_own_thread("exec", move || wait(&handle, &spec, timeout, streams)).await;
         has_ended.cancel();
         status
     };
@@ -62,7 +70,7 @@ pub(super) async fn run(
             tokio::time::sleep(EXEC_OUTPUT_WAIT.to_std()).await;
         };
         tokio::select! {
-            output = read_output(streams) => output,
+            output = read_output(streams, part) => output,
             () = deadline => String::new(),
         }
     };
@@ -76,9 +84,12 @@ pub(super) async fn run(
 }
 
 /// Runs a long operation outside the blocking pool, which is bounded and which saves, signals and kills depend on.
-async fn on_own_thread<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+pub(crate) async fn on_own_thread<T: Send + 'static>(
+    name: &str,
+    operation: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
     let (sender, result) = oneshot::channel();
-    std::thread::Builder::new().name("exec".to_string()).spawn(move || {
+    std::thread::Builder::new().name(name.to_string()).spawn(move || {
         // The caller may have been cancelled.
         let _ = sender.send(operation());
     })?;
@@ -103,26 +114,29 @@ fn wait(
     Ok(status)
 }
 
-async fn read_output([stdout, stderr]: [OwnedFd; 2]) -> String {
-    let (stdout, stderr) = tokio::join!(read_pipe(stdout), read_pipe(stderr));
+async fn read_output([stdout, stderr]: [OwnedFd; 2], part: Kept) -> String {
+    let (stdout, stderr) = tokio::join!(read_pipe(stdout, part), read_pipe(stderr, part));
     let bytes = [stdout, stderr].concat();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-async fn read_pipe(fd: OwnedFd) -> Vec<u8> {
+async fn read_pipe(fd: OwnedFd, part: Kept) -> Vec<u8> {
     match pipe::Receiver::from_owned_fd(fd) {
-        Ok(pipe) => read_capped(pipe).await,
+        Ok(pipe) => read_capped(pipe, part).await,
         Err(_) => Vec::new(),
     }
 }
 
-/// Returns the beginning of the output and drains the rest so that the writer does not block.
-async fn read_capped(mut pipe: impl AsyncRead + Unpin) -> Vec<u8> {
+/// Returns a part of the output and drains the rest so that the writer does not block.
+async fn read_capped(mut pipe: impl AsyncRead + Unpin, part: Kept) -> Vec<u8> {
     let mut kept = Vec::new();
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
-        let remaining = PROBE_OUTPUT_MAX.saturating_sub(kept.len()).min(length);
-        kept.extend_from_slice(&buffer[..remaining]);
+        kept.extend_from_slice(&buffer[..length]);
+        match part {
+            Kept::Start => kept.truncate(PROBE_OUTPUT_MAX),
+            Kept::End => drop(kept.drain(..kept.len().saturating_sub(PROBE_OUTPUT_MAX))),
+        }
     }
     kept
 }
@@ -139,7 +153,7 @@ mod tests {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.max_blocking_threads(1).build().expect("a runtime");
         let (sender, receiver) = std::sync::mpsc::channel();
-        let command = on_own_thread(move || receiver.recv_timeout(Duration::from_secs(10)));
+        let command = on_own_thread("exec", move || receiver.recv_timeout(Duration::from_secs(10)));
         let kill = blocking(move || sender.send(9));
         let (status, sent) = runtime.block_on(futures::future::join(command, kill));
         assert_eq!(sent, Ok(()));

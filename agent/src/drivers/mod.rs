@@ -5,6 +5,7 @@
 pub(crate) mod cdi;
 pub(crate) mod containers;
 mod exec;
+pub(crate) mod freezer;
 pub(crate) mod images;
 pub(crate) mod local_network;
 mod log_driver;
@@ -31,6 +32,8 @@ use gantry_netplan::Plan;
 use gantry_runtime::{ExecSpec, LaunchOptions};
 use tokio::net::TcpSocket;
 use volumes::MountGuard;
+
+pub(crate) use exec::on_own_thread;
 
 /// The set of drivers used by workers.
 #[derive(Clone)]
@@ -253,6 +256,19 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Freezes or thaws the container.
     fn freeze(&self, replica: ReplicaId, frozen: bool) -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// Waits while the container is frozen for a copy of its volumes.
+    fn thawed(&self, _replica: ReplicaId) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Ends such a freeze, because the container is stopping.
+    fn interrupt_freeze(&self, _replica: ReplicaId) {}
+
+    /// Returns how many such freezes have begun.
+    fn freeze_count(&self, _replica: ReplicaId) -> u64 {
+        0
+    }
 
     /// Updates the resource limits of a running container.
     fn update_resources(&self, replica: ReplicaId, resources: Resources) -> BoxFuture<'_, Result<(), ApiError>>;

@@ -30,8 +30,9 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
-    DescribeMoveReply, DescribeMoveRequest, GetBlobRequest, PinImageRequest, PullVolumeRequest, PutManifestRequest,
-    RetainBlobRequest, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums,
+    BackUpVolumeReply, BackUpVolumeRequest, DescribeMoveReply, DescribeMoveRequest, FreezeVolumesRequest,
+    GetBlobRequest, PinImageRequest, PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RetainBlobRequest,
+    SnapshotList, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::from_error;
@@ -260,6 +261,7 @@ impl NodeAgent for NodeService {
     type GetBlobStream = ResponseStream<Chunk>;
     type ExportImageStream = ResponseStream<Chunk>;
     type PullVolumeStream = ResponseStream<Chunk>;
+    type FreezeVolumesStream = ResponseStream<Empty>;
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         authorize(&request, &[Role::Server])?;
@@ -301,6 +303,32 @@ impl NodeAgent for NodeService {
     ) -> Result<Response<Self::PullVolumeStream>, Status> {
         let caller = require(&request, &[Role::Agent])?;
         respond(self.moves.serve(caller, request.into_inner()).await)
+    }
+
+    async fn freeze_volumes(
+        &self,
+        request: Request<Streaming<FreezeVolumesRequest>>,
+    ) -> Result<Response<Self::FreezeVolumesStream>, Status> {
+        let caller = require(&request, &[Role::Agent])?;
+        respond(self.moves.serve_freeze(caller, request.into_inner()).await)
+    }
+
+    async fn back_up_volume(
+        &self,
+        request: Request<BackUpVolumeRequest>,
+    ) -> Result<Response<BackUpVolumeReply>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.moves.back_up(request.into_inner()).await)
+    }
+
+    async fn list_snapshots(&self, request: Request<VolumeRepository>) -> Result<Response<SnapshotList>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.moves.list_snapshots(request.into_inner()).await)
+    }
+
+    async fn prepare_restore(&self, request: Request<PrepareRestoreRequest>) -> Result<Response<SnapshotList>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.moves.prepare_restore(request.into_inner()).await)
     }
 
     async fn import_image(

@@ -30,6 +30,7 @@ impl Moves {
         let (clock, mut measure_at) = (&self.shared.clock, Timestamp(0));
         loop {
             tokio::time::sleep(POLL_INTERVAL.to_std()).await;
+            self.expire_restores();
             let start = clock.now();
             if start < measure_at {
                 self.measure_new_volumes().await;

@@ -1,30 +1,41 @@
 //! The node's side of volume moves: performs the actions of [`next_action`], and reports their results in the node's facts.
+//! Restores and standby copies are moves too. Backups are here because they share the freezing of a volume's users.
 //!
 //! **Invariant:** a move has one task, which runs one action at a time and awaits a cancelled one.
 //! **Invariant:** actions follow only assignments that a leader has sent to this process, never the saved set.
 //! **Invariant:** a state is durable, and its names are reserved or released, before it is reported.
 
+mod backup;
 mod inventory;
+mod repository;
+mod restore;
 mod source;
+mod standby;
 mod store;
 mod stream;
 mod target;
+mod users;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use gantry_model::volume_move::{CopyState, MoveAction, MoveAssignment, MoveReport, MoveRole, Transfer, next_action};
+use gantry_model::volume_move::{
+    CopyState, MoveAction, MoveAssignment, MoveReport, MoveRole, Origin, Transfer, next_action,
+};
 use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, NodeId};
 use gantry_rpc::Channels;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::drivers::blocking;
+use crate::drivers::containers::Containers;
 use crate::drivers::volumes::LocalVolumes;
 use crate::engine::Engine;
 use crate::shared::Shared;
+use restore::PreparedRestore;
 use store::MoveStore;
 
 /// Delay before a failed action is repeated, unless the assignment changes.
@@ -40,8 +51,18 @@ pub(crate) struct Moves {
     shared: Arc<Shared>,
     engine: Engine,
     volumes: LocalVolumes,
+    replicas: Containers,
+    standalone: Containers,
     store: MoveStore,
     channels: Channels,
+    /// The standby copies for which this node holds a freeze, each until its token is cancelled.
+    frozen: watch::Sender<BTreeMap<MoveId, CancellationToken>>,
+    restores: Arc<Mutex<BTreeMap<MoveId, PreparedRestore>>>,
+    /// The volumes whose backup is running or waits for a slot.
+    backing_up: watch::Sender<BTreeSet<String>>,
+    backup_slots: Arc<Semaphore>,
+    /// Limits the repositories that are being opened.
+    opening: Arc<Semaphore>,
     shutdown: CancellationToken,
 }
 
@@ -53,7 +74,7 @@ pub(crate) async fn restore(shared: &Shared, data_dir: &Path) -> Result<(), ApiE
         ApiError::new(ErrorCode::Internal, "agent", reason)
     })?;
     for report in reports {
-        let is_reserved = reserves_names(Some(report.state));
+        let is_reserved = reserves_names(&report.transfer, report.state);
         shared.volume_gate.set_reserved(&report.transfer, is_reserved);
         shared.dynamic_info.send_modify(|info| {
             info.volume_moves.insert(report.transfer.id, report);
@@ -66,7 +87,7 @@ impl Moves {
     pub(crate) fn new(
         node: NodeId,
         (shared, engine): (Arc<Shared>, Engine),
-        volumes: LocalVolumes,
+        (volumes, replicas, standalone): (LocalVolumes, Containers, Containers),
         channels: Channels,
         shutdown: CancellationToken,
     ) -> Self {
@@ -76,7 +97,14 @@ impl Moves {
             shared,
             engine,
             volumes,
+            replicas,
+            standalone,
             channels,
+            frozen: watch::Sender::default(),
+            restores: Arc::default(),
+            backing_up: watch::Sender::default(),
+            backup_slots: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
+            opening: Arc::new(Semaphore::new(repository::OPENING_MAX)),
             shutdown,
         }
     }
@@ -86,6 +114,12 @@ impl Moves {
     /// # Errors
     /// Fails if the task of a move crashed, in which case the agent must be restarted.
     pub(crate) async fn run(self) -> Result<(), ApiError> {
+        let outcome = self.follow_all().await;
+        self.replicas.freezer().close().await;
+        outcome
+    }
+
+    async fn follow_all(&self) -> Result<(), ApiError> {
         let mut assignments = self.shared.volume_moves.subscribe();
         let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
         let inventory = self.shutdown.run_until_cancelled(self.maintain_inventory());
@@ -135,9 +169,11 @@ impl Moves {
     async fn follow(self, transfer: Transfer, role: MoveRole) -> MoveId {
         let id = transfer.id;
         let mut assignments = self.shared.volume_moves.subscribe();
-        let next = || next_action(role, self.assignment(id).map(|one| one.phase), self.state(id));
+        let part = (transfer.origin, role);
+        let next = || next_action(part, self.assignment(id).map(|one| one.phase), self.state(id));
         while self.assignment(id).is_some() || self.state(id).is_some() {
             let Some(action) = next() else {
+                self.remove_spare_copy(&transfer).await;
                 drop(assignments.changed().await);
                 continue;
             };
@@ -161,13 +197,30 @@ impl Moves {
                 Err(_) if cancel.is_cancelled() => std::future::pending().await,
                 Err(problem) => {
                     tracing::warn!(%id, %transfer, ?action, %problem, "volume move failed");
-                    let state = self.state(id).unwrap_or(CopyState::Idle);
+                    // `Idle` would mean that the replaced source has retired its volumes.
+                    let state = match action == MoveAction::Seal && transfer.is_failover() {
+                        true => CopyState::Offered,
+                        false => self.state(id).unwrap_or(CopyState::Idle),
+                    };
                     self.report(&transfer, Some(state), Some(describe(&problem)));
                     drop(tokio::time::timeout(RETRY_DELAY.to_std(), assignments.changed()).await);
                 }
             }
         }
+        self.restores().remove(&id);
         id
+    }
+
+    /// Removes the work copy of a promoted standby copy, once its users no longer wait. `Forget` repeats that.
+    async fn remove_spare_copy(&self, transfer: &Transfer) {
+        if transfer.origin == Origin::Standby
+            && self.state(transfer.id) == Some(CopyState::Activated)
+            && let Err(problem) = self
+                .on_disk(transfer, "remove the work copy", MoveStore::remove_copies)
+                .await
+        {
+            tracing::warn!(%problem, "failed to clean up after a promotion");
+        }
     }
 
     async fn perform(
@@ -179,8 +232,12 @@ impl Moves {
         match action {
             MoveAction::Offer => self.offer(transfer).await,
             MoveAction::Seal => self.seal(transfer, cancel).await,
-            MoveAction::Copy => self.copy(transfer, cancel).await,
-            MoveAction::Finalize => self.finalize(transfer, cancel).await,
+            MoveAction::Copy if transfer.origin == Origin::Backup => self.restore(transfer, cancel).await,
+            MoveAction::Copy if transfer.origin == Origin::Source => self.copy(transfer, cancel).await,
+            MoveAction::Copy => Err(conflict(transfer, "the target has no complete copy".to_string())),
+            MoveAction::Replicate => self.replicate(transfer, cancel).await,
+            MoveAction::Finalize if transfer.origin == Origin::Source => self.finalize(transfer, cancel).await,
+            MoveAction::Finalize => self.reserve(transfer, cancel).await,
             MoveAction::Activate => {
                 self.save(transfer, CopyState::Activating).await?;
                 self.report(transfer, Some(CopyState::Activating), None);
@@ -233,20 +290,32 @@ impl Moves {
         // Without a notification: the report that follows sends both changes in one message.
         self.shared.dynamic_info.send_if_modified(|info| {
             info.volumes.retain(|name, _| !transfer.includes(name));
-            info.volume_sizes.retain(|name, _| !transfer.includes(name));
+            info.volume_sizes
+                .retain(|name, _| transfer.is_in_place() || !transfer.includes(name));
             info.volumes.extend(found);
             false
         });
     }
 
     fn report(&self, transfer: &Transfer, state: Option<CopyState>, error: Option<String>) {
-        self.shared.volume_gate.set_reserved(transfer, reserves_names(state));
+        self.report_with(transfer, state, |report| report.error = error);
+    }
+
+    /// Reports a state, with the fields that `change` sets. It must not change whether the names are reserved.
+    fn report_with(&self, transfer: &Transfer, state: Option<CopyState>, change: impl FnOnce(&mut MoveReport)) {
+        let is_reserved = state.is_some_and(|state| reserves_names(transfer, state));
+        self.shared.volume_gate.set_reserved(transfer, is_reserved);
         self.shared.dynamic_info.send_if_modified(|info| {
             let before = info.volume_moves.remove(&transfer.id);
             let after = state.map(|state| {
                 let known = before.clone();
-                let known = known.unwrap_or_else(|| MoveReport::new(transfer.clone(), state));
-                MoveReport { state, error, ..known }
+                let mut report = known.unwrap_or_else(|| MoveReport::new(transfer.clone(), state));
+                report.state = state;
+                if matches!(state, CopyState::Idle | CopyState::Copying) {
+                    report.taken_at = None;
+                }
+                change(&mut report);
+                report
             });
             let is_changed = after != before;
             info.volume_moves.extend(after.map(|report| (transfer.id, report)));
@@ -255,11 +324,14 @@ impl Moves {
     }
 }
 
-fn reserves_names(state: Option<CopyState>) -> bool {
-    state.is_some_and(|state| match state {
-        CopyState::Sealed | CopyState::Copying | CopyState::Synced | CopyState::Staged | CopyState::Activating => true,
-        CopyState::Idle | CopyState::Offered | CopyState::Activated => false,
-    })
+fn reserves_names(transfer: &Transfer, state: CopyState) -> bool {
+    match state {
+        CopyState::Sealed | CopyState::Staged | CopyState::Activating => true,
+        CopyState::Copying | CopyState::Synced => transfer.origin != Origin::Standby && !transfer.is_in_place(),
+        // The volumes have been replaced on another node, and sealing them is being retried.
+        CopyState::Offered => transfer.is_failover(),
+        CopyState::Idle | CopyState::Activated => false,
+    }
 }
 
 /// Creates an error that another attempt would repeat.

@@ -1,12 +1,12 @@
 //! The source of a move: checks and seals the volumes, and serves them to the target.
 //!
 //! **Invariant:** a volume is served only to the agent that the current assignment names as its target, and a final pass only for as
-//! long as the volume is sealed for that move.
+//! long as the volume is sealed for that move, or frozen for that standby copy.
 
 use std::num::NonZeroU64;
 
 use futures::{StreamExt, TryStreamExt};
-use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, Transfer};
+use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, Origin, Transfer};
 use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId};
 use gantry_pki::Peer;
 use gantry_proto::api::Chunk;
@@ -35,10 +35,10 @@ const SEAL_POLLS_MAX: u32 = 100;
 
 /// A request of the target.
 #[derive(Clone)]
-struct Access {
-    caller: String,
-    id: MoveId,
-    is_final: bool,
+pub(super) struct Access {
+    pub(super) caller: String,
+    pub(super) id: MoveId,
+    pub(super) is_final: bool,
 }
 
 impl Moves {
@@ -48,8 +48,13 @@ impl Moves {
         self.save(transfer, CopyState::Offered).await
     }
 
-    /// Reserves the names before it looks for users, so that a starting container is either refused or found.
     pub(super) async fn seal(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
+        self.exclude_users(transfer, cancel).await?;
+        self.save(transfer, CopyState::Sealed).await
+    }
+
+    /// Reserves the names before it looks for users, so that a starting container is either refused or found.
+    pub(super) async fn exclude_users(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
         self.shared.volume_gate.set_reserved(transfer, true);
         for polls in 0.. {
             let replicas = self.check_movable(transfer).await?;
@@ -61,19 +66,29 @@ impl Moves {
             }
             tokio::time::sleep(SEAL_POLL_INTERVAL.to_std()).await;
         }
-        self.save(transfer, CopyState::Sealed).await
+        Ok(())
+    }
+
+    /// Fails with the reason unless the volume is a directory of its own on the file system of the volumes.
+    pub(super) fn check_plain(&self, name: &str) -> Result<(), String> {
+        match metadata::has_device(&self.store.volume(name)) || !self.store.is_plain(name).unwrap_or(false) {
+            true => Err(format!(
+                "volume {name} has driver options, or is a mount point or a symbolic link"
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the volumes of the transfer that exist. Fails if one of them is not plain.
+    async fn plain_volumes(&self, transfer: &Transfer) -> Result<Vec<String>, ApiError> {
+        let names = self.on_disk(transfer, "list the volumes", MoveStore::existing).await?;
+        let checked = names.iter().try_for_each(|name| self.check_plain(name));
+        checked.map(|()| names).map_err(|reason| conflict(transfer, reason))
     }
 
     /// Fails if a volume cannot move. Returns the replicas that use the volumes and have not terminated.
-    async fn check_movable(&self, transfer: &Transfer) -> Result<Vec<String>, ApiError> {
-        let names = self.on_disk(transfer, "list the volumes", MoveStore::existing).await?;
-        for name in &names {
-            let dir = self.store.volume(name);
-            if metadata::has_device(&dir) || !self.store.is_plain(name).unwrap_or(false) {
-                let reason = format!("volume {name} has driver options, or is a mount point or a symbolic link");
-                return Err(conflict(transfer, reason));
-            }
-        }
+    pub(super) async fn check_movable(&self, transfer: &Transfer) -> Result<Vec<String>, ApiError> {
+        let names = self.plain_volumes(transfer).await?;
         let all = names.iter().chain(&transfer.prefixes).map(String::as_str);
         let mut users = users(&self.shared, &self.engine, &all.collect::<Vec<_>>(), false)?;
         users.retain(|name, _| transfer.includes(name));
@@ -96,9 +111,16 @@ impl Moves {
         if transfer.source != self.node || transfer.target.to_string() != access.caller {
             return Err(denied(access.id, "the caller is not the target of this move"));
         }
-        let is_served = match access.is_final {
-            true => phase == MovePhase::Finalizing && state == Some(CopyState::Sealed),
-            false => phase.is_cancellable() && matches!(state, Some(CopyState::Offered | CopyState::Sealed)),
+        let is_frozen = (self.frozen.borrow().get(&access.id)).is_some_and(|ended| !ended.is_cancelled());
+        let is_served = match transfer.origin {
+            Origin::Source if access.is_final => phase == MovePhase::Finalizing && state == Some(CopyState::Sealed),
+            Origin::Source => phase.is_cancellable() && matches!(state, Some(CopyState::Offered | CopyState::Sealed)),
+            Origin::Standby if access.is_final && !is_frozen => {
+                let reason = "the users of the volumes are not frozen";
+                return Err(conflict(transfer, reason.to_string()));
+            }
+            Origin::Standby => phase == MovePhase::Standby,
+            Origin::Backup => return Err(denied(access.id, "a restore does not read from the source")),
         };
         Ok(is_served.then_some(assignment))
     }
@@ -111,6 +133,7 @@ impl Moves {
     ) -> T {
         let mut assignments = self.shared.volume_moves.subscribe();
         let mut reports = self.shared.dynamic_info.subscribe();
+        let mut freezes = self.frozen.subscribe();
         loop {
             if let Some(value) = accept(self.permission(access)) {
                 return value;
@@ -118,11 +141,18 @@ impl Moves {
             tokio::select! {
                 _ = assignments.changed() => {}
                 _ = reports.changed() => {}
+                _ = freezes.changed() => {}
             }
         }
     }
 
-    async fn admit(&self, access: &Access) -> Result<MoveAssignment, ApiError> {
+    /// Waits until a request that was admitted may no longer be served.
+    pub(super) async fn revoked(&self, access: &Access) {
+        self.watch_permission(access, |now| (!matches!(now, Ok(Some(_)))).then_some(()))
+            .await;
+    }
+
+    pub(super) async fn admit(&self, access: &Access) -> Result<MoveAssignment, ApiError> {
         let admitted = self.watch_permission(access, Result::transpose);
         let admitted = tokio::time::timeout(CALL_WAIT_MAX.to_std(), admitted).await;
         admitted.map_err(|_| {
@@ -143,8 +173,8 @@ impl Moves {
             is_final: request.is_final,
         };
         let transfer = self.admit(&access).await?.transfer;
-        let read = |store: &MoveStore, transfer: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
-            let names = store.existing(transfer)?.into_iter();
+        let names = self.plain_volumes(&transfer).await?;
+        let read = |store: &MoveStore, _: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
             // A volume whose creation was interrupted has no data.
             let mut volumes = Vec::new();
             for name in names {
@@ -171,10 +201,8 @@ impl Moves {
         caller: Peer,
         mut input: Streaming<PullVolumeRequest>,
     ) -> Result<ReceiverStream<Result<Chunk, Status>>, ApiError> {
-        let first = tokio::time::timeout(CALL_WAIT_MAX.to_std(), input.message()).await;
-        let Some(Piece::Start(start)) = first.ok().and_then(|first| first.ok()??.piece) else {
-            let reason = "expected a start message first";
-            return Err(ApiError::new(ErrorCode::Unavailable, "volume transfer", reason));
+        let Some(Piece::Start(start)) = first_message(&mut input).await?.piece else {
+            return Err(missing_start());
         };
         let access = Access {
             caller: caller.id,
@@ -182,8 +210,7 @@ impl Moves {
             is_final: start.is_final,
         };
         let assignment = self.admit(&access).await?;
-        let existing = self.on_disk(&assignment.transfer, "list the volumes", MoveStore::existing);
-        if !existing.await?.contains(&start.volume) {
+        if !self.plain_volumes(&assignment.transfer).await?.contains(&start.volume) {
             return Err(denied(
                 access.id,
                 "the volume does not exist or is not part of this move",
@@ -208,11 +235,10 @@ impl Moves {
         tokio::spawn(async move {
             let _guard = cancel.clone().drop_guard();
             let send = move |control: &Control| gantry_volume_sync::send(stream, &data, &options, control);
-            let revoked = own.watch_permission(&access, |now| (!matches!(now, Ok(Some(_)))).then_some(()));
             tokio::select! {
                 // The target receives the error too, and reports it.
                 sent = controlled(Control::default(), &cancel, send) => drop(sent),
-                () = revoked => {}
+                () = own.revoked(&access) => {}
                 () = outgoing.closed() => {}
             }
         });
@@ -220,6 +246,19 @@ impl Moves {
     }
 }
 
-fn denied(id: MoveId, reason: &str) -> ApiError {
+pub(super) async fn first_message<T>(input: &mut Streaming<T>) -> Result<T, ApiError> {
+    let first = tokio::time::timeout(CALL_WAIT_MAX.to_std(), input.message()).await;
+    first.ok().and_then(|first| first.ok()?).ok_or_else(missing_start)
+}
+
+fn missing_start() -> ApiError {
+    ApiError::new(
+        ErrorCode::Unavailable,
+        "volume transfer",
+        "expected a start message first",
+    )
+}
+
+pub(super) fn denied(id: MoveId, reason: &str) -> ApiError {
     ApiError::new(ErrorCode::Denied, format!("move {id}"), reason)
 }

@@ -5,6 +5,9 @@
 //! | `.moves/ID/STATE.json` | the transfer. The state is the file's name, so that changing it needs no free space |
 //! | `.moves/ID/volumes/NAME` | the target's copy of a volume |
 //! | `.moves/ID/index/NAME` | what the transfer knows about that copy |
+//! | `.moves/ID/{work,complete}/{volumes,index}` | the same for a standby copy or a restore, while it is written and once it is complete |
+//! | `.moves/ID/complete/taken_at` | when that copy was taken. Without this file, it is not complete |
+//! | `.backups/NAME` | the scratch directory of a running backup |
 //! | `moved.ID.NAME` | the source's old copy. Its modification time is that of the move |
 //!
 //! They are in `volumes/` because it may be a file system of its own, and a copy gets its name by a rename.
@@ -15,8 +18,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use gantry_env::{WriteOptions, write_atomic};
-use gantry_model::MoveId;
-use gantry_model::volume_move::{CopyState, MoveReport, Transfer};
+use gantry_model::volume_move::{CopyState, MoveReport, Origin, Transfer};
+use gantry_model::{MoveId, Timestamp};
 use nix::sys::stat::futimens;
 use nix::sys::time::TimeSpec;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
@@ -32,6 +35,15 @@ const RECORDS: [(CopyState, &str); 6] = [
     (CopyState::Activating, "activating.json"),
     (CopyState::Activated, "activated.json"),
 ];
+
+/// File with the time of a complete copy.
+const TAKEN_AT: &str = "taken_at";
+
+/// File in a volume with the ID of the restore that replaced it in place. It distinguishes the two sides of an exchange.
+const RESTORED_BY: &str = "restored-by";
+
+/// Directory with the scratch directories of backups.
+const SCRATCH: &str = ".backups";
 
 /// The node's directory of volumes, as moves see it.
 #[derive(Debug, Clone)]
@@ -56,27 +68,70 @@ impl MoveStore {
         self.volumes.join(".moves").join(id.to_string())
     }
 
-    /// Returns the directory that becomes the volume.
-    pub(super) fn staged(&self, id: MoveId, name: &str) -> PathBuf {
-        self.dir(id).join("volumes").join(name)
+    /// Returns the directory of the copies that are being written.
+    pub(super) fn work(&self, transfer: &Transfer) -> PathBuf {
+        self.copies(transfer, "work")
+    }
+
+    /// Returns the directory of the copies that become the volumes.
+    fn complete(&self, transfer: &Transfer) -> PathBuf {
+        self.copies(transfer, "complete")
+    }
+
+    fn copies(&self, transfer: &Transfer, name: &str) -> PathBuf {
+        match transfer.origin {
+            Origin::Source => self.dir(transfer.id),
+            Origin::Standby | Origin::Backup => self.dir(transfer.id).join(name),
+        }
+    }
+
+    /// Returns the directory that a volume is copied to.
+    pub(super) fn staged(&self, transfer: &Transfer, name: &str) -> PathBuf {
+        self.work(transfer).join("volumes").join(name)
     }
 
     /// Returns the path of the receiver's state for a volume.
-    pub(super) fn index(&self, id: MoveId, name: &str) -> PathBuf {
-        self.dir(id).join("index").join(name)
+    pub(super) fn index(&self, transfer: &Transfer, name: &str) -> PathBuf {
+        self.work(transfer).join("index").join(name)
     }
 
-    /// Loads the records, and removes the directories whose creation or removal was interrupted.
+    /// Loads the records, and removes what interrupted operations have left.
     pub(super) fn load(&self) -> io::Result<Vec<MoveReport>> {
+        if let Err(error) = remove(&self.volumes.join(SCRATCH)) {
+            tracing::warn!(%error, "failed to remove the scratch directories of backups");
+        }
         let mut reports = Vec::new();
         for name in names_in(&self.volumes.join(".moves"))? {
             let Ok(id) = name.parse() else { continue };
             match self.record(id)? {
-                Some((state, path)) => reports.push(MoveReport::new(serde_json::from_slice(&fs::read(path)?)?, state)),
+                Some((state, path)) => reports.push(self.report(serde_json::from_slice(&fs::read(path)?)?, state)?),
                 None => remove(&self.dir(id))?,
             }
         }
         Ok(reports)
+    }
+
+    fn report(&self, transfer: Transfer, recorded: CopyState) -> io::Result<MoveReport> {
+        let taken_at = self.taken_at(&transfer)?;
+        let is_synced = recorded == CopyState::Copying && taken_at.is_some();
+        Ok(MoveReport {
+            taken_at: taken_at.filter(|_| transfer.origin == Origin::Standby),
+            ..MoveReport::new(transfer, if is_synced { CopyState::Synced } else { recorded })
+        })
+    }
+
+    /// Returns the time of the copy that was last published, if there is one.
+    pub(super) fn taken_at(&self, transfer: &Transfer) -> io::Result<Option<Timestamp>> {
+        let text = read_if_exists(&self.complete(transfer).join(TAKEN_AT))?;
+        Ok(text.and_then(|text| text.parse().ok()).map(Timestamp))
+    }
+
+    /// Returns the volumes of the copy that was last published.
+    pub(super) fn complete_names(&self, transfer: &Transfer) -> io::Result<Vec<String>> {
+        match self.taken_at(transfer)? {
+            Some(_) => names_in(&self.complete(transfer).join("volumes")),
+            None => Ok(Vec::new()),
+        }
     }
 
     fn record(&self, id: MoveId) -> io::Result<Option<(CopyState, PathBuf)>> {
@@ -109,10 +164,21 @@ impl MoveStore {
         if !dir.try_exists()? {
             return Ok(());
         }
-        remove(&dir.join("volumes"))?;
-        remove(&dir.join("index"))?;
+        self.remove_copies(transfer)?;
         remove(&dir)?;
         sync_dir(&self.volumes.join(".moves"))
+    }
+
+    /// Removes the copies of a move, but not its record.
+    pub(super) fn remove_copies(&self, transfer: &Transfer) -> io::Result<()> {
+        let (dir, complete) = (self.dir(transfer.id), self.complete(transfer));
+        if self.taken_at(transfer)?.is_some() {
+            fs::remove_file(complete.join(TAKEN_AT))?;
+            sync_dir(&complete)?;
+        }
+        ["volumes", "index", "work", "complete"]
+            .iter()
+            .try_for_each(|name| remove(&dir.join(name)))
     }
 
     /// Returns the volumes of the transfer that exist on this node.
@@ -129,18 +195,47 @@ impl MoveStore {
     }
 
     /// Creates the directories for the copies of `names`, and removes those of other volumes.
-    pub(super) fn prepare(&self, id: MoveId, names: &[&str]) -> io::Result<()> {
-        for name in names_in(&self.dir(id).join("volumes"))? {
-            if !names.contains(&name.as_str()) {
-                remove(&self.staged(id, &name))?;
-                remove(&self.index(id, &name))?;
+    pub(super) fn prepare(&self, transfer: &Transfer, names: &[String]) -> io::Result<()> {
+        if transfer.origin == Origin::Standby {
+            // After a crash in `publish`, the disk may still have the work copy as the complete one.
+            sync_dir(&self.dir(transfer.id))?;
+        }
+        let work = self.work(transfer);
+        for name in names_in(&work.join("volumes"))? {
+            if !names.contains(&name) {
+                remove(&self.staged(transfer, &name))?;
+                remove(&self.index(transfer, &name))?;
             }
         }
-        create_dir(&self.dir(id).join("index"))?;
-        create_dir(&self.dir(id).join("volumes"))?;
+        create_dir(&work.join("index"))?;
+        create_dir(&work.join("volumes"))?;
         names
             .iter()
-            .try_for_each(|name| fs::create_dir_all(self.staged(id, name)))
+            .try_for_each(|name| fs::create_dir_all(self.staged(transfer, name)))
+    }
+
+    /// Atomically and durably makes the work copy the complete one. The previous complete copy becomes the work copy.
+    pub(super) fn publish(&self, transfer: &Transfer, taken_at: Timestamp) -> io::Result<()> {
+        self.complete_work(transfer, taken_at)?;
+        let (work, complete) = (self.work(transfer), self.complete(transfer));
+        match complete.try_exists()? {
+            true => exchange(&work, &complete)?,
+            false => rename_new(&work, &complete)?,
+        }
+        sync_dir(&self.dir(transfer.id))
+    }
+
+    fn complete_work(&self, transfer: &Transfer, taken_at: Timestamp) -> io::Result<()> {
+        let work = self.work(transfer);
+        // Opened first, because `syncfs(2)` reports the errors since then.
+        let file_system = File::open(&work)?;
+        if transfer.is_in_place() {
+            for name in names_in(&work.join("volumes"))? {
+                fs::write(self.staged(transfer, &name).join(RESTORED_BY), transfer.id.to_string())?;
+            }
+        }
+        fs::write(work.join(TAKEN_AT), taken_at.millis().to_string())?;
+        Ok(syncfs(file_system)?)
     }
 
     /// Flushes the copies and their metadata, and records that they are complete.
@@ -149,28 +244,56 @@ impl MoveStore {
         self.save(transfer, CopyState::Staged)
     }
 
-    /// Gives the copies their names. An existing volume is never replaced.
+    /// Gives the copies their names. Only a restore in place replaces an existing volume.
     pub(super) fn activate(&self, transfer: &Transfer) -> io::Result<()> {
-        let staging = self.dir(transfer.id).join("volumes");
+        let staging = self.complete(transfer).join("volumes");
         for name in names_in(&staging)? {
-            rename_new(&staging.join(&name), &self.volume(&name))?;
+            match transfer.is_in_place() && self.volume(&name).try_exists()? {
+                true => self.replace(transfer, &name, &staging)?,
+                false => rename_new(&staging.join(&name), &self.volume(&name))?,
+            }
         }
         sync_dir(&self.volumes)?;
         sync_dir(&staging)?;
         self.save(transfer, CopyState::Activated)
     }
 
+    /// Exchanges a volume with its copy in `staging`, so that its name always exists, and keeps the former data.
+    fn replace(&self, transfer: &Transfer, name: &str, staging: &Path) -> io::Result<()> {
+        let (staged, volume) = (staging.join(name), self.volume(name));
+        if read_if_exists(&volume.join(RESTORED_BY))? != Some(transfer.id.to_string()) {
+            exchange(&staged, &volume)?;
+        }
+        sync_dir(&self.volumes)?;
+        sync_dir(staging)?;
+        self.keep_as_old_copy(transfer, name, &staged)
+    }
+
+    fn keep_as_old_copy(&self, transfer: &Transfer, name: &str, dir: &Path) -> io::Result<()> {
+        futimens(File::open(dir)?, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW)?;
+        rename_new(dir, &self.volume(&old_copy_name(transfer.id, name)))
+    }
+
     /// Turns the sealed volumes into old copies.
     pub(super) fn retire(&self, transfer: &Transfer) -> io::Result<()> {
         for name in self.existing(transfer)? {
-            let (dir, now) = (self.volume(&name), TimeSpec::UTIME_NOW);
-            futimens(File::open(&dir)?, &now, &now)?;
-            rename_new(&dir, &self.volume(&old_copy_name(transfer.id, &name)))?;
+            self.keep_as_old_copy(transfer, &name, &self.volume(&name))?;
         }
         if self.volumes.try_exists()? {
             sync_dir(&self.volumes)?;
         }
         self.forget(transfer)
+    }
+
+    /// Creates an empty directory for the backup of a volume.
+    pub(super) fn create_scratch(&self, name: &str) -> io::Result<PathBuf> {
+        let dir = self.volumes.join(SCRATCH).join(name);
+        remove(&dir)?;
+        create_dir(&dir).map(|()| dir)
+    }
+
+    pub(super) fn remove_scratch(&self, name: &str) -> io::Result<()> {
+        remove(&self.volumes.join(SCRATCH).join(name))
     }
 
     /// Returns the names of the volumes, without old copies.
@@ -203,6 +326,17 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     Ok(renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE)?)
 }
 
+fn exchange(one: &Path, other: &Path) -> io::Result<()> {
+    Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
+}
+
+fn read_if_exists(path: &Path) -> io::Result<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some),
+    }
+}
+
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
@@ -215,62 +349,4 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
-    use gantry_model::NodeId;
-
-    use super::*;
-
-    fn transfer() -> Transfer {
-        Transfer {
-            id: MoveId(9),
-            source: NodeId(1),
-            target: NodeId(2),
-            names: ["a".to_string(), "b".to_string()].into(),
-            prefixes: Default::default(),
-        }
-    }
-
-    fn states(store: &MoveStore) -> Vec<CopyState> {
-        store.load().unwrap().iter().map(|report| report.state).collect()
-    }
-
-    #[test]
-    fn activation_never_replaces_a_volume_and_resumes() {
-        let (dir, transfer) = (tempfile::tempdir().unwrap(), transfer());
-        let store = MoveStore::new(dir.path());
-        store.save(&transfer, CopyState::Copying).unwrap();
-        store.prepare(transfer.id, &["a", "b"]).unwrap();
-        fs::write(store.staged(transfer.id, "b").join("file"), "moved").unwrap();
-        store.save(&transfer, CopyState::Activating).unwrap();
-        fs::create_dir(store.volume("b")).unwrap();
-        assert_eq!(
-            store.activate(&transfer).unwrap_err().kind(),
-            io::ErrorKind::AlreadyExists
-        );
-        assert_eq!(states(&store), [CopyState::Activating]);
-        fs::remove_dir(store.volume("b")).unwrap();
-        store.activate(&transfer).unwrap();
-        assert_eq!(states(&store), [CopyState::Activated]);
-        store.forget(&transfer).unwrap();
-        assert_eq!(states(&store), []);
-        assert_eq!(store.current().unwrap(), ["a", "b"]);
-        assert_eq!(fs::read_to_string(store.volume("b").join("file")).unwrap(), "moved");
-    }
-
-    #[test]
-    fn retiring_keeps_the_data_under_another_name() {
-        let (dir, transfer) = (tempfile::tempdir().unwrap(), transfer());
-        let store = MoveStore::new(dir.path());
-        for name in ["a", "other"] {
-            fs::create_dir_all(store.volume(name)).unwrap();
-        }
-        store.save(&transfer, CopyState::Offered).unwrap();
-        store.save(&transfer, CopyState::Sealed).unwrap();
-        assert_eq!(states(&store), [CopyState::Sealed]);
-        store.retire(&transfer).unwrap();
-        store.retire(&transfer).unwrap();
-        assert_eq!(states(&store), []);
-        assert_eq!(store.current().unwrap(), ["other"]);
-        assert!(store.volume(&old_copy_name(transfer.id, "a")).is_dir());
-    }
-}
+mod tests;

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use futures::{StreamExt, TryStreamExt};
-use gantry_model::volume_move::{CopyState, PROGRESS_INTERVAL, Transfer};
+use gantry_model::volume_move::{CopyState, Origin, PROGRESS_INTERVAL, Transfer};
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_proto::internal::pull_volume_request::Piece;
@@ -31,7 +31,7 @@ const REMAINDER_MAX: ByteSize = ByteSize::mib(16);
 const PASSES_MAX: usize = 8;
 
 /// How long the source may be unreachable before the move fails. It covers a restart of its agent or a reboot.
-const UNREACHABLE_MAX: DurationMs = DurationMs::secs(60);
+pub(super) const UNREACHABLE_MAX: DurationMs = DurationMs::secs(60);
 
 /// Delay between attempts to reach it.
 const RECONNECT_DELAY: DurationMs = DurationMs(250);
@@ -40,7 +40,7 @@ const RECONNECT_DELAY: DurationMs = DurationMs(250);
 const RESPONSE_TIMEOUT: DurationMs = DurationMs::secs(1800);
 
 /// One pass over all volumes of a transfer.
-struct Round<'a> {
+pub(super) struct Round<'a> {
     moves: &'a Moves,
     transfer: &'a Transfer,
     pass: Pass,
@@ -57,9 +57,19 @@ impl Moves {
         if self.state(transfer.id) != Some(CopyState::Copying) {
             self.report(transfer, Some(CopyState::Copying), None);
         }
+        self.copy_live(transfer, UNREACHABLE_MAX, cancel).await
+    }
+
+    /// Runs live passes. Each is resumed until it has made no progress for `retry_time`.
+    pub(super) async fn copy_live(
+        &self,
+        transfer: &Transfer,
+        retry_time: DurationMs,
+        cancel: &CancellationToken,
+    ) -> Result<(), ApiError> {
         let mut previous = u64::MAX;
         for _ in 0..PASSES_MAX {
-            let (_, sent) = Round::new(self, transfer, Pass::Live, cancel).run().await?;
+            let (_, sent) = Round::new(self, transfer, Pass::Live, cancel).run(retry_time).await?;
             if sent <= REMAINDER_MAX.0 || sent >= previous {
                 break;
             }
@@ -70,19 +80,85 @@ impl Moves {
 
     /// Makes the copies equal to the sealed volumes, and durable.
     pub(super) async fn finalize(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
-        let (volumes, _) = Round::new(self, transfer, Pass::Final, cancel).run().await?;
+        let (volumes, _) = Round::new(self, transfer, Pass::Final, cancel)
+            .run(UNREACHABLE_MAX)
+            .await?;
         // A container may have been creating a volume while the names were reserved.
         self.check_names(transfer).await?;
         let stage = move |store: &MoveStore, transfer: &Transfer| {
             for volume in &volumes {
-                metadata::write(&store.staged(transfer.id, &volume.name), volume)?;
+                metadata::write(&store.staged(transfer, &volume.name), volume)?;
             }
             store.stage(transfer)
         };
         self.on_disk(transfer, "complete the copy", stage).await
     }
 
-    async fn check_names(&self, transfer: &Transfer) -> Result<(), ApiError> {
+    /// Reserves the names for a standby copy or a restored backup, which is already complete and durable.
+    pub(super) async fn reserve(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
+        if self
+            .on_disk(transfer, "read the copy", MoveStore::taken_at)
+            .await?
+            .is_none()
+        {
+            return Err(conflict(transfer, "the target has no complete copy".to_string()));
+        }
+        if transfer.is_in_place() {
+            self.exclude_users(transfer, cancel).await?;
+        } else {
+            self.shared.volume_gate.set_reserved(transfer, true);
+            self.check_names(transfer).await?;
+        }
+        self.save(transfer, CopyState::Staged).await
+    }
+
+    /// Fails if the rest of the volumes would put this node under disk pressure. Records their size.
+    pub(super) async fn check_space(
+        &self,
+        transfer: &Transfer,
+        volumes: Vec<Usage>,
+        cancel: &CancellationToken,
+    ) -> Result<(), ApiError> {
+        // The figures are the source's or a repository's, and must leave room for the overhead.
+        let sum = |part: fn(&Usage) -> u64| volumes.iter().map(part).fold(0, u64::saturating_add).min(1 << 50);
+        let (bytes, inodes) = (sum(|volume| volume.bytes), sum(|volume| volume.inodes));
+        let dir = self.store.work(transfer);
+        let measure = move |control: &Control| {
+            let reserve = crate::pressure::disk_reserve_bytes(&dir);
+            let free = gantry_volume_sync::available(&dir)?.saturating_sub(Usage {
+                bytes: reserve,
+                inodes: 0,
+            });
+            gantry_volume_sync::measure(&dir, control).map(|staged| (staged, free))
+        };
+        let measured = controlled(Control::default(), cancel, measure).await;
+        let (staged, free) = measured.map_err(|error| transfer_error("copy", &error))?;
+        let needed = Usage { bytes, inodes }.with_overhead().saturating_sub(staged);
+        if !needed.fits_in(free) {
+            let reason = match needed.bytes > free.bytes {
+                true => format!(
+                    "{} required, {} available",
+                    ByteSize(needed.bytes),
+                    ByteSize(free.bytes)
+                ),
+                false => format!("{} inodes required, {} available", needed.inodes, free.inodes),
+            };
+            return Err(conflict(
+                transfer,
+                format!("not enough disk space on the target: {reason}"),
+            ));
+        }
+        // Without a notification: the next report of progress includes it.
+        self.shared.dynamic_info.send_if_modified(|info| {
+            if let Some(report) = info.volume_moves.get_mut(&transfer.id) {
+                report.total = ByteSize(bytes);
+            }
+            false
+        });
+        Ok(())
+    }
+
+    pub(super) async fn check_names(&self, transfer: &Transfer) -> Result<(), ApiError> {
         let existing = self.on_disk(transfer, "list the volumes", MoveStore::existing).await?;
         existing.first().map_or(Ok(()), |name| {
             let reason = format!("the target already has a volume {name}: remove it there with `gantry volume rm`");
@@ -92,7 +168,7 @@ impl Moves {
 }
 
 impl<'a> Round<'a> {
-    fn new(moves: &'a Moves, transfer: &'a Transfer, pass: Pass, cancel: &'a CancellationToken) -> Self {
+    pub(super) fn new(moves: &'a Moves, transfer: &'a Transfer, pass: Pass, cancel: &'a CancellationToken) -> Self {
         Self {
             moves,
             transfer,
@@ -103,7 +179,7 @@ impl<'a> Round<'a> {
     }
 
     /// Resumes the pass after interruptions. Returns the volumes, and the bytes of file data that the last attempt received.
-    async fn run(mut self) -> Result<(Vec<MovedVolume>, u64), ApiError> {
+    async fn run(mut self, retry_time: DurationMs) -> Result<(Vec<MovedVolume>, u64), ApiError> {
         let mut failing_since = None;
         loop {
             let problem = match self.attempt().await {
@@ -118,7 +194,7 @@ impl<'a> Round<'a> {
                 problem.code,
                 ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Internal
             );
-            let is_overdue = now.since(*failing_since.get_or_insert(now)) > UNREACHABLE_MAX;
+            let is_overdue = now.since(*failing_since.get_or_insert(now)) > retry_time;
             if !is_transient || is_overdue || self.cancel.is_cancelled() {
                 return Err(problem);
             }
@@ -127,7 +203,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    async fn attempt(&mut self) -> Result<(Vec<MovedVolume>, u64), ApiError> {
+    pub(super) async fn attempt(&mut self) -> Result<(Vec<MovedVolume>, u64), ApiError> {
         let request = DescribeMoveRequest {
             move_id: self.transfer.id.0,
             is_final: self.is_final(),
@@ -139,12 +215,18 @@ impl<'a> Round<'a> {
             let reason = format!("the source offers the volume {name:?}, which is not part of the move");
             return Err(conflict(self.transfer, reason));
         }
-        let prepare = move |store: &MoveStore, transfer: &Transfer| {
-            store.prepare(transfer.id, &names.iter().map(String::as_str).collect::<Vec<_>>())
-        };
+        if self.transfer.origin == Origin::Standby {
+            self.moves.check_offer(self.transfer, &names).await?;
+        }
+        let prepare = move |store: &MoveStore, transfer: &Transfer| store.prepare(transfer, &names);
         self.moves.on_disk(self.transfer, "create the copy", prepare).await?;
         if !self.is_final() {
-            self.check_space(&volumes).await?;
+            let sizes = volumes
+                .iter()
+                .map(|&MovedVolume { bytes, inodes, .. }| Usage { bytes, inodes });
+            self.moves
+                .check_space(self.transfer, sizes.collect(), self.cancel)
+                .await?;
         }
         let (mut scanned, mut sent) = (0_u64, 0_u64);
         for volume in &volumes {
@@ -166,7 +248,7 @@ impl<'a> Round<'a> {
         matches!(self.pass, Pass::Final)
     }
 
-    fn client(&self) -> Result<NodeAgentClient<Channel>, ApiError> {
+    pub(super) fn client(&self) -> Result<NodeAgentClient<Channel>, ApiError> {
         let (view, source) = (self.moves.shared.cluster_view.load(), self.transfer.source);
         let unknown = || ApiError::new(ErrorCode::Unavailable, "source", "the address of the source is unknown");
         let peer = view.peers.get(&source).ok_or_else(unknown)?;
@@ -174,7 +256,7 @@ impl<'a> Round<'a> {
         Ok(NodeAgentClient::new(self.moves.channels.channel(&address, Remote::Agent(source))).with_limits())
     }
 
-    async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ApiError> {
+    pub(super) async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ApiError> {
         let call = tokio::time::timeout(RESPONSE_TIMEOUT.to_std(), call);
         let Some(Ok(response)) = self.cancel.run_until_cancelled(call).await else {
             return Err(ApiError::new(
@@ -190,47 +272,6 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Fails if the rest of the volumes would put this node under disk pressure. Records their size.
-    async fn check_space(&self, volumes: &[MovedVolume]) -> Result<(), ApiError> {
-        // The figures are the source's, and must leave room for the overhead.
-        let sum = |part: fn(&MovedVolume) -> u64| volumes.iter().map(part).fold(0, u64::saturating_add).min(1 << 50);
-        let (bytes, inodes) = (sum(|volume| volume.bytes), sum(|volume| volume.inodes));
-        let dir = self.moves.store.dir(self.transfer.id);
-        let measure = move |control: &Control| {
-            let reserve = crate::pressure::disk_reserve_bytes(&dir);
-            let free = gantry_volume_sync::available(&dir)?.saturating_sub(Usage {
-                bytes: reserve,
-                inodes: 0,
-            });
-            gantry_volume_sync::measure(&dir, control).map(|staged| (staged, free))
-        };
-        let measured = controlled(Control::default(), self.cancel, measure).await;
-        let (staged, free) = measured.map_err(|error| transfer_error("copy", &error))?;
-        let needed = Usage { bytes, inodes }.with_overhead().saturating_sub(staged);
-        if !needed.fits_in(free) {
-            let reason = match needed.bytes > free.bytes {
-                true => format!(
-                    "{} required, {} available",
-                    ByteSize(needed.bytes),
-                    ByteSize(free.bytes)
-                ),
-                false => format!("{} inodes required, {} available", needed.inodes, free.inodes),
-            };
-            return Err(conflict(
-                self.transfer,
-                format!("not enough disk space on the target: {reason}"),
-            ));
-        }
-        // Without a notification: the next report of progress includes it.
-        self.moves.shared.dynamic_info.send_if_modified(|info| {
-            if let Some(report) = info.volume_moves.get_mut(&self.transfer.id) {
-                report.total = ByteSize(bytes);
-            }
-            false
-        });
-        Ok(())
-    }
-
     async fn pull(&self, name: &str, control: &Control) -> Result<(), ApiError> {
         let start = PullVolumeStart {
             move_id: self.transfer.id.0,
@@ -243,8 +284,8 @@ impl<'a> Round<'a> {
         let incoming = self.call(self.client()?.pull_volume(requests)).await?;
         let incoming = incoming.map_ok(|chunk| chunk.data).boxed();
         let stream = CallStream::new(incoming, outgoing, Piece::Data, self.cancel.clone());
-        let (store, id) = (&self.moves.store, self.transfer.id);
-        let (staging, index) = (store.staged(id, name).join("_data"), store.index(id, name));
+        let (store, transfer) = (&self.moves.store, self.transfer);
+        let (staging, index) = (store.staged(transfer, name).join("_data"), store.index(transfer, name));
         let receive = move |control: &Control| gantry_volume_sync::receive(stream, &staging, &index, control);
         let report = controlled(control.clone(), self.cancel, receive).await;
         let report = report.map_err(|error| transfer_error(name, &error))?;
@@ -257,13 +298,14 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Reports how far the pass has come. `before` is the size of the volumes that it has finished.
+    /// Reports how far the pass has come, unless a complete copy exists. `before` is the size of the volumes that it has finished.
     async fn report_progress(&self, before: u64, control: &Control) -> std::convert::Infallible {
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL.to_std()).await;
             let copied = ByteSize(before.saturating_add(control.progress().scanned_bytes).min(1 << 50));
             self.moves.shared.dynamic_info.send_if_modified(|info| {
                 let report = info.volume_moves.get_mut(&self.transfer.id);
+                let report = report.filter(|report| report.taken_at.is_none());
                 report.is_some_and(|report| std::mem::replace(&mut report.copied, copied) != copied)
             });
         }

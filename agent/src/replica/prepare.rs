@@ -201,12 +201,39 @@ async fn prepare_content(
     drop(config);
     warn_of_empty_mounts(shared, item, node, &missing, &mounts);
     report_volumes(shared, item, &container);
+    limit_volumes(shared, item, &container, &mounts).await;
     mounts.extend(others);
     Ok(Content {
         container,
         image,
         mounts,
     })
+}
+
+/// Sets or removes the size limits of a container's named volumes. The replica also starts if that fails.
+async fn limit_volumes(shared: &Shared, item: &ReplicaAssignment, container: &ContainerSpec, mounts: &[ReadyMount]) {
+    for name in volumes::named(Some(&item.namespace), container) {
+        let size = item.spec.volume_policy(&item.namespace, &name).and_then(|one| one.size);
+        let mount = mounts.iter().find(|one| volumes::name_of(one).as_ref() == Some(&name));
+        let reason = match mount.map(|mount| &mount.source) {
+            Some(ReadySource::Volume { path, .. }) => {
+                let (data, service) = (path.clone(), format!("{}/{}", item.namespace, item.service_name));
+                let apply = move || volumes::quota::apply(&data, &service, size.map(|size| size.0));
+                let Err(error) = crate::drivers::blocking(apply).await else {
+                    continue;
+                };
+                error.to_string()
+            }
+            _ if size.is_none() => continue,
+            _ => "it has driver options".to_string(),
+        };
+        let message = match size {
+            Some(size) => format!("the size of volume {name}, {size}, is reserved but not enforced: {reason}"),
+            None => format!("volume {name} keeps its size limit: {reason}"),
+        };
+        tracing::warn!(replica = %item.id, "{message}");
+        shared.outbox.warn(item.id, message);
+    }
 }
 
 fn covers(mounts: &[ReadyMount], target: &str) -> bool {

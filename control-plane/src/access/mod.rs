@@ -14,6 +14,7 @@ mod requests;
 mod scrape;
 mod summaries;
 mod table;
+mod volumes;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};

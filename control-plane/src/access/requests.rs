@@ -80,18 +80,18 @@ impl Requirement {
             .chain(needed.map(move |one| (acting, one)))
     }
 
-    fn new(verb: &str, resource: &str, scope: Scope) -> Self {
+    pub fn new(verb: &str, resource: &str, scope: Scope) -> Self {
         Self::of(Attributes::new(verb, resource, scope))
     }
 
-    fn add(&mut self, verb: &str, resource: &str, scope: Scope) {
+    pub fn add(&mut self, verb: &str, resource: &str, scope: Scope) {
         let permission = Attributes::new(verb, resource, scope);
         if self.permissions.last() != Some(&permission) {
             self.permissions.push(permission);
         }
     }
 
-    fn targeting(mut self, target: &str) -> Self {
+    pub fn targeting(mut self, target: &str) -> Self {
         self.target = target.to_string();
         self
     }
@@ -223,23 +223,6 @@ pub fn delete(message: Bytes, _: &Identity) -> Derived {
         requirement.add(CREATE, NODES_PROXY, Scope::Cluster);
     }
     Ok(requirement.targeting(&request.services.join(",")))
-}
-
-pub fn move_volume(message: Bytes, _: &Identity) -> Derived {
-    let request: api::MoveVolumeRequest = decode(message)?;
-    Ok(on_volume_move(&request.namespace, &request.volume))
-}
-
-pub fn cancel_volume_move(message: Bytes, _: &Identity) -> Derived {
-    let request: api::CancelVolumeMoveRequest = decode(message)?;
-    Ok(on_volume_move(&request.namespace, &request.volume))
-}
-
-/// The permission is cluster-wide, because a move restarts every service that shares the volume, in any namespace.
-fn on_volume_move(namespace: &str, volume: &str) -> Requirement {
-    let (namespace, volume) = qualify(namespace, volume);
-    let target = format!("{namespace}/{volume}");
-    Requirement::new(UPDATE, Kind::Volume.plural(), Scope::Cluster).targeting(target.trim_start_matches('/'))
 }
 
 pub fn suspend_services(message: Bytes, _: &Identity) -> Derived {

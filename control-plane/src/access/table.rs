@@ -18,6 +18,7 @@ use super::identity::Identity;
 use super::replicas;
 use super::requests::{self, Requirement};
 use super::summaries;
+use super::volumes;
 
 /// Derives the requirement of a call from its first message.
 pub type Derive = fn(Bytes, &Identity) -> Result<Requirement, ApiError>;
@@ -147,9 +148,13 @@ fn cluster(name: &str) -> Option<Method> {
         "ControlCronJob" => write(requests::control_cron_job),
         "Explain" => read(requests::explain),
         "UpdateNode" => cluster_write(UPDATE, NODES),
-        "MoveVolume" => write(requests::move_volume),
-        "CancelVolumeMove" => write(requests::cancel_volume_move),
+        "MoveVolume" => write(volumes::move_volume),
+        "CancelVolumeMove" => write(volumes::cancel_volume_move),
         "GetVolumeMove" => unary(Rule::Fixed(GET, Kind::Volume.plural(), Scope::Cluster), Audit::Read),
+        "BackUpVolume" => stream(Rule::ByRequest(volumes::back_up_volume), Audit::Before),
+        "ListVolumeSnapshots" => read(volumes::list_volume_snapshots),
+        "RestoreVolume" => write(volumes::restore_volume),
+        "PromoteVolume" => write(volumes::promote_volume),
         "RemoveNode" => cluster_write(DELETE, NODES),
         "ClusterStatus" | "GetClusterConfig" => unary(Rule::Fixed(GET, CLUSTER, Scope::Shared), Audit::Read),
         "UpdateCluster" => cluster_write(UPDATE, CLUSTER),

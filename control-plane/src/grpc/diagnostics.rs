@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
+use gantry_model::Timestamp;
 use gantry_model::object::{Node, NodeStatus, Replica, Service};
 use gantry_model::phase::Phase;
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
     DiagnoseReply, DiagnoseRequest, Empty, GetFindingsReply, GetFindingsRequest, MemberProbe, MemberReport,
-    ReplicaDiagnosis, ServiceDiagnosis,
+    ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Member;
@@ -28,6 +29,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::{members, wire};
 use crate::context::Context;
+use crate::volume_backups;
 
 /// Timeout of one probe. An agent's own connection attempts are part of it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +43,7 @@ const PROBES_MAX: usize = 128;
 /// Maximum size of an agent's report, which is usually a few KiB. The reply holds those of all nodes.
 const REPORT_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of services, and of replicas, in a reply.
+/// Maximum number of services, of replicas and of volumes in a reply.
 const WORKLOADS_MAX: usize = 1000;
 
 /// The diagnostics of one server.
@@ -79,6 +81,9 @@ impl DiagnosticsService {
         }
         let state = context.raft.state();
         reply.last_backup_at_ms = state.last_backup_at().map(|at| at.0);
+        if request.servers {
+            reply.volumes = volumes(&state, context.env.now());
+        }
         if request.workloads {
             (reply.services, reply.replicas) = workloads(&state);
         }
@@ -191,6 +196,16 @@ fn workloads(state: &State) -> (Vec<ServiceDiagnosis>, Vec<ReplicaDiagnosis>) {
         services.map(|one| describe_service(state, one)).collect(),
         replicas.map(describe_replica).collect(),
     )
+}
+
+fn volumes(state: &State, now: Timestamp) -> Vec<VolumeDiagnosis> {
+    let protected = volume_backups::protected(state, now).into_iter().take(WORKLOADS_MAX);
+    let described = protected.map(|(record, protection)| VolumeDiagnosis {
+        name: format!("{}/{}", record.user.namespace, record.name),
+        protection: Some(protection),
+        has_standby_failure: state.standby_of(&record.key).is_some_and(|one| one.failure.is_some()),
+    });
+    described.collect()
 }
 
 fn describe_service(state: &State, service: &Service) -> ServiceDiagnosis {

@@ -39,6 +39,7 @@ mod usage;
 mod users;
 mod version;
 mod views;
+mod volume_backups;
 mod volume_moves;
 mod wire;
 

@@ -10,6 +10,7 @@ use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Precondition, State, Transa
 use crate::context::Context;
 use crate::find;
 use crate::identities;
+use crate::volume_backups;
 use gantry_leader::admission::Decision;
 
 /// Sets a node's availability and labels, and returns the updated node.
@@ -155,5 +156,23 @@ fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) ->
         return Ok(Some(NewEvent::new(object, EVENT_WARNING, format!("abandoned {list}"))));
     }
     let hint = "move its volumes with `gantry node drain`, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory";
+    let hint =
+        recovery_hint(state, node).map_or_else(|| hint.to_string(), |first| format!("{first}; otherwise {hint}"));
     Err(ApiError::new(ErrorCode::Conflict, object, format!("removing it would abandon {list}")).hint(hint))
+}
+
+/// Names the commands that can recover the volumes of a lost node.
+fn recovery_hint(state: &State, node: &Node) -> Option<String> {
+    let volumes = state.volumes_pinned_to(node.id);
+    let volumes: Vec<_> = volumes
+        .filter_map(|record| volume_backups::protection(state, record))
+        .collect();
+    let has_standby = volumes.iter().any(|one| one.standby_taken_at_ms.is_some());
+    let has_backup = volumes.iter().any(|one| one.has_backup_policy);
+    let commands = [
+        has_standby.then_some("`gantry volume promote NAME` to use a standby copy"),
+        has_backup.then_some("`gantry volume restore NAME` to use a backup"),
+    ];
+    let commands: Vec<&str> = commands.into_iter().flatten().collect();
+    (!commands.is_empty()).then(|| format!("if the node is lost, first run {}", commands.join(" or ")))
 }

@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::proxy::ResponseStream;
 use super::{
     actions, applications, deletion, events, explain, lists, logs, members, nodes, plan, proxy, removal, settings,
-    suspension, tags, tokens, volume_moves, wire,
+    suspension, tags, tokens, volume_backups, volume_moves, wire,
 };
 use crate::call::Call;
 use crate::context::{Context, Cost};
@@ -365,6 +365,25 @@ impl Cluster for ClusterService {
         let id = gantry_model::MoveId::from_proto(request.into_inner().id);
         let id = id.map_err(|error| to_status(error.within("id").into()))?;
         wire::respond(volume_moves::get(&self.context, id).await)
+    }
+
+    async fn back_up_volume(&self, request: Request<api::VolumeBackupRequest>) -> RpcResult<api::VolumeBackupReply> {
+        wire::respond(volume_backups::back_up(&self.context, request.get_ref()).await)
+    }
+
+    async fn list_volume_snapshots(
+        &self,
+        request: Request<api::VolumeBackupRequest>,
+    ) -> RpcResult<api::VolumeSnapshots> {
+        wire::respond(volume_backups::list(&self.context, request.get_ref()).await)
+    }
+
+    async fn restore_volume(&self, request: Request<api::RestoreVolumeRequest>) -> RpcResult<api::RestoreVolumeReply> {
+        wire::respond(volume_backups::restore(&self.context, request.get_ref()).await)
+    }
+
+    async fn promote_volume(&self, request: Request<api::PromoteVolumeRequest>) -> RpcResult<api::VolumeMoveReply> {
+        wire::respond(volume_backups::promote(&self.context, request.get_ref()).await)
     }
 
     async fn cluster_status(&self, request: Request<Empty>) -> RpcResult<ClusterStatusReply> {

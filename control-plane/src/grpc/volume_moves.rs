@@ -69,8 +69,10 @@ pub async fn get(context: &Context, id: MoveId) -> Result<api::VolumeMoveReply, 
 
 fn reply(state: &State, one: &VolumeMove) -> api::VolumeMoveReply {
     let (copied, total) = state.move_progress(one);
+    let mut message: api::VolumeMove = one.to_proto();
+    message.taken_at_ms = one.taken_at.or_else(|| state.standby_taken_at(one)).map(|at| at.0);
     api::VolumeMoveReply {
-        volume_move: Some(one.to_proto()),
+        volume_move: Some(message),
         source: node_name(state, one.transfer.source),
         target: node_name(state, one.transfer.target),
         copied_bytes: copied.0,
@@ -117,7 +119,7 @@ fn unique_name(record: &VolumeRecord) -> String {
 }
 
 /// Finds a volume by its name on the node, by that name without its namespace, or by the name of its resource.
-fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a VolumeRecord, ApiError> {
+pub(super) fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a VolumeRecord, ApiError> {
     let (namespace, name) = find::qualify(namespace, name);
     let is_named = |record: &&VolumeRecord| match record.kind {
         LocalKind::Bind => false,

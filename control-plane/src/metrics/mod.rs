@@ -1,11 +1,12 @@
 //! `/metrics` and the service discovery of a server. See `docs/operations/monitoring.md`.
 //!
-//! **Invariant:** a scrape needs no quorum and visits no replica. It reads counters, and the records of services and nodes.
-//! **Invariant:** only the leader exports a series per service, node or secret, so that each exists once.
+//! **Invariant:** a scrape needs no quorum and visits no replica. It reads counters, and the records of services, nodes and volumes.
+//! **Invariant:** only the leader exports a series per service, node, volume or secret, so that each exists once.
 
 mod cluster;
 mod discovery;
 mod raft;
+mod volumes;
 mod workloads;
 
 use std::path::PathBuf;
@@ -117,6 +118,7 @@ impl Exporter {
         }
         if is_leader {
             workloads::describe(&mut scrape, &state, visibility);
+            volumes::describe(&mut scrape, &state, visibility, context.env.now());
         }
         scrape
     }

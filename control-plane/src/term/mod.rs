@@ -13,6 +13,7 @@ mod servers;
 mod standby;
 mod tunnels;
 mod usage;
+mod volume_backups;
 mod volumes;
 
 pub use certificates::renew_certificates;
@@ -25,4 +26,5 @@ pub use pulls::pull_images;
 pub use servers::publish_servers;
 pub use standby::Standby;
 pub use tunnels::rotate_tunnel_keys;
+pub use volume_backups::back_up_volumes;
 pub use volumes::remove_volumes;

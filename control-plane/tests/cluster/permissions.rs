@@ -364,7 +364,8 @@ fn workloads(table: &mut Table) {
         });
         table.add("FindReplicas", viewers, find);
         // The requests of these methods start with the same two fields.
-        let methods = "ScaleService UpdateService RollbackService RestartService ControlRollout ControlCronJob";
+        let methods = "ScaleService UpdateService RollbackService RestartService ControlRollout ControlCronJob \
+            BackUpVolume ListVolumeSnapshots";
         table.add(
             methods,
             editors,
@@ -441,7 +442,8 @@ fn administration(table: &mut Table) {
         CLUSTER_VIEWERS,
         message!(api::GetVolumeMoveRequest { id: MISSING }),
     );
-    let methods = "MoveVolume CancelVolumeMove UpdateNode RemoveNode RevokeTokens RevokeRegistryToken RevokeIdentity";
+    let methods = "MoveVolume CancelVolumeMove RestoreVolume PromoteVolume UpdateNode RemoveNode RevokeTokens \
+        RevokeRegistryToken RevokeIdentity";
     table.add(methods, CLUSTER_ADMINS, message!(api::VolumeRequest { name: MISSING }));
 }
 
@@ -522,7 +524,8 @@ fn nodes(table: &mut Table) {
     table.add_empty("Check Plan Apply", AUTHENTICATED);
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
-        RetainBlob PutManifest PinImage UnpinImage Diagnose SumUsage GetCurrentUsage DescribeMove PullVolume";
+        RetainBlob PutManifest PinImage UnpinImage Diagnose SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
+        BackUpVolume ListSnapshots PrepareRestore";
     table.add_empty(methods, NONE);
 }
 

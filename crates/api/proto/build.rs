@@ -39,7 +39,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let builder = tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        .skip_debug([".gantry.api.v1.Secret"]);
+        .skip_debug([".gantry.api.v1.Secret", ".gantry.internal.v1.RepositoryCredentials"]);
     builder.compile_fds(with_lazy_fields_as_bytes(descriptors))?;
     Ok(())
 }

@@ -1,8 +1,10 @@
 //! Volumes move to another node with their replicas, and no acknowledged write is lost.
 
+mod backups;
 mod contents;
 mod full_disks;
 mod postgres;
+mod standby;
 
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -32,7 +34,7 @@ volumes: { data: {} }
 
 const FILL: &str = "cd /data; dd if=/dev/urandom of=large bs=1M count=6; ln large link; ln -s /etc/passwd symlink; \
                     chown 1000:1001 large .; chmod 2750 .; echo kept > /private/file";
-const DESCRIBE: &str = "cd /data; stat -c '%n %u %g %a %h' . large link symlink; md5sum large /private/file";
+const DESCRIBE: &str = "cd /data; stat -c '%n %u %g %a' . large symlink; stat -c %h link; md5sum large /private/file";
 
 /// A cluster with a filled volume on `h2`, and a client that writes to it.
 struct Shop {

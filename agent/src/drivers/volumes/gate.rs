@@ -1,6 +1,9 @@
-//! Keeps containers and users away from volumes that are sealed, still arriving, or left behind by a move.
+//! Keeps containers and users away from volumes that are sealed, still arriving, or left behind by a move. Cancels the backup of a
+//! volume that is sealed or removed.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use gantry_lifecycle::Failure;
 use gantry_model::MoveId;
@@ -15,22 +18,47 @@ const NAME_BYTES_MAX: usize = 255;
 
 /// The volume names that moves have reserved on this node. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct MoveGate(watch::Sender<BTreeMap<MoveId, Transfer>>);
+pub struct MoveGate {
+    reserved: watch::Sender<BTreeMap<MoveId, Transfer>>,
+    activities: Arc<Mutex<Vec<Weak<Activity>>>>,
+}
+
+/// The backup or the removal of a volume, which lasts until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Activity {
+    volume: String,
+    /// Set if the volume is reserved or has another activity. Only a backup stops because of it.
+    pub(crate) is_cancelled: AtomicBool,
+}
 
 impl MoveGate {
     /// Reserves or releases the names of a transfer.
     pub(crate) fn set_reserved(&self, transfer: &Transfer, is_reserved: bool) {
-        self.0.send_if_modified(|reserved| match is_reserved {
+        self.reserved.send_if_modified(|reserved| match is_reserved {
             true => reserved.insert(transfer.id, transfer.clone()).is_none(),
             false => reserved.remove(&transfer.id).is_some(),
         });
+        let activities = self.activities.lock().unwrap_or_else(PoisonError::into_inner);
+        cancel(&activities, |volume| is_reserved && transfer.includes(volume));
+    }
+
+    /// Registers a backup or a removal. It and any other activity of the volume cancel each other.
+    pub(crate) fn begin(&self, volume: &str) -> Arc<Activity> {
+        let mut activities = self.activities.lock().unwrap_or_else(PoisonError::into_inner);
+        activities.retain(|one| one.strong_count() > 0);
+        let activity = Arc::new(Activity {
+            volume: volume.to_string(),
+            is_cancelled: cancel(&activities, |other| other == volume).into(),
+        });
+        activities.push(Arc::downgrade(&activity));
+        activity
     }
 
     /// Fails if the volume must not be created, mounted or changed.
     pub(crate) fn check(&self, name: &str) -> Result<(), Failure> {
         if let Some(original) = original_name(name) {
             return Err(Failure {
-                reason: format!("{name} is an old copy of volume {original}, which has moved to another node"),
+                reason: format!("{name} is an old copy of volume {original}, which was moved or restored"),
                 retryable: false,
             });
         }
@@ -39,7 +67,7 @@ impl MoveGate {
 
     /// Fails if a move has reserved the name.
     pub(crate) fn check_unreserved(&self, name: &str) -> Result<(), Failure> {
-        match self.0.borrow().values().any(|transfer| transfer.includes(name)) {
+        match self.reserved.borrow().values().any(|transfer| transfer.includes(name)) {
             true => Err(Failure {
                 reason: format!("volume {name} is moving between nodes: wait for the move, or cancel it"),
                 retryable: true,
@@ -51,10 +79,24 @@ impl MoveGate {
     /// Waits until none of the names is reserved. The prefix of a slot stands for its anonymous volumes.
     pub(crate) async fn wait_for(&self, names: &[String]) {
         let is_needed = |transfer: &Transfer| names.iter().any(|name| transfer.includes(name));
-        let mut reserved = self.0.subscribe();
+        let mut reserved = self.reserved.subscribe();
         // The sender is `self`, so the channel stays open.
         drop(reserved.wait_for(|reserved| !reserved.values().any(is_needed)).await);
     }
+}
+
+/// Cancels the activities of the selected volumes, and returns whether there were any.
+fn cancel(activities: &[Weak<Activity>], is_selected: impl Fn(&str) -> bool) -> bool {
+    let mut has_any = false;
+    for activity in activities
+        .iter()
+        .filter_map(Weak::upgrade)
+        .filter(|one| is_selected(&one.volume))
+    {
+        activity.is_cancelled.store(true, Ordering::SeqCst);
+        has_any = true;
+    }
+    has_any
 }
 
 /// Returns the name under which the source keeps its copy of a volume that has moved.

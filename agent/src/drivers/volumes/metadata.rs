@@ -40,12 +40,31 @@ pub(crate) fn read(dir: &Path, name: String) -> io::Result<MovedVolume> {
 /// Writes the metadata of a complete copy, and marks it as the most recently used volume of its name. The caller flushes it.
 pub(crate) fn write(dir: &Path, volume: &MovedVolume) -> io::Result<()> {
     for file in MOVED_FILES {
-        if let Some(content) = volume.files.get(file) {
-            fs::write(dir.join(file), content)?;
+        match volume.files.get(file) {
+            Some(content) => fs::write(dir.join(file), content)?,
+            // An earlier standby copy may have had it.
+            None if dir.join(file).try_exists()? => fs::remove_file(dir.join(file))?,
+            None => {}
         }
     }
     fs::write(dir.join(USED), "null")?;
     shipped::adopt(dir, &volume.name, &volume.purpose)
+}
+
+/// Reads the labels of the volume in `dir`, which are all the metadata that a backup needs. Owners are stored as containers see them.
+pub(crate) fn labels(dir: &Path) -> io::Result<BTreeMap<String, String>> {
+    match fs::read(dir.join(LABELS)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+        text => Ok(serde_json::from_slice(&text?).unwrap_or_default()),
+    }
+}
+
+/// Like [`write`], for a volume that is restored from a backup.
+pub(crate) fn write_restored(dir: &Path, labels: &BTreeMap<String, String>) -> io::Result<()> {
+    if !labels.is_empty() {
+        fs::write(dir.join(LABELS), serde_json::to_vec(labels)?)?;
+    }
+    fs::write(dir.join(USED), "null")
 }
 
 /// Returns when the old copy in `dir` is removed.

@@ -3,6 +3,7 @@
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{Kind, Spec};
 use gantry_model::spec::LocalKind;
+use gantry_model::volume_move::Origin;
 use gantry_model::{ApiError, NodeId};
 use gantry_proto::Convert;
 use gantry_proto::api::SummaryCondition::{Degraded, Failed, Healthy, Inactive, Progressing};
@@ -12,6 +13,7 @@ use gantry_state::State;
 use super::reader::Reader;
 use super::status::{Status, problems_first};
 use super::window::{Window, count};
+use crate::volume_backups;
 
 /// The number of volumes in the detail of a node.
 const ON_NODE_MAX: usize = 200;
@@ -55,13 +57,20 @@ fn select<'a>(
 }
 
 fn status<'a>(state: &State, record: &'a VolumeRecord) -> Status<'a> {
+    let current = state.move_of(&record.key).filter(|one| !one.phase.has_outcome());
     if record.deleted_at.is_some() {
         Status::new(Progressing, "deleting", "its node has yet to remove the data")
     } else if let Some(reason) = &record.lost {
         Status::new(Failed, "lost", reason.as_str())
+    } else if let Some(current) = current.filter(|one| one.transfer.origin != Origin::Source) {
+        Status::new(
+            Progressing,
+            "restoring",
+            gantry_reconcile::moves::describe(state, current),
+        )
     } else if !state.is_ready(record.node) {
         Status::new(Degraded, "unreachable", "its node is down")
-    } else if let Some(current) = state.move_of(&record.key).filter(|one| !one.phase.has_outcome()) {
+    } else if let Some(current) = current {
         Status::new(Progressing, "moving", gantry_reconcile::moves::describe(state, current))
     } else if state.service_named(&record.user.namespace, &record.user.name).is_none() {
         Status::new(Inactive, "retained", "the service that used it last was deleted")
@@ -79,6 +88,12 @@ fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<
     let Spec::Volume(volume) = &resource.spec else {
         return None;
     };
+    let policies = state.volume_policies(record).into_iter();
+    let limits = policies.filter_map(|(_, policy)| policy.size);
+    let backup_failure = record.backup.as_ref().and_then(|backup| backup.failure.clone());
+    let standby_failure = state
+        .standby_of(&record.key)
+        .and_then(|standby| standby.failure.clone());
     Some(VolumeSummary {
         namespace: record.user.namespace.to_string(),
         name: resource.metadata.name.to_string(),
@@ -86,5 +101,9 @@ fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<
         node: node_name(state, record).to_string(),
         status: Some(status.message()),
         size_bytes: state.volume_size(record).map(|size| size.0),
+        size_limit_bytes: limits.max().map(|size| size.0),
+        protection: volume_backups::protection(state, record),
+        backup_failure: backup_failure.unwrap_or_default(),
+        standby_failure: standby_failure.unwrap_or_default(),
     })
 }

@@ -54,6 +54,8 @@ pub mod resource {
     pub const SERVICES: &str = "services";
     /// The replica count of a service.
     pub const SERVICES_SCALE: &str = "services/scale";
+    /// The backups of a volume.
+    pub const VOLUMES_SNAPSHOTS: &str = "volumes/snapshots";
     /// Replicas.
     pub const REPLICAS: &str = "replicas";
     /// The logs of replicas.
@@ -111,6 +113,7 @@ pub mod resource {
     pub const ALL: &[&str] = &[
         SERVICES,
         SERVICES_SCALE,
+        VOLUMES_SNAPSHOTS,
         REPLICAS,
         REPLICAS_LOG,
         REPLICAS_EXEC,

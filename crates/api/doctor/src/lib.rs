@@ -13,9 +13,11 @@ mod network;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 pub use findings::{Check, Finding, Status, render};
 pub use survey::{ServerView, Survey};
+pub use volumes::VolumeProblem;
 
 /// Returns the checks, with causes before their effects.
 #[must_use]
@@ -32,5 +34,6 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         network::mtu(survey),
         network::firewall(survey),
         members::backup(survey),
+        volumes::volumes(survey),
     ]
 }

@@ -4,7 +4,7 @@ use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_proto::api::degraded_path::Transport;
 use gantry_proto::api::{
     ClusterStatusReply, DegradedPath, DiagnoseReply, FailedConnection, FileSystemSpace, MemberProbe, MemberReport,
-    ServerStatus,
+    ServerStatus, VolumeDiagnosis, VolumeProtection,
 };
 
 use super::findings::{Status, render};
@@ -197,4 +197,30 @@ fn the_wire_form_keeps_errors_and_counts_the_findings_that_it_omits() {
     let sent = gantry_proto::api::DoctorCheck::from(check);
     assert_eq!((sent.findings.len(), sent.findings_omitted), (20, 11));
     assert_eq!(sent.findings[0].object, "node beta");
+}
+
+#[test]
+fn a_volume_needs_its_backups_and_a_recent_standby_copy() {
+    let with = |change: fn(&mut VolumeProtection)| {
+        let mut protection = VolumeProtection {
+            has_backup_policy: true,
+            has_standby_policy: true,
+            standby_node: "beta".to_string(),
+            standby_taken_at_ms: Some(NOW_MS - 150_000),
+            standby_every_ms: 30_000,
+            ..VolumeProtection::default()
+        };
+        change(&mut protection);
+        after(|reply| {
+            reply.volumes.push(VolumeDiagnosis {
+                protection: Some(protection),
+                ..VolumeDiagnosis::default()
+            });
+        })
+    };
+    assert_eq!(with(|_| {}), "");
+    assert_eq!(with(|one| one.backup_failed_at_ms = Some(NOW_MS)), "volumes warning");
+    assert_eq!(with(|one| one.is_backup_overdue = true), "volumes warning");
+    assert_eq!(with(|one| one.standby_taken_at_ms = None), "volumes warning");
+    assert_eq!(with(|one| one.standby_every_ms = 29_000), "volumes warning");
 }

@@ -14,11 +14,13 @@ use gantry_pki::{CaDigest, certificate_der};
 use gantry_proto::api::backups_client::BackupsClient;
 use gantry_proto::api::{BackupSummary, ConfirmBackupRequest, CreateBackupRequest, Empty};
 use gantry_rpc::BearerChannel;
-use serde_json::json;
+use gantry_volume_backup::Location;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::daemon;
 use super::server::AdvertisedFile;
+use super::volume::short_id;
+use super::{backup_repository, daemon};
 use crate::args::Global;
 use crate::failure::{Outcome, file_error};
 use crate::output::{self, age};
@@ -30,7 +32,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     /// File to write; an existing one is replaced only by a complete backup
-    file: PathBuf,
+    #[arg(required_unless_present = "to")]
+    file: Option<PathBuf>,
+    /// Save to this restic repository instead: /DIRECTORY or s3:URL/BUCKET, with RESTIC_PASSWORD and AWS_* in the environment
+    #[arg(long, value_name = "REPOSITORY", conflicts_with = "file")]
+    to: Option<Location>,
     /// Encrypt to this public key from age-keygen; may be repeated
     #[arg(long, value_name = "KEY", conflicts_with = "passphrase_file")]
     recipient: Vec<Recipient>,
@@ -43,7 +49,14 @@ pub struct BackupArgs {
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     /// Backup file
-    file: PathBuf,
+    #[arg(required_unless_present = "from")]
+    file: Option<PathBuf>,
+    /// Read from this restic repository instead, as for `cluster backup --to`
+    #[arg(long, value_name = "REPOSITORY", conflicts_with = "file")]
+    from: Option<Location>,
+    /// Snapshot ID in that repository [default: the latest]
+    #[arg(long, value_name = "ID", requires = "from", conflicts_with = "file")]
+    snapshot: Option<String>,
     /// Server data directory, which must not contain a server
     #[arg(long, value_name = "DIR", default_value = daemon::SERVER_DIR)]
     data_dir: PathBuf,
@@ -68,14 +81,15 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
         Some(passphrase) => Some(Encryption::Passphrase(passphrase)),
         None => (!args.recipient.is_empty()).then_some(Encryption::Recipients(&args.recipient)),
     };
-    check_target(&args.file, args.passphrase_file.as_deref())?;
+    if let Some(file) = &args.file {
+        check_target(file, args.passphrase_file.as_deref())?;
+    }
     let mut backups = connect(&Client::open(global).await?).await?;
     let (mut file, summary) = download(&mut backups, encryption.is_some()).await?;
     if let Some(encryption) = encryption {
         file = encrypt(&file, encryption)?;
     }
-    let written = write_atomic(&args.file, &file, WriteOptions::PRIVATE);
-    written.map_err(|error| file_error("be written", &args.file, &error))?;
+    let (name, place, mut json) = store(args, &file).await?;
     let confirmation = ConfirmBackupRequest {
         taken_at_ms: summary.taken_at_ms,
     };
@@ -88,6 +102,10 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
     let protection = match (is_encrypted(&file), encryption) {
         (true, Some(_)) => "encrypted",
         (true, None) => "encrypted with the unlock key",
+        (false, _) if args.to.is_some() => {
+            output::note("the repository's password now gives access to the CA key and all secrets; see --recipient");
+            "encrypted with the repository's password"
+        }
         (false, _) => {
             output::note(
                 "warning: the backup holds the CA key and all secrets; encrypt it with --recipient or --passphrase-file",
@@ -95,18 +113,28 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
             "not encrypted"
         }
     };
-    let (path, revision) = (args.file.display().to_string(), summary.revision);
-    let json = json!({
-        "file": path, "bytes": file.len(), "revision": revision, "taken_at": summary.taken_at_ms,
-        "encrypted": is_encrypted(&file),
-    });
-    output::object(global.output, &path, &json, || {
-        format!(
-            "Saved revision {revision} to {path}: {} bytes, {protection}.\n",
-            file.len()
-        )
-    })?;
-    Ok(())
+    let (bytes, revision) = (file.len(), summary.revision);
+    (json["bytes"], json["revision"]) = (json!(bytes), json!(revision));
+    (json["taken_at"], json["encrypted"]) = (
+        json!(summary.taken_at_ms),
+        json!(is_encrypted(&file) || args.to.is_some()),
+    );
+    let text = || format!("Saved revision {revision} to {place}: {bytes} bytes, {protection}.\n");
+    Ok(output::object(global.output, &name, &json, text)?)
+}
+
+/// Writes a backup to its file or repository. Returns its name, and where it is as text and as JSON.
+async fn store(args: &BackupArgs, file: &[u8]) -> Result<(String, String, Value), ApiError> {
+    if let Some(location) = &args.to {
+        let id = backup_repository::save(location, file.to_vec()).await?;
+        let place = format!("snapshot {} in {location}", short_id(&id));
+        let json = json!({ "repository": location.to_string(), "snapshot": id });
+        return Ok((id, place, json));
+    }
+    let path = args.file.clone().unwrap_or_default();
+    write_atomic(&path, file, WriteOptions::PRIVATE).map_err(|error| file_error("be written", &path, &error))?;
+    let path = path.display().to_string();
+    Ok((path.clone(), path.clone(), json!({ "file": path })))
 }
 
 /// Fails unless the backup can be written to `file` and read again.
@@ -152,7 +180,7 @@ async fn download(
 /// Writes a backup to a new data directory, and saves an admin context for the restored cluster.
 pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     let versions = gantry_rpc::supported_versions()?;
-    let backup = Backup::decode(&read_backup(&args)?, versions)?;
+    let backup = Backup::decode(&read_backup(&args).await?, versions)?;
     let cluster = backup.state.cluster().cloned();
     let cluster = cluster.ok_or_else(|| ApiError::new(ErrorCode::Invalid, "backup", "contains no cluster"))?;
     let (state, name) = (&backup.state, cluster.name);
@@ -225,9 +253,15 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
 }
 
 /// Returns the content of the backup file, decrypted.
-fn read_backup(args: &RestoreArgs) -> Result<Vec<u8>, ApiError> {
-    let file = fs::read(&args.file).map_err(|error| file_error("be read", &args.file, &error))?;
-    let object = args.file.display().to_string();
+async fn read_backup(args: &RestoreArgs) -> Result<Vec<u8>, ApiError> {
+    let (file, object) = if let Some(location) = &args.from {
+        let file = backup_repository::load(location, args.snapshot.as_deref()).await?;
+        (file, format!("backup in {location}"))
+    } else {
+        let path = args.file.clone().unwrap_or_default();
+        let file = fs::read(&path).map_err(|error| file_error("be read", &path, &error))?;
+        (file, path.display().to_string())
+    };
     match (&args.key_file, is_encrypted(&file)) {
         (Some(key_file), true) => decrypt(&file, &read_secret(key_file)?),
         (None, false) => Ok(file),

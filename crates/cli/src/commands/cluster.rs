@@ -42,7 +42,7 @@ pub enum Command {
     Update(UpdateArgs),
     /// Upgrade all servers and then all agents, one at a time
     Upgrade(super::upgrade::UpgradeArgs),
-    /// Save the cluster's state to a file
+    /// Save the cluster's state to a file or a restic repository
     Backup(backup::BackupArgs),
     /// Create the first server of a lost cluster from a backup
     Restore(backup::RestoreArgs),

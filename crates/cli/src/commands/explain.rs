@@ -131,6 +131,7 @@ mod tests {
                 node: "alpha".to_string(),
                 rejection: "is drained".to_string(),
             }],
+            ..ExplainReply::default()
         };
         let expected = "replica shop/web.2: pending: no suitable node\n  - 2 nodes lack memory\n  alpha: is drained\nhelp: add a node\n";
         assert_eq!(text(&reply, false), expected);

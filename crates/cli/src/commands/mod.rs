@@ -5,6 +5,7 @@ pub mod apply;
 pub mod audit;
 pub mod auth;
 mod backup;
+mod backup_repository;
 pub mod build;
 mod ca;
 pub mod check;

@@ -1,5 +1,6 @@
 //! `gantry volume`: manages volumes.
 
+mod backups;
 mod list;
 mod relocate;
 
@@ -18,6 +19,7 @@ use gantry_proto::api::{
 };
 use serde_json::{Value, json};
 
+pub use self::backups::short_id;
 use super::container::{NodeArgs, confirm, for_each_container, inspect_each, labels, name_line};
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
@@ -38,6 +40,14 @@ pub enum Command {
     Inspect(NamesArgs),
     /// Move a volume and the replicas that use it to another node
     Move(relocate::MoveArgs),
+    /// Back up a volume now, as its backup policy specifies
+    Backup(backups::VolumeArgs),
+    /// List the backups of a volume
+    Snapshots(backups::VolumeArgs),
+    /// Replace a volume with one of its backups, and restart its replicas
+    Restore(backups::RestoreArgs),
+    /// Replace the volume of a lost node with its standby copy
+    Promote(backups::ReplaceArgs),
     /// Remove one or more volumes and their data
     Rm(RemoveArgs),
     /// Remove unused volumes
@@ -111,6 +121,10 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         Command::Create(args) => create(global, args).await,
         Command::Inspect(args) => inspect(global, args).await,
         Command::Move(args) => relocate::run(global, args).await,
+        Command::Backup(args) => backups::back_up(global, args).await,
+        Command::Snapshots(args) => backups::list(global, args).await,
+        Command::Restore(args) => backups::restore(global, args).await,
+        Command::Promote(args) => backups::promote(global, args).await,
         Command::Rm(args) => remove(global, args).await,
         Command::Prune(args) => prune(global, args).await,
     }

@@ -8,7 +8,8 @@
 //! | `controller` | reconciles the stored state, one transaction at a time |
 //! | `autoscale` | scales services by load |
 //! | `rebalance` | moves replicas to new nodes |
-//! | `moves` | moves volumes between nodes |
+//! | `moves` | moves and restores volumes, and keeps their standby copies |
+//! | `backups` | schedules the backups of volumes |
 //! | `rotation` | rotates the nodes' tunnel keys |
 //! | `dispatch` | computes node assignments and tracks acknowledgements |
 //! | `session`, `lease`, `register`, `report` | node liveness, registration and status reports |
@@ -21,6 +22,7 @@
 pub mod account_token;
 pub mod admission;
 mod autoscale;
+pub mod backups;
 pub mod catalog;
 mod controller;
 mod declared;

@@ -194,9 +194,15 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)>
     let keys = std::cell::LazyCell::new(|| volumes::keys_of(state, replica));
     let mut unfinished = state
         .volume_moves()
-        .filter(|one| replica.is_active() && !one.phase.has_outcome());
+        .filter(|one| replica.is_active() && (!one.phase.has_outcome() || state.holds_users(one)));
     if let Some(record) = unfinished.find(|one| keys.iter().any(|key| one.keys.contains(key))) {
-        return Some((crate::moves::describe(state, record), String::new()));
+        let hint = record.phase.has_outcome().then_some(
+            "run 'gantry volume promote VOLUME'; to start without the data, remove x-gantry.standby from the volume",
+        );
+        return Some((
+            crate::moves::describe(state, record),
+            hint.unwrap_or_default().to_string(),
+        ));
     }
     volumes::explain(state, replica).or_else(|| fence::explain(state, replica))
 }

@@ -9,6 +9,7 @@ use gantry_model::DurationMs;
 use gantry_model::fence::replacement_delay;
 use gantry_model::object::{Node, NodeStatus, Replica, Slot};
 use gantry_model::phase::Desired;
+use gantry_model::volume_move::MovePhase;
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
@@ -42,6 +43,37 @@ pub(crate) fn is_clear(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) -> 
         }
     }
     clear
+}
+
+/// Gives up the replicas whose volumes are taken from their unreachable node, once they are guaranteed to have stopped or an operator
+/// has asserted that. Each is evicted first, and then marked as lost. Returns whether the plan changes a replica.
+pub(crate) fn give_up_for_failover(builder: &mut PlanBuilder<'_>) -> bool {
+    let mut any = false;
+    for replica in builder.replicas() {
+        let holding = builder.holding_move(replica);
+        let Some(record) = holding.filter(|one| one.transfer.is_failover() && one.phase == MovePhase::Stopping) else {
+            continue;
+        };
+        if !may_still_run(builder.view, replica) || node_is_live(builder.view, replica) {
+            continue;
+        }
+        let left = if record.is_forced {
+            Some(DurationMs::ZERO)
+        } else {
+            time_until_fenced(builder, replica)
+        };
+        let reason = "its node is down, and its volumes are replaced on another node";
+        match left {
+            Some(DurationMs::ZERO) if replica.desired >= Desired::Stop => {
+                builder.mark_lost(replica, reason.to_string())
+            }
+            Some(DurationMs::ZERO) => builder.terminate(replica, reason, Disposition::Stop),
+            Some(left) => builder.requeue_at(builder.view.now.after(left)),
+            None => {}
+        }
+        any |= left == Some(DurationMs::ZERO);
+    }
+    any
 }
 
 /// Whether an unscheduled replica must wait because another may be running in its exclusive slot. A replica created
@@ -115,7 +147,7 @@ fn time_until_fenced(builder: &PlanBuilder<'_>, replica: &Replica) -> Option<Dur
 
 /// Returns how long a successor waits after the node's lease expires, or `None` if the node does not self-fence the
 /// replica.
-fn wait(state: &State, node: &Node, replica: &Replica) -> Option<DurationMs> {
+pub(crate) fn wait(state: &State, node: &Node, replica: &Replica) -> Option<DurationMs> {
     let revision = state.revision_of(replica.service, replica.revision)?;
     let lease = state
         .cluster()

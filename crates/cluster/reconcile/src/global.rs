@@ -50,7 +50,5 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
 pub(crate) fn is_still_draining(state: &State, node: NodeId) -> bool {
     let mut replicas = state.replicas_on(node).filter(|one| one.holds_resources());
     replicas.any(|one| matches!(one.slot, Slot::Index(_)) && volumes::explain(state, one).is_none())
-        || crate::moves::left_to_drain(state, node)
-            .iter()
-            .any(|volume| !volume.stays)
+        || crate::move_group::has_leaving_volumes(state, node)
 }

@@ -49,6 +49,7 @@ mod job;
 mod job_end;
 mod job_slot;
 mod joins;
+mod move_group;
 pub mod moves;
 mod names;
 mod overlap;

@@ -2,6 +2,7 @@
 
 use gantry_model::object::{Availability, NodeStatus, Replica, StopCause, StopReason};
 use gantry_model::spec::{Taint, TaintEffect};
+use gantry_model::volume_move::Origin;
 use gantry_scheduler::may_stay;
 
 use crate::builder::{Disposition, PlanBuilder};
@@ -62,9 +63,14 @@ pub(crate) fn stop_for_moves(builder: &mut PlanBuilder<'_>) {
     for replica in builder.replicas().filter(|one| one.is_active() && one.node.is_some()) {
         let holding = builder.holding_move(replica);
         if let Some(record) = holding.filter(|one| replica.node == Some(one.transfer.source))
+            && node_is_live(builder.view, replica)
             && builder.may_disrupt(replica)
         {
-            let reason = StopReason::new(StopCause::VolumeMoved, format!("move of {}", record.transfer));
+            let reason = match record.transfer.origin {
+                Origin::Source => format!("move of {}", record.transfer),
+                Origin::Standby | Origin::Backup => format!("replacement of {}", record.transfer),
+            };
+            let reason = StopReason::new(StopCause::VolumeMoved, reason);
             builder.retire(replica, reason, Disposition::Stop);
         }
     }

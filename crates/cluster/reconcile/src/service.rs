@@ -27,7 +27,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         return builder.finish_plan();
     }
     // Replicas on removed nodes are first marked lost. The next plan replaces them.
-    if placement_status::mark_lost(&mut builder) {
+    if placement_status::mark_lost(&mut builder) || crate::fence::give_up_for_failover(&mut builder) {
         builder.requeue_at(view.now);
         return builder.finish_plan();
     }

@@ -142,7 +142,7 @@ fn slot_claims(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot)
 pub(crate) fn group_keys(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot) -> Vec<String> {
     let group = Group::of(state, service, spec);
     let has_joins = group.specs().any(|spec| spec.joined_services().next().is_some());
-    let first = has_joins.then(|| group.claims(Slot::Index(1))).unwrap_or_default();
+    let first = has_joins.then(|| group.claims(Slot::Index(1))).into_iter().flatten();
     let claims = group.claims(slot).into_iter().chain(first);
     claims.map(|claim| claim.key).collect()
 }
@@ -353,7 +353,21 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
         describe_slot(&slot_claims(state, service, spec, replica.slot), spec),
     );
     if node.status == NodeStatus::Down {
-        let hint = format!("start node {name} again; to discard the data, 'gantry node rm --abandon-volumes {name}'");
+        let claims = state.claims_of(replica);
+        let replace = claims.iter().find_map(|claim| {
+            let has_copy = state.standby_of(&claim.key).and_then(|one| state.standby_taken_at(one));
+            let has_backup = || state.backup_policy(state.volume(&claim.key)?);
+            let command = has_copy
+                .map(|_| "promote")
+                .or_else(|| has_backup().map(|_| "restore"))?;
+            Some(format!(
+                "to continue from a copy, 'gantry volume {command} {}'; ",
+                claim.name
+            ))
+        });
+        let replace = replace.unwrap_or_default();
+        let hint =
+            format!("start node {name} again; {replace}to discard the data, 'gantry node rm --abandon-volumes {name}'");
         return Some((
             format!("waiting for node {name}, which is down: pinned by {what}"),
             hint,
@@ -484,7 +498,7 @@ fn anti_affinity_conflict(group: &Group<'_>) -> Option<Conflict> {
 /// An exclusive service that is pinned only by another one. Its agent would stop it in a partition, although no successor can start.
 fn fencing_conflict(group: &Group<'_>) -> Option<Conflict> {
     let mut running = group.members.iter().filter(|(_, spec)| !is_scaled_to_zero(spec));
-    let (leased, _) = running.find(|(_, spec)| spec.is_leased())?;
+    let (leased, _) = running.find(|(_, spec)| spec.is_leased() && !spec.is_pinned())?;
     let (pinned, _) = group.members.iter().find(|(_, spec)| spec.is_pinned())?;
     // Any other member is not at fault, and must remain editable.
     [leased.id, pinned.id].contains(&group.members[0].0.id).then(|| {

@@ -85,6 +85,7 @@ impl State {
                 used: true,
                 lost: None,
                 deleted_at: None,
+                backup: None,
                 directory: None,
             })
         });

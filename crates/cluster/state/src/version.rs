@@ -208,10 +208,10 @@ impl Object {
                 used.into_iter().flatten().collect()
             }
             Self::VolumeMove(_) => vec![Feature::VolumeMoves],
+            Self::Volume(volume) => Vec::from_iter(volume.backup.as_ref().map(|_| Feature::VolumePolicies)),
             Self::Status(_)
             | Self::Replica(_)
             | Self::Data(_)
-            | Self::Volume(_)
             | Self::Image(_)
             | Self::Tag(_)
             | Self::Token(_)

@@ -1,11 +1,11 @@
-//! Reads the stored volume moves, and what their nodes report about them.
+//! Reads the stored volume moves, what their nodes report about them, and the policies of volumes.
 //!
 //! Out of scope: which volumes move together (`reconcile`), and the steps of a move (`leader`).
 
 use gantry_model::object::VolumeRecord;
-use gantry_model::spec::LocalKind;
-use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, MoveReport, Transfer, VolumeMove};
-use gantry_model::{ByteSize, MoveId, NodeId};
+use gantry_model::spec::{BackupPolicy, LocalKind, StandbyPolicy, VolumePolicy};
+use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
+use gantry_model::{ByteSize, MoveId, Name, NodeId, Timestamp};
 
 use crate::{Key, Object, State, Table};
 
@@ -28,11 +28,73 @@ impl State {
         }
     }
 
-    /// The move of the record with this key that has no outcome yet, or else its latest one.
+    /// The move of the record with this key that has no outcome yet, or else its latest one. A standby copy counts only
+    /// once it is promoted.
     #[must_use]
     pub fn move_of(&self, key: &str) -> Option<&VolumeMove> {
-        let moves = self.volume_moves().filter(|one| one.keys.contains(key));
-        moves.max_by_key(|one| (!one.phase.has_outcome(), one.started_at))
+        let is_standby = |one: &VolumeMove| {
+            one.transfer.origin == Origin::Standby && matches!(one.phase, MovePhase::Standby | MovePhase::Aborted)
+        };
+        let moves = self
+            .volume_moves()
+            .filter(|one| one.keys.contains(key) && !is_standby(one));
+        moves.max_by_key(|one| (!one.phase.has_outcome(), one.phase_since))
+    }
+
+    /// The standby copy of the record with this key, unless it is being promoted.
+    #[must_use]
+    pub fn standby_of(&self, key: &str) -> Option<&VolumeMove> {
+        self.volume_moves()
+            .find(|one| one.phase == MovePhase::Standby && one.keys.contains(key))
+    }
+
+    /// When the complete standby copy was taken; `None` if the target has none.
+    #[must_use]
+    pub fn standby_taken_at(&self, record: &VolumeMove) -> Option<Timestamp> {
+        let report = self.move_report(record.transfer.target, record.id())?;
+        report
+            .taken_at
+            .filter(|_| matches!(report.state, CopyState::Synced | CopyState::Staged))
+    }
+
+    /// Whether the data of one of the move's volumes is gone.
+    #[must_use]
+    pub fn has_lost_volume(&self, record: &VolumeMove) -> bool {
+        let mut volumes = record.keys.iter().filter_map(|key| self.volume(key));
+        volumes.any(|volume| volume.lost.is_some())
+    }
+
+    /// Whether the source is up and has the volumes.
+    #[must_use]
+    pub fn is_source_intact(&self, record: &VolumeMove) -> bool {
+        self.is_ready(record.transfer.source) && !self.has_lost_volume(record)
+    }
+
+    /// The policies that the users of a named volume have for it, with their namespaces.
+    #[must_use]
+    pub fn volume_policies(&self, record: &VolumeRecord) -> Vec<(&Name, &VolumePolicy)> {
+        if record.kind != LocalKind::Named || record.key != record.name || record.deleted_at.is_some() {
+            return Vec::new();
+        }
+        let users = self.users_of(record).into_iter().filter(|one| !one.spec.is_one_off());
+        users
+            .filter_map(|one| Some((&one.namespace, one.spec.volume_policy(&one.namespace, &record.name)?)))
+            .collect()
+    }
+
+    /// The volume's backup policy, and the namespace of its secret.
+    #[must_use]
+    pub fn backup_policy(&self, record: &VolumeRecord) -> Option<(&Name, &BackupPolicy)> {
+        let mut policies = self.volume_policies(record).into_iter();
+        policies.find_map(|(namespace, policy)| Some((namespace, policy.backup.as_ref()?)))
+    }
+
+    /// The volume's standby policy.
+    #[must_use]
+    pub fn standby_policy(&self, record: &VolumeRecord) -> Option<StandbyPolicy> {
+        self.volume_policies(record)
+            .into_iter()
+            .find_map(|(_, policy)| policy.standby)
     }
 
     /// What a node reports about a move.
@@ -41,7 +103,7 @@ impl State {
         self.node(node)?.move_report(id)
     }
 
-    /// The moves that a node is told about.
+    /// The moves that a node is assigned.
     #[must_use]
     pub fn move_assignments(&self, node: NodeId) -> Vec<MoveAssignment> {
         let own = self.volume_moves().filter(|one| one.transfer.role_of(node).is_some());
@@ -50,6 +112,7 @@ impl State {
             transfer: one.transfer.clone(),
             phase: one.phase,
             rate_limit: one.rate_limit,
+            interval: one.interval,
         };
         needed.map(assignment).collect()
     }
@@ -68,6 +131,9 @@ impl State {
     pub fn holds_users(&self, record: &VolumeMove) -> bool {
         match record.phase {
             MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating => true,
+            // The users would start on empty volumes, whose copies would replace the last data.
+            MovePhase::Standby => self.has_lost_volume(record) && self.standby_taken_at(record).is_some(),
+            MovePhase::Recovering if record.transfer.origin != Origin::Source => true,
             MovePhase::Recovering => {
                 let source = record.transfer.source;
                 let report = self.move_report(source, record.id());

@@ -179,7 +179,7 @@ impl State {
         }
     }
 
-    fn users_of(&self, record: &VolumeRecord) -> Vec<&Service> {
+    pub(crate) fn users_of(&self, record: &VolumeRecord) -> Vec<&Service> {
         let last = self.service_named(&record.user.namespace, &record.user.name);
         let users = self.volume_users(&record.key).chain(last);
         users.filter(|service| !service.deleting).collect()
@@ -213,6 +213,7 @@ impl State {
                 used: replica.observed.started_at.is_some(),
                 lost: None,
                 deleted_at: None,
+                backup: None,
             };
             // `delete --volumes` has released the project directory; a late report must not pin it again.
             if service.deleting && record.directory.is_some() && self.volume(&record.key).is_none() {
@@ -238,6 +239,8 @@ impl State {
             .iter()
             .chain(&superseded)
             .any(|old| old.used && old.lost.is_none());
+        let kept = previous.filter(|old| old.lost.is_none());
+        record.backup = kept.and_then(|old| old.backup);
         // Other services may still be pinned by a shared record.
         let is_needed = |old: &VolumeRecord| {
             let mut users = self.volume_users(&old.key);

@@ -40,10 +40,10 @@ impl ServiceSpec {
     }
 
     /// Whether a replica stops when its node loses the lease. A pinned replica has no successor on another node, so it keeps running,
-    /// and its slot waits until the node reports its exit or is removed.
+    /// and its slot waits until the node reports its exit or is removed. The exception is one whose standby copy is promoted automatically.
     #[must_use]
     pub fn is_leased(&self) -> bool {
-        self.is_exclusive() && !self.is_pinned()
+        (self.is_exclusive() && !self.is_pinned()) || self.promotes_automatically()
     }
 
     /// Returns the maximum time from a replica's stop signal until its last container exits. Auxiliary containers stop

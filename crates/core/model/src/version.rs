@@ -103,6 +103,8 @@ pub enum Feature {
     Kubernetes,
     /// Moves of volumes between nodes, and the sizes of volumes.
     VolumeMoves,
+    /// Size limits, backups and standby copies of volumes.
+    VolumePolicies,
 }
 
 impl Feature {
@@ -134,6 +136,7 @@ impl Feature {
             Self::StaticAddresses => (2, "a network subnet or a static container address"),
             Self::Kubernetes => (2, "a Kubernetes object"),
             Self::VolumeMoves => (2, "a volume move"),
+            Self::VolumePolicies => (2, "a size limit, backup or standby copy of a volume"),
             Self::AbsoluteHostNames => (2, "a host name that ends with a dot"),
             Self::LinkAliases => (2, "a link alias"),
             Self::Backups => (2, "a record of a backup or recovery"),

@@ -58,6 +58,7 @@ pub fn put(
         }
     }
     crate::references::check(write, resource, old, new)?;
+    crate::storage::authorize(write, resource, old, new)?;
     let new = unversioned(new);
     if old.is_none_or(|old| unversioned(old) != new) {
         handler.put(write, resource, subresource, old, &new)?;

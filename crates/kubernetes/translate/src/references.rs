@@ -32,16 +32,8 @@ pub(crate) fn check(
     if old.is_some_and(|old| old.at(path) == new.at(path)) {
         return Ok(());
     }
-    let (key, authorizer) = (ObjectKey::of(new), Authorizer::new(write.state().rbac()));
-    let may_get = |kind: DataKind, name: &str| {
-        let on = |plural| Attributes::new(GET, plural, Scope::of(&key.namespace)).named(name);
-        let own = Attributes {
-            api_group: String::new(),
-            ..on(plural(kind))
-        };
-        let either = [own, on(Kind::from(kind).plural())];
-        either.iter().any(|one| authorizer.allows(write.principal, one))
-    };
+    let key = ObjectKey::of(new);
+    let may_get = |kind: DataKind, name: &str| may_get(write, &key.namespace, kind, name);
     if may_get(DataKind::Config, "") && may_get(DataKind::Secret, "") {
         return Ok(());
     }
@@ -55,6 +47,18 @@ pub(crate) fn check(
     let (user, plural) = (&write.principal.name, plural(*kind));
     let why = format!("it refers to {plural} {name:?}, which User {user:?} cannot get");
     Err(Status::forbidden(resource, &key.name, why))
+}
+
+/// Returns whether the caller may read a ConfigMap or Secret; with an empty name, all of them.
+pub(crate) fn may_get(write: &Write<'_>, namespace: &str, kind: DataKind, name: &str) -> bool {
+    let authorizer = Authorizer::new(write.state().rbac());
+    let on = |plural| Attributes::new(GET, plural, Scope::of(namespace)).named(name);
+    let own = Attributes {
+        api_group: String::new(),
+        ..on(plural(kind))
+    };
+    let either = [own, on(Kind::from(kind).plural())];
+    either.iter().any(|one| authorizer.allows(write.principal, one))
 }
 
 fn certificates(ingress: &Value) -> BTreeSet<(DataKind, String)> {

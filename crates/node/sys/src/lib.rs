@@ -16,6 +16,7 @@ pub mod mount;
 pub mod path;
 pub mod populate;
 pub mod process;
+pub mod quota;
 pub mod schedule;
 pub mod seccomp;
 pub mod socket;

@@ -6,9 +6,32 @@ import { Link } from "wouter";
 import { useStream } from "@/api/query";
 import { StatusBadge } from "@/components/Badge";
 import { NamespaceSelect, Pager, ProblemsFilter, useWindow } from "@/components/Filters";
+import { Time } from "@/components/Time";
 import { formatBytes } from "@/format";
 import { paths, useParam } from "@/paths";
 import { Detailed, ListPage, Name, NAMESPACE, NONE, type List } from "./parts";
+
+function lastBackup({ protection, backupFailure }: VolumeSummary) {
+  if (!protection?.hasBackupPolicy) return NONE;
+  const problem = backupFailure ? " (failed)" : protection.isBackupOverdue && " (overdue)";
+  return (
+    <span title={backupFailure || undefined}>
+      {protection.backedUpAtMs === undefined ? "never" : <Time ms={protection.backedUpAtMs} />}
+      {problem}
+    </span>
+  );
+}
+
+function standby({ protection, standbyFailure }: VolumeSummary) {
+  if (!protection?.hasStandbyPolicy) return NONE;
+  if (!protection.standbyNode) return "none";
+  return (
+    <span title={standbyFailure || undefined}>
+      {protection.standbyNode},{" "}
+      {protection.standbyTakenAtMs === undefined ? "incomplete" : <Time ms={protection.standbyTakenAtMs} />}
+    </span>
+  );
+}
 
 const LIST: List<VolumeSummary> = {
   title: "Volumes",
@@ -22,7 +45,7 @@ const LIST: List<VolumeSummary> = {
     NAMESPACE,
     {
       header: "Service",
-      width: "15%",
+      width: "10%",
       optional: true,
       cell: ({ namespace, volume }) => {
         const service = volume?.status?.service;
@@ -37,7 +60,7 @@ const LIST: List<VolumeSummary> = {
     },
     {
       header: "Node",
-      width: "15%",
+      width: "10%",
       cell: ({ node }) =>
         node ? (
           <Link className="quiet" href={paths.node(node)}>
@@ -49,10 +72,17 @@ const LIST: List<VolumeSummary> = {
     },
     {
       header: "Size",
-      width: "10%",
+      width: "12%",
       optional: true,
-      cell: ({ sizeBytes }) => (sizeBytes === undefined ? NONE : formatBytes(sizeBytes)),
+      cell: ({ sizeBytes, sizeLimitBytes }) => (
+        <>
+          {sizeBytes === undefined ? NONE : formatBytes(sizeBytes)}
+          {sizeLimitBytes !== undefined && ` / ${formatBytes(sizeLimitBytes)}`}
+        </>
+      ),
     },
+    { header: "Last backup", width: "12%", optional: true, cell: lastBackup },
+    { header: "Standby", width: "12%", optional: true, cell: standby },
     {
       header: "Status",
       cell: ({ status }) => (

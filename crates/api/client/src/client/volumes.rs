@@ -1,4 +1,4 @@
-//! The volumes of services, and their moves.
+//! The volumes of services, and their moves and backups.
 
 use gantry_model::{ApiError, ErrorCode, MoveId};
 use gantry_proto::api::summaries_client::SummariesClient;
@@ -27,6 +27,39 @@ impl Client {
         let reply = self.call(Idempotency::NonIdempotent, |mut cluster| {
             let request = request.clone();
             async move { cluster.cancel_volume_move(request).await }
+        });
+        reply.await
+    }
+
+    /// Backs a volume up, and waits for the snapshot without a deadline.
+    pub async fn back_up_volume(&self, request: api::VolumeBackupRequest) -> Result<api::VolumeBackupReply, ApiError> {
+        let reply = self.connect().await?.back_up_volume(request).await;
+        Ok(reply.map_err(|status| stream_problem(&status))?.into_inner())
+    }
+
+    /// Returns the snapshots of a volume, oldest first. The server limits the wait for the repository.
+    pub async fn volume_snapshots(
+        &self,
+        request: api::VolumeBackupRequest,
+    ) -> Result<Vec<api::VolumeSnapshot>, ApiError> {
+        let reply = self.connect().await?.list_volume_snapshots(request).await;
+        Ok(reply.map_err(|status| stream_problem(&status))?.into_inner().snapshots)
+    }
+
+    /// Starts to replace a volume with a snapshot. The server limits the wait for the repository.
+    pub async fn restore_volume(
+        &self,
+        request: api::RestoreVolumeRequest,
+    ) -> Result<api::RestoreVolumeReply, ApiError> {
+        let reply = self.connect().await?.restore_volume(request).await;
+        Ok(reply.map_err(|status| stream_problem(&status))?.into_inner())
+    }
+
+    /// Starts to replace a volume with its standby copy.
+    pub async fn promote_volume(&self, request: &api::PromoteVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
+        let reply = self.call(Idempotency::NonIdempotent, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.promote_volume(request).await }
         });
         reply.await
     }

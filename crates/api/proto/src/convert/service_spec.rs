@@ -8,7 +8,7 @@ use crate::api;
 message! { spec::ServiceSpec => api::ServiceSpec {
     mode, template, image_pull, placement, restart, update, rollback, endpoint_mode, balance, ports, expose, external_volumes,
     networks, host_network, policy, depends_on, labels, restart_generation, revisions_kept, job, cron, autoscale,
-    stateful, ingress,
+    stateful, ingress, volume_policies,
 } }
 
 oneof! { spec::Mode => api::Mode, kind: api::mode::Kind {

@@ -162,7 +162,16 @@ pub fn narrow(application: &mut Application, names: &Names) {
     let after = used(application);
     let stays = |name: &Name, before: &Names, after: &Names| after.contains(name) || !before.contains(name);
     application.configs.retain(|name, _| stays(name, &before.0, &after.0));
-    application.secrets.retain(|name, _| stays(name, &before.1, &after.1));
+    let policies = application
+        .services
+        .values()
+        .flat_map(|spec| spec.volume_policies.iter());
+    let of_backups: Names = policies
+        .filter_map(|one| Some(one.backup.as_ref()?.secret.clone()))
+        .collect();
+    application.secrets.retain(|name, spec| {
+        stays(name, &before.1, &after.1) || of_backups.contains(spec.shared_name.as_ref().unwrap_or(name))
+    });
 }
 
 #[cfg(test)]

@@ -10,13 +10,14 @@ use clap::Args;
 use futures::StreamExt;
 use gantry_auth::{resource, verb};
 use gantry_client::{Client, Engine, stream_problem};
+use gantry_doctor::VolumeProblem;
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
 use gantry_proto::Convert;
-use gantry_proto::api::{ListVolumesRequest, VolumeSummary};
-use serde_json::json;
+use gantry_proto::api::{ListVolumesRequest, VolumeProtection, VolumeSummary};
+use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::commands::container::NodeArgs;
@@ -51,7 +52,7 @@ pub struct ListArgs {
 
 /// A volume as its node lists it, as the cluster records it, or both.
 enum Entry<'a> {
-    Listed(Volume, Option<&'a VolumeSummary>),
+    Listed(Box<Volume>, Option<&'a VolumeSummary>),
     Recorded(&'a VolumeSummary),
 }
 
@@ -76,7 +77,7 @@ pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
 
 async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
     let volumes = fetch(&Engine::open(global, args.node.name()).await?, args).await?;
-    let entries = volumes.into_iter().map(|volume| Entry::Listed(volume, None));
+    let entries = volumes.into_iter().map(|volume| Entry::Listed(Box::new(volume), None));
     let table = table(entries.collect(), args.size, false, System.now());
     if args.quiet {
         return Ok(output::emit(&table.first_column())?);
@@ -126,7 +127,7 @@ async fn fetch_all(client: &Client, args: &ListArgs) -> Result<Vec<Volume>, ApiE
         let reply = tokio::time::timeout(timeout, fetch(&any.on(node.id), args)).await;
         reply.unwrap_or_else(|_| Err(unavailable("did not respond")))
     };
-    let replies = futures::stream::iter(nodes.iter().map(|node| ask(node))).buffered(CONCURRENT_NODES_MAX);
+    let replies = futures::stream::iter(nodes.iter().map(ask)).buffered(CONCURRENT_NODES_MAX);
     let mut volumes = Vec::new();
     for reply in replies.collect::<Vec<_>>().await {
         match reply {
@@ -157,7 +158,8 @@ fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
         let key = place(slot.unwrap_or(&volume.name), &volume.node);
         entries.remove(&key);
         let summary = records.get(&key).copied();
-        entries.insert(place(&volume.name, &volume.node), Entry::Listed(volume, summary));
+        let key = place(&volume.name, &volume.node);
+        entries.insert(key, Entry::Listed(Box::new(volume), summary));
     }
     entries.into_values().collect()
 }
@@ -172,6 +174,8 @@ fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timest
         column("NODE", is_cluster),
         column("SIZE", has_sizes || is_cluster),
         column("STATUS", is_cluster),
+        column("LAST BACKUP", is_cluster),
+        column("STANDBY", is_cluster),
         Column::new("MOUNTED BY"),
         Column::new("CREATED"),
         Column::wide("PATH"),
@@ -184,7 +188,7 @@ fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timest
 
 fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
     let (name, node, volume, summary) = match entry {
-        Entry::Listed(volume, summary) => (volume.name.as_str(), &volume.node, Some(volume), *summary),
+        Entry::Listed(volume, summary) => (volume.name.as_str(), &volume.node, Some(&**volume), *summary),
         Entry::Recorded(summary) => (recorded_name(summary), &summary.node, None, Some(*summary)),
     };
     // The record of a slot has the size of all its anonymous volumes.
@@ -203,11 +207,17 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
     if let Some(size) = size {
         json["size"] = json!(size);
     }
+    if let Some(summary) = summary {
+        add_policy(&mut json, summary);
+    }
+    let protection = summary.and_then(|summary| summary.protection.as_ref());
     let cells = [
         Some(name.to_string()),
         Some(node.clone()),
-        size.map(|size| size.to_string()),
+        size_cell(size, summary.and_then(|summary| summary.size_limit_bytes).map(ByteSize)),
         status.map(str::to_string),
+        protection.and_then(|protection| backup_cell(protection, now)),
+        protection.and_then(|protection| standby_cell(protection, now)),
         volume.map(|volume| volume.users.join(", ")),
         volume.map(|volume| age::ago(now, volume.created_at)),
         volume.map(|volume| volume.path.clone()),
@@ -216,6 +226,59 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
     if let Some(volume) = volume {
         table.add_docker(super::docker(volume));
     }
+}
+
+/// Adds the size limit, the backups and the standby copy to a volume's JSON.
+fn add_policy(json: &mut Value, summary: &VolumeSummary) {
+    let text = |text: &str| (!text.is_empty()).then(|| text.to_string());
+    if let Some(limit) = summary.size_limit_bytes {
+        json["size_limit"] = json!(ByteSize(limit));
+    }
+    let Some(one) = &summary.protection else { return };
+    if one.has_backup_policy {
+        json["backup"] = json!({
+            "succeeded_at": one.backed_up_at_ms, "failed_at": one.backup_failed_at_ms,
+            "failure": text(&summary.backup_failure), "overdue": one.is_backup_overdue,
+        });
+    }
+    if one.has_standby_policy {
+        json["standby"] = json!({
+            "node": text(&one.standby_node), "taken_at": one.standby_taken_at_ms, "failure": text(&summary.standby_failure),
+        });
+    }
+}
+
+/// `1GiB`, or with a limit `1GiB / 10GiB`.
+fn size_cell(size: Option<ByteSize>, limit: Option<ByteSize>) -> Option<String> {
+    let size = size.map(|size| size.to_string());
+    let limited = limit.map(|limit| format!("{} / {limit}", size.as_deref().unwrap_or("-")));
+    limited.or(size)
+}
+
+/// `3h ago`, or `never (failed)`.
+fn backup_cell(volume: &VolumeProtection, now: Timestamp) -> Option<String> {
+    let last = volume.backed_up_at_ms.map(|at| age::ago(now, Timestamp(at)));
+    let problem = match (volume.backup_failed_at_ms, volume.is_backup_overdue) {
+        (Some(_), _) => " (failed)",
+        (None, true) => " (overdue)",
+        (None, false) => "",
+    };
+    volume
+        .has_backup_policy
+        .then(|| format!("{}{problem}", last.as_deref().unwrap_or("never")))
+}
+
+/// `beta, 12s behind`.
+fn standby_cell(volume: &VolumeProtection, now: Timestamp) -> Option<String> {
+    let is_stale = VolumeProblem::of(volume, now).any(|problem| problem == VolumeProblem::StandbyStale);
+    let problem = if is_stale { " (stale)" } else { "" };
+    volume
+        .has_standby_policy
+        .then(|| match (volume.standby_node.as_str(), volume.standby_taken_at_ms) {
+            ("", _) => "none".to_string(),
+            (node, None) => format!("{node}, incomplete"),
+            (node, Some(at)) => format!("{node}, {} behind{problem}", age::short(now.since(Timestamp(at)))),
+        })
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
-use gantry_model::volume_move::{MovePhase, VolumeMove};
+use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{ApiError, ByteSize, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{CancelVolumeMoveRequest, MoveVolumeRequest, VolumeMoveReply};
@@ -64,18 +64,28 @@ pub async fn run(global: &Global, args: &MoveArgs) -> Outcome {
 }
 
 /// Shows the progress until the target has the volumes.
-async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<VolumeMoveReply, ApiError> {
+pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<VolumeMoveReply, ApiError> {
     let (mut screen, mut shown) = (Screen::default(), String::new());
     let mut retiring_polls = 0;
     loop {
         let current = VolumeMove::from_proto(reply.volume_move.clone())?;
         retiring_polls += u32::from(current.phase == MovePhase::Retiring);
-        if current.phase.has_ended() || retiring_polls > RETIRING_POLLS_MAX {
+        let polls_max = if current.transfer.is_failover() {
+            0
+        } else {
+            RETIRING_POLLS_MAX
+        };
+        if !current.phase.is_running() || retiring_polls > polls_max {
             screen.draw(&[], &[]);
-            let Some(failure) = current.failure else {
+            if has_moved(current.phase) {
                 return Ok(reply);
+            }
+            let failure = current.failure.as_deref().unwrap_or("cancelled");
+            let reason = match current.transfer.origin {
+                Origin::Source => format!("not moved from node {}: {failure}", reply.source),
+                Origin::Standby => format!("not promoted on node {}: {failure}", reply.target),
+                Origin::Backup => format!("not restored on node {}: {failure}", reply.target),
             };
-            let reason = format!("not moved from node {}: {failure}", reply.source);
             return Err(ApiError::new(ErrorCode::Conflict, current.transfer.to_string(), reason));
         }
         if shown != reply.description {
@@ -90,7 +100,8 @@ async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<VolumeMov
     }
 }
 
-const fn has_moved(phase: MovePhase) -> bool {
+/// Returns whether the target has the volumes.
+pub const fn has_moved(phase: MovePhase) -> bool {
     matches!(phase, MovePhase::Retiring | MovePhase::Done)
 }
 
@@ -99,7 +110,7 @@ fn print(global: &Global, reply: &VolumeMoveReply) -> Outcome {
     let (what, source, target) = (&current.transfer, &reply.source, &reply.target);
     let text = || match current.phase {
         phase if has_moved(phase) => format!("{what}: moved from node {source} to node {target}\n"),
-        MovePhase::Aborted => format!("{what}: kept on node {source}\n"),
+        MovePhase::Aborted | MovePhase::Standby => format!("{what}: kept on node {source}\n"),
         _ => format!("{what}: moving from node {source} to node {target}\n"),
     };
     Ok(output::object(

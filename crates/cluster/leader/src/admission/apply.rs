@@ -19,7 +19,7 @@ use gantry_state::{Key, Object, Op, Precondition, State};
 use super::update_cause::UpdateCause;
 use super::{
     Action, Change, Decision, TransactionBuilder, data, diff, external, images, resources, unchanged, validate,
-    volumes, workload,
+    volume_policies, volumes, workload,
 };
 
 /// The annotation of a service whose replica count was set by scaling, not by its manifest.
@@ -79,6 +79,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         validate::acyclic(state, namespace, application.services.keys(), written)?;
     }
     external::check(state, application)?;
+    volume_policies::check_secrets(application)?;
     // A one-off command gets the new content at once, and running services when they are next applied.
     builder.defers_rotation = application.services.values().any(ServiceSpec::is_one_off);
     let data = data::resolve(&mut builder, application)?;

@@ -12,7 +12,7 @@ use gantry_state::{Claimant, Key, Object, Op, State};
 
 use super::apply::update_service;
 use super::update_cause::UpdateCause;
-use super::{Action, Change, TransactionBuilder, policy, resources, unchanged};
+use super::{Action, Change, TransactionBuilder, policy, resources, unchanged, volume_policies};
 
 /// The annotation of a config or secret that was written for a manifest, and is therefore deleted with it.
 const ANNOTATION_APPLIED: &str = "gantry.applied";
@@ -215,10 +215,11 @@ pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
     let ids: BTreeSet<DataId> = versions.map(|record| record.id).collect();
     let is_user = |service: &&Service| {
         let specs = policy::live_specs(state, service, None);
-        !service.deleting
-            && specs
-                .into_iter()
-                .any(|spec| referred_to(spec).any(|id| ids.contains(&id)))
+        let uses = |spec: &ServiceSpec| {
+            let mut of_backups = volume_policies::secrets(spec).filter(|_| kind == DataKind::Secret);
+            referred_to(spec).any(|id| ids.contains(&id)) || of_backups.any(|name| *name == resource.metadata.name)
+        };
+        !service.deleting && specs.into_iter().any(uses)
     };
     let services = state.services_in(namespace).filter(is_user).map(Service::object);
     let routes = routes_serving(state, kind, namespace, &resource.metadata.name);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::plural;
-use gantry_model::spec::{Container, Delivery, Mode, ServiceSpec};
+use gantry_model::spec::{Container, Delivery, Mode, ServiceSpec, VolumePolicy};
 use serde_json::{Value, json};
 
 /// Maximum length of a displayed value. Longer values are truncated.
@@ -55,7 +55,12 @@ fn by_container(mut spec: ServiceSpec) -> serde_json::Result<Value> {
         let names: Vec<&str> = list.iter().map(|one| one.name.as_str()).collect();
         Some(names.join(", ")).filter(|names| !names.is_empty())
     };
+    let policies = std::mem::take(&mut spec.volume_policies);
     let mut value = serde_json::to_value(spec)?;
+    value["volumes"] = json!({});
+    for policy in policies.iter() {
+        value["volumes"][policy.volume.as_str()] = volume_policy(policy);
+    }
     value["template"] = json!({
         "labels": template.labels,
         "volumes": template.volumes,
@@ -79,6 +84,15 @@ fn by_container(mut spec: ServiceSpec) -> serde_json::Result<Value> {
         }
     }
     Ok(value)
+}
+
+/// Returns a policy with the keys and units of a manifest.
+fn volume_policy(policy: &VolumePolicy) -> Value {
+    let standby = policy.standby.map(|standby| {
+        let max_age = standby.promote_max_age.map(|age| age.to_string());
+        json!({"every": standby.every.to_string(), "max_age": max_age})
+    });
+    json!({"size": policy.size.map(|size| size.to_string()), "backup": policy.backup, "standby": standby})
 }
 
 /// Removes the project mounts from the spec and describes them by source, so that their lines name the file.
@@ -134,6 +148,9 @@ fn walk(path: &str, from: &Value, to: &Value, lines: &mut Vec<String>) {
                 walk(&path, left, right, lines);
             }
         }
+        // A new or removed policy is listed by setting, because as one value it would be truncated.
+        (Value::Null, Value::Object(_)) if path.starts_with("volumes.") => walk(path, &json!({}), to, lines),
+        (Value::Object(_), Value::Null) if path.starts_with("volumes.") => walk(path, from, &json!({}), lines),
         (left, right) if left != right => {
             let (left, right) = differing(&text(left), &text(right));
             lines.push(format!("{path}: {left} -> {right}"));

@@ -24,6 +24,7 @@ mod update_cause;
 mod validate;
 pub mod volume_deletion;
 pub mod volume_moves;
+mod volume_policies;
 mod volumes;
 mod workload;
 

@@ -17,7 +17,9 @@ pub fn data_references(spec: &ServiceSpec) -> impl Iterator<Item = (DataKind, &N
     let supplied = rules.filter(|rule| rule.tls.as_ref().is_some_and(|tls| tls.acme.is_none()));
     let certificates = supplied.flat_map(|rule| rule.secrets());
     let mounts = mounts.map(|(kind, mount)| (kind, &mount.source, mount.id));
-    mounts.chain(certificates.map(|secret| (DataKind::Secret, &secret.source, secret.id)))
+    let certificates = certificates.map(|secret| (DataKind::Secret, &secret.source, secret.id));
+    let of_backups = super::volume_policies::secrets(spec).map(|name| (DataKind::Secret, name, None));
+    mounts.chain(certificates).chain(of_backups)
 }
 
 /// Returns an application with only this service. It declares the service's configs, secrets and external volumes as existing ones.

@@ -178,6 +178,7 @@ impl Selection {
             lost: None,
             directory: None,
             deleted_at: None,
+            backup: None,
         }
     }
 }

@@ -1,16 +1,18 @@
-//! Starts and cancels moves of volumes. The controller takes all other steps.
+//! Starts and cancels moves, promotions and restores of volumes. The controller takes all other steps.
 
+use gantry_model::object::VolumeRecord;
+use gantry_model::spec::LocalKind;
 use gantry_model::version::Feature;
-use gantry_model::volume_move::{MOVE_REPORTS_MAX, MovePhase};
+use gantry_model::volume_move::{MOVE_REPORTS_MAX, MovePhase, Origin, VolumeMove};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId, Timestamp};
-use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating};
+use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating, unfenced_user};
 use gantry_state::{State, Transaction};
 
 use super::Decision;
-use crate::moves::writes;
+use crate::moves::{standby, writes};
 
 /// Maximum number of unfinished moves off one node. It leaves room among the node's reports for incoming and ended moves.
-const OUTGOING_MAX: usize = MOVE_REPORTS_MAX / 4;
+const OUTGOING_MAX: usize = MOVE_REPORTS_MAX / 8;
 
 /// A user's request to move a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,15 +31,14 @@ pub struct MoveRequest {
 /// Fails if the volume is unknown, cannot move or is moving elsewhere, or if either node is unsuitable.
 pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -> Result<(MoveId, Decision), ApiError> {
     let missing = |object: String| ApiError::new(ErrorCode::NotFound, object, "not found");
-    let volume = state.volume(&request.key);
-    let volume = volume.ok_or_else(|| missing(format!("volume {}", request.key)))?;
+    let volume = find_volume(state, &request.key)?;
     let target = state.node(request.target);
     let target = target.ok_or_else(|| missing(format!("node {}", request.target)))?;
     let conflict = |reason: String| ApiError::new(ErrorCode::Conflict, volume.describe(), reason);
     let refused = |reason: String| conflict(format!("cannot move: {reason}"));
     let group = MoveGroup::of(state, volume).map_err(refused)?;
     match group.current_move(state) {
-        Some(current) if current.transfer.target == target.id => {
+        Some(current) if (current.transfer.origin, current.transfer.target) == (Origin::Source, target.id) => {
             return Ok((current.id(), decision(Transaction::new(now, Vec::new()))));
         }
         Some(current) => {
@@ -59,7 +60,7 @@ fn check_source(state: &State, id: NodeId) -> Result<(), String> {
     let node = state.node(id).ok_or("its node was removed")?;
     let outgoing = state
         .volume_moves()
-        .filter(|one| one.transfer.source == id && !one.phase.has_ended());
+        .filter(|one| one.transfer.source == id && one.phase.is_running() && !one.transfer.is_failover());
     let problem = if !state.is_ready(id) {
         "is down".to_string()
     } else if !node.facts.cluster_versions.supports(Feature::VolumeMoves) {
@@ -70,6 +71,170 @@ fn check_source(state: &State, id: NodeId) -> Result<(), String> {
         return Ok(());
     };
     Err(format!("node {} {problem}", node.name))
+}
+
+/// Starts to replace a volume and its group with their standby copy. `is_forced` asserts that an unreachable source is off.
+///
+/// # Errors
+/// Fails if there is no complete copy, the source is up and has the volumes, a user may still be running, or the copy's node cannot run
+/// the users.
+pub fn promote(state: &State, now: Timestamp, key: &str, is_forced: bool) -> Result<(MoveId, Decision), ApiError> {
+    let volume = find_volume(state, key)?;
+    let refused = |reason: String| {
+        ApiError::new(
+            ErrorCode::Conflict,
+            volume.describe(),
+            format!("cannot promote: {reason}"),
+        )
+    };
+    if let Some(current) = state.move_of(key).filter(|one| !one.phase.has_outcome()) {
+        return match current.transfer.origin {
+            Origin::Standby => Ok((current.id(), decision(Transaction::new(now, Vec::new())))),
+            Origin::Source | Origin::Backup => Err(refused(format!("it is part of the {}", describe(state, current)))),
+        };
+    }
+    let complete = state
+        .standby_of(key)
+        .filter(|one| state.standby_taken_at(one).is_some());
+    let Some((record, target)) = complete.and_then(|one| Some((one, state.node(one.transfer.target)?))) else {
+        return Err(refused("it has no complete standby copy".to_string())
+            .hint("`gantry volume ls` shows the copies that x-gantry.standby requests"));
+    };
+    if state.is_source_intact(record) {
+        return Err(
+            refused("its node is up, and has newer data than the standby copy".to_string())
+                .hint(format!("run `gantry volume move {} {}`", volume.name, target.name)),
+        );
+    }
+    standby::check_target(state, record, target).map_err(refused)?;
+    let record = VolumeMove {
+        is_forced,
+        ..record.clone()
+    };
+    check_fenced(state, volume, &record)?;
+    Ok((record.id(), decision(standby::promote(state, now, record))))
+}
+
+/// A user's request to replace a volume with a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoreRequest {
+    /// The key of the volume's record.
+    pub key: String,
+    /// The node to restore it on. By default its own, unless that is down or removed.
+    pub target: Option<NodeId>,
+    /// Asserts that an unreachable source is off.
+    pub is_forced: bool,
+}
+
+/// What a restore downloads, and where.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestorePlan {
+    /// The node that downloads the backups.
+    pub target: NodeId,
+    /// The requested volume, and on another node also the rest of its group. Each has a backup policy.
+    pub volumes: Vec<VolumeRecord>,
+}
+
+/// Checks a restore, and chooses its node.
+///
+/// # Errors
+/// As for [`restore`].
+pub fn plan_restore(state: &State, request: &RestoreRequest) -> Result<RestorePlan, ApiError> {
+    let record = new_restore(state, Timestamp::default(), MoveId(0), request)?;
+    let volumes = record.transfer.names.iter().filter_map(|name| state.volume(name));
+    let mut volumes: Vec<VolumeRecord> = volumes
+        .filter(|one| state.backup_policy(one).is_some())
+        .cloned()
+        .collect();
+    volumes.sort_by_key(|one| one.key != request.key);
+    let target = record.transfer.target;
+    Ok(RestorePlan { target, volumes })
+}
+
+/// Starts a restore with this id. `taken_at` is the time of the oldest snapshot.
+///
+/// # Errors
+/// Fails if the volume is unknown, moving or without a backup policy, if data without a backup would be left behind, if a user may still
+/// be running, or if the target is unsuitable.
+pub fn restore(
+    state: &State,
+    now: Timestamp,
+    id: MoveId,
+    request: &RestoreRequest,
+    taken_at: Timestamp,
+) -> Result<(MoveId, Decision), ApiError> {
+    let mut record = new_restore(state, now, id, request)?;
+    record.taken_at = Some(taken_at);
+    let transaction = writes::create(state, record);
+    state.check_features(&transaction)?;
+    Ok((id, decision(transaction)))
+}
+
+fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreRequest) -> Result<VolumeMove, ApiError> {
+    let volume = find_volume(state, &request.key)?;
+    let refused = |reason: String| {
+        ApiError::new(
+            ErrorCode::Conflict,
+            volume.describe(),
+            format!("cannot restore: {reason}"),
+        )
+    };
+    if state.backup_policy(volume).is_none() {
+        return Err(refused("it has no backup policy".to_string()).hint("set x-gantry.backup on the volume"));
+    }
+    let (group, target) = if state.is_ready(volume.node) {
+        if request.target.is_some_and(|target| target != volume.node) {
+            return Err(refused("its node is up, so it is restored there".to_string())
+                .hint("omit --node, and then run `gantry volume move`"));
+        }
+        (MoveGroup::alone(volume), volume.node)
+    } else {
+        let group = MoveGroup::with_lost(state, volume).map_err(refused)?;
+        check_backed_up(state, &group).map_err(|reason| {
+            refused(reason).hint("to give that data up, run `gantry node rm --abandon-volumes NODE`, and restore again")
+        })?;
+        let target = match request.target.and_then(|id| state.node(id)) {
+            Some(node) => group.check_target(state, node).map(|()| node.id),
+            None => group.choose_target(state),
+        };
+        (group, target.map_err(refused)?)
+    };
+    if let Some(current) = group.current_move(state) {
+        return Err(refused(format!("it is part of the {}", describe(state, current)))
+            .hint("wait for its end, or cancel it with `gantry volume move --cancel`"));
+    }
+    let mut record = writes::new_move(state, now, id, (volume, group), target);
+    (record.transfer.origin, record.is_forced) = (Origin::Backup, request.is_forced);
+    check_fenced(state, volume, &record).map(|()| record)
+}
+
+fn check_backed_up(state: &State, group: &MoveGroup) -> Result<(), String> {
+    let mut volumes = group.keys.iter().filter_map(|key| state.volume(key));
+    let has_data = |one: &VolumeRecord| one.kind != LocalKind::Memory && one.lost.is_none();
+    let missing = volumes.find(|one| has_data(one) && state.backup_policy(one).is_none());
+    missing.map_or(Ok(()), |one| {
+        Err(format!("its replicas also use {}, without a backup", one.describe()))
+    })
+}
+
+fn check_fenced(state: &State, volume: &VolumeRecord, record: &VolumeMove) -> Result<(), ApiError> {
+    let source = record.transfer.source;
+    let running = unfenced_user(state, source, &record.keys).filter(|_| !record.is_forced);
+    running.zip(state.node(source)).map_or(Ok(()), |(replica, node)| {
+        let reason = format!(
+            "{} may still be running on node {}, which is unreachable",
+            replica.object(),
+            node.name
+        );
+        Err(ApiError::new(ErrorCode::Conflict, volume.describe(), reason)
+            .hint("make sure that the machine is off, and add --force"))
+    })
+}
+
+fn find_volume<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
+    state
+        .volume(key)
+        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("volume {key}"), "not found"))
 }
 
 /// Aborts a move. Does nothing if it is already aborted.
@@ -94,7 +259,7 @@ pub fn cancel(state: &State, now: Timestamp, id: MoveId) -> Result<Decision, Api
         return Err(conflict(format!("is moved by the drain of node {}", node.name))
             .hint(format!("run `gantry node drain {} --keep-volumes`", node.name)));
     }
-    Ok(decision(writes::abort(state, now, record, "it was cancelled")))
+    Ok(decision(writes::fail(state, now, record, "it was cancelled")))
 }
 
 const fn decision(transaction: Transaction) -> Decision {

@@ -9,7 +9,7 @@ use gantry_model::{ApiError, Name};
 use gantry_reconcile::{check_volumes, host_path_warnings};
 use gantry_state::{State, Transaction};
 
-use super::{TransactionBuilder, service_positions};
+use super::{TransactionBuilder, service_positions, volume_policies};
 
 const STOPS_FIRST: &str = "warning: updates stop the old replica first, so that two never write to its volume at once; \
                            if the data is a cache, set x-gantry.placement.volumes to prefer";
@@ -53,9 +53,10 @@ pub(super) fn check_conflicts(builder: &TransactionBuilder<'_>) -> Result<(), Ap
         return Ok(());
     }
     let after = resulting_state(builder);
-    services
-        .into_iter()
-        .try_for_each(|service| check_volumes(&after, service))
+    services.into_iter().try_for_each(|service| {
+        check_volumes(&after, service)?;
+        volume_policies::check_conflicts(builder.state, &after, service)
+    })
 }
 
 /// Warns if scaling to `replicas` adds a second writer to a node-local named volume.

@@ -27,7 +27,12 @@ pub(super) fn start(
     fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
 ) -> Option<Transaction> {
     let outgoing = || state.volume_moves().filter(|one| one.transfer.source == node.id);
-    if !is_evacuating(state, node) || outgoing().filter(|one| !one.phase.has_ended()).count() >= MOVES_PER_DRAIN {
+    if !is_evacuating(state, node)
+        || outgoing()
+            .filter(|one| one.phase.is_running() && !one.transfer.is_failover())
+            .count()
+            >= MOVES_PER_DRAIN
+    {
         return None;
     }
     let mut seen = BTreeSet::new();

@@ -1,4 +1,5 @@
-//! The leader's side of volume moves: advances the stored moves, and starts those of drains. See `docs/design/volumes.md`.
+//! The leader's side of volume moves: advances the stored moves, and starts those of drains and standby policies.
+//! See `docs/design/volumes.md`.
 //!
 //! **Invariant:** every step is a function of the stored state, so a new leader continues where the last one stopped.
 //! Out of scope: stopping and placing the users of the volumes (`reconcile`).
@@ -6,16 +7,18 @@
 mod drain;
 mod phases;
 mod recovery;
+pub(crate) mod standby;
 pub(crate) mod writes;
 
 use std::collections::BTreeSet;
 
-use gantry_model::object::{Availability, Node};
-use gantry_model::volume_move::VolumeMove;
-use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
+use gantry_model::object::{Availability, Node, Service};
+use gantry_model::volume_move::{MovePhase, VolumeMove};
+use gantry_model::{DurationMs, MoveId, NodeId, ServiceId, Timestamp};
 use gantry_state::{Change, Key, Object, Op, State, Transaction};
 
 use crate::admission::unchanged;
+use crate::backups;
 use crate::controller::Clocks;
 pub use recovery::suspend_moves;
 
@@ -36,6 +39,10 @@ const ENDED_MAX: usize = 256;
 pub(crate) struct Mover {
     /// The nodes that are drained or report a move.
     nodes: BTreeSet<NodeId>,
+    /// The services that have volume policies.
+    services: BTreeSet<ServiceId>,
+    /// A volume may have a policy, or the status of a former one.
+    has_policies: bool,
     /// The moves have been checked since the last change.
     is_checked: bool,
     /// Nothing has changed since the last scan.
@@ -51,6 +58,12 @@ impl Mover {
                 .filter(|node| is_watched(node))
                 .map(|node| node.id)
                 .collect(),
+            services: state
+                .services()
+                .filter(|one| has_policies(one))
+                .map(|one| one.id)
+                .collect(),
+            has_policies: true,
             ..Self::default()
         }
     }
@@ -61,6 +74,17 @@ impl Mover {
                 Some(Object::Node(node)) if is_watched(node) => self.nodes.insert(id),
                 _ => self.nodes.remove(&id),
             };
+        }
+        if let Key::Service(id) = change.key {
+            let is_affected = match change.after.as_deref() {
+                Some(Object::Service(service)) if has_policies(service) => {
+                    self.services.insert(id);
+                    true
+                }
+                _ => self.services.remove(&id),
+            };
+            self.has_policies |= is_affected;
+            self.is_scanned &= !is_affected;
         }
         self.is_checked = false;
         self.is_scanned &= !matches!(change.key, Key::Node(_) | Key::Volume(_) | Key::VolumeMove(_));
@@ -92,8 +116,11 @@ impl Mover {
         if step.is_none() && is_scan_due {
             step = nodes()
                 .find_map(|node| drain::start(state, now, node, fresh_id))
+                .or_else(|| self.follow_policies(state, now, fresh_id))
                 .or_else(|| expire(state, now));
-            if step.is_none() && (!self.nodes.is_empty() || state.volume_moves().next().is_some()) {
+            self.has_policies &= step.is_some() || !self.services.is_empty();
+            let is_used = self.has_policies || !self.nodes.is_empty() || state.volume_moves().next().is_some();
+            if step.is_none() && is_used {
                 (self.is_scanned, self.scanned_at) = (true, Some(clocks.monotonic));
             }
         }
@@ -101,6 +128,25 @@ impl Mover {
         self.is_checked = step.is_none();
         step
     }
+
+    fn follow_policies(
+        &self,
+        state: &State,
+        now: Timestamp,
+        fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
+    ) -> Option<Transaction> {
+        let mut standbys = state.volume_moves().filter(|one| one.phase == MovePhase::Standby);
+        standbys.find_map(|one| standby::maintain(state, now, one)).or_else(|| {
+            let mut volumes = self.has_policies.then(|| state.volumes(""))?;
+            volumes.find_map(|one| {
+                backups::maintain(state, now, one).or_else(|| standby::start(state, now, one, fresh_id))
+            })
+        })
+    }
+}
+
+fn has_policies(service: &Service) -> bool {
+    !service.spec.volume_policies.is_empty()
 }
 
 fn is_watched(node: &Node) -> bool {

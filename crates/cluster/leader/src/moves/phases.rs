@@ -1,11 +1,12 @@
 //! When a move enters its next phase.
 //!
-//! **Invariant:** the volumes change their node only when the source has reported its seal and the target a complete copy.
+//! **Invariant:** the volumes change their node only when the source has reported its seal and the target a complete copy. A
+//! source that is down reports nothing, so its users must then be fenced, or declared stopped by an operator.
 //! **Invariant:** they go back only while the source is still sealed, and no user can have run on the target.
 
-use gantry_model::volume_move::{CopyState, MovePhase, VolumeMove};
+use gantry_model::volume_move::{CopyState, MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, NodeId, Timestamp};
-use gantry_reconcile::moves::{MoveGroup, is_evacuating, stop_blocker, users};
+use gantry_reconcile::moves::{MoveGroup, is_evacuating, stop_blocker, unfenced_user, users};
 use gantry_state::{State, Transaction};
 
 use super::{recovery, writes};
@@ -22,7 +23,7 @@ pub(super) fn advance(state: &State, now: Timestamp, record: &VolumeMove) -> Opt
             Ok(None) => None,
             Ok(Some(phase @ MovePhase::Activating)) => Some(writes::switch(state, now, record, phase)),
             Ok(Some(phase)) => enter(phase),
-            Err(reason) => Some(writes::abort(state, now, record, &reason)),
+            Err(reason) => Some(writes::fail(state, now, record, &reason)),
         },
         MovePhase::Activating => match reported(state, target, record) {
             Some(CopyState::Activated) => enter(MovePhase::Retiring),
@@ -30,10 +31,10 @@ pub(super) fn advance(state: &State, now: Timestamp, record: &VolumeMove) -> Opt
             _ if state.node(target).is_none() => Some(writes::revert(state, now, record, "the target was removed")),
             _ => None,
         },
-        MovePhase::Retiring if state.node(source).is_none() => enter(MovePhase::Done),
+        MovePhase::Retiring if state.node(source).is_none() || source == target => enter(MovePhase::Done),
         MovePhase::Retiring if reported(state, source, record) == Some(CopyState::Idle) => enter(MovePhase::Done),
         MovePhase::Recovering => recovery::resolve(state, now, record),
-        MovePhase::Retiring | MovePhase::Done | MovePhase::Aborted => None,
+        MovePhase::Retiring | MovePhase::Done | MovePhase::Aborted | MovePhase::Standby => None,
     }
 }
 
@@ -45,6 +46,9 @@ pub(super) fn reported(state: &State, node: NodeId, record: &VolumeMove) -> Opti
 
 /// Returns the next phase of a move that can be cancelled, `None` to wait, or why it is aborted.
 fn before_switch(state: &State, now: Timestamp, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+    if record.transfer.origin != Origin::Source {
+        return before_replacement(state, now, record);
+    }
     check_nodes(state, record)?;
     check_volumes(state, record)?;
     let (source, target) = (record.transfer.source, record.transfer.target);
@@ -54,20 +58,68 @@ fn before_switch(state: &State, now: Timestamp, record: &VolumeMove) -> Result<O
             let is_synced = states == (Some(CopyState::Offered), Some(CopyState::Synced));
             (is_synced && stop_blocker(state, record).is_none()).then_some(MovePhase::Stopping)
         }
-        MovePhase::Stopping => {
-            let users = users(state, source, &record.keys);
-            let running = users.iter().find(|one| one.is_active());
-            if let Some(replica) = running.filter(|_| now.since(record.phase_since) > STOP_WAIT_MAX) {
-                return Err(format!("{} could not be stopped for {STOP_WAIT_MAX}", replica.object()));
-            }
-            users.is_empty().then_some(MovePhase::Finalizing)
-        }
+        MovePhase::Stopping => have_users_stopped(state, now, record)?.then_some(MovePhase::Finalizing),
         _ => (states == (Some(CopyState::Sealed), Some(CopyState::Staged))).then_some(MovePhase::Activating),
     };
     if next.is_some() {
         check_group(state, record)?;
     }
     Ok(next)
+}
+
+/// Like [`before_switch`], for a promotion or a restore.
+fn before_replacement(state: &State, now: Timestamp, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+    let (source, target) = (record.transfer.source, record.transfer.target);
+    let target = state.node(target).ok_or("the target was removed")?;
+    if !state.is_ready(target.id) {
+        return Err(format!("node {} is down", target.name));
+    }
+    if record.transfer.is_failover() && state.is_source_intact(record) {
+        return Err("the node that has the volumes is up again".to_string());
+    }
+    let is_there = |key: &&String| {
+        state
+            .volume(key)
+            .is_some_and(|one| one.node == source && one.deleted_at.is_none())
+    };
+    if let Some(key) = record.keys.iter().find(|key| !is_there(key)) {
+        return Err(format!("volume {key} was deleted or has left the source"));
+    }
+    let Some(report) = target.move_report(record.id()) else {
+        return Ok(None);
+    };
+    // A promotion begins while the target still reports that it cannot reach the source.
+    let is_outdated = record.transfer.origin == Origin::Standby && record.phase == MovePhase::Stopping;
+    if let Some(error) = report
+        .error
+        .as_ref()
+        .filter(|_| !is_outdated || now.since(record.phase_since) > STOP_WAIT_MAX)
+    {
+        return Err(format!("node {}: {error}", target.name));
+    }
+    let is_complete = matches!(report.state, CopyState::Synced | CopyState::Staged);
+    Ok(match record.phase {
+        MovePhase::Copying => (is_complete && stop_blocker(state, record).is_none()).then_some(MovePhase::Stopping),
+        _ if !is_complete => return Err(format!("node {} has lost its copy", target.name)),
+        MovePhase::Stopping => {
+            let is_due = have_users_stopped(state, now, record)? && report.error.is_none();
+            is_due.then_some(MovePhase::Finalizing)
+        }
+        _ => (report.state == CopyState::Staged).then_some(MovePhase::Activating),
+    })
+}
+
+fn have_users_stopped(state: &State, now: Timestamp, record: &VolumeMove) -> Result<bool, String> {
+    let source = record.transfer.source;
+    if let Some(replica) = unfenced_user(state, source, &record.keys).filter(|_| !record.is_forced) {
+        return Err(format!("{} may still be running", replica.object()));
+    }
+    let users = users(state, source, &record.keys);
+    let is_late = state.is_ready(source) && now.since(record.phase_since) > STOP_WAIT_MAX;
+    match users.iter().find(|one| is_late && one.is_active()) {
+        Some(replica) => Err(format!("{} could not be stopped for {STOP_WAIT_MAX}", replica.object())),
+        None => Ok(users.is_empty()),
+    }
 }
 
 fn check_nodes(state: &State, record: &VolumeMove) -> Result<(), String> {

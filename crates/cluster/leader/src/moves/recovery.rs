@@ -3,7 +3,7 @@
 //! **Invariant:** a node cannot take a volume by its own report. The source must have sealed or given up the data.
 
 use gantry_model::object::{Node, VolumeRecord};
-use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, VolumeMove};
+use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Origin, VolumeMove};
 use gantry_model::{ByteSize, Name, Timestamp};
 use gantry_state::{Object, Op, State, Transaction};
 
@@ -36,7 +36,8 @@ pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transa
             CopyState::Staged | CopyState::Activating | CopyState::Activated => Some(transfer.target),
             CopyState::Idle | CopyState::Offered | CopyState::Copying | CopyState::Synced => None,
         };
-        holder == Some(node.id) && transfer.source != transfer.target && state.volume_move(transfer.id).is_none()
+        let is_move = transfer.origin == Origin::Source && !transfer.is_in_place();
+        holder == Some(node.id) && is_move && state.volume_move(transfer.id).is_none()
     };
     let transfer = &node.facts.volume_moves.iter().find(is_orphan)?.transfer;
     let is_covered = |volume: &&VolumeRecord| volume.node == transfer.source && transfer.covers(volume);
@@ -53,11 +54,14 @@ pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transa
         rate_limit: None,
         size: ByteSize::ZERO,
         failure: None,
+        interval: None,
+        is_forced: false,
+        taken_at: None,
     };
     Some(writes::create(state, record))
 }
 
-/// Completes or aborts a move once its nodes have said how far they got. A target that has not begun to activate discards its copy.
+/// Completes or aborts a move once its nodes have reported how far they got. A target that has not begun to activate discards its copy.
 pub(super) fn resolve(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
     let (source, target) = (record.transfer.source, record.transfer.target);
     let state_of = |node| match state.node(node) {
@@ -67,6 +71,15 @@ pub(super) fn resolve(state: &State, now: Timestamp, record: &VolumeMove) -> Opt
     let has_data = |node| state.has_data_of(node, &record.transfer);
     let revert = || Some(writes::revert(state, now, record, INTERRUPTED));
     let switch = |phase| Some(writes::switch(state, now, record, phase));
+    if record.transfer.origin != Origin::Source {
+        return match state_of(target)? {
+            CopyState::Activated => switch(MovePhase::Retiring),
+            CopyState::Idle if has_data(target) && source != target => switch(MovePhase::Retiring),
+            CopyState::Idle => revert(),
+            CopyState::Synced | CopyState::Staged if record.transfer.origin == Origin::Standby => revert(),
+            _ => None,
+        };
+    }
     match (state_of(source)?, state_of(target)) {
         (CopyState::Idle, _) if has_data(source) => revert(),
         (CopyState::Idle | CopyState::Sealed, Some(CopyState::Activated)) => switch(MovePhase::Retiring),

@@ -5,8 +5,8 @@
 
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::VolumeRecord;
-use gantry_model::volume_move::{MovePhase, Transfer, VolumeMove};
-use gantry_model::{MoveId, NodeId, Timestamp};
+use gantry_model::volume_move::{MovePhase, Origin, Transfer, VolumeMove};
+use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
 use gantry_reconcile::moves::{MoveGroup, describe};
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
 
@@ -29,6 +29,7 @@ pub(crate) fn new_move(
             id,
             source: group.source,
             target,
+            origin: Origin::Source,
             names: group.names,
             prefixes: group.prefixes,
         },
@@ -40,6 +41,9 @@ pub(crate) fn new_move(
         is_drain: false,
         rate_limit: None,
         failure: None,
+        interval: None,
+        is_forced: false,
+        taken_at: None,
     }
 }
 
@@ -61,6 +65,11 @@ pub(crate) fn enter(state: &State, now: Timestamp, record: &VolumeMove, phase: M
     )
 }
 
+/// Stores a changed record without changing its phase.
+pub(crate) fn update(state: &State, now: Timestamp, record: VolumeMove) -> Transaction {
+    store(state, record, Transaction::new(now, Vec::new()))
+}
+
 /// Gives the volumes to the target.
 pub(crate) fn switch(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> Transaction {
     let transaction = rebind(state, now, record, record.transfer.target);
@@ -76,15 +85,37 @@ pub(crate) fn abort(state: &State, now: Timestamp, record: &VolumeMove, reason: 
     )
 }
 
-/// Ends a move, and gives the volumes back to the source. The caller knows that no user has run on the target.
+/// Like [`abort`], but a failed promotion keeps its standby copy.
+pub(crate) fn fail(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> Transaction {
+    update(state, now, failed(state, now, record, reason))
+}
+
+/// Like [`fail`], and gives the volumes back to the source. The caller knows that no user has run on the target.
 pub(crate) fn revert(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> Transaction {
     let transaction = rebind(state, now, record, record.transfer.source);
-    store(state, aborted(state, now, record, reason), transaction)
+    store(state, failed(state, now, record, reason), transaction)
+}
+
+fn failed(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> VolumeMove {
+    match record.transfer.origin {
+        Origin::Source | Origin::Backup => aborted(state, now, record, reason),
+        Origin::Standby => VolumeMove {
+            failure: Some(message(&format!("not promoted: {reason}"))),
+            is_forced: false,
+            taken_at: None,
+            ..in_phase(state, now, record, MovePhase::Standby)
+        },
+    }
+}
+
+/// Shortens a reason to the size that is stored.
+pub(super) fn message(reason: &str) -> String {
+    truncate(reason, MESSAGE_BYTES_MAX).to_string()
 }
 
 fn aborted(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> VolumeMove {
     VolumeMove {
-        failure: Some(truncate(reason, MESSAGE_BYTES_MAX).to_string()),
+        failure: Some(message(reason)),
         ..in_phase(state, now, record, MovePhase::Aborted)
     }
 }
@@ -98,15 +129,19 @@ fn in_phase(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase
     }
 }
 
-/// Binds the move's volumes to one of its nodes, unless that was removed.
+/// Binds the move's volumes to one of its nodes. Those that return to a node that no longer has them are lost.
 fn rebind(state: &State, now: Timestamp, record: &VolumeMove, node: NodeId) -> Transaction {
     let mut transaction = Transaction::new(now, Vec::new());
     let volumes = record.keys.iter().filter_map(|key| state.volume(key));
     let is_own = |volume: &&VolumeRecord| record.transfer.role_of(volume.node).is_some();
-    for volume in volumes.filter(is_own).filter(|_| state.node(node).is_some()) {
+    for volume in volumes.filter(is_own) {
+        let is_gone = match record.transfer.is_failover() && node == record.transfer.source {
+            true => !state.has_data_of(node, &record.transfer),
+            false => state.node(node).is_none(),
+        };
         let bound = VolumeRecord {
             node,
-            lost: None,
+            lost: is_gone.then(|| "its node was removed or no longer has it".to_string()),
             ..volume.clone()
         };
         put_volume(state, bound, &mut transaction);
@@ -124,13 +159,33 @@ fn put_volume(state: &State, volume: VolumeRecord, transaction: &mut Transaction
 fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Transaction {
     let kind = match record.phase {
         MovePhase::Copying | MovePhase::Done | MovePhase::Recovering => Some(EVENT_MOVE),
+        MovePhase::Standby if record.failure.is_some() => Some(EVENT_WARNING),
+        MovePhase::Standby => Some(EVENT_MOVE),
+        MovePhase::Aborted if record.transfer.origin == Origin::Standby => Some(EVENT_MOVE),
         MovePhase::Aborted => Some(EVENT_WARNING),
+        // Writes after the copy was taken are gone.
+        MovePhase::Retiring if record.taken_at.is_some() => Some(EVENT_WARNING),
         MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating | MovePhase::Retiring => None,
     };
     if let Some(kind) = kind {
         let name = record.transfer.names.first().or(record.keys.first());
         let object = format!("volume {}/{}", record.namespace, name.map_or("", String::as_str));
-        let message = describe(state, &record);
+        let message = match record.taken_at.filter(|_| record.phase == MovePhase::Retiring) {
+            Some(taken_at) => {
+                let age = DurationMs::secs(record.phase_since.since(taken_at).0 / 1000);
+                let copy = if record.transfer.origin == Origin::Standby {
+                    "standby copy"
+                } else {
+                    "backup"
+                };
+                let node = state.node(record.transfer.target).map_or("", |node| &node.name);
+                format!(
+                    "{} replaced on node {node} by a {copy} that is {age} old",
+                    record.transfer
+                )
+            }
+            None => describe(state, &record),
+        };
         let event = NewEvent::new(object, kind, truncate(&message, MESSAGE_BYTES_MAX));
         transaction.ops.push(Op::Record(event));
     }

@@ -653,3 +653,63 @@ fn later_namespace_does_not_share_a_network_by_accident() {
     let unused = cluster.checked(&attached("shop_eu", "front"), ADMIN);
     unused.expect("it is unused");
 }
+
+/// Returns an application whose services back up `shop_data` to these repositories.
+fn backed_up(repositories: &[(&str, &str)]) -> Application {
+    let service = |to: &str| {
+        let policy = serde_json::json!({"volume": "data", "backup": {"to": to, "secret": "restic"}});
+        let mut spec = mounting("shop_data");
+        spec.volume_policies
+            .push(serde_json::from_value(policy).expect("a policy"));
+        spec
+    };
+    let services: Vec<_> = repositories.iter().map(|(key, to)| (*key, service(to))).collect();
+    let mut application = application(&services);
+    let secret = DataSpec {
+        content: Some(Bytes64(b"RESTIC_PASSWORD=x".to_vec())),
+        shared_name: Some(name("restic")),
+        labels: BTreeMap::new(),
+    };
+    application.secrets.insert(name("key"), secret);
+    application
+}
+
+#[test]
+fn a_backup_to_a_directory_needs_host_access() {
+    let (cluster, local) = (Cluster::new(), backed_up(&[("db", "/backups")]));
+    let denied = cluster.checked(&local, EDITOR).map(drop);
+    assert_fails(denied, ErrorCode::Denied, "backup to host path /backups");
+    cluster.checked(&local, ADMIN).expect("an administrator is exempt");
+    let remote = backed_up(&[("db", "s3:https://s3.test/bucket")]);
+    cluster.checked(&remote, EDITOR).expect("no host access");
+}
+
+#[test]
+fn the_secret_of_a_backup_must_exist_and_cannot_be_deleted() {
+    let (mut cluster, valid) = (Cluster::new(), backed_up(&[("db", "/backups")]));
+    let admit =
+        |application: &Application| admission::apply(&cluster.state, &cluster.env, application, false).map(drop);
+    let mut invalid = valid.clone();
+    invalid.secrets.values_mut().for_each(|secret| secret.content = None);
+    assert_fails(admit(&invalid), ErrorCode::NotFound, "does not exist");
+    invalid.secrets.clear();
+    assert_fails(admit(&invalid), ErrorCode::Invalid, "is not declared");
+    cluster.apply(&valid);
+    let key = gantry_model::resource::ResourceKey::new(DataKind::Secret.into(), "shop", "restic");
+    let deleted = admission::resources::delete(&cluster.state, &cluster.env, &key, 0).map(drop);
+    assert_fails(deleted, ErrorCode::Conflict, "is in use by service shop/db");
+}
+
+#[test]
+fn services_cannot_have_different_policies_for_one_volume() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&backed_up(&[("db", "/one"), ("tool", "/one")]));
+    cluster.apply(&application(&[("reader", mounting("shop_data"))]));
+    let partial = admission::apply(&cluster.state, &cluster.env, &backed_up(&[("db", "/two")]), false);
+    assert_fails(partial.map(drop), ErrorCode::Conflict, "in service shop/tool");
+    let both = backed_up(&[("db", "/two"), ("tool", "/two")]);
+    let decision = admission::apply(&cluster.state, &cluster.env, &both, false).expect("they agree");
+    let change = decision.changes.iter().find(|one| one.name == "db").expect("a change");
+    assert!(!change.rollout);
+    assert_eq!(change.details, ["volumes.data.backup.to: /one -> /two"]);
+}

@@ -229,6 +229,8 @@ fn edits() -> Vec<(&'static str, Edit)> {
         expose: [|s| s.expose = vec!["90".to_string()].into()],
         // Derived from the application's volumes.
         external_volumes: [],
+        // They need a volume, whose single writer stops before its successor starts.
+        volume_policies: [],
         // Read only while an image is pulled.
         image_pull: [],
         networks: [

@@ -119,6 +119,14 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
             "host_path_types": { "/host": "directory_or_create" },
         } },
     })));
+    spec.volume_policies.push(record(json!({
+        "volume": "data", "size": 1 << 30, "standby": { "every": 30_000, "promote_max_age": 300_000 },
+        "backup": {
+            "to": "s3:https://s3.example.com/backups", "secret": "restic", "schedule": "0 3 * * *",
+            "keep": { "last": 1, "hourly": 2, "daily": 3, "weekly": 4, "monthly": 5, "yearly": 6 },
+            "before": ["sync"], "after": ["true"],
+        },
+    })));
     let container = spec.template.first_mut();
     container.shared_mounts.push(SharedMount {
         volume: name("cache"),
@@ -296,11 +304,12 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
     };
     let transfer = json!({
         "id": MoveId(4), "source": NODE, "target": NodeId(2), "names": ["shop_data"], "prefixes": ["anon."],
+        "origin": "standby",
     });
     if version > ClusterVersion::BASE {
         facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
         facts.volume_moves = record(json!([
-            { "transfer": transfer, "state": "sealed", "total": 2_000, "copied": 1_000, "error": "failed" },
+            { "transfer": transfer, "state": "sealed", "total": 2_000, "copied": 1_000, "error": "failed", "taken_at": AT },
         ]));
         facts.attached = record(json!([
             { "name": "box", "network": "static", "address": "10.128.0.250", "static_address": "172.28.0.10" },
@@ -353,6 +362,9 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
         Object::Volume(Box::new(record::<VolumeRecord>(json!({
             "key": "shop_data", "kind": LocalKind::Named, "name": "shop_data", "node": NODE, "user": qualified(),
             "pinned": true, "used": true,
+            "backup": (version > ClusterVersion::BASE).then(|| json!({
+                "since": AT, "succeeded_at": AT, "failed_at": AT, "failure": "the disk is full", "is_overdue": true,
+            })),
         })))),
         Object::from(image()),
         Object::Tag(TagRecord {
@@ -379,6 +391,7 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
         objects.push(Object::VolumeMove(Box::new(record(json!({
             "transfer": transfer, "keys": ["shop_data"], "namespace": "shop", "phase": "aborted", "started_at": AT,
             "phase_since": AT, "is_drain": true, "rate_limit": 1_000, "size": 2_000, "failure": "it was cancelled",
+            "interval": 30_000, "is_forced": true, "taken_at": AT,
         })))));
     }
     objects

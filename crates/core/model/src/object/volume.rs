@@ -34,6 +34,25 @@ pub struct VolumeRecord {
     /// When a user deleted the volume. The record remains until the node has removed the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_at: Option<Timestamp>,
+    /// The outcome of its backups, once it has had a backup policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<Box<BackupStatus>>,
+}
+
+/// The outcome of a volume's backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupStatus {
+    /// When the leader first saw the policy. The first backup is the one that the schedule has after this.
+    pub since: Timestamp,
+    /// When the last successful backup started.
+    pub succeeded_at: Option<Timestamp>,
+    /// When the last backup failed, unless it succeeded.
+    pub failed_at: Option<Timestamp>,
+    /// Why it failed.
+    pub failure: Option<String>,
+    /// Whether an event has reported that the next backup is overdue.
+    pub is_overdue: bool,
 }
 
 impl VolumeRecord {

@@ -20,6 +20,7 @@ impl ServiceSpec {
                 Feature::ImageMounts,
                 self.containers().any(|one| !one.image_mounts.is_empty()),
             ),
+            (Feature::VolumePolicies, !self.volume_policies.is_empty()),
             (Feature::SharedVolumes, !template.volumes.is_empty()),
             (
                 Feature::WritableLayerLimit,

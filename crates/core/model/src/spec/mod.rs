@@ -31,6 +31,7 @@ mod rollout;
 mod service;
 mod stateful;
 mod template;
+mod volume_policy;
 
 pub use application::{Application, DataKind, DataSpec, NetworkSpec, VolumeSpec};
 pub use autoscale::{Autoscale, ScaleTarget, ScheduledBounds, Usage};
@@ -82,3 +83,4 @@ pub use service::{
 };
 pub use stateful::{StartOrder, Stateful};
 pub use template::{Container, ReplicaTemplate, SharedMount, SharedVolume};
+pub use volume_policy::{BackupPolicy, Retention, STANDBY_INTERVAL_MIN, StandbyPolicy, VolumePolicy};

@@ -52,6 +52,9 @@ pub struct ServiceSpec {
     /// control plane at `apply`. It is not part of the mounts, so that a change does not replace replicas.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub external_volumes: BoxedOrDefault<Vec<String>>,
+    /// Size limits, backups and standby copies of the mounted volumes.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub volume_policies: BoxedOrDefault<Vec<super::VolumePolicy>>,
     /// Attached networks, by key in the application's `networks`. Empty only with `network_mode` `none` or `host`.
     #[serde(default)]
     pub networks: SmallMap<Name, NetworkAttachment>,
@@ -91,10 +94,10 @@ pub struct ServiceSpec {
 }
 
 static_default!(BlockIo, JobSpec, NamespaceMode, Placement, RestartPolicy, UpdateConfig);
-static_default!(Vec<super::ProjectMount>, Vec<String>);
+static_default!(Vec<super::ProjectMount>, Vec<super::VolumePolicy>, Vec<String>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
-const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1448);
+const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1456);
 
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.
@@ -122,7 +125,8 @@ impl ServiceSpec {
         )
     }
 
-    /// Returns the generic resources that a whole replica reserves, by kind, computed likewise.
+    /// Returns the generic resources that a whole replica reserves, by kind, computed likewise. The size limits of its volumes count
+    /// as `disk`.
     #[must_use]
     pub fn reserved_generic(&self) -> BTreeMap<&str, u64> {
         let peak = |kind: &str| {
@@ -134,6 +138,10 @@ impl ServiceSpec {
         let mut all: BTreeMap<&str, u64> = BTreeMap::new();
         for one in self.template.all().flat_map(|one| &one.resources.generic_reservations) {
             all.entry(&one.kind).or_insert_with(|| peak(&one.kind));
+        }
+        for (_, size) in self.volume_sizes() {
+            let disk = all.entry("disk").or_default();
+            *disk = disk.saturating_add(size.0);
         }
         all
     }
@@ -171,6 +179,7 @@ impl ServiceSpec {
             // A container is bound to its node's lease when it starts.
             || self.is_exclusive() != other.is_exclusive()
             || self.is_leased() != other.is_leased()
+            || self.volume_sizes().ne(other.volume_sizes())
             || self.restart_generation != other.restart_generation
             || std::mem::discriminant(&self.mode) != std::mem::discriminant(&other.mode)
             || attached(self) != attached(other)

@@ -18,6 +18,7 @@ mod service;
 mod template;
 #[cfg(test)]
 mod tests;
+mod volume_policy;
 
 use std::fmt;
 

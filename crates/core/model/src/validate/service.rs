@@ -6,6 +6,7 @@ use super::Violations;
 use super::expansion::check_expansion;
 use super::field::{Field, collect};
 use super::template::check_template;
+use super::volume_policy::check_volume_policies;
 use crate::limits::{
     CPU_MAX, CRON_HISTORY_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX, PORTS_PER_SERVICE_MAX, REPLICAS_MAX,
     RULES_MAX, SIZE_MAX, SPEC_BYTES_MAX,
@@ -51,6 +52,7 @@ pub(super) fn check_service(at: Field<'_>, spec: &ServiceSpec) {
         autoscale(at.key("autoscale"), scaling, spec.mode);
     }
     ingress(at.key("ingress"), &spec.ingress);
+    check_volume_policies(at.key("volume_policies"), spec);
     at.key("restart_generation")
         .at_most(spec.restart_generation, u64::from(u32::MAX));
     let joins_network = spec

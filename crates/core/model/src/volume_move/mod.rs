@@ -1,4 +1,5 @@
-//! Moves of volumes between nodes: the stored record, what each node is told and what it reports. See `docs/design/volumes.md`.
+//! Moves of volumes between nodes: the stored record, what each node is assigned and what it reports. Restores and standby copies are
+//! moves whose data has another [`Origin`]. See `docs/design/volumes.md`.
 //!
 //! Out of scope: the leader's decisions (`leader`), and the transfer of files.
 
@@ -19,10 +20,22 @@ use crate::{ByteSize, DurationMs, MoveId, Name, NodeId, Timestamp};
 pub const PROGRESS_INTERVAL: DurationMs = DurationMs(5_000);
 
 /// Maximum number of moves that a node reports.
-pub const MOVE_REPORTS_MAX: usize = 64;
+pub const MOVE_REPORTS_MAX: usize = 128;
 
 /// Maximum number of names and prefixes in one move. The node's facts repeat them.
 pub const MOVE_VOLUMES_MAX: usize = 256;
+
+/// Where the target of a move gets the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// From the source, which is sealed for the last pass. Nothing is lost.
+    Source,
+    /// From its last standby copy. The source takes no part until it retires its volumes.
+    Standby,
+    /// From backups. The source is the target itself, or else takes no part until it retires its volumes.
+    Backup,
+}
 
 /// Which volumes go where. It never changes during a move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +47,8 @@ pub struct Transfer {
     pub source: NodeId,
     /// The node that receives them.
     pub target: NodeId,
+    /// Where it gets the data.
+    pub origin: Origin,
     /// Volume names. One that does not exist on the source has no data yet, and is skipped.
     pub names: BTreeSet<String>,
     /// The [prefixes](crate::spec::anonymous_prefix) of slots whose anonymous volumes move. The source expands them.
@@ -57,10 +72,22 @@ impl Transfer {
         }
     }
 
-    /// Returns the node's part in the transfer, if it has one.
+    /// Returns whether the volumes are replaced on their own node.
+    #[must_use]
+    pub fn is_in_place(&self) -> bool {
+        self.source == self.target
+    }
+
+    /// Returns whether the volumes leave a source that is down or has lost them.
+    #[must_use]
+    pub fn is_failover(&self) -> bool {
+        self.origin != Origin::Source && !self.is_in_place()
+    }
+
+    /// Returns the node's part in the transfer, if it has one. A node that has both parts acts as the target.
     #[must_use]
     pub fn role_of(&self, node: NodeId) -> Option<MoveRole> {
-        let roles = [(self.source, MoveRole::Source), (self.target, MoveRole::Target)];
+        let roles = [(self.target, MoveRole::Target), (self.source, MoveRole::Source)];
         roles.into_iter().find(|(id, _)| *id == node).map(|(_, role)| role)
     }
 }
@@ -103,11 +130,13 @@ pub enum MovePhase {
     Aborted,
     /// The state was restored from a backup that lacks the outcome, so both nodes are asked.
     Recovering,
+    /// The target keeps a standby copy current. A promotion continues with `Stopping`.
+    Standby,
 }
 
 impl MovePhase {
     /// All phases.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Copying,
         Self::Stopping,
         Self::Finalizing,
@@ -116,6 +145,7 @@ impl MovePhase {
         Self::Done,
         Self::Aborted,
         Self::Recovering,
+        Self::Standby,
     ];
 
     /// Returns whether the move has ended. Its nodes may still be cleaning up.
@@ -124,10 +154,16 @@ impl MovePhase {
         matches!(self, Self::Done | Self::Aborted)
     }
 
-    /// Returns whether it is final which node has the volumes.
+    /// Returns whether the move is on its way to an end, which a standby copy is not.
+    #[must_use]
+    pub const fn is_running(self) -> bool {
+        !matches!(self, Self::Done | Self::Aborted | Self::Standby)
+    }
+
+    /// Returns whether it is settled which node has the volumes.
     #[must_use]
     pub const fn has_outcome(self) -> bool {
-        matches!(self, Self::Retiring | Self::Done | Self::Aborted)
+        matches!(self, Self::Retiring | Self::Done | Self::Aborted | Self::Standby)
     }
 
     /// Returns whether the volumes still belong to the source, so that the move can be cancelled.
@@ -148,6 +184,7 @@ impl fmt::Display for MovePhase {
             Self::Done => "done",
             Self::Aborted => "aborted",
             Self::Recovering => "recovering",
+            Self::Standby => "standby",
         })
     }
 }
@@ -174,8 +211,14 @@ pub struct VolumeMove {
     pub rate_limit: Option<ByteSize>,
     /// The size of the volumes, as far as it was known at the last change of phase.
     pub size: ByteSize,
-    /// Why it was aborted.
+    /// Why it was aborted, or why a standby copy is not being updated or was not promoted.
     pub failure: Option<String>,
+    /// The interval between standby copies.
+    pub interval: Option<DurationMs>,
+    /// Whether an operator has asserted that the users on the unreachable source have stopped.
+    pub is_forced: bool,
+    /// When the standby copy or the oldest backup that replaces the volumes was taken.
+    pub taken_at: Option<Timestamp>,
 }
 
 impl VolumeMove {
@@ -186,7 +229,7 @@ impl VolumeMove {
     }
 }
 
-/// A move as its source and its target are told about it, until it has ended and the node has forgotten it.
+/// A move as its source and its target are assigned it, until it has ended and the node has forgotten it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MoveAssignment {
@@ -196,6 +239,8 @@ pub struct MoveAssignment {
     pub phase: MovePhase,
     /// Bytes per second while the users run; unlimited if absent.
     pub rate_limit: Option<ByteSize>,
+    /// The interval between standby copies.
+    pub interval: Option<DurationMs>,
 }
 
 /// What a node has done for a move. The states that are marked as durable survive a loss of power.
@@ -210,7 +255,7 @@ pub enum CopyState {
     Sealed,
     /// The target has an incomplete copy, and has reserved the names.
     Copying,
-    /// The target's copy lacks only recent changes.
+    /// The target's copy lacks only recent changes. A standby copy or a restored backup is also consistent and durable.
     Synced,
     /// The target has a verified copy of the sealed volumes. Durable.
     Staged,
@@ -248,6 +293,8 @@ pub struct MoveReport {
     pub copied: ByteSize,
     /// Why the last action failed for good. It aborts a move that can still be cancelled.
     pub error: Option<String>,
+    /// When the users were frozen for the standby copy that the target has, by the target's clock.
+    pub taken_at: Option<Timestamp>,
 }
 
 impl MoveReport {
@@ -260,6 +307,7 @@ impl MoveReport {
             total: ByteSize::ZERO,
             copied: ByteSize::ZERO,
             error: None,
+            taken_at: None,
         }
     }
 }

@@ -616,7 +616,29 @@ pub(crate) const X_GANTRY_PORT: &[Key] = &[("interface", Supported)];
 pub(crate) const X_GANTRY_DATA_MOUNT: &[Key] = &[("key", Supported), ("directory", Supported)];
 pub(crate) const POLICY_RULE: &[Key] = &[("from", Supported), ("ports", Supported)];
 /// `x-gantry` of a volume at the top level.
-pub(crate) const X_GANTRY_VOLUME: &[Key] = &[("per_slot", Supported)];
+pub(crate) const X_GANTRY_VOLUME: &[Key] = &[
+    ("per_slot", Supported),
+    ("size", Supported),
+    ("backup", Supported),
+    ("standby", Supported),
+];
+pub(crate) const BACKUP: &[Key] = &[
+    ("to", Supported),
+    ("secret", Supported),
+    ("schedule", Supported),
+    ("keep", Supported),
+    ("before", Supported),
+    ("after", Supported),
+];
+pub(crate) const BACKUP_KEEP: &[Key] = &[
+    ("last", Supported),
+    ("hourly", Supported),
+    ("daily", Supported),
+    ("weekly", Supported),
+    ("monthly", Supported),
+    ("yearly", Supported),
+];
+pub(crate) const STANDBY: &[Key] = &[("every", Supported), ("promote", Supported), ("max_age", Supported)];
 pub(crate) const DISRUPTION: &[Key] = &[("max_unavailable", Supported)];
 /// `x-gantry` at the top level.
 pub(crate) const X_GANTRY_TOP: &[Key] = &[

@@ -46,6 +46,7 @@ mod sources;
 mod template;
 mod traefik;
 mod validation;
+mod volume_policy;
 mod workload;
 
 use std::cell::RefCell;
@@ -170,6 +171,7 @@ pub(crate) fn application(
     shared_network::merge_into_hosts(&mut parsed, sink);
     joins::inherit(&mut parsed, sink);
     checks::across_services(&mut parsed, &inactive, sink);
+    volume_policy::assign(root, &mut parsed, &context);
     let configs = data::contents(root, data::Kind::Config, &context);
     let secrets = data::contents(root, data::Kind::Secret, &context);
     let uncounted = parsed.iter().filter(|service| !service.has_count);

@@ -2,7 +2,7 @@
 //!
 //! Out of scope: the rules themselves (`gantry_model::validate`), which the server also applies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::Name;
 use gantry_model::spec::Application;
@@ -101,8 +101,14 @@ pub(super) fn report(application: &Application, root: &Cursor<'_>, sites: &Sites
     };
     // A value that a reader has deferred is often a violation too.
     let may_repeat = sink.has_deferred();
+    let mut of_policies = BTreeSet::new();
     for violation in violations.all() {
-        let (site, message) = locate(violation, application, root, sites);
+        let (site, message) = match locate_in_volume(violation, application, root) {
+            // Each service that mounts the volume has the same violation.
+            Some((site, message)) if !of_policies.insert((site.path.clone(), message.clone())) => continue,
+            Some(found) => found,
+            None => locate(violation, application, root, sites),
+        };
         let help = violation.hint.map(str::to_string);
         if !is_deferred(&violation.path.0) {
             sink.error(&site, message, help);
@@ -125,6 +131,37 @@ fn is_deferred(path: &[Segment]) -> bool {
             | ["services", _, "template", "labels", ..]
             | ["services", _, "template", _, "spec" | "resources", ..]
     )
+}
+
+/// Like [`locate`], if the violation is one of a volume's policy.
+fn locate_in_volume(violation: &Violation, application: &Application, root: &Cursor<'_>) -> Option<(Site, String)> {
+    let [
+        _,
+        Segment::Key(service),
+        Segment::Key(field),
+        Segment::Index(index),
+        rest @ ..,
+    ] = &violation.path.0[..]
+    else {
+        return None;
+    };
+    let spec = application.services.get(service.as_str());
+    let policy = spec
+        .filter(|_| field == "volume_policies")?
+        .volume_policies
+        .get(*index)?;
+    let mut path = ["volumes", policy.volume.as_str(), "x-gantry"]
+        .map(|key| Segment::Key(key.to_string()))
+        .to_vec();
+    path.extend(rest.iter().map(|segment| match segment {
+        Segment::Key(key) if key == "promote_max_age" => Segment::Key("max_age".to_string()),
+        Segment::Key(_) | Segment::Index(_) => segment.clone(),
+    }));
+    let message = match rest {
+        [] => format!("service '{service}': {}", violation.reason),
+        _ => violation.reason.clone(),
+    };
+    Some((deepest(root, &path), message))
 }
 
 /// Returns the position of a violation and its message, which names the field if only the service was found.

@@ -79,6 +79,8 @@ const RULES: &[(&str, Rule)] = &[
     ("networks.*.ipam.config", Rule::Subnets),
     ("networks.*.labels", Rule::Pairs),
     ("volumes.*.labels", Rule::Pairs),
+    ("volumes.*.x-gantry.backup.after", Rule::Replace),
+    ("volumes.*.x-gantry.backup.before", Rule::Replace),
     ("configs.*.labels", Rule::Pairs),
     ("secrets.*.labels", Rule::Pairs),
 ];

@@ -17,4 +17,5 @@ mod never_panics;
 mod project;
 mod schema;
 mod syntax;
+mod volume_policies;
 mod workloads;

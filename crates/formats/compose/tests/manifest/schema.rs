@@ -89,6 +89,7 @@ fn mistakes_do_not_match_the_schema() {
     let mistakes = [
         "x-gantry: {placment: {}}",
         "volumes: {data: {x-gantry: {per_slot: maybe}}}",
+        "volumes: {data: {x-gantry: {backup: {keep: {dayly: 7}}}}}",
         "networks: {back: {x-gantry: {policy: [{form: web}]}}}",
         "services: {a: {ports: [{target: 80, x-gantry: {device: eth0}}]}}",
         "services: {a: {post_start: [{x-gantry: {sleep: 5}}]}}",

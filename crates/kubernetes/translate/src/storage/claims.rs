@@ -10,7 +10,7 @@ use gantry_reconcile::pod_claims::{claim_of, slot_volumes, volume_of, volume_of_
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use super::{CLASS, PROVISIONER, entry, records, volume_name};
+use super::{CLASS, PROVISIONER, entry, policies, records, volume_name};
 use crate::collector::Batch;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, operations, pod, policy, uid};
 
@@ -98,7 +98,11 @@ impl Handler for Claims {
             finalizers.push(FINALIZER.to_string());
             stored.set("metadata.finalizers", finalizers);
         }
-        document::put(write, resource, &stored)
+        if old.is_none() {
+            policies::inherit(write.state(), &mut stored);
+        }
+        document::put(write, resource, &stored)?;
+        policies::carry_out(write, resource, old, &stored)
     }
 
     fn delete(
@@ -149,6 +153,8 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &pod::Input<'_>) -> 
         return Err(Status::invalid(input.resource, input.name, &[error]));
     }
     for (index, template) in input.claim_templates.iter().enumerate() {
+        policies::check_template(write.state(), index, template)
+            .map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
         check(
             write,
             input.resource,

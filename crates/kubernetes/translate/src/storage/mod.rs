@@ -3,6 +3,8 @@
 //! **Invariant:** only the deletion of a PersistentVolume removes data. Out of scope: placement, which follows the native volume.
 
 mod claims;
+mod policies;
+mod settings;
 mod volumes;
 
 use gantry_kube_objects::{Json, ResourceType, Status};
@@ -13,6 +15,7 @@ use serde_json::{Value, json};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
 
 pub(crate) use claims::{Claims, FINALIZER, check_not_deleted, check_templates, create_claims, is_in_use};
+pub(crate) use policies::{authorize, configure};
 pub(crate) use volumes::Volumes;
 
 /// The name of the built-in class.
@@ -57,6 +60,7 @@ impl Handler for Classes {
         new: &Value,
     ) -> Result<(), Status> {
         check_writable(resource, new)?;
+        policies::check_class(new).map_err(|error| Status::invalid(resource, new.text("metadata.name"), &[error]))?;
         document::put(write, resource, new)
     }
 

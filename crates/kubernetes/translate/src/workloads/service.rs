@@ -46,7 +46,8 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
         service_name: &name,
         existing,
     };
-    let spec = workload.translate(write)?;
+    let mut spec = workload.translate(write)?;
+    crate::storage::configure(write, object.items("spec.volumeClaimTemplates"), &mut spec);
     let application = admission::application_of(write.state(), namespace, &name, &spec);
     let owner = document::as_owner(stored);
     let decision = admission::apply_workload(write.state(), write.env, &application, &owner, write.server_ports);

@@ -2,6 +2,8 @@
 
 use gantry_kube_objects::Json;
 use gantry_kube_translate::DeleteOptions;
+use gantry_model::ByteSize;
+use gantry_model::spec::VolumePolicy;
 
 use crate::cluster::{Cluster, assert_refused};
 
@@ -119,5 +121,68 @@ fn a_claim_that_cannot_be_provided_is_refused() {
         ("spec: {resources: {requests: {storage: 3Gi}}}", 403, "maximum storage"),
     ] {
         assert_refused(cluster.try_apply(CLAIM, yaml), code, text);
+    }
+}
+
+fn policies(cluster: &Cluster, service: &str) -> Vec<VolumePolicy> {
+    let found = cluster.state().services().find(|one| one.name.as_str() == service);
+    found.expect("the service exists").spec.volume_policies.to_vec()
+}
+
+#[test]
+fn the_annotations_of_a_claim_reach_the_workloads_that_mount_it() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Secret/restic", "stringData: {RESTIC_PASSWORD: x}");
+    cluster.apply(CLAIM, "spec: {resources: {requests: {storage: 2Gi}}}");
+    cluster.apply("Pod/a", MOUNT);
+    cluster.apply("Pod/b", MOUNT);
+    assert_eq!(policies(&cluster, "a"), []);
+    let backup = "gantry.io/backup-to: 's3:https://s3.test/bucket', gantry.io/backup-secret: restic";
+    for (keep, daily) in [("3", 0), ("last=3, daily=7", 7)] {
+        let annotations = format!("{backup}, gantry.io/backup-keep: '{keep}'");
+        cluster.apply(CLAIM, &format!("metadata: {{annotations: {{{annotations}}}}}"));
+        let policy = policies(&cluster, "a").remove(0);
+        let keep = policy.backup.as_ref().expect("a backup").keep;
+        assert_eq!((policy.size, keep.last, keep.daily), (None, 3, daily));
+        assert_eq!(policies(&cluster, "b"), [policy]);
+    }
+    let deleted = cluster.try_delete("Secret/restic", DeleteOptions::default());
+    assert!(deleted.is_err(), "the secret is in use");
+}
+
+#[test]
+fn the_claims_of_a_stateful_set_inherit_from_their_class_and_follow_the_first() {
+    let mut cluster = Cluster::new();
+    let class = "{provisioner: gantry.io/local, parameters: {gantry.io/enforce-size: 'true'}}";
+    cluster.apply("StorageClass/limited", class);
+    cluster.apply(
+        "StatefulSet/db",
+        &SET.replace("accessModes", "storageClassName: limited, accessModes"),
+    );
+    assert_eq!(policies(&cluster, "db")[0].size, Some(ByteSize(1 << 30)));
+    let standby = "metadata: {annotations: {gantry.io/standby-every: 30s}}";
+    cluster.apply("PersistentVolumeClaim/data-db-1", standby);
+    cluster.assert_warned("data-db-0");
+    assert_eq!(policies(&cluster, "db")[0].standby, None);
+    cluster.apply("PersistentVolumeClaim/data-db-0", standby);
+    assert!(policies(&cluster, "db")[0].standby.is_some());
+}
+
+#[test]
+fn an_invalid_annotation_of_a_claim_is_refused() {
+    let mut cluster = Cluster::new();
+    for (annotations, text) in [
+        ("gantry.io/backup: x", "unknown key"),
+        ("gantry.io/enforce-size: maybe", "gantry.io/enforce-size"),
+        ("gantry.io/backup-keep: '3'", "gantry.io/backup-to"),
+        ("gantry.io/backup-to: here, gantry.io/backup-secret: a", "absolute path"),
+        ("gantry.io/standby-every: 1s", "must be at least"),
+        (
+            "gantry.io/standby-every: 9s, gantry.io/standby-promote: auto",
+            "max-age",
+        ),
+    ] {
+        let yaml = format!("metadata: {{annotations: {{{annotations}}}}}");
+        assert_refused(cluster.try_apply(CLAIM, &yaml), 422, text);
     }
 }

@@ -6,10 +6,11 @@
 use gantry_model::Name;
 use gantry_model::resource::{FrontendSpec, PodSecurityLevel};
 use gantry_model::spec::{
-    Acme, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks, HostPattern,
-    HttpGet, IngressRule, IngressTls, Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode, NetworkAttachment,
-    Placement, PodContainer, PodSettings, PortMode, PortSpec, Probe, ProbeAction, ProjectMount, ReplicaTemplate,
-    Resources, SecretRef, ServiceSpec, SharedMount, SharedVolume, Ulimit, User, UserNamespace, VOLUME_SLOT,
+    Acme, BackupPolicy, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks,
+    HostPattern, HttpGet, IngressRule, IngressTls, Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode,
+    NetworkAttachment, Placement, PodContainer, PodSettings, PortMode, PortSpec, Probe, ProbeAction, ProjectMount,
+    ReplicaTemplate, Resources, SecretRef, ServiceSpec, SharedMount, SharedVolume, Ulimit, User, UserNamespace,
+    VOLUME_SLOT, VolumePolicy,
 };
 use gantry_state::{Claimant, Source, State};
 
@@ -168,6 +169,7 @@ impl<'a> Checker<'a> {
             placement,
             ports,
             external_volumes,
+            volume_policies,
             networks,
             host_network,
             ingress,
@@ -200,6 +202,9 @@ impl<'a> Checker<'a> {
         for volume in external_volumes.iter() {
             self.reject(format!("external volume '{volume}'"));
         }
+        for policy in volume_policies.iter() {
+            self.volume_policy(policy);
+        }
         for (key, attachment) in networks.iter() {
             self.network(key, attachment);
         }
@@ -207,6 +212,36 @@ impl<'a> Checker<'a> {
             self.ingress(rule);
         }
         self.template(template);
+    }
+
+    fn volume_policy(&mut self, policy: &VolumePolicy) {
+        let VolumePolicy {
+            backup,
+            // Validation requires a mount of the volume, which is checked itself.
+            volume: _,
+            size: _,
+            standby: _,
+        } = policy;
+        let Some(
+            backup @ BackupPolicy {
+                // Checked through `directory`.
+                to: _,
+                // Admission resolves it within the namespace.
+                secret: _,
+                schedule: _,
+                keep: _,
+                // These run with the privileges of their container.
+                before: _,
+                after: _,
+            },
+        ) = backup
+        else {
+            return;
+        };
+        // The node writes to it as root.
+        if let Some(directory) = backup.directory() {
+            self.reject(format!("backup to host path {directory}"));
+        }
     }
 
     fn template(&mut self, template: &'a ReplicaTemplate) {

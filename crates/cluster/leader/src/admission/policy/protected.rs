@@ -12,6 +12,7 @@ use gantry_state::{Key, Op, State};
 use super::pod_security::{exposure_violations, violations};
 use super::{Writes, ownership};
 use crate::admission::data::{kind_name, routes_serving};
+use crate::admission::volume_policies;
 
 pub(super) const HINT: &str = "this requires the permission 'use hostaccess'; ask an administrator";
 
@@ -177,7 +178,8 @@ fn shared_data(
     let pinned = ids
         .filter_map(|id| state.data(id))
         .map(|record| (record.kind, record.name.clone()));
-    let mut names = pinned.chain(spec.referenced_data());
+    let of_backups = volume_policies::secrets(spec).map(|name| (DataKind::Secret, name.clone()));
+    let mut names = pinned.chain(spec.referenced_data()).chain(of_backups);
     let (kind, name) = names.find(|(kind, name)| replaced.contains(&(*kind, name)))?;
     Some(format!("{} {namespace}/{name}", kind_name(kind)))
 }

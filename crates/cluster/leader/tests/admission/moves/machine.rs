@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::volume_move::{CopyState, MoveAction, MoveAssignment, MovePhase, MoveReport, Transfer, next_action};
-use gantry_model::{MoveId, NodeId, ReplicaId};
+use gantry_model::volume_move::{
+    CopyState, MoveAction, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, next_action,
+};
+use gantry_model::{MoveId, NodeId, ReplicaId, Timestamp};
 
 /// The writes that each volume holds.
 pub type Volumes = BTreeMap<String, Vec<u32>>;
@@ -43,7 +45,52 @@ impl Machine {
     /// Whether a move keeps containers from mounting the volumes. All moves of the tests have the same ones.
     pub fn is_reserved(&self) -> bool {
         let is_free = |state| matches!(state, CopyState::Idle | CopyState::Offered | CopyState::Activated);
-        self.reports.values().any(|report| !is_free(report.state))
+        let reserves = |report: &MoveReport| match report.transfer.origin {
+            Origin::Source => !is_free(report.state),
+            Origin::Standby | Origin::Backup => {
+                matches!(
+                    report.state,
+                    CopyState::Sealed | CopyState::Staged | CopyState::Activating
+                )
+            }
+        };
+        self.reports.values().any(reserves)
+    }
+
+    pub fn is_writing(&self) -> bool {
+        self.replicas.values().any(|(_, phase)| *phase == Phase::Running)
+    }
+
+    pub fn stop_replicas(&mut self) {
+        self.replicas
+            .values_mut()
+            .for_each(|(_, phase)| *phase = Phase::Stopped);
+    }
+
+    /// Replaces the standby copy, or reports that the source is unreachable.
+    pub fn replicate(&mut self, transfer: &Transfer, served: Option<Volumes>, now: Timestamp) {
+        let Some(volumes) = served else {
+            return self.fail(transfer);
+        };
+        self.staged.insert(transfer.id, volumes);
+        let mut report = MoveReport::new(transfer.clone(), CopyState::Synced);
+        report.taken_at = Some(now);
+        self.durable.insert(transfer.id, report.clone());
+        self.reports.insert(transfer.id, report);
+    }
+
+    /// Receives the moves. That cancels a failing replication, and clears its error.
+    pub fn assign(&mut self, moves: Vec<MoveAssignment>) {
+        for one in moves.iter().filter(|one| one.phase == MovePhase::Stopping) {
+            if let Some(report) = self
+                .reports
+                .get_mut(&one.transfer.id)
+                .filter(|one| one.taken_at.is_some())
+            {
+                report.error = None;
+            }
+        }
+        self.assigned = Some(moves);
     }
 
     fn position(&self, id: MoveId) -> (Option<MovePhase>, Option<CopyState>) {
@@ -62,7 +109,10 @@ impl Machine {
         let transfers = assigned.chain(self.reports.values().map(|one| &one.transfer));
         let action = |transfer: &Transfer| {
             let (phase, state) = self.position(transfer.id);
-            Some((transfer.clone(), next_action(transfer.role_of(self.id)?, phase, state)?))
+            Some((
+                transfer.clone(),
+                next_action((transfer.origin, transfer.role_of(self.id)?), phase, state)?,
+            ))
         };
         transfers.filter_map(action).collect()
     }
@@ -71,6 +121,7 @@ impl Machine {
     pub fn serve(&self, id: MoveId, action: MoveAction) -> Option<Volumes> {
         let is_served = match self.position(id) {
             (Some(MovePhase::Finalizing), Some(CopyState::Sealed)) => true,
+            (Some(MovePhase::Standby), _) => !self.volumes.is_empty(),
             (Some(phase), Some(CopyState::Offered)) => phase.is_cancellable() && action == MoveAction::Copy,
             _ => false,
         };
@@ -78,7 +129,13 @@ impl Machine {
     }
 
     pub fn fail(&mut self, transfer: &Transfer) {
-        let idle = || MoveReport::new(transfer.clone(), CopyState::Idle);
+        let is_replaced = transfer.is_failover() && transfer.source == self.id;
+        let state = if is_replaced {
+            CopyState::Offered
+        } else {
+            CopyState::Idle
+        };
+        let idle = || MoveReport::new(transfer.clone(), state);
         self.reports.entry(transfer.id).or_insert_with(idle).error = Some("injected".to_string());
     }
 
@@ -86,10 +143,12 @@ impl Machine {
     pub fn perform(&mut self, transfer: &Transfer, action: MoveAction, served: Option<Volumes>) {
         let (id, state) = (transfer.id, self.position(transfer.id).1);
         match action {
-            MoveAction::Seal if self.replicas.values().any(|(_, phase)| *phase == Phase::Running) => {
+            MoveAction::Seal | MoveAction::Finalize if self.is_writing() => self.fail(transfer),
+            MoveAction::Copy | MoveAction::Finalize if !self.volumes.is_empty() && !transfer.is_in_place() => {
                 self.fail(transfer)
             }
-            MoveAction::Copy | MoveAction::Finalize if !self.volumes.is_empty() => self.fail(transfer),
+            MoveAction::Replicate => unreachable!("it needs the time"),
+            MoveAction::Finalize if transfer.origin != Origin::Source => self.save(transfer, CopyState::Staged),
             MoveAction::Copy if state != Some(CopyState::Copying) => self.save(transfer, CopyState::Copying),
             MoveAction::Copy | MoveAction::Finalize => {
                 let Some(served) = served else { return };
@@ -103,7 +162,7 @@ impl Machine {
             MoveAction::Seal => self.save(transfer, CopyState::Sealed),
             MoveAction::Activate if state == Some(CopyState::Staged) => self.save(transfer, CopyState::Activating),
             MoveAction::Activate => match self.staged.entry(id).or_default().pop_first() {
-                Some((name, data)) => assert_eq!(self.volumes.insert(name, data), None),
+                Some((name, data)) => assert!(self.volumes.insert(name, data).is_none() || transfer.is_in_place()),
                 None => self.save(transfer, CopyState::Activated),
             },
             MoveAction::Retire if !self.volumes.is_empty() => drop(self.volumes.pop_first()),
@@ -124,13 +183,13 @@ impl Machine {
     }
 
     fn save(&mut self, transfer: &Transfer, state: CopyState) {
-        self.durable
-            .insert(transfer.id, MoveReport::new(transfer.clone(), state));
         self.report(transfer, state);
+        self.durable.insert(transfer.id, self.reports[&transfer.id].clone());
     }
 
     fn report(&mut self, transfer: &Transfer, state: CopyState) {
-        self.reports
-            .insert(transfer.id, MoveReport::new(transfer.clone(), state));
+        let mut report = MoveReport::new(transfer.clone(), state);
+        report.taken_at = self.reports.get(&transfer.id).and_then(|old| old.taken_at);
+        self.reports.insert(transfer.id, report);
     }
 }

@@ -1,12 +1,13 @@
 //! Volume moves under crashes: exactly one copy is the volume, and a replica runs only on that one.
 
+mod failover;
 mod machine;
 mod world;
 
 use std::collections::BTreeSet;
 
 use gantry_model::object::{Availability, IdentityRecord, Role};
-use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Transfer};
+use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Origin, Transfer};
 use gantry_model::{DurationMs, MoveId};
 use gantry_state::{Key, Op, Outcome, State, Transaction};
 
@@ -98,6 +99,7 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
         assert!(world.machines[home].volumes.is_empty());
         crashed_in = run.crashed_in;
     }
+    crashed_in.insert(MovePhase::Standby.to_string());
     assert_eq!(crashed_in.len(), MovePhase::ALL.len(), "{crashed_in:?}");
 }
 
@@ -193,6 +195,7 @@ fn a_node_cannot_take_a_volume_by_reporting_a_move() {
         id: MoveId(7),
         source: world.machines[home].id,
         target: world.machines[other].id,
+        origin: Origin::Source,
         names: ["shop_data".to_string()].into(),
         prefixes: BTreeSet::new(),
     };

@@ -5,16 +5,17 @@ use gantry_leader::admission::volume_moves::{self, MoveRequest};
 use gantry_leader::{Clocks, Controller, NodeInfo, Report, VolatileState};
 use gantry_model::object::{Availability, NodeFacts, Recovery};
 use gantry_model::phase::{Desired, Observed, Phase};
-use gantry_model::spec::{Mount, MountKind, ServiceSpec};
-use gantry_model::volume_move::MovePhase;
-use gantry_model::{ApiError, DurationMs, MoveId, NodeId, Timestamp};
+use gantry_model::spec::{DataSpec, Mount, MountKind, ServiceSpec, VolumePolicy};
+use gantry_model::volume_move::{CopyState, MoveAction, MovePhase, Origin};
+use gantry_model::{ApiError, Bytes64, DurationMs, MoveId, NodeId, Timestamp};
 use gantry_state::{Key, Op, Outcome, State, Transaction};
 
-use super::machine::Machine;
+use super::machine::{Machine, Volumes};
 use crate::{Cluster, application, name, spec};
 
 pub const NODES: usize = 3;
-const VOLUMES: [&str; 2] = ["shop_data", "shop_wal"];
+const DATA: &str = "shop_data";
+const LEASE: DurationMs = DurationMs::secs(10);
 
 pub struct World {
     pub cluster: Cluster,
@@ -22,6 +23,14 @@ pub struct World {
     /// The acknowledged writes. Each goes to all volumes.
     pub written: Vec<u32>,
     pub now: Timestamp,
+    /// What a restore downloads.
+    pub backup: Volumes,
+    /// How often a standby copy or a backup has replaced the volumes.
+    pub replacements: usize,
+    volumes: Vec<String>,
+    is_leased: bool,
+    /// The node that is cut off, and when its lease expires.
+    disconnected: Option<(usize, Timestamp)>,
     controller: Controller,
     term: u64,
     proposal: Option<Transaction>,
@@ -47,15 +56,34 @@ fn mounting(volumes: &[&str]) -> ServiceSpec {
 impl World {
     /// Starts two services that share a volume.
     pub fn new(seed: u64) -> Self {
+        Self::with_policy(seed, &["data", "wal"], None)
+    }
+
+    pub fn with_policy(seed: u64, volumes: &[&str], policy: Option<VolumePolicy>) -> Self {
         let mut cluster = Cluster::new();
         let now = cluster.env.now();
         cluster.env = gantry_env::Seeded::new(seed, now);
-        let services = [("db", mounting(&["data", "wal"])), ("reader", mounting(&["data"]))];
-        cluster.apply(&application(&services));
+        let mut services = [("db", mounting(volumes)), ("reader", mounting(&["data"]))];
+        for (_, spec) in &mut services {
+            spec.volume_policies = Vec::from_iter(policy.clone()).into();
+        }
+        let mut application = application(&services);
+        let secret = DataSpec {
+            content: Some(Bytes64(b"RESTIC_PASSWORD=test".to_vec())),
+            shared_name: None,
+            labels: Default::default(),
+        };
+        application.secrets.insert(name("restic"), secret);
+        cluster.apply(&application);
         let mut world = Self {
             controller: Controller::begin(1, cluster.state.clone()),
             machines: (1..=NODES as u64).map(|id| Machine::new(NodeId(id))).collect(),
             written: Vec::new(),
+            backup: Volumes::new(),
+            replacements: 0,
+            volumes: volumes.iter().map(|volume| format!("shop_{volume}")).collect(),
+            is_leased: services[0].1.is_leased(),
+            disconnected: None,
             term: 1,
             proposal: None,
             cluster,
@@ -75,12 +103,12 @@ impl World {
 
     /// The index of the node that the state binds the volumes to.
     pub fn home(&self) -> usize {
-        self.state().volume(VOLUMES[0]).expect("a record").node.0 as usize - 1
+        self.state().volume(DATA).expect("a record").node.0 as usize - 1
     }
 
     /// The phase of the current or the latest move.
     pub fn phase(&self) -> Option<MovePhase> {
-        self.state().move_of(VOLUMES[0]).map(|one| one.phase)
+        self.state().move_of(DATA).map(|one| one.phase)
     }
 
     /// The number of replicas that the leader knows to be ready.
@@ -109,9 +137,13 @@ impl World {
             self.controller.proposed(Ok(outcome), monotonic);
             return;
         }
+        let lease = self.disconnected.map(|(node, expiry)| (self.machines[node].id, expiry));
+        if let Some((node, _)) = lease.filter(|(_, expiry)| *expiry <= self.now) {
+            self.controller.mark_node_down(node);
+        }
         let volatile = VolatileState {
             applied: &|_| u64::MAX,
-            lease_deadline: &|_| DurationMs(u64::MAX),
+            lease_deadline: &|id| DurationMs(lease.filter(|(node, _)| *node == id).map_or(u64::MAX, |(_, at)| at.0)),
         };
         let (now, env) = (self.now, &self.cluster.env);
         self.controller.acknowledged();
@@ -159,6 +191,35 @@ impl World {
         self.controller.mark_node_down(self.machines[node].id);
     }
 
+    /// Cuts a node off, unless another is.
+    pub fn disconnect(&mut self, node: usize) {
+        self.disconnected.get_or_insert((node, self.now.after(LEASE)));
+    }
+
+    /// Lets the node register and receive its assignments again.
+    pub fn reconnect(&mut self) {
+        self.fence();
+        if let Some((node, _)) = self.disconnected.take() {
+            self.report_facts(node);
+            self.receive(node);
+        }
+    }
+
+    fn is_disconnected(&self, node: usize) -> bool {
+        self.disconnected.is_some_and(|(other, _)| other == node)
+    }
+
+    /// Stops leased replicas as late as their node may.
+    fn fence(&mut self) {
+        let shutdown = spec().shutdown_time();
+        if let Some((node, _)) = self
+            .disconnected
+            .filter(|(_, at)| self.is_leased && at.after(shutdown) <= self.now)
+        {
+            self.machines[node].stop_replicas();
+        }
+    }
+
     pub fn set_availability(&mut self, node: usize, availability: Availability) {
         let mut node = self.state().node(self.machines[node].id).expect("registered").clone();
         node.availability = availability;
@@ -168,7 +229,7 @@ impl World {
     /// Admits a move, without committing it.
     pub fn admit_move(&self, target: usize) -> Result<Transaction, ApiError> {
         let request = MoveRequest {
-            key: VOLUMES[0].to_string(),
+            key: DATA.to_string(),
             target: self.machines[target].id,
             rate_limit: None,
         };
@@ -178,13 +239,16 @@ impl World {
 
     /// Admits the cancellation of the latest move, without committing it.
     pub fn admit_cancel(&self) -> Option<Transaction> {
-        let id = self.state().move_of(VOLUMES[0])?.id();
+        let id = self.state().move_of(DATA)?.id();
         Some(volume_moves::cancel(self.state(), self.now, id).ok()?.transaction)
     }
 
     pub fn receive(&mut self, node: usize) {
+        if self.is_disconnected(node) {
+            return;
+        }
         let (state, machine) = (&self.cluster.state, &mut self.machines[node]);
-        machine.assigned = Some(state.move_assignments(machine.id));
+        machine.assign(state.move_assignments(machine.id));
         machine.replicas.retain(|id, _| state.replica(*id).is_some());
         for replica in state.replicas_on(machine.id) {
             let own = machine
@@ -196,6 +260,9 @@ impl World {
     }
 
     pub fn report_facts(&mut self, node: usize) {
+        if self.is_disconnected(node) {
+            return;
+        }
         let machine = &self.machines[node];
         let info = NodeInfo {
             id: machine.id,
@@ -210,6 +277,7 @@ impl World {
                     .map(|name| (name.clone(), Timestamp(1)))
                     .collect(),
                 volume_moves: machine.reports.values().cloned().collect(),
+                fences: true,
                 ..NodeFacts::default()
             },
         };
@@ -218,6 +286,9 @@ impl World {
     }
 
     pub fn report_replicas(&mut self, node: usize) {
+        if self.is_disconnected(node) {
+            return;
+        }
         let machine = &self.machines[node];
         let report = |(id, &(desired, phase))| {
             let observed = Observed {
@@ -253,15 +324,33 @@ impl World {
         let Some((transfer, action)) = actions.get(self.random(actions.len())) else {
             return;
         };
-        let served = self.machines[transfer.source.0 as usize - 1].serve(transfer.id, *action);
-        match is_failing {
-            true => self.machines[node].fail(transfer),
-            false => self.machines[node].perform(transfer, *action, served),
+        let source = transfer.source.0 as usize - 1;
+        let served = match transfer.origin {
+            Origin::Backup => Some(self.backup.clone()),
+            _ if self.is_disconnected(source) || self.is_disconnected(node) => None,
+            Origin::Source | Origin::Standby => self.machines[source].serve(transfer.id, *action),
+        };
+        let machine = &mut self.machines[node];
+        let is_staged = machine
+            .reports
+            .get(&transfer.id)
+            .is_some_and(|one| one.state == CopyState::Staged);
+        match action {
+            _ if is_failing => machine.fail(transfer),
+            MoveAction::Replicate => machine.replicate(transfer, served, self.now),
+            MoveAction::Activate if is_staged && transfer.origin != Origin::Source => {
+                let kept = machine.staged[&transfer.id][DATA].clone();
+                assert!(self.written.starts_with(&kept), "the copy is not a former state");
+                (self.written, self.replacements) = (kept, self.replacements + 1);
+                machine.perform(transfer, *action, served);
+            }
+            _ => machine.perform(transfer, *action, served),
         }
     }
 
     /// Starts and stops the node's replicas. One that runs must find every acknowledged write, and adds one.
     pub fn run_replicas(&mut self, node: usize) {
+        self.fence();
         let machine = &mut self.machines[node];
         let is_reserved = machine.is_reserved();
         for (desired, phase) in machine.replicas.values_mut() {
@@ -271,10 +360,10 @@ impl World {
                 *phase = Phase::Running;
             }
         }
-        if machine.replicas.values().any(|(_, phase)| *phase == Phase::Running) {
-            let next = self.written.len() as u32;
-            for name in VOLUMES {
-                let data = machine.volumes.entry(name.to_string()).or_default();
+        if machine.is_writing() {
+            let next = (self.replacements << 20 | self.written.len()) as u32;
+            for name in &self.volumes {
+                let data = machine.volumes.entry(name.clone()).or_default();
                 assert!(*data == self.written, "a replica on n{node} lacks writes to {name}");
                 data.push(next);
             }
@@ -282,9 +371,14 @@ impl World {
         }
     }
 
-    /// Checks that at most one copy can be mounted, and that every write is in a copy that has the volume's name.
+    /// Checks that at most one copy can be mounted, and that every write is in a copy that has the volume's name. A replaced
+    /// volume stays on its former node until that returns, so afterwards only [`Self::run_replicas`] checks.
     pub fn check(&self) {
-        for name in VOLUMES.into_iter().filter(|_| !self.written.is_empty()) {
+        for name in self
+            .volumes
+            .iter()
+            .filter(|_| !self.written.is_empty() && self.replacements == 0)
+        {
             let named = || self.machines.iter().filter(|one| one.volumes.contains_key(name));
             assert!(
                 named().filter(|one| !one.is_reserved()).count() <= 1,

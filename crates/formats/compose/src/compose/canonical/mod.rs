@@ -205,6 +205,9 @@ fn resources(
         used.extend(mounts.filter_map(|mount| mount["source"].as_str()));
         collect_strings(&service["x-gantry"], &mut used);
     }
+    if key == "secrets" {
+        used.extend(backup_secrets(root, services));
+    }
     let section = root.get(key);
     let mut declared = section.as_ref().map(Cursor::all_entries).unwrap_or_default();
     declared.retain(|at| !writer.interpolates() || used.contains(at.key()));
@@ -223,6 +226,19 @@ fn resources(
     }
     entries.sort_keys();
     entries
+}
+
+/// Returns the secrets that the backups of the services' volumes use.
+fn backup_secrets<'n>(root: &Cursor<'n>, services: &Map<String, Value>) -> Vec<&'n str> {
+    let mut mounted = BTreeSet::new();
+    for service in services.values() {
+        collect_strings(&service["volumes"], &mut mounted);
+        collect_strings(&service["x-gantry"], &mut mounted);
+    }
+    let volumes = root.node.get("volumes").into_iter().flat_map(|all| all.entries());
+    let used = volumes.filter(|volume| mounted.contains(volume.key.as_str()));
+    used.filter_map(|volume| volume.value.get("x-gantry")?.get("backup")?.get("secret")?.text())
+        .collect()
 }
 
 fn collect_strings<'v>(value: &'v Value, into: &mut BTreeSet<&'v str>) {

@@ -1,0 +1,231 @@
+//! Tests of local volumes in a temporary directory.
+
+use super::*;
+use gantry_model::spec::Propagation;
+
+fn mount(kind: MountKind) -> Mount {
+    Mount {
+        target: "/data".into(),
+        read_only: false,
+        kind,
+    }
+}
+
+fn volume(name: Option<&str>, subpath: Option<&str>) -> Mount {
+    mount(MountKind::Volume {
+        name: name.map(|name| name.parse().expect("a name")),
+        node_name: None,
+        no_copy: false,
+        subpath: subpath.map(Into::into),
+        device: None,
+    })
+}
+
+fn owner() -> VolumeOwner {
+    VolumeOwner {
+        id: ReplicaId(1),
+        namespace: Some("shop".parse().expect("a name")),
+        slot: None,
+        external: Vec::new(),
+    }
+}
+
+fn bind_of(source: &Path, create_host_path: bool) -> Mount {
+    mount(MountKind::Bind {
+        source: source.display().to_string(),
+        create_host_path,
+        propagation: Propagation::default(),
+    })
+}
+
+#[test]
+fn named_volumes_belong_to_the_node_and_anonymous_ones_to_the_replica() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let owner = owner();
+    let image = BTreeSet::from(["/data".to_string(), "/var/cache".to_string()]);
+    let ready = volumes
+        .ready(&owner, &[volume(Some("db"), None)], &image)
+        .expect("created");
+    let paths: Vec<_> = ready
+        .iter()
+        .map(|mount| match &mount.source {
+            ReadySource::Volume { path, .. } => path.strip_prefix(dir.path()).expect("below").to_path_buf(),
+            other => panic!("{other:?}"),
+        })
+        .collect();
+    let anonymous = format!("replicas/{}/volumes/@var@cache/_data", owner.id);
+    assert_eq!(
+        paths,
+        [PathBuf::from("volumes/shop_db/_data"), PathBuf::from(anonymous)]
+    );
+    assert!(paths.iter().all(|path| dir.path().join(path).is_dir()));
+    let again = volumes
+        .ready(&owner, &[volume(Some("db"), None)], &image)
+        .expect("found again");
+    assert_eq!(again, ready);
+}
+
+#[test]
+fn stored_device_requires_an_external_volume_or_a_standalone_container() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let device = VolumeDevice {
+        kind: "none".into(),
+        device: dir.path().display().to_string(),
+        options: "bind".into(),
+    };
+    let path = |owner: &VolumeOwner, device: Option<&VolumeDevice>| {
+        volumes.ensure_named(owner, "shop_db", device).map(|(path, _)| path)
+    };
+    assert_eq!(path(&owner(), Some(&device)).expect("declared"), dir.path());
+    let failure = path(&owner(), None).expect_err("not declared");
+    assert!(failure.reason.contains("does not declare"), "{}", failure.reason);
+    let external = VolumeOwner {
+        external: vec!["shop_db".to_string()],
+        ..owner()
+    };
+    let standalone = VolumeOwner {
+        namespace: None,
+        ..owner()
+    };
+    for allowed in [external, standalone] {
+        assert_eq!(path(&allowed, None).expect("allowed"), dir.path());
+    }
+}
+
+#[test]
+fn a_shared_volume_is_found_by_its_owner_and_outlives_it() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf()).for_standalone();
+    let owner = ReplicaId(7);
+    let own = volumes.ensure_anonymous(owner, "/data").expect("created");
+    fs::write(own.join("file"), "kept").expect("written");
+    let name = volumes.share_anonymous(owner, "/data").expect("shared");
+    assert_eq!(
+        volumes.share_anonymous(owner, "/data").as_ref(),
+        Ok(&name),
+        "sharing is idempotent"
+    );
+    assert_eq!(volumes.ensure_anonymous(owner, "/data").as_ref(), Ok(&own));
+    assert_eq!(volumes.shared(owner), std::slice::from_ref(&name));
+    let [known] = &volumes.anonymous(owner)[..] else {
+        panic!("expected exactly one volume")
+    };
+    assert_eq!((known.target.as_str(), known.name.as_ref()), ("/data", Some(&name)));
+    assert!(Path::new(&known.path).is_dir(), "{}", known.path);
+    assert_eq!(fs::read_to_string(own.join("file")).expect("found"), "kept");
+    volumes.ensure_anonymous(owner, "/other").expect("created");
+    volumes.promote_anonymous(owner).expect("kept");
+    fs::remove_dir_all(volumes.owned(owner)).expect("removed");
+    let listed = volumes.list(true);
+    let names: Vec<(&str, Option<u64>)> = listed.iter().map(|one| (one.name.as_str(), one.size)).collect();
+    let other = format!("{owner}-1");
+    assert_eq!(names, [(name.as_str(), Some(4)), (other.as_str(), Some(0))]);
+}
+
+#[test]
+fn named_volumes_are_listed_labelled_and_deleted() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let labels = BTreeMap::from([("tier".to_string(), "back".to_string())]);
+    volumes.create_named("db", &labels, None).expect("created");
+    volumes.create_named("db", &BTreeMap::new(), None).expect("found");
+    let kept = dir
+        .path()
+        .join("replicas")
+        .join(ReplicaId(7).to_string())
+        .join("volumes/@data/_data");
+    fs::create_dir_all(&kept).expect("created");
+    fs::write(kept.join("file"), "12345").expect("written");
+    volumes.promote_anonymous(ReplicaId(7)).expect("kept");
+    let listed = volumes.list(true);
+    let shown: Vec<_> = listed
+        .iter()
+        .map(|one| (one.name.as_str(), one.size, one.anonymous))
+        .collect();
+    let anonymous = format!("{}-0", ReplicaId(7));
+    assert_eq!(shown.len(), 2);
+    assert!(
+        shown.contains(&("db", Some(0), false)) && shown.contains(&(anonymous.as_str(), Some(5), true)),
+        "{shown:?}"
+    );
+    assert_eq!(
+        listed.iter().find(|one| one.name == "db").map(|one| &one.labels),
+        Some(&labels)
+    );
+    volumes.delete_named("db").expect("removed");
+    volumes.delete_named("db").expect("already deleted");
+    assert_eq!(volumes.list(false).len(), 1);
+    for name in ["", "..", "a/b", ".hidden"] {
+        assert!(
+            volumes.create_named(name, &labels, None).is_err() && volumes.delete_named(name).is_err(),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn reserved_volumes_and_old_copies_cannot_be_mounted() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let transfer = gantry_model::volume_move::Transfer {
+        id: gantry_model::MoveId(9),
+        source: gantry_model::NodeId(1),
+        target: gantry_model::NodeId(2),
+        origin: gantry_model::volume_move::Origin::Source,
+        names: ["db".to_string()].into(),
+        prefixes: BTreeSet::new(),
+    };
+    let mount = |name: &str| volumes.for_standalone().ensure_named(&owner(), name, None).map(drop);
+    volumes.gate().set_reserved(&transfer, true);
+    assert!(mount("db").is_err() && volumes.delete_named("db").is_err());
+    assert!(volumes.create_named("db", &BTreeMap::new(), None).is_err());
+    volumes.gate().set_reserved(&transfer, false);
+    mount("db").expect("released");
+
+    let (old, all) = (gate::old_copy_name(transfer.id, "db"), dir.path().join("volumes"));
+    fs::rename(all.join("db"), all.join(&old)).expect("renamed");
+    assert!(mount(&old).is_err() && volumes.last_used().is_empty());
+    assert!(volumes.expired_copies(volumes.list(false)[0].created_at).is_empty());
+    assert_eq!(volumes.expired_copies(Timestamp(u64::MAX)), std::slice::from_ref(&old));
+    volumes.delete_named(&old).expect("removed");
+}
+
+#[test]
+fn missing_bind_source_is_created_only_on_request() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let owner = owner();
+    let source = dir.path().join("host/deep");
+    let failure = volumes
+        .ready(&owner, &[bind_of(&source, false)], &BTreeSet::new())
+        .expect_err("missing");
+    assert!(
+        !failure.retryable && failure.reason.contains("does not exist"),
+        "{failure:?}"
+    );
+    volumes
+        .ready(&owner, &[bind_of(&source, true)], &BTreeSet::new())
+        .expect("created");
+    assert!(source.is_dir());
+}
+
+#[test]
+fn subpath_cannot_escape_its_volume() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let owner = owner();
+    let root = dir.path().join("volumes/shop_db/_data");
+    fs::create_dir_all(root.join("inside")).expect("created");
+    std::os::unix::fs::symlink("/etc", root.join("link")).expect("created");
+    assert!(
+        volumes
+            .ready(&owner, &[volume(Some("db"), Some("inside"))], &BTreeSet::new())
+            .is_ok()
+    );
+    for subpath in ["link", "../x", "/etc", "absent"] {
+        let failure = volumes.ready(&owner, &[volume(Some("db"), Some(subpath))], &BTreeSet::new());
+        assert!(failure.is_err(), "{subpath}");
+    }
+}

@@ -1,0 +1,162 @@
+//! Opens the repositories that servers name, and converts between their types and those of the API.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::VolumeSnapshot;
+use gantry_proto::internal::{SnapshotList, VolumeRepository};
+use gantry_volume_backup::{Credentials, Error, Location, Repository, Snapshot};
+use tokio_util::sync::CancellationToken;
+
+use super::Moves;
+use crate::drivers::on_own_thread;
+
+/// Number of repositories that are opened at a time. Deriving a key takes 32 MiB.
+pub(super) const OPENING_MAX: usize = 1;
+
+/// Tag with the space that the volume occupied, in bytes. The size of a snapshot includes holes.
+pub(super) const TAG_ALLOCATED: &str = "gantry.allocated=";
+
+/// Tag with one label of the volume, as `KEY=VALUE`.
+pub(super) const TAG_LABEL: &str = "gantry.label=";
+
+/// [`Repository::open`] or [`Repository::open_or_create`].
+type Open = fn(&Location, &Credentials) -> Result<Repository, Error>;
+
+impl Moves {
+    /// Serves `NodeAgent.ListSnapshots`. A repository that does not exist yet has none.
+    pub(crate) async fn list_snapshots(&self, request: VolumeRepository) -> Result<SnapshotList, ApiError> {
+        let repository = match self.open_repository(&request, Repository::open).await {
+            Err(problem) if problem.code == ErrorCode::NotFound => return Ok(SnapshotList::default()),
+            opened => opened?,
+        };
+        let series = request.volume.clone();
+        let found = in_repository(&request.volume, move || repository.snapshots(Some(&series))).await?;
+        let snapshots = found.iter().map(to_proto).collect();
+        Ok(SnapshotList { snapshots })
+    }
+
+    pub(super) async fn open_repository(&self, request: &VolumeRepository, open: Open) -> Result<Repository, ApiError> {
+        let name = &request.volume;
+        check_name(name)?;
+        let location: Location = request.location.parse().map_err(|error| to_problem(name, &error))?;
+        let given = request.credentials.clone().unwrap_or_default();
+        let some = |text: String| (!text.is_empty()).then_some(text);
+        let credentials = Credentials {
+            password: given.password,
+            access_key_id: some(given.access_key_id),
+            secret_access_key: some(given.secret_access_key),
+            region: some(given.region),
+        };
+        let (data_dir, volume) = (self.volumes.data_dir(), self.store.volume(name));
+        let excluded = [volume.join("_data"), volume, data_dir.join("volumes"), data_dir.into()];
+        // A hung directory or server must not block the other repositories for long.
+        let permit = self.opening.clone().acquire_owned();
+        let permit = tokio::time::timeout(super::RETRY_DELAY.to_std(), permit).await;
+        let checked = move || {
+            let _permit = permit;
+            match &location {
+                Location::Directory(path) if is_within(path, &excluded) => Err(Error::Invalid {
+                    what: "backup location",
+                    value: location.to_string(),
+                    expected: "a path without '..', outside the volume and the agent's data directory",
+                }),
+                Location::Directory(_) | Location::S3 { .. } => open(&location, &credentials),
+            }
+        };
+        in_repository(name, checked).await
+    }
+}
+
+/// Fails unless `name` can only refer to a volume.
+pub(super) fn check_name(name: &str) -> Result<(), ApiError> {
+    match name.is_empty() || name.contains('/') || name.starts_with('.') {
+        true => Err(volume_problem(ErrorCode::Invalid, name, "invalid volume name")),
+        false => Ok(()),
+    }
+}
+
+/// Returns whether `path`, which need not exist, may be in one of the directories, also through a symlink or a bind mount of it.
+fn is_within(path: &Path, directories: &[PathBuf]) -> bool {
+    let id = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    let excluded: Vec<_> = directories.iter().filter_map(|dir| id(dir)).collect();
+    let existing = path
+        .ancestors()
+        .find_map(|one| one.canonicalize().ok())
+        .unwrap_or_default();
+    path.components().any(|part| part == Component::ParentDir)
+        || existing.ancestors().filter_map(id).any(|one| excluded.contains(&one))
+}
+
+/// Runs an operation on a thread of its own, since it may take hours. A panic becomes an error.
+pub(super) async fn in_repository<T: Send + 'static>(
+    volume: &str,
+    operation: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, ApiError> {
+    let outcome = on_own_thread("backup", operation).await.map_err(|error| {
+        let reason = format!("failed to access the repository: {error}");
+        volume_problem(ErrorCode::Internal, volume, reason)
+    })?;
+    outcome.map_err(|error| to_problem(volume, &error))
+}
+
+/// Awaits `work` to its end, and sets `flag` if it is cancelled before.
+pub(super) async fn with_flag<T>(cancel: &CancellationToken, flag: &AtomicBool, work: impl Future<Output = T>) -> T {
+    tokio::pin!(work);
+    if let Some(outcome) = cancel.run_until_cancelled(&mut work).await {
+        return outcome;
+    }
+    flag.store(true, Ordering::SeqCst);
+    work.await
+}
+
+pub(super) fn volume_problem(code: ErrorCode, volume: &str, reason: impl Into<String>) -> ApiError {
+    ApiError::new(code, format!("volume {volume}"), reason.into())
+}
+
+/// Only a server that cannot reach this node sees `Unavailable`, so that it does not mistake the repository for the node.
+fn to_problem(volume: &str, error: &Error) -> ApiError {
+    let code = match error {
+        Error::Invalid { .. }
+        | Error::MissingCredential { .. }
+        | Error::WrongPassword { .. }
+        | Error::Denied { .. }
+        | Error::AmbiguousSnapshot { .. }
+        | Error::WrongContent { .. } => ErrorCode::Invalid,
+        Error::NoRepository { .. } | Error::NoSnapshot { .. } => ErrorCode::NotFound,
+        Error::Io { cause, .. } if cause.kind() == std::io::ErrorKind::StorageFull => ErrorCode::Exhausted,
+        _ => ErrorCode::Conflict,
+    };
+    volume_problem(code, volume, error.to_string())
+}
+
+pub(super) fn to_proto(snapshot: &Snapshot) -> VolumeSnapshot {
+    VolumeSnapshot {
+        id: snapshot.id.clone(),
+        volume: snapshot.series.clone(),
+        taken_at_ms: snapshot.time,
+        files: snapshot.files,
+        size_bytes: snapshot.bytes,
+        added_bytes: snapshot.added_bytes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repository_in_the_data_directory_is_found_by_any_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        fs::create_dir_all(at("agent/volumes")).unwrap();
+        std::os::unix::fs::symlink(at("agent/volumes"), at("link")).unwrap();
+        for inside in ["agent", "agent/new/repository", "link/new", "new/../agent"] {
+            assert!(is_within(&at(inside), &[at("agent")]), "{inside}");
+        }
+        assert!(!is_within(&at("agent-backups/new"), &[at("agent")]));
+    }
+}

@@ -1,0 +1,205 @@
+//! Standby copies: the target's loop, and the freeze that the source holds for its final passes.
+//!
+//! **Invariant:** a copy is published only after the source has confirmed that its users were frozen throughout the final passes.
+
+use std::io;
+
+use futures::StreamExt;
+use gantry_model::spec::STANDBY_INTERVAL_MIN;
+use gantry_model::volume_move::{CopyState, Origin, Transfer};
+use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, Timestamp};
+use gantry_pki::Peer;
+use gantry_proto::api::Empty;
+use gantry_proto::internal::{FreezeVolumesRequest, MovedVolume};
+use gantry_rpc::status::from_error;
+use gantry_volume_sync::Pass;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Response, Status, Streaming};
+
+use super::source::{Access, denied, first_message};
+use super::store::MoveStore;
+use super::target::{Round, UNREACHABLE_MAX};
+use super::{Moves, RETRY_DELAY, conflict, describe};
+use crate::drivers::freezer::{FreezeError, Frozen, Scope};
+use crate::drivers::volumes::metadata;
+
+impl Moves {
+    /// Makes a copy at every interval. Fails when it is cancelled, or if the move cannot be recorded.
+    pub(super) async fn replicate(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
+        self.save(transfer, CopyState::Copying).await?;
+        let mut reported: Option<ApiError> = None;
+        self.report_copy(transfer, None).await?;
+        while !cancel.is_cancelled() {
+            let started_at = self.shared.clock.now();
+            let problem = self.update_copy(transfer, cancel).await.err();
+            let problem = problem.filter(|_| !cancel.is_cancelled());
+            if let Some(problem) = &problem {
+                tracing::debug!(id = %transfer.id, %transfer, %problem, "failed to update a standby copy");
+            }
+            reported = problem.map(|new| reported.filter(|old| is_same_failure(old, &new)).unwrap_or(new));
+            self.report_copy(transfer, reported.as_ref()).await?;
+            cancel
+                .run_until_cancelled(self.await_turn(transfer.id, started_at))
+                .await;
+        }
+        Err(conflict(transfer, "cancelled".to_string()))
+    }
+
+    fn interval(&self, id: MoveId) -> DurationMs {
+        let assigned = self.assignment(id).and_then(|one| one.interval);
+        assigned.unwrap_or_default().max(STANDBY_INTERVAL_MIN)
+    }
+
+    /// Waits for the next round. After one that took too long, the users still run undisturbed for half an interval.
+    async fn await_turn(&self, id: MoveId, started_at: Timestamp) {
+        let (clock, mut assignments) = (&self.shared.clock, self.shared.volume_moves.subscribe());
+        let ended_at = clock.now();
+        loop {
+            let interval = self.interval(id);
+            let due_at = match self.state(id) {
+                Some(CopyState::Synced) => started_at
+                    .after(interval)
+                    .max(ended_at.after(DurationMs(interval.0 / 2))),
+                _ => ended_at.after(RETRY_DELAY),
+            };
+            tokio::select! {
+                () = clock.sleep_until(Some(due_at)) => return,
+                _ = assignments.changed() => {}
+            }
+        }
+    }
+
+    /// Reports the copy that is on the disk.
+    async fn report_copy(&self, transfer: &Transfer, problem: Option<&ApiError>) -> Result<(), ApiError> {
+        let taken_at = self.on_disk(transfer, "read the copy", MoveStore::taken_at).await?;
+        self.report_with(transfer, Some(CopyState::Copying), |report| {
+            (report.taken_at, report.error) = (taken_at, problem.map(describe));
+            if taken_at.is_some() {
+                (report.state, report.copied) = (CopyState::Synced, report.total);
+            }
+        });
+        Ok(())
+    }
+
+    async fn update_copy(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
+        let retry_time = self.interval(transfer.id).min(UNREACHABLE_MAX);
+        self.copy_live(transfer, retry_time, cancel).await?;
+        let (volumes, taken_at) = self.copy_frozen(transfer, cancel).await?;
+        let publish = move |store: &MoveStore, transfer: &Transfer| -> io::Result<()> {
+            for volume in &volumes {
+                metadata::write(&store.staged(transfer, &volume.name), volume)?;
+            }
+            store.publish(transfer, taken_at)
+        };
+        self.on_disk(transfer, "complete the copy", publish).await?;
+        // This would fail a promotion, so it is reported before one is needed.
+        self.check_names(transfer).await
+    }
+
+    /// Runs the final passes while the source holds a freeze. Returns the volumes and the time of the freeze.
+    async fn copy_frozen(
+        &self,
+        transfer: &Transfer,
+        cancel: &CancellationToken,
+    ) -> Result<(Vec<MovedVolume>, Timestamp), ApiError> {
+        let mut round = Round::new(self, transfer, Pass::Final, cancel);
+        let (hold, held) = mpsc::channel(1);
+        let first = FreezeVolumesRequest { move_id: transfer.id.0 };
+        let requests = futures::stream::iter([first]).chain(ReceiverStream::new(held));
+        let mut responses = round.call(round.client()?.freeze_volumes(requests)).await?;
+        confirmation(&round, &mut responses).await?;
+        let taken_at = self.shared.clock.now();
+        let passed = round.attempt().await;
+        drop(hold);
+        // A freeze that has ended also fails the passes, and its error has the reason.
+        confirmation(&round, &mut responses).await?;
+        Ok((passed?.0, taken_at))
+    }
+
+    /// Fails if a copy of the `offered` volumes would lack data that the complete copy has.
+    pub(super) async fn check_offer(&self, transfer: &Transfer, offered: &[String]) -> Result<(), ApiError> {
+        let mut lost = self
+            .on_disk(transfer, "list the copy", MoveStore::complete_names)
+            .await?;
+        lost.retain(|name| transfer.names.contains(name) && !offered.contains(name));
+        let reason = match lost.first() {
+            Some(name) => format!("the source no longer has volume {name}, so the previous copy is kept"),
+            None if offered.is_empty() => "the source has none of the volumes".to_string(),
+            None => return Ok(()),
+        };
+        Err(conflict(transfer, reason))
+    }
+
+    /// Serves `NodeAgent.FreezeVolumes` to an agent.
+    pub(crate) async fn serve_freeze(
+        &self,
+        caller: Peer,
+        mut input: Streaming<FreezeVolumesRequest>,
+    ) -> Result<ReceiverStream<Result<Empty, Status>>, ApiError> {
+        let access = Access {
+            caller: caller.id,
+            id: MoveId(first_message(&mut input).await?.move_id),
+            is_final: false,
+        };
+        let transfer = self.admit(&access).await?.transfer;
+        if transfer.origin != Origin::Standby {
+            return Err(denied(access.id, "the move is not a standby copy"));
+        }
+        let scope = Scope {
+            names: transfer.names.iter().cloned().collect(),
+            prefixes: transfer.prefixes.iter().cloned().collect(),
+            ..Scope::default()
+        };
+        let failed = move |error: FreezeError| conflict(&transfer, error.to_string());
+        let frozen = self.freeze(&scope).await.map_err(&failed)?;
+        self.frozen
+            .send_modify(|all| drop(all.insert(access.id, frozen.ended())));
+        let (own, (outgoing, responses)) = (self.clone(), mpsc::channel(2));
+        tokio::spawn(async move {
+            drop(outgoing.try_send(Ok(Empty {})));
+            let outcome = own.hold(&access, frozen, input).await;
+            own.frozen
+                .send_modify(|all| all.retain(|_, ended| !ended.is_cancelled()));
+            drop(outgoing.try_send(outcome.map(|()| Empty {}).map_err(|error| from_error(&failed(error)))));
+        });
+        Ok(ReceiverStream::new(responses))
+    }
+
+    /// Keeps the freeze until the target ends its stream, disconnects or loses its permission.
+    async fn hold(
+        &self,
+        access: &Access,
+        frozen: Frozen,
+        mut input: Streaming<FreezeVolumesRequest>,
+    ) -> Result<(), FreezeError> {
+        let ended = frozen.ended();
+        let is_released = tokio::select! {
+            next = input.message() => matches!(next, Ok(None)),
+            () = ended.cancelled() => false,
+            () = self.revoked(access) => false,
+        };
+        frozen.thaw().await?;
+        is_released.then_some(()).ok_or(FreezeError::Interrupted)
+    }
+}
+
+async fn confirmation(round: &Round<'_>, responses: &mut Streaming<Empty>) -> Result<(), ApiError> {
+    let next = round
+        .call(async { responses.message().await.map(Response::new) })
+        .await?;
+    let missing = || {
+        ApiError::new(
+            ErrorCode::Unavailable,
+            "source",
+            "the source did not confirm the freeze",
+        )
+    };
+    next.map(drop).ok_or_else(missing)
+}
+
+/// Compares errors without the figures and paths that follow the first colon, because each new text is a log entry.
+fn is_same_failure(one: &ApiError, other: &ApiError) -> bool {
+    one.code == other.code && one.reason.split(':').next() == other.reason.split(':').next()
+}

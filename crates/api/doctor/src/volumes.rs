@@ -1,0 +1,107 @@
+//! Checks the backups and the standby copies of volumes.
+
+use gantry_model::{DurationMs, Timestamp, plural};
+use gantry_proto::api::{VolumeDiagnosis, VolumeProtection};
+
+use crate::age;
+use crate::findings::{Check, Status};
+use crate::survey::Survey;
+
+/// A standby copy is stale when it is older than this many intervals plus [`STANDBY_GRACE`].
+const STANDBY_INTERVALS_MAX: u64 = 3;
+
+/// Allows for the duration of a copy and the delay of its report.
+const STANDBY_GRACE: DurationMs = DurationMs::secs(60);
+
+/// A way in which a volume is less protected than its policy requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VolumeProblem {
+    /// The last backup failed.
+    BackupFailed,
+    /// A scheduled backup has not succeeded in time.
+    BackupOverdue,
+    /// No node has a complete standby copy.
+    StandbyMissing,
+    /// The standby copy has missed several updates.
+    StandbyStale,
+}
+
+impl VolumeProblem {
+    /// All problems.
+    pub const ALL: [Self; 4] = [
+        Self::BackupFailed,
+        Self::BackupOverdue,
+        Self::StandbyMissing,
+        Self::StandbyStale,
+    ];
+
+    /// Returns the problems of a volume.
+    pub fn of(volume: &VolumeProtection, now: Timestamp) -> impl Iterator<Item = Self> {
+        let intervals_ms = volume.standby_every_ms.saturating_mul(STANDBY_INTERVALS_MAX);
+        let is_stale = move |at| now.since(Timestamp(at)).0.saturating_sub(STANDBY_GRACE.0) > intervals_ms;
+        Self::ALL.into_iter().filter(move |problem| match problem {
+            Self::BackupFailed => volume.backup_failed_at_ms.is_some(),
+            Self::BackupOverdue => volume.is_backup_overdue,
+            Self::StandbyMissing => volume.has_standby_policy && volume.standby_taken_at_ms.is_none(),
+            Self::StandbyStale => volume.has_standby_policy && volume.standby_taken_at_ms.is_some_and(is_stale),
+        })
+    }
+
+    /// Returns the value of the metric's label.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::BackupFailed => "backup_failed",
+            Self::BackupOverdue => "backup_overdue",
+            Self::StandbyMissing => "standby_missing",
+            Self::StandbyStale => "standby_stale",
+        }
+    }
+}
+
+pub fn volumes(survey: &Survey) -> Check {
+    let Some(best) = survey.best() else {
+        return Check::new("volumes", None);
+    };
+    let report = best.reply.report.as_ref();
+    let now = report.map_or(survey.now, |report| Timestamp(report.finished_at_ms));
+    let count = plural(best.reply.volumes.len(), "volume");
+    let mut check = Check::new("volumes", Some(format!("{count} with backups or a standby copy")));
+    for volume in &best.reply.volumes {
+        add_findings(&mut check, volume, now);
+    }
+    check
+}
+
+fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
+    const BACKUP_REMEDY: &str = "`gantry events` has the reason; after fixing it, run `gantry volume backup NAME`";
+    const STANDBY_REMEDY: &str =
+        "check that a second node is ready, has space and may run the service; see `gantry events`";
+    let Some(protection) = &volume.protection else { return };
+    let ago = |at: Option<u64>| at.map_or_else(|| "never".to_string(), |at| age::ago(now, Timestamp(at)));
+    let (success, node) = (ago(protection.backed_up_at_ms), &protection.standby_node);
+    let (failure, taken) = (ago(protection.backup_failed_at_ms), ago(protection.standby_taken_at_ms));
+    for problem in VolumeProblem::of(protection, now) {
+        let (reason, remedy) = match problem {
+            VolumeProblem::BackupFailed => (
+                format!("a backup failed {failure}; last success: {success}"),
+                BACKUP_REMEDY,
+            ),
+            VolumeProblem::BackupOverdue => (format!("a backup is overdue; last success: {success}"), BACKUP_REMEDY),
+            VolumeProblem::StandbyMissing if node.is_empty() => ("has no standby copy".to_string(), STANDBY_REMEDY),
+            VolumeProblem::StandbyMissing if volume.has_standby_failure => (
+                format!("the first standby copy to node {node} is failing"),
+                STANDBY_REMEDY,
+            ),
+            VolumeProblem::StandbyMissing => (
+                format!("the first standby copy to node {node} is not complete"),
+                "wait until `gantry volume ls` shows its age",
+            ),
+            VolumeProblem::StandbyStale => (
+                format!("the standby copy on node {node} was taken {taken}"),
+                STANDBY_REMEDY,
+            ),
+        };
+        check.add(Status::Warning, &format!("volume {}", volume.name), reason, remedy);
+    }
+}

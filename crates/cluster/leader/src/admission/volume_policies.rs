@@ -1,0 +1,75 @@
+//! The size limits, backups and standby copies of volumes at admission: their secrets, and conflicts between services.
+//!
+//! Out of scope: access to the host and to the volume, which `policy` checks for the repository and for the mount.
+
+use gantry_model::object::Service;
+use gantry_model::spec::{Application, DataSpec, MountKind, ServiceSpec, VolumePolicy};
+use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_state::State;
+
+/// Iterates over the secrets that the backups of a service's volumes use.
+pub(super) fn secrets(spec: &ServiceSpec) -> impl Iterator<Item = &Name> {
+    let backups = spec.volume_policies.iter().filter_map(|one| one.backup.as_ref());
+    backups.map(|backup| &backup.secret)
+}
+
+/// Checks that the application declares the secret of each backup. Like any declared secret, it then has to exist, and the caller
+/// needs access to it.
+pub(super) fn check_secrets(application: &Application) -> Result<(), ApiError> {
+    for (service, spec) in &application.services {
+        for secret in secrets(spec) {
+            let is_named = |(key, data): (&Name, &DataSpec)| data.shared_name.as_ref().unwrap_or(key) == secret;
+            if !application.secrets.iter().any(is_named) {
+                let object = format!("service {}/{service}", application.namespace);
+                let reason = format!("secret '{secret}' of a volume's backup is not declared");
+                return Err(
+                    ApiError::new(ErrorCode::Invalid, object, reason).hint("add it to the application's secrets")
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no other service has a different policy for a volume of `service`. A service without one just uses the volume.
+pub(super) fn check_conflicts(before: &State, after: &State, service: &Service) -> Result<(), ApiError> {
+    if before
+        .service(service.id)
+        .is_some_and(|stored| policies(stored).eq(policies(service)))
+    {
+        return Ok(());
+    }
+    // A run keeps the policies that its cron job had. Those of pods all come from one claim, whose change updates them in turn.
+    let is_pod = |one: &Service| one.spec.template.pod.is_some();
+    let is_compared = |other: &&Service| other.owner.is_none() && !(is_pod(service) && is_pod(other));
+    for (volume, own) in policies(service) {
+        for other in after.volume_users(&volume).filter(is_compared) {
+            // A secret belongs to its namespace.
+            let is_foreign = own.backup.is_some() && other.namespace != service.namespace;
+            let differs = |theirs: &VolumePolicy| {
+                is_foreign || (own.size, &own.backup, own.standby) != (theirs.size, &theirs.backup, theirs.standby)
+            };
+            if policies(other).any(|(name, theirs)| name == volume && differs(theirs)) {
+                let other = other.object();
+                let reason = format!("volume {volume} has a different size, backup or standby copy in {other}");
+                let hint = "apply both services together with the same settings, or remove them from one";
+                return Err(ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(hint));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Iterates over the policies of a service, each with its volume's name on the node.
+fn policies(service: &Service) -> impl Iterator<Item = (String, &VolumePolicy)> {
+    let mounts = service.spec.containers().flat_map(|container| &container.mounts);
+    mounts.filter_map(|mount| {
+        let MountKind::Volume { name, node_name, .. } = &mount.kind else {
+            return None;
+        };
+        let mut policies = service.spec.volume_policies.iter();
+        let policy = policies.find(|one| Some(&one.volume) == name.as_ref())?;
+        let own = || format!("{}_{}", service.namespace, policy.volume);
+        Some((node_name.clone().unwrap_or_else(own), policy))
+    })
+}

@@ -1,0 +1,162 @@
+//! Starts, replaces and promotes standby copies.
+//!
+//! **Invariant:** a complete copy is given up only while the source is up and has the volumes, or when no policy requests it any more.
+
+use gantry_model::object::{Availability, Node, VolumeRecord};
+use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
+use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
+use gantry_reconcile::moves::{MoveGroup, unfenced_user};
+use gantry_state::{State, Transaction};
+
+use super::writes;
+
+/// How long a target may be down, or fail to make a first copy, before another node takes its place.
+const TARGET_WAIT_MAX: DurationMs = DurationMs::secs(300);
+
+/// How long the reason for a failed promotion is kept for clients, and another is not attempted.
+const PROMOTION_RETRY_DELAY: DurationMs = DurationMs::secs(30);
+
+/// How long the source has to reconnect after an outage that also affected the target.
+const RECONNECT_WAIT: DurationMs = DurationMs::secs(30);
+
+/// Starts a standby copy of the volume's group, if it needs one and a node can take it.
+pub(super) fn start(
+    state: &State,
+    now: Timestamp,
+    volume: &VolumeRecord,
+    fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
+) -> Option<Transaction> {
+    state.standby_policy(volume)?;
+    if !volume.used || !state.is_ready(volume.node) || state.standby_of(&volume.key).is_some() {
+        return None;
+    }
+    let group = MoveGroup::of(state, volume).ok()?;
+    if group.current_move(state).is_some() || group.keys.iter().any(|key| state.standby_of(key).is_some()) {
+        return None;
+    }
+    let target = group.choose_standby(state, None).ok()?;
+    let mut record = writes::new_move(state, now, fresh_id(volume.node), (volume, group), target);
+    (record.transfer.origin, record.phase) = (Origin::Standby, MovePhase::Standby);
+    record.interval = interval(state, &record);
+    Some(writes::create(state, record))
+}
+
+/// Returns the next step of a record in the phase `Standby`, if one is due.
+pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
+    let target = match check_needed(state, now, record) {
+        Ok(target) => target,
+        Err(reason) => return Some(writes::abort(state, now, record, &reason)),
+    };
+    let has_failed = record.failure.is_some() && record.phase_since != record.started_at;
+    if has_failed && now.since(record.phase_since) < PROMOTION_RETRY_DELAY {
+        return None;
+    }
+    let failure = match check_automatic_promotion(state, now, record, target) {
+        Ok(true) => return Some(promote(state, now, record.clone())),
+        Ok(false) if !state.is_ready(target.id) => Some(format!("node {} is down", target.name)),
+        Ok(false) => {
+            let error = target.move_report(record.id()).and_then(|one| one.error.as_ref());
+            error.map(|error| format!("node {}: {error}", target.name))
+        }
+        Err(reason) => Some(format!("not promoted automatically: {reason}")),
+    };
+    let updated = VolumeMove {
+        failure: failure.as_deref().map(writes::message),
+        interval: interval(state, record),
+        ..record.clone()
+    };
+    (updated != *record).then(|| writes::update(state, now, updated))
+}
+
+/// Begins the promotion of a complete copy.
+pub(crate) fn promote(state: &State, now: Timestamp, mut record: VolumeMove) -> Transaction {
+    (record.taken_at, record.failure) = (state.standby_taken_at(&record), None);
+    writes::enter(state, now, &record, MovePhase::Stopping)
+}
+
+fn volumes<'a>(state: &'a State, record: &'a VolumeMove) -> impl Iterator<Item = &'a VolumeRecord> {
+    record.keys.iter().filter_map(|key| state.volume(key))
+}
+
+/// The shortest interval that a policy of the volumes requests.
+fn interval(state: &State, record: &VolumeMove) -> Option<DurationMs> {
+    let policies = volumes(state, record).filter_map(|volume| state.standby_policy(volume));
+    policies.map(|policy| policy.every).min()
+}
+
+/// Returns the target, or why the copy is given up.
+fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Result<&'a Node, String> {
+    let target = state.node(record.transfer.target).ok_or("its node was removed")?;
+    let mut wanted = volumes(state, record).filter(|one| state.standby_policy(one).is_some());
+    let volume = wanted.next().ok_or("no service requests it any more")?;
+    if volume.node != record.transfer.source {
+        return Err("the volumes have moved".to_string());
+    }
+    let has_copy = state.standby_taken_at(record).is_some();
+    if !state.is_source_intact(record) {
+        let is_waiting = has_copy || !state.has_lost_volume(record);
+        return is_waiting.then_some(target).ok_or("the volumes are lost".to_string());
+    }
+    let group = MoveGroup::of(state, volume)?;
+    if group.keys != record.keys {
+        return Err("its replicas now use other volumes".to_string());
+    }
+    let problem = if target.availability == Availability::Drain {
+        "is drained"
+    } else if !state.is_ready(target.id) && now.since(target.status_since) > TARGET_WAIT_MAX {
+        "is down"
+    } else if !has_copy && record.failure.is_some() && now.since(record.started_at) > TARGET_WAIT_MAX {
+        "has failed to make a copy"
+    } else {
+        return Ok(target);
+    };
+    match group.choose_standby(state, Some(target.id)) {
+        Ok(_) => Err(format!(
+            "node {} {problem}, so another node takes its place",
+            target.name
+        )),
+        Err(_) => Ok(target),
+    }
+}
+
+/// Returns whether to promote the copy now, or why that is requested but not allowed.
+fn check_automatic_promotion(
+    state: &State,
+    now: Timestamp,
+    record: &VolumeMove,
+    target: &Node,
+) -> Result<bool, String> {
+    let source = state.node(record.transfer.source);
+    let Some(source) = source.filter(|node| !state.is_ready(node.id) && state.is_ready(target.id)) else {
+        return Ok(false);
+    };
+    // Every policy of the group must allow it.
+    let policies = volumes(state, record).filter_map(|volume| state.standby_policy(volume));
+    let Some(max_age) = policies.map(|policy| policy.promote_max_age).min().flatten() else {
+        return Ok(false);
+    };
+    let taken_at = state.standby_taken_at(record).ok_or("there is no complete copy")?;
+    let age = source.status_since.since(taken_at);
+    if age > max_age {
+        let name = &source.name;
+        return Err(format!(
+            "it was {age} old when node {name} went down, and the maximum is {max_age}"
+        ));
+    }
+    if let Some(replica) = unfenced_user(state, source.id, &record.keys) {
+        return Err(format!("{} may still be running", replica.object()));
+    }
+    check_target(state, record, target)?;
+    Ok(target.status_since < source.status_since || now.since(target.status_since) >= RECONNECT_WAIT)
+}
+
+/// Checks that the copy has every volume of the users, and that its node can run them.
+pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), String> {
+    volumes(state, record).try_for_each(|volume| {
+        let group = MoveGroup::with_lost(state, volume)?;
+        match group.keys.difference(&record.keys).next() {
+            Some(key) => Err(format!("the copy lacks volume {key}")),
+            None => group.check_target(state, target),
+        }
+    })
+}

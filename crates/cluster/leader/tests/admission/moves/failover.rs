@@ -1,0 +1,243 @@
+//! Standby copies and restores: replicas never run on two nodes, and always on a state that the volumes once had.
+
+use gantry_leader::admission::volume_moves::{self, RestoreRequest};
+use gantry_leader::backups;
+use gantry_model::object::{IdentityRecord, Role};
+use gantry_model::spec::{BackupPolicy, StandbyPolicy, VolumePolicy};
+use gantry_model::volume_move::MovePhase;
+use gantry_model::{ApiError, DurationMs, MoveId};
+use gantry_state::{Key, Op};
+
+use super::world::{NODES, World};
+use crate::name;
+
+const DATA: &str = "shop_data";
+
+fn policy(backup: Option<BackupPolicy>, standby: Option<StandbyPolicy>) -> VolumePolicy {
+    VolumePolicy {
+        volume: name("data"),
+        size: None,
+        backup,
+        standby,
+    }
+}
+
+fn with_standby(seed: u64, promote_max_age: Option<DurationMs>) -> World {
+    let standby = StandbyPolicy {
+        every: DurationMs::secs(5),
+        promote_max_age,
+    };
+    let mut world = World::with_policy(seed, &["data", "wal"], Some(policy(None, Some(standby))));
+    world.run_until(has_copy);
+    world
+}
+
+fn with_backups() -> World {
+    let backup = BackupPolicy {
+        to: "s3:https://s3.example.com/backups".to_string(),
+        secret: name("restic"),
+        schedule: Some("0 * * * *".parse().expect("valid")),
+        keep: Default::default(),
+        before: Vec::new(),
+        after: Vec::new(),
+    };
+    let mut world = World::with_policy(1, &["data"], Some(policy(Some(backup), None)));
+    let backup = world.machines[world.home()].volumes.clone();
+    world.backup = backup;
+    world.run_until(|world| world.state().volume(DATA).is_some_and(|one| one.backup.is_some()));
+    world
+}
+
+fn has_copy(world: &World) -> bool {
+    let standby = world.state().standby_of(DATA);
+    standby.is_some_and(|one| world.state().standby_taken_at(one).is_some())
+}
+
+/// Disconnects the volumes' node until it is declared down, and returns it.
+fn lose_home(world: &mut World) -> usize {
+    let home = world.home();
+    world.disconnect(home);
+    world.run_until(|world| !world.state().is_ready(world.machines[home].id));
+    home
+}
+
+fn promote(world: &mut World, is_forced: bool) -> Result<(), ApiError> {
+    let (_, decision) = volume_moves::promote(world.state(), world.now, DATA, is_forced)?;
+    world.commit(&decision.transaction);
+    Ok(())
+}
+
+fn restore(world: &mut World, is_forced: bool) -> Result<(), ApiError> {
+    let request = RestoreRequest {
+        key: DATA.to_string(),
+        target: None,
+        is_forced,
+    };
+    let (_, decision) = volume_moves::restore(world.state(), world.now, MoveId(5), &request, world.now)?;
+    world.commit(&decision.transaction);
+    Ok(())
+}
+
+fn writes_elsewhere(home: usize) -> impl Fn(&World) -> bool {
+    move |world| world.home() != home && world.machines[world.home()].is_writing()
+}
+
+#[test]
+fn automatic_promotion_never_runs_two_writers_whatever_crashes() {
+    let mut replacements = 0;
+    for seed in 0..12 {
+        println!("seed {seed}");
+        let mut world = with_standby(seed, Some(DurationMs::secs(3_600)));
+        for _ in 0..4_000 {
+            let node = world.random(NODES);
+            world.now = world.now.after(DurationMs(100));
+            match world.random(1_000) {
+                0..250 => world.lead(),
+                250..420 => world.receive(node),
+                420..620 => world.act(node, false),
+                620..780 => world.report_facts(node),
+                780..880 => world.report_replicas(node),
+                880..980 => world.run_replicas(node),
+                980..988 => world.machines[node].crash(),
+                988..991 => world.crash_leader(),
+                991 => world.act(node, true),
+                992..996 => world.disconnect(world.home()),
+                996 => world.disconnect(node),
+                _ => world.reconnect(),
+            }
+            world.check();
+        }
+        world.reconnect();
+        let has_one_original = |world: &World| world.machines.iter().filter(|one| !one.volumes.is_empty()).count() == 1;
+        world.run_until(|world| has_copy(world) && world.running() == 2 && has_one_original(world));
+        replacements += world.replacements;
+    }
+    assert!(replacements >= 5, "only {replacements} promotions");
+}
+
+#[test]
+fn an_old_copy_is_not_promoted_automatically() {
+    let mut world = with_standby(1, Some(DurationMs::secs(6)));
+    let home = lose_home(&mut world);
+    (0..60).for_each(|_| world.round());
+    let failure = world.state().standby_of(DATA).and_then(|one| one.failure.clone());
+    assert!(
+        failure.as_ref().is_some_and(|one| one.contains("the maximum is 6s")),
+        "{failure:?}"
+    );
+    assert_eq!(world.home(), home);
+    promote(&mut world, false).expect("the replicas are fenced");
+    world.run_until(writes_elsewhere(home));
+}
+
+#[test]
+fn a_manual_promotion_needs_a_source_that_is_known_to_be_off() {
+    let mut world = with_standby(1, None);
+    assert!(promote(&mut world, true).unwrap_err().reason.contains("its node is up"));
+    let home = lose_home(&mut world);
+    (0..400).for_each(|_| world.round());
+    assert!(
+        promote(&mut world, false)
+            .unwrap_err()
+            .reason
+            .contains("may still be running")
+    );
+    world.machines[home].stop_replicas();
+    promote(&mut world, true).expect("forced");
+    world.run_until(writes_elsewhere(home));
+    world.reconnect();
+    world.run_until(|world| world.machines[home].volumes.is_empty() && has_copy(world));
+}
+
+#[test]
+fn a_source_that_returns_in_time_keeps_its_newer_data() {
+    let mut world = with_standby(1, Some(DurationMs::secs(60)));
+    let home = lose_home(&mut world);
+    world.run_until(|world| world.phase() == Some(MovePhase::Stopping));
+    world.reconnect();
+    world.run_until(|world| world.running() == 2 && has_copy(world));
+    assert_eq!((world.home(), world.replacements), (home, 0));
+}
+
+#[test]
+fn replicas_wait_for_the_promotion_after_their_node_is_removed() {
+    let mut world = with_standby(1, None);
+    let home = lose_home(&mut world);
+    world.machines[home].stop_replicas();
+    let id = world.machines[home].id;
+    let mut identity = IdentityRecord::new(Role::Agent, &id.to_string(), "source", world.now, world.now);
+    identity.revoked_at = Some(world.now);
+    world.write(vec![Op::Delete(Key::Node(id)), Op::put(identity)]);
+    (0..60).for_each(|_| world.round());
+    assert_eq!(world.running(), 0);
+    promote(&mut world, false).expect("nothing runs");
+    world.run_until(writes_elsewhere(home));
+}
+
+#[test]
+fn a_restore_in_place_stops_and_restarts_the_replicas() {
+    let mut world = with_backups();
+    let home = world.home();
+    restore(&mut world, false).expect("admitted");
+    assert!(restore(&mut world, false).is_err());
+    world.run_until(World::is_settled);
+    assert_eq!(
+        (world.home(), world.replacements, world.phase()),
+        (home, 1, Some(MovePhase::Done))
+    );
+}
+
+#[test]
+fn a_restore_replaces_a_lost_node() {
+    let mut world = with_backups();
+    let home = lose_home(&mut world);
+    assert!(
+        restore(&mut world, false)
+            .unwrap_err()
+            .reason
+            .contains("may still be running")
+    );
+    world.machines[home].stop_replicas();
+    restore(&mut world, true).expect("forced");
+    world.run_until(writes_elsewhere(home));
+    world.reconnect();
+    world.run_until(|world| world.is_settled() && world.machines[home].volumes.is_empty());
+}
+
+#[test]
+fn a_failed_backup_is_retried_and_becomes_overdue() {
+    let mut world = with_backups();
+    let status = |world: &World| {
+        world
+            .state()
+            .volume(DATA)
+            .and_then(|one| one.backup.clone())
+            .expect("a status")
+    };
+    let is_due = |world: &World| !backups::due(world.state(), world.now).is_empty();
+    let report = |world: &mut World, outcome| {
+        let transaction = backups::record(world.state(), world.now, DATA, outcome).expect("a volume");
+        world.commit(&transaction);
+        transaction.ops.len() - 1
+    };
+    assert!(!is_due(&world));
+    world.now = world.now.after(DurationMs::secs(3_600));
+    assert!(is_due(&world));
+    assert_eq!(report(&mut world, Err("denied".to_string())), 1);
+    assert_eq!(
+        report(&mut world, Err("denied".to_string())),
+        0,
+        "a repeated failure is no event"
+    );
+    assert!(!is_due(&world));
+    world.now = world.now.after(DurationMs::secs(300));
+    assert!(is_due(&world) && !status(&world).is_overdue);
+    world.now = world.now.after(DurationMs::secs(3_600));
+    world.run_until(|world| status(world).is_overdue);
+    let now = world.now;
+    report(&mut world, Ok(now));
+    assert_eq!(
+        (is_due(&world), status(&world).is_overdue, status(&world).failure),
+        (false, false, None)
+    );
+}

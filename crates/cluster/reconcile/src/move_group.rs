@@ -1,0 +1,314 @@
+//! Which volumes move together, where they can go, and which of them a drain moves.
+
+use std::collections::BTreeSet;
+
+use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot, VolumeRecord};
+use gantry_model::spec::{LocalKind, MountKind, VolumeRule};
+use gantry_model::version::Feature;
+use gantry_model::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MovePhase, VolumeMove};
+use gantry_model::{ByteSize, NodeId, ServiceId};
+use gantry_scheduler::eligible;
+use gantry_state::State;
+
+use crate::volumes;
+
+/// Maximum number of unfinished moves to one node. It leaves room among the node's reports for outgoing and ended moves.
+const INCOMING_MAX: usize = MOVE_REPORTS_MAX / 8;
+
+/// Maximum number of standby copies on one node.
+const STANDBYS_MAX: usize = MOVE_REPORTS_MAX / 2;
+
+/// The data on one node that must move as a whole, because the same replicas use it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MoveGroup {
+    /// The node that has the data.
+    pub source: NodeId,
+    /// The keys of the records.
+    pub keys: BTreeSet<String>,
+    /// The names of the volumes to copy.
+    pub names: BTreeSet<String>,
+    /// The prefixes of the anonymous volumes to copy.
+    pub prefixes: BTreeSet<String>,
+    services: BTreeSet<ServiceId>,
+}
+
+impl MoveGroup {
+    /// Returns the group of a record.
+    ///
+    /// # Errors
+    /// Why the data cannot move.
+    pub fn of(state: &State, record: &VolumeRecord) -> Result<Self, String> {
+        match record.lost {
+            Some(_) => Err(format!("the data of {} is lost", record.kind.describe(&record.name))),
+            None => Self::collect(state, record, &|key| state.volume_node(key)),
+        }
+    }
+
+    /// Like [`Self::of`], but includes the records whose data is lost.
+    ///
+    /// # Errors
+    /// Why the data cannot be replaced.
+    pub fn with_lost(state: &State, record: &VolumeRecord) -> Result<Self, String> {
+        Self::collect(state, record, &|key| state.volume(key).map(|one| one.node))
+    }
+
+    /// Returns a group of one named volume, which is replaced on its own node.
+    #[must_use]
+    pub fn alone(record: &VolumeRecord) -> Self {
+        Self {
+            names: BTreeSet::from([record.name.clone()]),
+            ..Self::seed(record)
+        }
+    }
+
+    fn seed(record: &VolumeRecord) -> Self {
+        Self {
+            source: record.node,
+            keys: BTreeSet::from([record.key.clone()]),
+            names: BTreeSet::new(),
+            prefixes: BTreeSet::new(),
+            services: BTreeSet::new(),
+        }
+    }
+
+    fn collect(state: &State, record: &VolumeRecord, locate: &dyn Fn(&str) -> Option<NodeId>) -> Result<Self, String> {
+        let mut group = Self::seed(record);
+        let last = state.service_named(&record.user.namespace, &record.user.name);
+        let users = state.volume_users(&record.name).chain(last);
+        let users: Vec<&Service> = users.filter(|one| !one.deleting).collect();
+        let slots = slots_on(state, record.node);
+        loop {
+            let known = group.keys.len();
+            for user in &users {
+                slots.iter().for_each(|slot| group.absorb(state, (user, *slot), locate));
+            }
+            if group.keys.len() == known {
+                break;
+            }
+        }
+        for member in group.keys.clone().iter().filter_map(|key| state.volume(key)) {
+            group.add(member)?;
+        }
+        group.check_users(state).map(|()| group)
+    }
+
+    /// Adds the data of a slot and of the services that share its node, if the slot uses any of the group's.
+    fn absorb(&mut self, state: &State, (service, slot): (&Service, Slot), locate: &dyn Fn(&str) -> Option<NodeId>) {
+        let mut keys = volumes::group_keys(state, service, &service.spec, slot);
+        keys.retain(|key| locate(key) == Some(self.source));
+        if keys.iter().any(|key| self.keys.contains(key)) {
+            self.keys.extend(keys);
+            self.services.extend(volumes::group_services(state, service));
+        }
+    }
+
+    fn add(&mut self, record: &VolumeRecord) -> Result<(), String> {
+        let what = record.kind.describe(&record.name);
+        match record.kind {
+            _ if record.deleted_at.is_some() => return Err(format!("{what} was deleted")),
+            LocalKind::Bind => return Err(format!("{} uses {what}, which only its node has", record.user)),
+            LocalKind::Named if record.key != record.name && record.key.ends_with('.') => {
+                return Err(format!("{} has a separate {what} on each node", record.user));
+            }
+            LocalKind::Named => self.names.insert(record.name.clone()),
+            LocalKind::Anonymous => self.prefixes.insert(record.key.clone()),
+            LocalKind::Memory => false,
+        };
+        match self.names.len() + self.prefixes.len() > MOVE_VOLUMES_MAX {
+            true => Err(format!(
+                "more than {MOVE_VOLUMES_MAX} volumes would have to move together"
+            )),
+            false => Ok(()),
+        }
+    }
+
+    fn check_users(&self, state: &State) -> Result<(), String> {
+        let named = self.names.iter().flat_map(|name| state.volume_users(name));
+        for service in self.services(state).chain(named) {
+            let spec = &service.spec;
+            if spec.mode.slots().is_none() || spec.placement.volumes == VolumeRule::Ignore {
+                return Err(format!("{} has separate data on each node", service.object()));
+            }
+            let has_device = |kind: &MountKind| matches!(kind, MountKind::Volume { device: Some(one), .. } if !one.is_shared() && one.kind != "tmpfs");
+            let mut mounts = spec.containers().flat_map(|container| &container.mounts);
+            if mounts.any(|mount| has_device(&mount.kind)) {
+                return Err(format!("{} mounts a device of its node", service.object()));
+            }
+        }
+        Ok(())
+    }
+
+    fn services<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Service> {
+        self.services.iter().filter_map(|id| state.service(*id))
+    }
+
+    /// The move without an outcome that includes any of the data.
+    #[must_use]
+    pub fn current_move<'a>(&self, state: &'a State) -> Option<&'a VolumeMove> {
+        let mut moves = state.volume_moves();
+        moves.find(|one| !one.phase.has_outcome() && !one.keys.is_disjoint(&self.keys))
+    }
+
+    /// The unfinished moves of other data to the node.
+    fn incoming<'a>(&'a self, state: &'a State, node: NodeId) -> impl Iterator<Item = &'a VolumeMove> {
+        let unfinished = state.volume_moves().filter(|one| !one.phase.has_outcome());
+        unfinished.filter(move |one| one.transfer.target == node && one.keys.is_disjoint(&self.keys))
+    }
+
+    /// The size of the data, as far as its node has reported it.
+    #[must_use]
+    pub fn size(&self, state: &State) -> ByteSize {
+        let sizes = self.keys.iter().filter_map(|key| state.volume_size(state.volume(key)?));
+        ByteSize(sizes.map(|size| size.0).fold(0, u64::saturating_add))
+    }
+
+    /// Checks that the node accepts the users, has the CPU and memory for them, and has no volume of the same name.
+    ///
+    /// # Errors
+    /// Why the node cannot be the target.
+    pub fn check_target(&self, state: &State, node: &Node) -> Result<(), String> {
+        let reject = |reason: String| Err(format!("node {} {reason}", node.name));
+        if node.id == self.source {
+            return reject("already has the data".to_string());
+        }
+        if !node.is_schedulable() {
+            return reject("accepts no replicas: it is down, paused, drained or under pressure".to_string());
+        }
+        if !node.facts.cluster_versions.supports(Feature::VolumeMoves) {
+            return reject("has an agent that is too old to move volumes".to_string());
+        }
+        let mut retiring = state.volume_moves().filter(|one| one.phase == MovePhase::Retiring);
+        if retiring.any(|one| one.transfer.source == node.id && !one.keys.is_disjoint(&self.keys)) {
+            return reject("has not yet retired its copy from the last move".to_string());
+        }
+        if self.incoming(state, node.id).count() >= INCOMING_MAX {
+            return reject(format!("is already the target of {INCOMING_MAX} moves"));
+        }
+        if let Some(name) = self.names.iter().find(|name| node.facts.volumes.contains_key(*name)) {
+            return reject(format!("already has another volume named {name}"));
+        }
+        for service in self.services(state) {
+            let digest = service.spec.template.first().spec.image_digest.as_deref();
+            let image = digest.and_then(|digest| state.image(digest));
+            if let Err(reason) = eligible(node, &service.spec, image.map(|one| one.platform.as_str())) {
+                return reject(format!("cannot run {}: it {reason}", service.object()));
+            }
+        }
+        match self.lacking_resource(state, node) {
+            Some(resource) => reject(format!("lacks the {resource} for the replicas")),
+            None => Ok(()),
+        }
+    }
+
+    /// Counts the users of other moves to the node as if they had arrived.
+    fn lacking_resource(&self, state: &State, node: &Node) -> Option<&'static str> {
+        let incoming = self.incoming(state, node.id);
+        let arriving = incoming.flat_map(|one| users(state, one.transfer.source, &one.keys));
+        let present = state.replicas_on(node.id).filter(|one| one.holds_resources());
+        let [used_cpu, used_memory] = reserved(state, present.chain(arriving));
+        let [cpu, memory] = reserved(state, users(state, self.source, &self.keys).into_iter());
+        let lacks_cpu = cpu > node.allocatable_cpu().0.saturating_sub(used_cpu);
+        let lacks_memory = memory > node.allocatable_memory().0.saturating_sub(used_memory);
+        lacks_cpu.then_some("CPU").or(lacks_memory.then_some("memory"))
+    }
+
+    /// Returns the suitable node with the fewest failed moves of this data, and then the fewest replicas.
+    ///
+    /// # Errors
+    /// Why no node is suitable.
+    pub fn choose_target(&self, state: &State) -> Result<NodeId, String> {
+        self.choose(state, |node| self.check_target(state, node), |_| ())
+    }
+
+    /// Like [`Self::choose_target`], for a standby copy that is not on `excluded`. Prefers another zone, and then fewer copies.
+    ///
+    /// # Errors
+    /// Why no node is suitable.
+    pub fn choose_standby(&self, state: &State, excluded: Option<NodeId>) -> Result<NodeId, String> {
+        let copies = |node: &Node| {
+            let standbys = state.volume_moves().filter(|one| one.phase == MovePhase::Standby);
+            standbys.filter(|one| one.transfer.target == node.id).count()
+        };
+        let check = |node: &Node| match Some(node.id) == excluded || copies(node) >= STANDBYS_MAX {
+            true => Err(format!("node {} takes no more standby copies", node.name)),
+            false => self.check_target(state, node),
+        };
+        let zone = state.node(self.source).and_then(Node::zone);
+        self.choose(state, check, |node| {
+            (zone.is_some() && node.zone() == zone, copies(node))
+        })
+    }
+
+    fn choose<T: Ord>(
+        &self,
+        state: &State,
+        check: impl Fn(&Node) -> Result<(), String>,
+        preference: impl Fn(&Node) -> T,
+    ) -> Result<NodeId, String> {
+        let others = || state.nodes().filter(|node| node.id != self.source);
+        let rank = |node: &&Node| {
+            let has_failed = |one: &&VolumeMove| {
+                one.phase == MovePhase::Aborted && one.transfer.target == node.id && !one.keys.is_disjoint(&self.keys)
+            };
+            let replicas = state.replicas_on(node.id).filter(|one| one.holds_resources());
+            let load = replicas.count() + self.incoming(state, node.id).count();
+            (state.volume_moves().filter(has_failed).count(), preference(node), load)
+        };
+        let suitable = others().filter(|node| check(node).is_ok());
+        suitable.min_by_key(rank).map(|node| node.id).ok_or_else(|| {
+            let example = others().find_map(|node| check(node).err());
+            let reason = example.unwrap_or_else(|| "there is no other node".to_string());
+            format!("no node is suitable: {reason}")
+        })
+    }
+}
+
+/// The slots that may have data on the node. The key of a slot's record contains its number.
+fn slots_on(state: &State, node: NodeId) -> BTreeSet<Slot> {
+    let records = state.volumes("").filter(|record| record.node == node);
+    let numbers = records.flat_map(|record| record.key.split(|one: char| !one.is_ascii_digit()));
+    let numbers = numbers.filter_map(|digits| digits.parse().ok());
+    numbers.chain([1]).map(Slot::Index).collect()
+}
+
+/// The CPU and the memory that replicas reserve.
+fn reserved<'a>(state: &State, replicas: impl Iterator<Item = &'a Replica>) -> [u64; 2] {
+    let each = replicas.filter_map(|one| Some(state.revision_of(one.service, one.revision)?.spec.reserved()));
+    each.fold([0; 2], |sum, (cpu, memory)| {
+        [sum[0].saturating_add(cpu.0), sum[1].saturating_add(memory.0)]
+    })
+}
+
+/// Returns the replicas that may run on the node and move with these records.
+#[must_use]
+pub fn users<'a>(state: &'a State, node: NodeId, keys: &BTreeSet<String>) -> Vec<&'a Replica> {
+    let uses = |one: &&Replica| volumes::keys_of(state, one).iter().any(|key| keys.contains(key));
+    let running = state.replicas_on(node).filter(|one| one.holds_resources());
+    running.filter(uses).collect()
+}
+
+/// Whether the node is being drained of its volumes.
+#[must_use]
+pub fn is_evacuating(state: &State, node: &Node) -> bool {
+    node.availability == Availability::Drain
+        && !node.keeps_volumes
+        && node.status == NodeStatus::Ready
+        && state.supports(Feature::VolumeMoves)
+        && node.facts.cluster_versions.supports(Feature::VolumeMoves)
+}
+
+/// Returns the data that pins replicas to the node, except that of global services, which a drain stops.
+pub fn volumes_to_drain(state: &State, node: NodeId) -> impl Iterator<Item = &VolumeRecord> {
+    let of_node = format!(".{}.", Slot::Node(node));
+    state
+        .volumes_pinned_to(node)
+        .filter(move |record| !record.key.contains(&of_node))
+}
+
+/// Whether a drain has yet to move data that can leave the node.
+pub(crate) fn has_leaving_volumes(state: &State, node: NodeId) -> bool {
+    let is_outgoing = |one: &VolumeMove| one.transfer.source == node && one.phase.is_running();
+    let can_leave = |record| MoveGroup::of(state, record).is_ok_and(|group| group.choose_target(state).is_ok());
+    state.node(node).is_some_and(|node| is_evacuating(state, node))
+        && (state.volume_moves().any(is_outgoing) || volumes_to_drain(state, node).any(can_leave))
+}

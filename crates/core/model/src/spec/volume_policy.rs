@@ -1,0 +1,145 @@
+//! What a service requests for a named volume beyond mounting it: a size limit, backups and a standby copy.
+//!
+//! The policies are not part of the mounts, so that changing a schedule replaces no replica.
+
+use serde::{Deserialize, Serialize};
+
+use super::{CronSchedule, MountKind, ServiceSpec, VOLUME_SLOT};
+use crate::{ByteSize, DurationMs, Name};
+
+/// The shortest interval between standby copies. Each freezes the replicas and is a log entry.
+pub const STANDBY_INTERVAL_MIN: DurationMs = DurationMs::secs(5);
+
+/// The policy of one volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumePolicy {
+    /// The `name` of the volume in the service's mounts.
+    pub volume: Name,
+    /// Disk space that is reserved for the volume, and enforced where the file system has project quotas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<ByteSize>,
+    /// Where and when the volume is backed up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupPolicy>,
+    /// Keeps an asynchronous copy on another node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbyPolicy>,
+}
+
+/// The backups of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupPolicy {
+    /// The restic repository: an absolute path on the node, or `s3:URL/BUCKET[/PREFIX]`.
+    pub to: String,
+    /// The secret of the service's namespace with `RESTIC_PASSWORD` and, for S3, `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`.
+    pub secret: Name,
+    /// When backups start, in UTC; only on request if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<CronSchedule>,
+    /// The snapshots that remain after a backup.
+    #[serde(default)]
+    pub keep: Retention,
+    /// A command that runs before the backup in a container that mounts the volume. Its failure fails the backup.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub before: Vec<String>,
+    /// A command that runs there afterwards, also if the backup or `before` has failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<String>,
+}
+
+impl BackupPolicy {
+    /// Returns the repository's path on the node, unless it is remote.
+    #[must_use]
+    pub fn directory(&self) -> Option<&str> {
+        self.to.starts_with('/').then_some(self.to.as_str())
+    }
+}
+
+/// How many snapshots to keep, as in `restic forget`. If all counts are 0, every snapshot is kept.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Retention {
+    /// The newest snapshots.
+    pub last: u32,
+    /// The newest snapshot of each of the last hours that have one.
+    pub hourly: u32,
+    /// Likewise for days.
+    pub daily: u32,
+    /// Likewise for weeks.
+    pub weekly: u32,
+    /// Likewise for months.
+    pub monthly: u32,
+    /// Likewise for years.
+    pub yearly: u32,
+}
+
+/// The standby copy of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StandbyPolicy {
+    /// The interval between copies.
+    pub every: DurationMs,
+    /// If set, the copy is promoted automatically, unless it was older than this when its source was declared down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promote_max_age: Option<DurationMs>,
+}
+
+impl ServiceSpec {
+    /// Returns the policy of the volume that has this name on the node.
+    #[must_use]
+    pub fn volume_policy(&self, namespace: &Name, volume: &str) -> Option<&VolumePolicy> {
+        let policy = |kind: &MountKind| {
+            let MountKind::Volume { name, node_name, .. } = kind else {
+                return None;
+            };
+            let policy = self
+                .volume_policies
+                .iter()
+                .find(|one| Some(&one.volume) == name.as_ref())?;
+            let own = format!("{namespace}_{}", policy.volume);
+            is_instance(node_name.as_ref().unwrap_or(&own), volume).then_some(policy)
+        };
+        let mut mounts = self.containers().flat_map(|container| &container.mounts);
+        mounts.find_map(|mount| policy(&mount.kind))
+    }
+
+    /// Whether a standby copy may replace one of the volumes without an operator.
+    #[must_use]
+    pub fn promotes_automatically(&self) -> bool {
+        let mut standbys = self.volume_policies.iter().filter_map(|one| one.standby);
+        standbys.any(|standby| standby.promote_max_age.is_some())
+    }
+
+    /// Iterates over the volumes that have a size limit.
+    pub fn volume_sizes(&self) -> impl Iterator<Item = (&Name, ByteSize)> {
+        self.volume_policies
+            .iter()
+            .filter_map(|one| Some((&one.volume, one.size?)))
+    }
+}
+
+/// Whether `name` is `pattern`, with a number in place of [`VOLUME_SLOT`].
+fn is_instance(pattern: &str, name: &str) -> bool {
+    let Some((before, after)) = pattern.split_once(VOLUME_SLOT) else {
+        return pattern == name;
+    };
+    let slot = name.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
+    slot.is_some_and(|slot| slot.bytes().all(|byte| byte.is_ascii_digit()) && !slot.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_matches_the_volumes_of_its_slots_only() {
+        let pattern = format!("shop_data.{VOLUME_SLOT}");
+        assert!(is_instance(&pattern, "shop_data.12"));
+        for other in ["shop_data.", "shop_data", "shop_data.old", "shop_data.1.2"] {
+            assert!(!is_instance(&pattern, other), "{other}");
+        }
+        assert!(is_instance("shop_data", "shop_data") && !is_instance("shop_data", "shop_data.1"));
+    }
+}

@@ -1,0 +1,230 @@
+//! Carries the size limit, backups and standby copy of a claim to the services that mount it.
+//!
+//! **Invariant:** the author of a setting is authorized when it is stored. A workload that a more privileged user applies later, or a
+//! claim that the server creates from a template, therefore grants nothing.
+
+use std::collections::BTreeSet;
+
+use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
+use gantry_kube_objects::json::from_string_map;
+use gantry_kube_objects::strategy::STORAGE_CLASS;
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_leader::admission;
+use gantry_model::resource::PodSecurityLevel;
+use gantry_model::spec::{DataKind, MountKind, ServiceSpec, VOLUME_SLOT, VolumePolicy};
+use gantry_model::{ByteSize, Name};
+use gantry_reconcile::pod_claims::{claim_of, slot_volumes, volume_of};
+use gantry_state::{Key, State};
+use serde_json::Value;
+
+use super::settings::Settings;
+use crate::{ObjectKey, Write, document, pod, references, status_of, workloads};
+
+const ANNOTATIONS: &str = "metadata.annotations";
+
+/// Returns the settings of a claim that is about to be created: its own, and those of its class.
+fn initial_settings(state: &State, claim: &Value) -> Settings {
+    let annotated = claim.at(ANNOTATIONS)[STORAGE_CLASS].as_str();
+    let class = annotated.unwrap_or_else(|| claim.text("spec.storageClassName"));
+    let class = document::read(state, "StorageClass", "", class).unwrap_or_default();
+    Settings::at(claim, ANNOTATIONS).or(Settings::at(&class, "parameters"))
+}
+
+/// Copies the settings of its class to a new claim. As in Kubernetes, a later change of the class does not affect the claim.
+pub(super) fn inherit(state: &State, claim: &mut Value) {
+    let mut annotations = claim.string_map(ANNOTATIONS);
+    annotations.extend(initial_settings(state, claim).entries());
+    claim.set_or_omit(ANNOTATIONS, from_string_map(&annotations));
+}
+
+fn size_of_claim(claim: &Value) -> ByteSize {
+    ByteSize(pod::amount("storage", claim.at("spec.resources.requests.storage")).unwrap_or(0))
+}
+
+fn any_volume() -> Name {
+    Name::new("claim").expect("a valid name")
+}
+
+/// Returns the policy of a stored claim, for the pod's volume `volume`.
+fn of_claim(claim: &Value, volume: &Name) -> Result<Option<VolumePolicy>, FieldError> {
+    Settings::at(claim, ANNOTATIONS).policy(ANNOTATIONS, volume, size_of_claim(claim))
+}
+
+/// Checks the settings of the claim template with this index.
+pub(super) fn check_template(state: &State, index: usize, template: &Value) -> Result<(), FieldError> {
+    let path = format!("spec.volumeClaimTemplates[{index}].{ANNOTATIONS}");
+    let policy = initial_settings(state, template).policy(&path, &any_volume(), size_of_claim(template));
+    policy.map(drop)
+}
+
+/// Checks the parameters of a class.
+pub(super) fn check_class(class: &Value) -> Result<(), FieldError> {
+    let policy = Settings::at(class, "parameters").policy("parameters", &any_volume(), ByteSize::mib(1024));
+    policy.map(drop)
+}
+
+/// Checks that the caller may set the backups of a claim, or of the claim templates of a StatefulSet.
+pub(crate) fn authorize(
+    write: &Write<'_>,
+    resource: &ResourceType,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<(), Status> {
+    let claims = |object: &Value| -> Vec<Settings> {
+        let claims = match resource.built_in_kind() {
+            "PersistentVolumeClaim" => std::slice::from_ref(object),
+            "StatefulSet" => object.items("spec.volumeClaimTemplates"),
+            _ => &[],
+        };
+        claims.iter().map(|one| Settings::at(one, ANNOTATIONS)).collect()
+    };
+    let known = old.map(claims).unwrap_or_default();
+    for (index, settings) in claims(new).into_iter().enumerate() {
+        let before = known.get(index).cloned().unwrap_or_default();
+        if settings.group("backup-").eq(before.group("backup-")) {
+            continue;
+        }
+        let key = ObjectKey::of(new);
+        let effective = match (old, resource.built_in_kind()) {
+            (_, "StatefulSet") => initial_settings(write.state(), &new.items("spec.volumeClaimTemplates")[index]),
+            (None, _) => initial_settings(write.state(), new),
+            (Some(_), _) => settings,
+        };
+        check_backup(write, &key.namespace, &effective).map_err(|why| Status::forbidden(resource, &key.name, why))?;
+    }
+    Ok(())
+}
+
+/// A backup reads the data, runs commands in the pods that mount it, and sends credentials to its repository.
+fn check_backup(write: &Write<'_>, namespace: &str, settings: &Settings) -> Result<(), String> {
+    let Some(to) = settings.get("backup-to") else {
+        return Ok(());
+    };
+    let (user, authorizer) = (&write.principal.name, Authorizer::new(write.state().rbac()));
+    let create_pods = Attributes {
+        api_group: String::new(),
+        ..Attributes::new(verb::CREATE, "pods", Scope::of(namespace))
+    };
+    if !authorizer.allows(write.principal, &create_pods) {
+        return Err(format!(
+            "User {user:?} cannot create pods, and therefore cannot configure a backup"
+        ));
+    }
+    if let Some(secret) = settings.get("backup-secret")
+        && !references::may_get(write, namespace, DataKind::Secret, secret)
+    {
+        return Err(format!(
+            "its backup refers to secrets {secret:?}, which User {user:?} cannot get"
+        ));
+    }
+    let host_access = Attributes::new(verb::USE, resource::HOST_ACCESS, Scope::Cluster);
+    let level = Name::new(namespace)
+        .ok()
+        .and_then(|name| write.state().namespace(&name)?.pod_security);
+    let may_use_host = match level {
+        Some(level) => level == PodSecurityLevel::Privileged,
+        None => authorizer.allows(write.principal, &host_access),
+    };
+    if to.starts_with('/') && !may_use_host {
+        return Err(format!(
+            "a backup to the host path {to:?} requires the Pod Security level privileged: use S3"
+        ));
+    }
+    Ok(())
+}
+
+/// Sets the policies of a workload's spec. `templates` are the claim templates of a StatefulSet, whose first claims replace them.
+pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut ServiceSpec) {
+    // A change would run a job again.
+    if spec.mode.is_job() && spec.cron.is_none() {
+        return;
+    }
+    let (mut policies, mut seen) = (Vec::new(), BTreeSet::new());
+    for mount in spec.containers().flat_map(|container| &container.mounts) {
+        if let MountKind::Volume {
+            name: Some(name),
+            node_name: Some(node_name),
+            ..
+        } = &mount.kind
+            && seen.insert(node_name)
+        {
+            policies.extend(of_volume(write, templates, name, node_name));
+        }
+    }
+    if spec.mode.slots().is_none() && policies.iter().any(|one| one.backup.is_some() || one.standby.is_some()) {
+        write.warn("each pod of a DaemonSet has its own copy of a claim, which gets no backup and no standby copy");
+        policies.retain_mut(|policy| {
+            (policy.backup, policy.standby) = (None, None);
+            policy.size.is_some()
+        });
+    }
+    policies.sort_by(|one, other| one.volume.cmp(&other.volume));
+    spec.volume_policies = policies.into();
+}
+
+fn of_volume(write: &mut Write<'_>, templates: &[Value], name: &Name, node_name: &str) -> Option<VolumePolicy> {
+    let first = node_name.replace(VOLUME_SLOT, "1");
+    let (namespace, claim) = claim_of(&first)?;
+    let resource = ResourceType::named("PersistentVolumeClaim");
+    write.depend_on(Key::Resource(document::key_of(
+        resource,
+        &ObjectKey::new(namespace, claim.as_str()),
+    )));
+    let claim = document::read(write.state(), "PersistentVolumeClaim", namespace, &claim).or_else(|| {
+        let mut templates = templates.iter();
+        let mut template = templates
+            .find(|one| one.text("metadata.name") == name.as_str())?
+            .clone();
+        inherit(write.state(), &mut template);
+        Some(template)
+    })?;
+    of_claim(&claim, name).unwrap_or_else(|_| {
+        write.warn(format!(
+            "the gantry.io annotations of claim {:?} are invalid",
+            claim.text("metadata.name")
+        ));
+        None
+    })
+}
+
+/// Checks the settings of a claim that has just been stored, and updates the workloads that mount it.
+pub(super) fn carry_out(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<(), Status> {
+    let inputs = |claim: &Value| (Settings::at(claim, ANNOTATIONS), size_of_claim(claim));
+    if old.is_some_and(|old| inputs(old) == inputs(new)) {
+        return Ok(());
+    }
+    let (key, state) = (ObjectKey::of(new), write.state().clone());
+    let policy = of_claim(new, &any_volume()).map_err(|error| Status::invalid(resource, &key.name, &[error]))?;
+    let mut users: Vec<_> = state.volume_users(&volume_of(&key.namespace, &key.name)).collect();
+    if let Some((base, ordinal)) = key.name.rsplit_once('-') {
+        let mut sets = state.volume_users(&slot_volumes(&key.namespace, base)).peekable();
+        let first = document::read(&state, "PersistentVolumeClaim", &key.namespace, &format!("{base}-0"));
+        if ordinal == "0" {
+            users.extend(sets);
+        } else if sets.peek().is_some() && first.is_some_and(|one| of_claim(&one, &any_volume()).ok() != Some(policy)) {
+            write.warn(format!(
+                "the size limit, backups and standby copies of all pods follow claim \"{base}-0\""
+            ));
+        }
+    }
+    for service in users.into_iter().filter(|one| one.owner.is_none()) {
+        let Some(owner) = service.kubernetes_owner() else {
+            continue;
+        };
+        let (kind, name, _) = workloads::object_of(&state, service);
+        let object = document::read(&state, kind, &key.namespace, &name).unwrap_or_default();
+        let mut spec = ServiceSpec::clone(&service.spec);
+        configure(write, object.items("spec.volumeClaimTemplates"), &mut spec);
+        if spec != *service.spec {
+            let application = admission::application_of(write.state(), &service.namespace, &service.name, &spec);
+            let decision = admission::apply_workload(write.state(), write.env, &application, owner, write.server_ports);
+            write.add_decision(decision.map_err(|error| status_of(resource, &key.name, &error))?)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,253 @@
+//! Backups are consistent and readable by restic, and a restore replaces a volume completely or not at all.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, until, within};
+use serde_json::Value;
+
+use super::SHAPE;
+
+const PASSWORD: &str = "open $esame";
+
+/// The writer appends each row to `first` and then to `second`, so in a consistent copy they differ by at most one row.
+const MANIFEST: &str = r#"
+name: shop
+services:
+  db:
+    image: busybox:v1
+    command: [sh, -c, "while :; do echo row >> /data/first; echo row >> /data/second; usleep 2000; done"]
+    stop_grace_period: 0s
+    volumes: ["data:/data"]
+    deploy: { update_config: { monitor: 0s } }
+volumes:
+  data:
+    x-gantry:
+      backup:
+        to: REPOSITORY
+        secret: backup
+        keep: 2
+        before: [touch, /data/in-backup]
+        after: [rm, /data/in-backup]
+"#;
+
+/// A cluster whose volume is on `h2`, and a repository that all hosts see.
+struct Site {
+    cluster: Cluster,
+    repository: PathBuf,
+}
+
+impl Site {
+    fn start(shape: ClusterSpec, manifest: &str) -> Self {
+        let cluster = Cluster::start(shape);
+        cluster.import_busybox(&["busybox:v1"]);
+        let repository = cluster.dir().join("repository");
+        let secret = cluster.manifest(
+            "backup.env",
+            &format!("export RESTIC_PASSWORD='{PASSWORD}' # for restic\n"),
+        );
+        let path = cluster.manifest(
+            "shop.yaml",
+            &manifest.replace("REPOSITORY", &repository.to_string_lossy()),
+        );
+        for command in [
+            &["secret", "create", "shop/backup", &secret][..],
+            &["node", "update", "h3", "--availability", "pause"],
+            &["apply", "-f", &path, "--wait"],
+            &["node", "update", "h3", "--availability", "active"],
+        ] {
+            let _ = cluster.gantry(command).ok();
+        }
+        let site = Self { cluster, repository };
+        site.run("dd if=/dev/urandom of=/data/large bs=1M count=2; echo one > /data/version");
+        site
+    }
+
+    /// Runs a script in the replica, as soon as there is one.
+    fn run(&self, script: &str) -> String {
+        until("the replica runs the script", || {
+            let output = self.cluster.gantry(&["exec", "db.1", "--", "sh", "-ec", script]);
+            (output.code == 0).then_some(output.out).ok_or(output.err)
+        })
+    }
+
+    /// Returns the id of a new snapshot.
+    fn back_up(&self) -> String {
+        let snapshot = self
+            .cluster
+            .json(&["volume", "backup", "shop_data"])
+            .expect("the backup succeeds");
+        snapshot["id"].as_str().expect("an id").to_string()
+    }
+
+    fn snapshots(&self) -> Result<Vec<String>, String> {
+        let listed = self.cluster.json(&["volume", "snapshots", "shop_data"])?;
+        let ids = listed
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|one| one["id"].as_str());
+        Ok(ids.map(String::from).collect())
+    }
+
+    fn listed(&self) -> Value {
+        let volumes = self
+            .cluster
+            .json(&["volume", "ls", "-n", "shop"])
+            .expect("the volumes are listed");
+        volumes[0].clone()
+    }
+
+    fn metrics(&self) -> String {
+        let identity = self.cluster.context().join("identity.pem");
+        let url = format!("https://{}:7600/metrics", Lab::address("h1"));
+        let command = ["curl", "-fsSk", "-m", "20", "--cert", &identity.to_string_lossy(), &url];
+        self.cluster.lab.exec("h1", &command).ok()
+    }
+
+    fn check_with_restic(&self, snapshot: &str) {
+        let restic = |arguments: &[&str]| {
+            let mut command = Command::new("restic");
+            command.arg("--no-cache").args(arguments);
+            command
+                .env("RESTIC_REPOSITORY", &self.repository)
+                .env("RESTIC_PASSWORD", PASSWORD);
+            command.output().map(|output| CommandOutput::of(&output).ok())
+        };
+        if let Err(error) = restic(&["check", "--read-data"]) {
+            eprintln!("SKIP: cannot run restic: {error}");
+            return;
+        }
+        let target = self.cluster.dir().join("restored");
+        restic(&["restore", snapshot, "--target", &target.to_string_lossy()]).expect("restic runs");
+        let marker = files(&target).into_iter().find(|file| file.ends_with("in-backup"));
+        let marker = marker.expect("the snapshot was taken between the hooks");
+        let read = |name: &str| fs::read_to_string(marker.with_file_name(name)).expect("the file was restored");
+        assert_eq!(read("version"), "one\n");
+        let (first, second) = (read("first").lines().count(), read("second").lines().count());
+        assert!(
+            second > 0 && (second..=second + 1).contains(&first),
+            "{first} and {second} rows"
+        );
+    }
+}
+
+fn files(path: &Path) -> Vec<PathBuf> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().flat_map(|entry| files(&entry.path())).collect(),
+        Err(_) => vec![path.to_path_buf()],
+    }
+}
+
+#[test]
+fn a_backup_under_writes_is_restored_by_restic_and_in_place() {
+    let site = Site::start(SHAPE, MANIFEST);
+    let cluster = &site.cluster;
+    site.back_up();
+    let (kept, digest) = (site.back_up(), site.run("md5sum /data/large"));
+    site.run("test ! -e /data/in-backup; echo two > /data/version; rm /data/large");
+    let newest = site.back_up();
+    assert_eq!(site.snapshots().unwrap(), [kept.clone(), newest]);
+    assert!(site.listed()["backup"]["succeeded_at"].is_u64());
+    site.check_with_restic(&kept);
+
+    let restored = cluster
+        .gantry(&["volume", "restore", "shop_data", "--snapshot", &kept[..8]])
+        .ok();
+    assert_eq!(
+        site.run("cat /data/version; md5sum /data/large"),
+        format!("one\n{digest}")
+    );
+    let old = restored.split_whitespace().last().expect("the name of the old copy");
+    until("the replaced data is an old copy", || {
+        let names = cluster.gantry_on("h2", &["volume", "ls", "-q"]).ok();
+        names
+            .lines()
+            .any(|name| name == old)
+            .then_some(())
+            .ok_or(format!("{restored}{names}"))
+    });
+}
+
+#[test]
+fn a_damaged_repository_overwrites_nothing_and_a_failed_backup_is_reported() {
+    let site = Site::start(SHAPE, MANIFEST);
+    let cluster = &site.cluster;
+    site.back_up();
+    site.run("echo two > /data/version");
+    let running = cluster.containers("h2");
+    let packs = files(&site.repository.join("data")).into_iter();
+    let largest = packs.max_by_key(|pack| pack.metadata().unwrap().len()).expect("a pack");
+    let mut content = fs::read(&largest).unwrap();
+    let middle = content.len() / 2;
+    content[middle] ^= 1;
+    fs::write(&largest, content).unwrap();
+    let refused = cluster.gantry(&["volume", "restore", "shop_data"]);
+    assert!(refused.code != 0 && refused.err.contains("damaged"), "{refused:?}");
+    assert_eq!(cluster.containers("h2"), running);
+    assert_eq!(site.run("cat /data/version"), "two\n");
+
+    fs::write(site.repository.join("config"), "damaged").unwrap();
+    assert_ne!(cluster.gantry(&["volume", "backup", "shop_data"]).code, 0);
+    let events = cluster.gantry(&["events", "-n", "shop"]).ok();
+    assert!(
+        events.contains("backup failed") && !events.contains(PASSWORD),
+        "{events}"
+    );
+    assert!(site.listed()["backup"]["failure"].is_string());
+    let metrics = site.metrics();
+    for series in [
+        r#"gantry_volume_backup_failed{namespace="shop",volume="shop_data"} 1"#,
+        r#"gantry_volumes_at_risk{problem="backup_failed"} 1"#,
+    ] {
+        assert!(metrics.contains(series), "{metrics}");
+    }
+    let doctor = cluster.gantry(&["doctor"]).out;
+    assert!(doctor.contains("volume shop/shop_data: a backup failed"), "{doctor}");
+}
+
+#[test]
+fn one_repository_restores_the_volume_of_a_lost_node_and_the_cluster() {
+    let site = Site::start(ClusterSpec { lease_s: 5, ..SHAPE }, MANIFEST);
+    let (cluster, repository) = (&site.cluster, site.repository.to_string_lossy());
+    let (snapshot, digest) = (site.back_up(), site.run("md5sum /data/large"));
+    let with_password = |arguments: &[&str]| cluster.gantry_with(&[("RESTIC_PASSWORD", PASSWORD)], arguments).ok();
+    with_password(&["cluster", "backup", "--to", &repository]);
+    let described = with_password(&["cluster", "restore", "--from", &repository, "--dry-run"]);
+    assert!(described.contains("2 nodes, 1 service"), "{described}");
+
+    cluster.process("agent", "h2").kill();
+    cluster.lab.disconnect("h2");
+    until("node rm suggests a restore", || {
+        let refused = cluster.gantry(&["node", "rm", "h2"]).err;
+        refused.contains("gantry volume restore").then_some(()).ok_or(refused)
+    });
+    assert_eq!(site.snapshots().unwrap(), [snapshot]);
+    let failed = cluster.gantry(&["volume", "backup", "shop_data"]);
+    assert!(failed.code != 0 && failed.err.contains("is down"), "{failed:?}");
+    let unfenced = cluster.gantry(&["volume", "restore", "shop_data"]);
+    assert!(unfenced.code != 0 && unfenced.err.contains("--force"), "{unfenced:?}");
+    let _ = cluster.gantry(&["volume", "restore", "shop_data", "--force"]).ok();
+    assert_eq!(site.run("md5sum /data/large"), digest);
+    assert_eq!(site.listed()["node"], "h3");
+    site.back_up();
+}
+
+#[test]
+#[ignore = "waits for two scheduled backups, a minute apart"]
+fn scheduled_backups_continue_after_a_restart_of_the_leader() {
+    let site = Site::start(SHAPE, &MANIFEST.replace("keep: 2", r#"schedule: "* * * * *""#));
+    let until_snapshots = |count: usize| {
+        within(Duration::from_secs(100), "the scheduled backup is made", || {
+            let snapshots = site.snapshots()?;
+            (snapshots.len() == count).then_some(()).ok_or(format!("{snapshots:?}"))
+        });
+    };
+    until_snapshots(1);
+    site.cluster.process("server", "h1").kill();
+    site.cluster.start_server("h1");
+    until_snapshots(2);
+    assert!(site.listed()["backup"]["failure"].is_null());
+}

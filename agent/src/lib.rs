@@ -236,7 +236,13 @@ impl Agent {
         let engine = engine(&config, &shared, &standalone, &volumes, &node_info.name, &shutdown).await?;
         let node = (Arc::clone(&shared), engine.clone());
         let drivers = (volumes, containers.clone(), standalone.clone());
-        let moves = Moves::new(member.id, node, drivers, channels, shutdown.clone());
+        let moves = Moves::new(
+            member.id,
+            node,
+            drivers,
+            (Arc::new(images.clone()), channels),
+            shutdown.clone(),
+        );
         let registries = Registries::new(images.clone(), Arc::new(System), node_info.name.clone())?;
         let builder = grpc::build::builder(grpc::build::BuilderDeps {
             data_dir: &config.data_dir,

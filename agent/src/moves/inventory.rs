@@ -64,6 +64,11 @@ impl Moves {
                 Some((name, size))
             };
             let names = store.current().unwrap_or_default().into_iter();
+            if names.len() > 0
+                && let Err(error) = store.keep_spare()
+            {
+                tracing::debug!(%error, "failed to allocate the spare record of a move");
+            }
             names.take(SIZES_MAX).filter_map(size).collect()
         };
         let sizes: BTreeMap<String, ByteSize> = controlled(Control::default(), &self.shutdown, measure).await;

@@ -30,9 +30,9 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
 use crate::drivers::volumes::LocalVolumes;
+use crate::drivers::{Images, blocking};
 use crate::engine::Engine;
 use crate::shared::Shared;
 use restore::PreparedRestore;
@@ -53,6 +53,7 @@ pub(crate) struct Moves {
     volumes: LocalVolumes,
     replicas: Containers,
     standalone: Containers,
+    images: Arc<dyn Images>,
     store: MoveStore,
     channels: Channels,
     /// The standby copies for which this node holds a freeze, each until its token is cancelled.
@@ -88,7 +89,7 @@ impl Moves {
         node: NodeId,
         (shared, engine): (Arc<Shared>, Engine),
         (volumes, replicas, standalone): (LocalVolumes, Containers, Containers),
-        channels: Channels,
+        (images, channels): (Arc<dyn Images>, Channels),
         shutdown: CancellationToken,
     ) -> Self {
         Self {
@@ -99,6 +100,7 @@ impl Moves {
             volumes,
             replicas,
             standalone,
+            images,
             channels,
             frozen: watch::Sender::default(),
             restores: Arc::default(),

@@ -80,6 +80,7 @@ impl Moves {
         }
         self.save(transfer, CopyState::Copying).await?;
         self.report(transfer, Some(CopyState::Copying), None);
+        self.fetch_images(transfer, cancel).await?;
         let names: Vec<String> = snapshots.iter().map(|(_, one)| one.series.clone()).collect();
         let prepare = move |store: &MoveStore, transfer: &Transfer| {
             store.remove_copies(transfer)?;

@@ -94,7 +94,8 @@ impl Moves {
             store.publish(transfer, taken_at)
         };
         self.on_disk(transfer, "complete the copy", publish).await?;
-        // This would fail a promotion, so it is reported before one is needed.
+        // These would fail a promotion, so they are reported before one is needed.
+        self.fetch_images(transfer, cancel).await?;
         self.check_names(transfer).await
     }
 

@@ -13,7 +13,7 @@
 //! They are in `volumes/` because it may be a file system of its own, and a copy gets its name by a rename.
 
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -25,6 +25,13 @@ use nix::sys::time::TimeSpec;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
 use crate::drivers::volumes::gate::{old_copy_name, original_name};
+
+/// The directory that [`MoveStore::keep_spare`] prepares, and its file.
+const SPARE: &str = ".moves/spare";
+const SPARE_RECORD: &str = "record";
+
+/// Enough for 256 names of 255 bytes.
+const SPARE_BYTES: usize = 80 << 10;
 
 /// The states that are stored, with the names of their files.
 const RECORDS: [(CopyState, &str); 6] = [
@@ -149,9 +156,38 @@ impl MoveStore {
             fs::rename(current, dir.join(file))?;
             return sync_dir(&dir);
         }
-        create_dir(&dir)?;
-        write_atomic(&dir.join(file), &serde_json::to_vec(transfer)?, WriteOptions::PRIVATE)?;
+        let content = serde_json::to_vec(transfer)?;
+        let written = create_dir(&dir).and_then(|()| write_atomic(&dir.join(file), &content, WriteOptions::PRIVATE));
+        if let Err(error) = written {
+            let is_full = error.kind() == io::ErrorKind::StorageFull;
+            if !is_full || self.save_in_spare(&dir, file, &content).is_err() {
+                return Err(error);
+            }
+        }
         dir.ancestors().take(4).try_for_each(sync_dir)
+    }
+
+    /// Allocates the record of one future move, so that volumes can leave a full disk.
+    pub(super) fn keep_spare(&self) -> io::Result<()> {
+        let dir = self.volumes.join(SPARE);
+        if dir.join(SPARE_RECORD).try_exists()? {
+            return Ok(());
+        }
+        remove(&dir)?;
+        create_dir(&dir)?;
+        write_atomic(&dir.join(SPARE_RECORD), &vec![b' '; SPARE_BYTES], WriteOptions::PRIVATE)
+    }
+
+    /// Overwrites the spare record, whose remaining spaces are valid JSON, and renames its directory to `dir`.
+    fn save_in_spare(&self, dir: &Path, file: &str, content: &[u8]) -> io::Result<()> {
+        let spare = self.volumes.join(SPARE);
+        fs::rename(spare.join(SPARE_RECORD), spare.join(file))?;
+        let mut record = File::options().write(true).open(spare.join(file))?;
+        record.write_all(content)?;
+        record.sync_all()?;
+        sync_dir(&spare)?;
+        remove(dir)?;
+        fs::rename(spare, dir)
     }
 
     /// Removes the record of a move and any copies that it has staged.

@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 
 use futures::{StreamExt, TryStreamExt};
+use gantry_model::spec::ContainerSpec;
 use gantry_model::volume_move::{CopyState, Origin, PROGRESS_INTERVAL, Transfer};
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
@@ -57,7 +58,23 @@ impl Moves {
         if self.state(transfer.id) != Some(CopyState::Copying) {
             self.report(transfer, Some(CopyState::Copying), None);
         }
+        self.fetch_images(transfer, cancel).await?;
         self.copy_live(transfer, UNREACHABLE_MAX, cancel).await
+    }
+
+    /// Fetches and unpacks the images of the users, so that neither the time nor a failure of that adds to their downtime.
+    pub(super) async fn fetch_images(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
+        for (digest, image) in self.assignment(transfer.id).into_iter().flat_map(|one| one.images) {
+            let container = ContainerSpec {
+                image,
+                image_digest: Some(digest),
+                ..ContainerSpec::default()
+            };
+            let fetched = cancel.run_until_cancelled(self.images.ensure(&container)).await;
+            let fetched = fetched.ok_or_else(|| conflict(transfer, "cancelled".to_string()))?;
+            fetched.map_err(|failure| conflict(transfer, format!("failed to fetch an image: {}", failure.reason)))?;
+        }
+        Ok(())
     }
 
     /// Runs live passes. Each is resumed until it has made no progress for `retry_time`.

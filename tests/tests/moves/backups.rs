@@ -31,6 +31,8 @@ volumes:
         keep: 2
         before: [touch, /data/in-backup]
         after: [rm, /data/in-backup]
+secrets:
+  backup: { external: true }
 "#;
 
 /// A cluster whose volume is on `h2`, and a repository that all hosts see.

@@ -46,17 +46,14 @@ fn a_target_that_fills_up_aborts_the_move() {
 
 #[test]
 #[ignore = "the transfer's own tests cover this in CI"]
-fn a_source_needs_space_only_to_record_the_start() {
+fn volumes_leave_a_full_source() {
     let shop = with_small_disk("h2");
-    let cluster = &shop.cluster;
-    let running = cluster.containers("h2");
-    let filler = fill(cluster, "h2");
-    let refused = cluster.gantry(&["volume", "move", "shop_data", "h3"]);
-    assert!(refused.code != 0 && refused.err.contains("No space"), "{refused:?}");
-    assert_eq!(cluster.containers("h2"), running);
-    fs::remove_file(filler).unwrap();
+    let spare = super::volumes_dir(&shop.cluster, "h2").join(".moves/spare/record");
+    gantry_tests::until("the agent has seen its volumes", || {
+        fs::metadata(&spare).map_err(|error| error.to_string())
+    });
+    fill(&shop.cluster, "h2");
     shop.start_move("h3");
-    fill(cluster, "h2");
     shop.until_on("h3");
     shop.old_copy("h2");
 }

@@ -2,6 +2,8 @@
 //!
 //! Out of scope: which volumes move together (`reconcile`), and the steps of a move (`leader`).
 
+use std::collections::BTreeMap;
+
 use gantry_model::object::VolumeRecord;
 use gantry_model::spec::{BackupPolicy, LocalKind, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
@@ -113,8 +115,24 @@ impl State {
             phase: one.phase,
             rate_limit: one.rate_limit,
             interval: one.interval,
+            images: self.images_to_fetch(one, node),
         };
         needed.map(assignment).collect()
+    }
+
+    fn images_to_fetch(&self, record: &VolumeMove, node: NodeId) -> BTreeMap<String, String> {
+        let is_needed =
+            record.transfer.target == node && matches!(record.phase, MovePhase::Copying | MovePhase::Standby);
+        let volumes = record
+            .keys
+            .iter()
+            .filter(|_| is_needed)
+            .filter_map(|key| self.volume(key));
+        let users = volumes.flat_map(|volume| self.users_of(volume));
+        let containers = users.flat_map(|service| service.spec.containers());
+        containers
+            .filter_map(|one| Some((one.image_digest.as_deref()?.to_string(), one.image.clone())))
+            .collect()
     }
 
     /// Whether a node reports a volume of the transfer. Anonymous volumes appear only among the sizes.

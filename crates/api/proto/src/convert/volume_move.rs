@@ -26,7 +26,7 @@ message! { MoveReport => api::MoveReport {
 } }
 
 message! { MoveAssignment => internal::MoveAssignment {
-    transfer, phase, rate_limit as rate_limit_bytes, interval as interval_ms,
+    transfer, phase, rate_limit as rate_limit_bytes, interval as interval_ms, images,
 } }
 
 message! { VolumePolicy => api::VolumePolicy { volume, size as size_bytes, backup, standby } }

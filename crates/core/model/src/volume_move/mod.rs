@@ -5,7 +5,7 @@
 
 mod node;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -241,6 +241,8 @@ pub struct MoveAssignment {
     pub rate_limit: Option<ByteSize>,
     /// The interval between standby copies.
     pub interval: Option<DurationMs>,
+    /// The references of the users' images by digest, which the target fetches before the users stop.
+    pub images: BTreeMap<String, String>,
 }
 
 /// What a node has done for a move. The states that are marked as durable survive a loss of power.

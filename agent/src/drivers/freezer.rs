@@ -20,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum duration of a freeze.
-const FREEZE_TIME_MAX: DurationMs = DurationMs::secs(30);
+pub(crate) const FREEZE_TIME_MAX: DurationMs = DurationMs::secs(30);
 
 /// Why a freeze failed or did not hold.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -15,7 +15,9 @@ use gantry_volume_sync::Control;
 use tokio::runtime::Handle;
 
 use super::Moves;
-use super::repository::{TAG_ALLOCATED, TAG_LABEL, check_name, in_repository, to_proto, volume_problem, with_flag};
+use super::repository::{
+    TAG_ALLOCATED, TAG_IDENTITY, TAG_LABEL, check_name, identity_of, in_repository, to_proto, volume_problem, with_flag,
+};
 use crate::drivers::blocking;
 use crate::drivers::freezer::{Frozen, Scope};
 use crate::drivers::volumes::gate::Activity;
@@ -78,23 +80,66 @@ impl Moves {
             snapshot: Some(to_proto(snapshot)),
             warnings,
         };
-        if let Some(snapshot) = made_since(&repository, name, request.due_at_ms).await {
-            return Ok(reply(&snapshot, Vec::new()));
+        let (latest, is_replaced) = self.latest_snapshot(&repository, name).await?;
+        if is_replaced && request.due_at_ms.is_some() {
+            let reason = format!(
+                "the volume was created after its latest snapshot: run `gantry volume restore {name}`, \
+                 or `gantry volume backup {name}` to accept the new data"
+            );
+            return Err(volume_problem(ErrorCode::Conflict, name, reason));
         }
-        let saved = match self.run_hook(name, &request.namespace, "before", &request.before).await {
+        let now = self.shared.clock.now().0;
+        let is_recent = |one: &&Snapshot| {
+            request
+                .due_at_ms
+                .is_some_and(|due_at| (due_at..=now).contains(&one.time))
+        };
+        if let Some(snapshot) = latest.as_ref().filter(is_recent) {
+            return Ok(reply(snapshot, Vec::new()));
+        }
+        let saved = match self.run_hook(name, &request.services, "before", &request.before).await {
             Ok(()) => self.save_snapshot(&repository, name, activity).await,
             Err(problem) => Err(problem),
         };
-        let after = self.run_hook(name, &request.namespace, "after", &request.after).await;
+        let after = self.run_hook(name, &request.services, "after", &request.after).await;
         let mut warnings: Vec<String> = after.err().map(|problem| problem.reason).into_iter().collect();
         let snapshot = saved.map_err(|mut problem| {
             problem.reason.extend(warnings.iter().map(|other| format!("; {other}")));
             problem
         })?;
-        if let Err(problem) = apply_retention(repository, name, request).await {
+        if let Some(Snapshot { id, .. }) = latest.filter(|latest| latest.time > snapshot.time) {
+            warnings.push(format!(
+                "snapshot {id} has a later time and counts as the latest, so none was removed"
+            ));
+        } else if is_replaced {
+            warnings.push("the older snapshots are of a former volume; the next backup applies `keep` to them".into());
+        } else if let Err(problem) = apply_retention(repository, name, request).await {
             warnings.push(format!("failed to remove old snapshots: {}", problem.reason));
         }
         Ok(reply(&snapshot, warnings))
+    }
+
+    /// Returns the latest snapshot, and whether it is of a former volume with this name, whose data may exist nowhere else.
+    async fn latest_snapshot(
+        &self,
+        repository: &Arc<Repository>,
+        name: &str,
+    ) -> Result<(Option<Snapshot>, bool), ApiError> {
+        let (repository, series, dir) = (Arc::clone(repository), name.to_string(), self.store.volume(name));
+        let read = move || {
+            let own = metadata::identity(&dir).map_err(|cause| Error::Io {
+                action: "read the identity of",
+                path: dir,
+                cause,
+            })?;
+            let latest = repository.snapshots(Some(&series))?.pop();
+            let is_replaced = latest
+                .as_ref()
+                .and_then(identity_of)
+                .is_some_and(|other| Some(other) != own.as_deref());
+            Ok((latest, is_replaced))
+        };
+        in_repository(name, read).await
     }
 
     /// Registers the backup before it checks the volume, so that a seal or a removal is either found or cancels it.
@@ -136,19 +181,19 @@ impl Moves {
         })
     }
 
-    /// Runs a command in the first running container of the namespace that mounts the volume, if there is one.
-    async fn run_hook(&self, name: &str, namespace: &str, kind: &str, command: &[String]) -> Result<(), ApiError> {
+    /// Runs a command in the first running container of the services that mounts the volume, if there is one.
+    async fn run_hook(&self, name: &str, services: &[u64], kind: &str, command: &[String]) -> Result<(), ApiError> {
         let Some(program) = command.first() else { return Ok(()) };
         let (own, scope) = (self.clone(), scope_of(name));
         let mut users = blocking(move || own.running_users(&scope)).await?.into_iter();
-        let Some(user) = users.find(|user| user.namespace.as_ref().is_some_and(|own| own.as_str() == namespace)) else {
+        let Some(user) = users.find(|user| user.service.is_some_and(|own| services.contains(&own.0))) else {
             return Ok(());
         };
         let reason = match self.replicas.run_hook(user.id, command.to_vec(), HOOK_TIMEOUT).await {
             Ok(Some((0, _))) => return Ok(()),
             Ok(Some((code, output))) => match end_of(output.trim()) {
                 "" => format!("exited with code {code}"),
-                output => format!("exited with code {code}: {output}"),
+                output => format!("exited with code {code}: {}", output.replace(char::is_control, " ")),
             },
             Ok(None) => format!("timed out after {HOOK_TIMEOUT}"),
             Err(problem) => format!("could not run: {}", problem.reason),
@@ -168,13 +213,6 @@ fn scope_of(name: &str) -> Scope {
 fn end_of(output: &str) -> &str {
     let first = output.len().saturating_sub(HOOK_OUTPUT_BYTES_MAX);
     (first..output.len()).find_map(|at| output.get(at..)).unwrap_or("")
-}
-
-/// Returns the latest snapshot if it is recent enough. If the snapshots cannot be listed, another backup does no harm.
-async fn made_since(repository: &Arc<Repository>, name: &str, due_at_ms: Option<u64>) -> Option<Snapshot> {
-    let (due_at_ms, repository, series) = (due_at_ms?, Arc::clone(repository), name.to_string());
-    let latest = in_repository(name, move || repository.find(&series, "latest")).await;
-    latest.ok().filter(|snapshot| snapshot.time >= due_at_ms)
 }
 
 async fn apply_retention(
@@ -222,12 +260,16 @@ impl Writers {
         let labels = labels.iter().map(|(key, value)| format!("{TAG_LABEL}{key}={value}"));
         let usage = gantry_volume_sync::measure(&data, &Control::default()).ok();
         let allocated = usage.map(|usage| format!("{TAG_ALLOCATED}{}", usage.bytes));
+        let identity = metadata::ensure_identity(&dir).map_err(|cause| failed("write the identity of", cause))?;
         let scratch = store.create_scratch(name);
         let request = BackupRequest {
             series: name,
             root: root.as_fd(),
             scratch: &scratch.map_err(|cause| failed("create a scratch directory for", cause))?,
-            tags: &labels.chain(allocated).collect::<Vec<_>>(),
+            tags: &labels
+                .chain(allocated)
+                .chain([format!("{TAG_IDENTITY}{identity}")])
+                .collect::<Vec<_>>(),
             cancel: &activity.is_cancelled,
         };
         let saved = repository.backup(&request, &mut self);

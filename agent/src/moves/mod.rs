@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex};
 use gantry_model::volume_move::{
     CopyState, MoveAction, MoveAssignment, MoveReport, MoveRole, Origin, Transfer, next_action,
 };
-use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, NodeId};
+use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, NodeId, Timestamp};
 use gantry_rpc::Channels;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -58,6 +58,8 @@ pub(crate) struct Moves {
     channels: Channels,
     /// The standby copies for which this node holds a freeze, each until its token is cancelled.
     frozen: watch::Sender<BTreeMap<MoveId, CancellationToken>>,
+    /// Until when the users of each standby copy are not frozen again.
+    freeze_pauses: watch::Sender<BTreeMap<MoveId, Timestamp>>,
     restores: Arc<Mutex<BTreeMap<MoveId, PreparedRestore>>>,
     /// The volumes whose backup is running or waits for a slot.
     backing_up: watch::Sender<BTreeSet<String>>,
@@ -103,6 +105,7 @@ impl Moves {
             images,
             channels,
             frozen: watch::Sender::default(),
+            freeze_pauses: watch::Sender::default(),
             restores: Arc::default(),
             backing_up: watch::Sender::default(),
             backup_slots: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),

@@ -23,6 +23,14 @@ pub(super) const TAG_ALLOCATED: &str = "gantry.allocated=";
 /// Tag with one label of the volume, as `KEY=VALUE`.
 pub(super) const TAG_LABEL: &str = "gantry.label=";
 
+/// The prefix of the tag with the volume's identity.
+pub(super) const TAG_IDENTITY: &str = "gantry.identity=";
+
+/// Returns the identity of the volume that a snapshot is of, unless another program has made it.
+pub(super) fn identity_of(snapshot: &Snapshot) -> Option<&str> {
+    snapshot.tags.iter().find_map(|tag| tag.strip_prefix(TAG_IDENTITY))
+}
+
 /// [`Repository::open`] or [`Repository::open_or_create`].
 type Open = fn(&Location, &Credentials) -> Result<Repository, Error>;
 

@@ -15,7 +15,7 @@ use gantry_volume_backup::{Repository, Snapshot};
 use gantry_volume_sync::Usage;
 use tokio_util::sync::CancellationToken;
 
-use super::repository::{TAG_ALLOCATED, TAG_LABEL, in_repository, to_proto, with_flag};
+use super::repository::{TAG_ALLOCATED, TAG_LABEL, identity_of, in_repository, to_proto, with_flag};
 use super::store::MoveStore;
 use super::{Moves, conflict};
 use crate::drivers::volumes::metadata;
@@ -120,9 +120,12 @@ impl Moves {
         cancel: &CancellationToken,
     ) -> Result<(), ApiError> {
         let (name, labels) = (snapshot.series.clone(), labels(&snapshot));
-        let dir = self.store.staged(transfer, &name);
+        let (dir, identity) = (
+            self.store.staged(transfer, &name),
+            identity_of(&snapshot).map(String::from),
+        );
         let create = move |_: &MoveStore, _: &Transfer| {
-            metadata::write_restored(&dir, &labels)?;
+            metadata::write_restored(&dir, &labels, identity.as_deref())?;
             std::fs::create_dir(dir.join("_data"))?;
             File::open(dir.join("_data"))
         };

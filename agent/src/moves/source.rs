@@ -45,6 +45,18 @@ impl Moves {
     /// Checks what can be checked before anything stops, and records the move.
     pub(super) async fn offer(&self, transfer: &Transfer) -> Result<(), ApiError> {
         self.check_movable(transfer).await?;
+        let existing = self.plain_volumes(transfer).await?;
+        let reported = self.shared.dynamic_info.borrow().volumes.clone();
+        if let Some(name) = transfer
+            .names
+            .iter()
+            .find(|one| reported.contains_key(*one) && !existing.contains(one))
+        {
+            return Err(conflict(
+                transfer,
+                format!("volume {name} has disappeared from the disk"),
+            ));
+        }
         self.save(transfer, CopyState::Offered).await
     }
 
@@ -173,12 +185,18 @@ impl Moves {
             is_final: request.is_final,
         };
         let transfer = self.admit(&access).await?.transfer;
+        if !request.is_final {
+            self.await_next_freeze(transfer.id).await;
+        }
         let names = self.plain_volumes(&transfer).await?;
-        let read = |store: &MoveStore, _: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
+        let read = |store: &MoveStore, transfer: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
             // A volume whose creation was interrupted has no data.
             let mut volumes = Vec::new();
             for name in names {
                 if store.volume(&name).join("_data").try_exists()? {
+                    if transfer.origin == Origin::Standby {
+                        metadata::ensure_identity(&store.volume(&name))?;
+                    }
                     volumes.push(metadata::read(&store.volume(&name), name)?);
                 }
             }

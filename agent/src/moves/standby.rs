@@ -2,8 +2,10 @@
 //!
 //! **Invariant:** a copy is published only after the source has confirmed that its users were frozen throughout the final passes.
 
+use std::collections::BTreeMap;
 use std::io;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use gantry_model::spec::STANDBY_INTERVAL_MIN;
 use gantry_model::volume_move::{CopyState, Origin, Transfer};
@@ -22,8 +24,11 @@ use super::source::{Access, denied, first_message};
 use super::store::MoveStore;
 use super::target::{Round, UNREACHABLE_MAX};
 use super::{Moves, RETRY_DELAY, conflict, describe};
-use crate::drivers::freezer::{FreezeError, Frozen, Scope};
+use crate::drivers::freezer::{FREEZE_TIME_MAX, FreezeError, Frozen, Scope};
 use crate::drivers::volumes::metadata;
+
+/// After a freeze, the source lets the users run for this many times its duration.
+const RUN_TIME_FACTOR: u64 = 9;
 
 impl Moves {
     /// Makes a copy at every interval. Fails when it is cancelled, or if the move cannot be recorded.
@@ -120,13 +125,28 @@ impl Moves {
     }
 
     /// Fails if a copy of the `offered` volumes would lack data that the complete copy has.
-    pub(super) async fn check_offer(&self, transfer: &Transfer, offered: &[String]) -> Result<(), ApiError> {
-        let mut lost = self
-            .on_disk(transfer, "list the copy", MoveStore::complete_names)
-            .await?;
-        lost.retain(|name| transfer.names.contains(name) && !offered.contains(name));
-        let reason = match lost.first() {
-            Some(name) => format!("the source no longer has volume {name}, so the previous copy is kept"),
+    pub(super) async fn check_offer(&self, transfer: &Transfer, offered: &[MovedVolume]) -> Result<(), ApiError> {
+        let identity = |one: &MovedVolume| (one.name.clone(), one.files.get(metadata::IDENTITY).cloned());
+        let identities: BTreeMap<_, _> = offered.iter().map(identity).collect();
+        let find_lost = move |store: &MoveStore, transfer: &Transfer| -> io::Result<Option<String>> {
+            for name in store
+                .complete_names(transfer)?
+                .into_iter()
+                .filter(|name| transfer.names.contains(name))
+            {
+                let own = store.complete_identity(transfer, &name)?.map(Bytes::from);
+                if identities.get(&name) != Some(&own) {
+                    return Ok(Some(name));
+                }
+            }
+            Ok(None)
+        };
+        let lost = self.on_disk(transfer, "read the copy", find_lost).await?;
+        self.report_with(transfer, self.state(transfer.id), |report| {
+            report.is_original_lost = lost.is_some()
+        });
+        let reason = match lost {
+            Some(name) => format!("the source has lost volume {name}, so the previous copy is kept"),
             None if offered.is_empty() => "the source has none of the volumes".to_string(),
             None => return Ok(()),
         };
@@ -153,14 +173,20 @@ impl Moves {
             prefixes: transfer.prefixes.iter().cloned().collect(),
             ..Scope::default()
         };
+        self.await_next_freeze(access.id).await;
         let failed = move |error: FreezeError| conflict(&transfer, error.to_string());
         let frozen = self.freeze(&scope).await.map_err(&failed)?;
+        let frozen_at = self.shared.clock.now();
+        if self.next_freeze_at(access.id).is_some() {
+            frozen.thaw().await.map_err(&failed)?;
+            return Err(denied(access.id, "the users were frozen too recently"));
+        }
         self.frozen
             .send_modify(|all| drop(all.insert(access.id, frozen.ended())));
         let (own, (outgoing, responses)) = (self.clone(), mpsc::channel(2));
         tokio::spawn(async move {
             drop(outgoing.try_send(Ok(Empty {})));
-            let outcome = own.hold(&access, frozen, input).await;
+            let outcome = own.hold(&access, (frozen, frozen_at), input).await;
             own.frozen
                 .send_modify(|all| all.retain(|_, ended| !ended.is_cancelled()));
             drop(outgoing.try_send(outcome.map(|()| Empty {}).map_err(|error| from_error(&failed(error)))));
@@ -168,11 +194,24 @@ impl Moves {
         Ok(ReceiverStream::new(responses))
     }
 
+    /// Returns the end of the pause after the last freeze, unless that has passed.
+    fn next_freeze_at(&self, id: MoveId) -> Option<Timestamp> {
+        let until = self.freeze_pauses.borrow().get(&id).copied();
+        until.filter(|until| *until > self.shared.clock.now())
+    }
+
+    /// Waits for that. The target's live passes wait too, so that they directly precede the freeze.
+    pub(super) async fn await_next_freeze(&self, id: MoveId) {
+        while let Some(until) = self.next_freeze_at(id) {
+            self.shared.clock.sleep_until(Some(until)).await;
+        }
+    }
+
     /// Keeps the freeze until the target ends its stream, disconnects or loses its permission.
     async fn hold(
         &self,
         access: &Access,
-        frozen: Frozen,
+        (frozen, frozen_at): (Frozen, Timestamp),
         mut input: Streaming<FreezeVolumesRequest>,
     ) -> Result<(), FreezeError> {
         let ended = frozen.ended();
@@ -181,6 +220,12 @@ impl Moves {
             () = ended.cancelled() => false,
             () = self.revoked(access) => false,
         };
+        let now = self.shared.clock.now();
+        let pause = DurationMs(now.since(frozen_at).min(FREEZE_TIME_MAX).0 * RUN_TIME_FACTOR);
+        self.freeze_pauses.send_modify(|pauses| {
+            pauses.retain(|_, until| *until > now);
+            pauses.insert(access.id, now.after(pause));
+        });
         frozen.thaw().await?;
         is_released.then_some(()).ok_or(FreezeError::Interrupted)
     }

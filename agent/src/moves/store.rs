@@ -25,6 +25,7 @@ use nix::sys::time::TimeSpec;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
 use crate::drivers::volumes::gate::{old_copy_name, original_name};
+use crate::drivers::volumes::metadata;
 
 /// The directory that [`MoveStore::keep_spare`] prepares, and its file.
 const SPARE: &str = ".moves/spare";
@@ -139,6 +140,11 @@ impl MoveStore {
             Some(_) => names_in(&self.complete(transfer).join("volumes")),
             None => Ok(Vec::new()),
         }
+    }
+
+    /// Returns the identity of a volume of the complete copy.
+    pub(super) fn complete_identity(&self, transfer: &Transfer, name: &str) -> io::Result<Option<String>> {
+        metadata::identity(&self.complete(transfer).join("volumes").join(name))
     }
 
     fn record(&self, id: MoveId) -> io::Result<Option<(CopyState, PathBuf)>> {

@@ -233,7 +233,7 @@ impl<'a> Round<'a> {
             return Err(conflict(self.transfer, reason));
         }
         if self.transfer.origin == Origin::Standby {
-            self.moves.check_offer(self.transfer, &names).await?;
+            self.moves.check_offer(self.transfer, &volumes).await?;
         }
         let prepare = move |store: &MoveStore, transfer: &Transfer| store.prepare(transfer, &names);
         self.moves.on_disk(self.transfer, "create the copy", prepare).await?;

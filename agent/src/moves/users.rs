@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use gantry_model::spec::{ContainerSpec, MountKind, anonymous_prefix};
-use gantry_model::{ApiError, Name, ReplicaId};
+use gantry_model::{ApiError, Name, ReplicaId, ServiceId};
 
 use super::Moves;
 use crate::disk::Record;
@@ -15,8 +15,8 @@ use crate::replica::containers;
 /// A container that mounts a volume whenever it runs.
 pub(super) struct User {
     pub(super) id: ReplicaId,
-    /// The namespace of its replica; `None` for a standalone container.
-    pub(super) namespace: Option<Name>,
+    /// The service of its replica; `None` for a standalone container.
+    pub(super) service: Option<ServiceId>,
     pub(super) bundle: PathBuf,
 }
 
@@ -44,7 +44,7 @@ impl Moves {
             if mounts(None, &record.spec.container, scope) || shared.iter().any(|name| scope.includes(name)) {
                 users.push(User {
                     id: record.id,
-                    namespace: None,
+                    service: None,
                     bundle: self.standalone.bundle(record.id),
                 });
             }
@@ -71,7 +71,7 @@ impl Moves {
         all.filter(|(id, spec)| has_slot || inherits(*id) || mounts(Some(&item.namespace), spec, scope))
             .map(|(id, _)| User {
                 id,
-                namespace: Some(item.namespace.clone()),
+                service: Some(item.service),
                 bundle: self.replicas.bundle(id),
             })
             .collect()

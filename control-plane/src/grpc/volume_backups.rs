@@ -4,10 +4,12 @@
 use std::sync::Arc;
 
 use gantry_leader::admission::volume_moves::{self as admission, RestorePlan, RestoreRequest};
+use gantry_model::object::Node;
 use gantry_model::volume_move::MovePhase;
 use gantry_model::{ApiError, ErrorCode, MoveId, Timestamp};
 use gantry_proto::api;
 use gantry_proto::internal::RestoredVolume;
+use gantry_reconcile::moves::MoveGroup;
 use gantry_state::State;
 
 use super::volume_moves::{self, find_volume};
@@ -53,7 +55,20 @@ pub async fn list(context: &Context, request: &api::VolumeBackupRequest) -> Resu
     let state = context.raft.linearizable().await?;
     let record = find_volume(&state, &request.namespace, &request.volume)?;
     let repository = volume_backups::repository(&state, record)?;
-    let any = |problem| state.nodes().find(|node| state.is_ready(node.id)).ok_or(problem);
+    // Only a node that may run the replicas gets their credentials.
+    let group = MoveGroup::to_replace(&state, record).ok();
+    let is_eligible = |node: &&Node| {
+        group
+            .as_ref()
+            .is_some_and(|one| one.check_eligible(&state, node).is_ok())
+    };
+    let any = |problem| {
+        state
+            .nodes()
+            .filter(|node| state.is_ready(node.id))
+            .find(is_eligible)
+            .ok_or(problem)
+    };
     let node = volume_backups::ready_node(&state, record.node).or_else(any)?.clone();
     drop(state);
     let snapshots = volume_backups::list(context, &node, repository).await?;

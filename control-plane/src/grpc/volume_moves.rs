@@ -143,7 +143,7 @@ pub(super) fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> 
         [one] => Ok(one),
         [] => Err(
             ApiError::new(ErrorCode::NotFound, object, "not found among the volumes of services")
-                .hint("`gantry volume ls` shows a status for each volume that a service has used"),
+                .hint("use a name that `gantry volume ls` shows with a status; that of a slot or a claim differs from the manifest"),
         ),
         _ => {
             let describe = |one: &&VolumeRecord| {

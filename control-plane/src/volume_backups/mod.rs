@@ -101,12 +101,14 @@ fn backup_call(
     due_at: Option<Timestamp>,
 ) -> Result<(Node, BackUpVolumeRequest), ApiError> {
     let (namespace, policy) = policy(state, record)?;
+    let mut users = state.volume_policies(record);
+    users.retain(|(service, own)| service.namespace == *namespace && own.backup.as_ref() == Some(policy));
     let request = BackUpVolumeRequest {
         repository: Some(repository(state, record)?),
         keep: Some(policy.keep.to_proto()),
         before: policy.before.clone(),
         after: policy.after.clone(),
-        namespace: namespace.to_string(),
+        services: users.iter().map(|(service, _)| service.id.0).collect(),
         due_at_ms: due_at.map(|at| at.0),
     };
     Ok((ready_node(state, record.node)?.clone(), request))

@@ -275,6 +275,7 @@ impl Command {
             Self::Container(commands::container::Command::Verb(verb)) | Self::ContainerVerb(verb) => {
                 verb.accepts_replicas()
             }
+            Self::Volume(command) => command.takes_namespace(),
             _ => self.searches_namespaces(),
         }
     }

@@ -238,6 +238,48 @@ fn one_repository_restores_the_volume_of_a_lost_node_and_the_cluster() {
 }
 
 #[test]
+fn hooks_run_only_in_services_that_have_the_policy() {
+    let manifest = MANIFEST.replace("[touch, /data/in-backup]", "[touch, /data/in-backup, /hooked]");
+    let site = Site::start(SHAPE, &manifest);
+    let audit = "services:\n  audit: { image: 'busybox:v1', command: [sleep, '1000'], volumes: ['alias:/data'] }\n\
+                 volumes: { alias: { external: true, name: shop_data } }";
+    let (shop, audit) = (
+        site.cluster.dir().join("shop.yaml"),
+        site.cluster.manifest("audit.yaml", audit),
+    );
+    let _ = site
+        .cluster
+        .gantry(&["apply", "-f", &shop.to_string_lossy(), "-f", &audit])
+        .ok();
+    let _ = site.cluster.until_ready("audit", 1);
+    site.back_up();
+    site.run("test -e /hooked");
+}
+
+#[test]
+#[ignore = "waits for a scheduled backup"]
+fn the_backup_of_a_new_volume_does_not_replace_the_snapshots_of_the_former() {
+    let manifest = MANIFEST.replace("keep: 2", "keep: 1\n        schedule: '* * * * *'");
+    let site = Site::start(SHAPE, &manifest);
+    let cluster = &site.cluster;
+    site.back_up();
+    let path = cluster.dir().join("shop.yaml");
+    let _ = cluster
+        .gantry(&["delete", "-f", &path.to_string_lossy(), "--volumes"])
+        .ok();
+    let _ = cluster.gantry(&["apply", "-f", &path.to_string_lossy(), "--wait"]).ok();
+    within(Duration::from_secs(100), "the scheduled backup is refused", || {
+        let failure = site.listed()["backup"]["failure"].to_string();
+        failure
+            .contains("created after its latest snapshot")
+            .then_some(())
+            .ok_or(failure)
+    });
+    let _ = cluster.gantry(&["volume", "restore", "shop_data"]).ok();
+    assert_eq!(site.run("cat /data/version"), "one\n");
+}
+
+#[test]
 #[ignore = "waits for two scheduled backups, a minute apart"]
 fn scheduled_backups_continue_after_a_restart_of_the_leader() {
     let site = Site::start(SHAPE, &MANIFEST.replace("keep: 2", r#"schedule: "* * * * *""#));

@@ -140,6 +140,30 @@ fn an_automatic_promotion_starts_the_replica_after_the_partitioned_one_has_stopp
 }
 
 #[test]
+fn an_empty_volume_on_a_replaced_disk_does_not_overwrite_the_copy() {
+    let cluster = start("{ every: 5s }");
+    cluster.process("agent", "h2").kill();
+    for pid in cluster.containers("h2").values() {
+        let _ = cluster.lab.exec("h2", &["kill", "-KILL", &pid.to_string()]).ok();
+    }
+    let first = numbers(&data(&cluster, "h2").join("a"))[0];
+    let replace = || fs::remove_dir_all(volumes_dir(&cluster, "h2")).map_err(|error| error.to_string());
+    until("the disk is empty", replace);
+    cluster.start_agent("h2");
+    until("the replica waits for the promotion", || {
+        let explanation = cluster.gantry(&["explain", "db"]).out;
+        explanation
+            .contains("the original is lost")
+            .then_some(())
+            .ok_or(explanation)
+    });
+    assert_ne!(cluster.gantry(&["volume", "move", "shop_data", "h3"]).code, 0);
+    let _ = cluster.gantry(&["volume", "promote", "-n", "shop", "data"]).ok();
+    until_promoted(&cluster);
+    assert_eq!(numbers(&data(&cluster, "h3").join("a")).first(), Some(&first));
+}
+
+#[test]
 fn a_restarted_agent_thaws_what_it_has_left_frozen() {
     let cluster = start("{ every: 5s }");
     let markers = cluster.lab.dir("h2").join("run/gantry/frozen");

@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
+use gantry_env::{Env, System, WriteOptions, write_atomic};
 use gantry_model::{DurationMs, Timestamp};
 use gantry_proto::internal::MovedVolume;
 
 use super::{DEVICE, LABELS, TARGET, USED, shipped, timestamp};
 
 /// The files that move. [`DEVICE`] is not among them, because it would let the source mount any path of the target.
-const MOVED_FILES: [&str; 3] = [LABELS, TARGET, shipped::ORIGINAL];
+const MOVED_FILES: [&str; 4] = [LABELS, TARGET, IDENTITY, shipped::ORIGINAL];
+
+/// The file with a random text that distinguishes a volume from a later one of the same name. Moves and restores keep it.
+pub(crate) const IDENTITY: &str = "identity";
 
 /// How long the source keeps its copy of a volume that has moved.
 const OLD_COPY_RETENTION: DurationMs = DurationMs::secs(24 * 3600);
@@ -18,6 +23,26 @@ const OLD_COPY_RETENTION: DurationMs = DurationMs::secs(24 * 3600);
 /// Returns whether the volume in `dir` has driver options.
 pub(crate) fn has_device(dir: &Path) -> bool {
     dir.join(DEVICE).exists()
+}
+
+/// Returns the identity of the volume in `dir`, if it has one.
+pub(crate) fn identity(dir: &Path) -> io::Result<Option<String>> {
+    match fs::read_to_string(dir.join(IDENTITY)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some),
+    }
+}
+
+/// Returns the identity of the volume in `dir`, which gets one before its first backup or standby copy.
+pub(crate) fn ensure_identity(dir: &Path) -> io::Result<String> {
+    static CREATING: Mutex<()> = Mutex::new(());
+    let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(identity) = identity(dir)? {
+        return Ok(identity);
+    }
+    let identity = format!("{:016x}", System.random_u64());
+    write_atomic(&dir.join(IDENTITY), identity.as_bytes(), WriteOptions::PRIVATE)?;
+    fs::File::open(dir)?.sync_all().map(|()| identity)
 }
 
 /// Reads the metadata of the volume in `dir`.
@@ -51,7 +76,7 @@ pub(crate) fn write(dir: &Path, volume: &MovedVolume) -> io::Result<()> {
     shipped::adopt(dir, &volume.name, &volume.purpose)
 }
 
-/// Reads the labels of the volume in `dir`, which are all the metadata that a backup needs. Owners are stored as containers see them.
+/// Reads the labels of the volume in `dir`. A backup needs no ID mapping, because owners are stored as containers see them.
 pub(crate) fn labels(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     match fs::read(dir.join(LABELS)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
@@ -60,7 +85,8 @@ pub(crate) fn labels(dir: &Path) -> io::Result<BTreeMap<String, String>> {
 }
 
 /// Like [`write`], for a volume that is restored from a backup.
-pub(crate) fn write_restored(dir: &Path, labels: &BTreeMap<String, String>) -> io::Result<()> {
+pub(crate) fn write_restored(dir: &Path, labels: &BTreeMap<String, String>, identity: Option<&str>) -> io::Result<()> {
+    identity.map_or(Ok(()), |identity| fs::write(dir.join(IDENTITY), identity))?;
     if !labels.is_empty() {
         fs::write(dir.join(LABELS), serde_json::to_vec(labels)?)?;
     }

@@ -54,6 +54,13 @@ pub enum Command {
     Prune(PruneArgs),
 }
 
+impl Command {
+    /// Returns whether the command acts on the volumes of services, and not on those of one node.
+    pub const fn takes_namespace(&self) -> bool {
+        !matches!(self, Self::Create(_) | Self::Inspect(_) | Self::Rm(_) | Self::Prune(_))
+    }
+}
+
 // Arguments of `gantry volume create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {

@@ -350,7 +350,7 @@ impl Controller {
         // The services follow each step of a move before the next one is decided, which may depend on their budgets.
         let is_mover_deferred = may_decide && std::mem::take(&mut self.has_moved) && self.work.is_pending(clocks.now);
         if may_decide && !is_mover_deferred {
-            self.move_volumes(&mut transaction, clocks, ids);
+            self.move_volumes(&mut transaction, clocks, volatile, ids);
         }
         if may_decide && transaction.ops.is_empty() {
             // Adjustments go first. Their consequences are reconciled in the next pass.
@@ -425,11 +425,20 @@ impl Controller {
         &mut self,
         transaction: &mut Transaction,
         clocks: Clocks,
+        volatile: VolatileState<'_>,
         ids: &mut dyn FnMut(ServiceId) -> ReplicaId,
     ) {
+        let (state, now) = (&self.state, clocks.now);
+        let acks = &LiveAcks {
+            state,
+            least: &OnceCell::new(),
+            volatile,
+            monotonic: clocks.monotonic,
+        };
+        let view = View { state, now, acks };
         // Move and replica IDs are equally random.
         let mut fresh_id = |node: NodeId| MoveId(ids(ServiceId(node.0)).0);
-        if let Ok(Some(step)) = contain(|| self.mover.decide(&self.state, clocks, &mut fresh_id)) {
+        if let Ok(Some(step)) = contain(|| self.mover.decide(&view, clocks, &mut fresh_id)) {
             transaction.require.extend(step.require);
             transaction.ops.extend(step.ops);
             self.has_moved = true;

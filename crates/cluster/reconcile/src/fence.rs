@@ -9,13 +9,14 @@ use gantry_model::DurationMs;
 use gantry_model::fence::replacement_delay;
 use gantry_model::object::{Node, NodeStatus, Replica, Slot};
 use gantry_model::phase::Desired;
-use gantry_model::volume_move::MovePhase;
+use gantry_model::volume_move::{MovePhase, VolumeMove};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::exclusive::is_exclusive;
 use crate::names::display_name;
 use crate::placement_status::{may_still_run, node_is_live};
+use crate::plan::View;
 
 /// Why a replica is evicted once it is guaranteed to have stopped.
 pub(crate) const REASON_LEASE_LOST: &str = "its node lost its lease and stopped it";
@@ -29,7 +30,7 @@ pub(crate) fn is_clear(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) -> 
         if needs_no_fence || is_superseded(builder.view.state, replica) {
             continue;
         }
-        match time_until_fenced(builder, replica) {
+        match time_until_fenced(builder.view, replica) {
             Some(DurationMs::ZERO) if replica.desired >= Desired::Stop => {}
             Some(DurationMs::ZERO) => {
                 builder.terminate(replica, REASON_LEASE_LOST, Disposition::Stop);
@@ -45,35 +46,43 @@ pub(crate) fn is_clear(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) -> 
     clear
 }
 
-/// Gives up the replicas whose volumes are taken from their unreachable node, once they are guaranteed to have stopped or an operator
-/// has asserted that. Each is evicted first, and then marked as lost. Returns whether the plan changes a replica.
+/// Evicts the replicas whose volumes are taken from their unreachable node, once they are guaranteed to have stopped or an operator has
+/// asserted that. Returns whether the plan changes a replica.
+///
+/// They are marked as lost only after the volumes have left. Until then a successor may start on the same node, and must wait for them.
 pub(crate) fn give_up_for_failover(builder: &mut PlanBuilder<'_>) -> bool {
+    const REASON: &str = "its node is down, and its volumes are replaced on another node";
     let mut any = false;
     for replica in builder.replicas() {
-        let holding = builder.holding_move(replica);
-        let Some(record) = holding.filter(|one| one.transfer.is_failover() && one.phase == MovePhase::Stopping) else {
+        let Some(record) = builder.holding_move(replica).filter(|one| one.transfer.is_failover()) else {
             continue;
         };
         if !may_still_run(builder.view, replica) || node_is_live(builder.view, replica) {
             continue;
         }
-        let left = if record.is_forced {
-            Some(DurationMs::ZERO)
-        } else {
-            time_until_fenced(builder, replica)
-        };
-        let reason = "its node is down, and its volumes are replaced on another node";
-        match left {
-            Some(DurationMs::ZERO) if replica.desired >= Desired::Stop => {
-                builder.mark_lost(replica, reason.to_string())
+        if record.phase == MovePhase::Activating {
+            builder.mark_lost(replica, REASON.to_string());
+            any = true;
+        } else if record.phase == MovePhase::Stopping && replica.desired < Desired::Stop {
+            match time_until_stopped(builder.view, record, replica) {
+                Some(DurationMs::ZERO) => {
+                    builder.terminate(replica, REASON, Disposition::Stop);
+                    any = true;
+                }
+                Some(left) => builder.requeue_at(builder.view.now.after(left)),
+                None => {}
             }
-            Some(DurationMs::ZERO) => builder.terminate(replica, reason, Disposition::Stop),
-            Some(left) => builder.requeue_at(builder.view.now.after(left)),
-            None => {}
         }
-        any |= left == Some(DurationMs::ZERO);
     }
     any
+}
+
+/// Returns the time until a user of a failover's volumes counts as stopped, or `None` if it never will.
+pub(crate) fn time_until_stopped(view: &View<'_>, record: &VolumeMove, replica: &Replica) -> Option<DurationMs> {
+    match record.is_forced {
+        true => Some(DurationMs::ZERO),
+        false => time_until_fenced(view, replica),
+    }
 }
 
 /// Whether an unscheduled replica must wait because another may be running in its exclusive slot. A replica created
@@ -106,7 +115,7 @@ pub(crate) fn is_fenced(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     if node_is_live(builder.view, replica) || replica.desired < Desired::Stop {
         return false;
     }
-    is_superseded(builder.view.state, replica) || time_until_fenced(builder, replica) == Some(DurationMs::ZERO)
+    is_superseded(builder.view.state, replica) || time_until_fenced(builder.view, replica) == Some(DurationMs::ZERO)
 }
 
 /// Describes a replica that may keep running in an exclusive slot while its node is unreachable, such as one from
@@ -115,7 +124,7 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
     let mut replicas = builder
         .slot(slot)
         .iter()
-        .filter(|one| builder.is_exclusive() && time_until_fenced(builder, one).is_none());
+        .filter(|one| builder.is_exclusive() && time_until_fenced(builder.view, one).is_none());
     replicas.find_map(|one| {
         let (reason, hint) = explain(builder.view.state, one)?;
         Some(format!("{}: {reason}; {hint}", display_name(builder.view.state, one)))
@@ -136,11 +145,11 @@ fn is_superseded(state: &State, replica: &Replica) -> bool {
 }
 
 /// Returns the time until the replica is guaranteed to have stopped, or `None` if there is no guarantee.
-fn time_until_fenced(builder: &PlanBuilder<'_>, replica: &Replica) -> Option<DurationMs> {
-    let state = builder.view.state;
+fn time_until_fenced(view: &View<'_>, replica: &Replica) -> Option<DurationMs> {
+    let state = view.state;
     let node = state.node(replica.node?)?;
     let wait = wait(state, node, replica)?;
-    let waited = builder.view.acks.since_lease_expiry(node.id);
+    let waited = view.acks.since_lease_expiry(node.id);
     // While the lease may still be valid, check again after the shortest possible wait.
     Some(waited.map_or(wait, |waited| wait - waited))
 }

@@ -38,18 +38,20 @@ impl MoveGroup {
     /// # Errors
     /// Why the data cannot move.
     pub fn of(state: &State, record: &VolumeRecord) -> Result<Self, String> {
-        match record.lost {
-            Some(_) => Err(format!("the data of {} is lost", record.kind.describe(&record.name))),
-            None => Self::collect(state, record, &|key| state.volume_node(key)),
+        let standby = state.standby_of(&record.key);
+        match record.lost.is_some() || standby.is_some_and(|one| state.has_lost_volume(one)) {
+            true => Err(format!("the data of {} is lost", record.kind.describe(&record.name))),
+            false => Self::collect(state, record, &|key| state.volume_node(key), |_| true),
         }
     }
 
-    /// Like [`Self::of`], but includes the records whose data is lost.
+    /// Returns the group that a standby copy or backups replace. It includes lost data, and nothing that only one-off commands use.
     ///
     /// # Errors
     /// Why the data cannot be replaced.
-    pub fn with_lost(state: &State, record: &VolumeRecord) -> Result<Self, String> {
-        Self::collect(state, record, &|key| state.volume(key).map(|one| one.node))
+    pub fn to_replace(state: &State, record: &VolumeRecord) -> Result<Self, String> {
+        let locate = |key: &str| state.volume(key).map(|one| one.node);
+        Self::collect(state, record, &locate, |user| !user.spec.is_one_off())
     }
 
     /// Returns a group of one named volume, which is replaced on its own node.
@@ -71,11 +73,16 @@ impl MoveGroup {
         }
     }
 
-    fn collect(state: &State, record: &VolumeRecord, locate: &dyn Fn(&str) -> Option<NodeId>) -> Result<Self, String> {
+    fn collect(
+        state: &State,
+        record: &VolumeRecord,
+        locate: &dyn Fn(&str) -> Option<NodeId>,
+        counts: fn(&Service) -> bool,
+    ) -> Result<Self, String> {
         let mut group = Self::seed(record);
         let last = state.service_named(&record.user.namespace, &record.user.name);
         let users = state.volume_users(&record.name).chain(last);
-        let users: Vec<&Service> = users.filter(|one| !one.deleting).collect();
+        let users: Vec<&Service> = users.filter(|one| !one.deleting && counts(one)).collect();
         let slots = slots_on(state, record.node);
         loop {
             let known = group.keys.len();
@@ -168,7 +175,7 @@ impl MoveGroup {
     /// Why the node cannot be the target.
     pub fn check_target(&self, state: &State, node: &Node) -> Result<(), String> {
         let reject = |reason: String| Err(format!("node {} {reason}", node.name));
-        if node.id == self.source {
+        if node.id == self.source && state.is_ready(node.id) {
             return reject("already has the data".to_string());
         }
         if !node.is_schedulable() {
@@ -187,17 +194,30 @@ impl MoveGroup {
         if let Some(name) = self.names.iter().find(|name| node.facts.volumes.contains_key(*name)) {
             return reject(format!("already has another volume named {name}"));
         }
-        for service in self.services(state) {
-            let digest = service.spec.template.first().spec.image_digest.as_deref();
-            let image = digest.and_then(|digest| state.image(digest));
-            if let Err(reason) = eligible(node, &service.spec, image.map(|one| one.platform.as_str())) {
-                return reject(format!("cannot run {}: it {reason}", service.object()));
-            }
-        }
+        self.check_eligible(state, node)?;
         match self.lacking_resource(state, node) {
             Some(resource) => reject(format!("lacks the {resource} for the replicas")),
             None => Ok(()),
         }
+    }
+
+    /// Checks that the node meets the constraints of the users.
+    ///
+    /// # Errors
+    /// Why it does not.
+    pub fn check_eligible(&self, state: &State, node: &Node) -> Result<(), String> {
+        for service in self.services(state) {
+            let digest = service.spec.template.first().spec.image_digest.as_deref();
+            let image = digest.and_then(|digest| state.image(digest));
+            if let Err(reason) = eligible(node, &service.spec, image.map(|one| one.platform.as_str())) {
+                return Err(format!(
+                    "node {} cannot run {}: it {reason}",
+                    node.name,
+                    service.object()
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Counts the users of other moves to the node as if they had arrived.

@@ -5,13 +5,15 @@
 use std::collections::BTreeSet;
 
 use gantry_model::object::{NodeStatus, Replica, VolumeRecord};
+use gantry_model::phase::Desired;
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
-use gantry_model::{ByteSize, NodeId};
+use gantry_model::{ByteSize, DurationMs, NodeId};
 use gantry_state::State;
 
 use crate::budget::{self, Budget};
 use crate::fence;
 pub use crate::move_group::{MoveGroup, is_evacuating, users, volumes_to_drain};
+use crate::plan::View;
 
 /// Returns a user that may keep running while its node is unreachable.
 #[must_use]
@@ -19,6 +21,15 @@ pub fn unfenced_user<'a>(state: &'a State, node: NodeId, keys: &BTreeSet<String>
     let node = state.node(node).filter(|node| node.status == NodeStatus::Down)?;
     let mut users = users(state, node.id, keys).into_iter();
     users.find(|replica| fence::wait(state, node, replica).is_none())
+}
+
+/// Returns whether a failover has evicted the replica from its unreachable node, on which it counts as stopped.
+#[must_use]
+pub fn is_given_up(view: &View<'_>, record: &VolumeMove, replica: &Replica) -> bool {
+    record.transfer.is_failover()
+        && !view.state.is_ready(record.transfer.source)
+        && replica.desired >= Desired::Stop
+        && fence::time_until_stopped(view, record, replica) == Some(DurationMs::ZERO)
 }
 
 /// Returns why the users of a move cannot be stopped yet: a job has not ended, or a disruption budget forbids it.

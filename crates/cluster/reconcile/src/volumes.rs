@@ -356,12 +356,12 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
         let claims = state.claims_of(replica);
         let replace = claims.iter().find_map(|claim| {
             let has_copy = state.standby_of(&claim.key).and_then(|one| state.standby_taken_at(one));
-            let has_backup = || state.backup_policy(state.volume(&claim.key)?);
+            let has_backup = || state.volume(&claim.key)?.backup.as_ref()?.succeeded_at;
             let command = has_copy
                 .map(|_| "promote")
                 .or_else(|| has_backup().map(|_| "restore"))?;
             Some(format!(
-                "to continue from a copy, 'gantry volume {command} {}'; ",
+                "if it is off, 'gantry volume {command} --force {}' continues from a copy; ",
                 claim.name
             ))
         });

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::object::VolumeRecord;
+use gantry_model::object::{Service, VolumeRecord};
 use gantry_model::spec::{BackupPolicy, LocalKind, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
 use gantry_model::{ByteSize, MoveId, Name, NodeId, Timestamp};
@@ -63,7 +63,9 @@ impl State {
     #[must_use]
     pub fn has_lost_volume(&self, record: &VolumeMove) -> bool {
         let mut volumes = record.keys.iter().filter_map(|key| self.volume(key));
-        volumes.any(|volume| volume.lost.is_some())
+        let report = self.move_report(record.transfer.target, record.id());
+        let is_reported = record.transfer.origin == Origin::Standby && report.is_some_and(|one| one.is_original_lost);
+        is_reported || volumes.any(|volume| volume.lost.is_some())
     }
 
     /// Whether the source is up and has the volumes.
@@ -72,15 +74,21 @@ impl State {
         self.is_ready(record.transfer.source) && !self.has_lost_volume(record)
     }
 
-    /// The policies that the users of a named volume have for it, with their namespaces.
+    /// Whether an existing service mounts the data.
     #[must_use]
-    pub fn volume_policies(&self, record: &VolumeRecord) -> Vec<(&Name, &VolumePolicy)> {
+    pub fn has_users(&self, record: &VolumeRecord) -> bool {
+        !self.users_of(record).is_empty()
+    }
+
+    /// The users of a named volume that have a policy for it, with that policy.
+    #[must_use]
+    pub fn volume_policies(&self, record: &VolumeRecord) -> Vec<(&Service, &VolumePolicy)> {
         if record.kind != LocalKind::Named || record.key != record.name || record.deleted_at.is_some() {
             return Vec::new();
         }
         let users = self.users_of(record).into_iter().filter(|one| !one.spec.is_one_off());
         users
-            .filter_map(|one| Some((&one.namespace, one.spec.volume_policy(&one.namespace, &record.name)?)))
+            .filter_map(|one| Some((one, one.spec.volume_policy(&one.namespace, &record.name)?)))
             .collect()
     }
 
@@ -88,7 +96,7 @@ impl State {
     #[must_use]
     pub fn backup_policy(&self, record: &VolumeRecord) -> Option<(&Name, &BackupPolicy)> {
         let mut policies = self.volume_policies(record).into_iter();
-        policies.find_map(|(namespace, policy)| Some((namespace, policy.backup.as_ref()?)))
+        policies.find_map(|(service, policy)| Some((&service.namespace, policy.backup.as_ref()?)))
     }
 
     /// The volume's standby policy.

@@ -9,8 +9,8 @@
 //! **Invariant:** frozen writers never wait for the repository.
 //!
 //! Memory use does not depend on the size of a volume, but the format stores each directory as one blob, which is held
-//! in memory. The format is implemented here because `rustic_core` 0.13 has no locks, sizes its queues by the number of
-//! CPUs, and panics on some damaged repositories.
+//! in memory. The format is implemented here because `rustic_core` 0.13 holds the whole index in memory and cannot skip
+//! holes; ARCHITECTURE.md has the figures.
 
 mod backend;
 mod backup;

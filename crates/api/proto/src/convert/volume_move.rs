@@ -22,7 +22,7 @@ message! { VolumeMove => api::VolumeMove {
 enumeration! { CopyState => api::CopyState { Idle, Offered, Sealed, Copying, Synced, Staged, Activating, Activated } }
 
 message! { MoveReport => api::MoveReport {
-    transfer, state, total as total_bytes, copied as copied_bytes, error, taken_at as taken_at_ms,
+    transfer, state, total as total_bytes, copied as copied_bytes, error, taken_at as taken_at_ms, is_original_lost,
 } }
 
 message! { MoveAssignment => internal::MoveAssignment {

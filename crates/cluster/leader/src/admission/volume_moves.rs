@@ -189,7 +189,7 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
         }
         (MoveGroup::alone(volume), volume.node)
     } else {
-        let group = MoveGroup::with_lost(state, volume).map_err(refused)?;
+        let group = MoveGroup::to_replace(state, volume).map_err(refused)?;
         check_backed_up(state, &group).map_err(|reason| {
             refused(reason).hint("to give that data up, run `gantry node rm --abandon-volumes NODE`, and restore again")
         })?;

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use gantry_model::object::{Availability, Node, Service};
 use gantry_model::volume_move::{MovePhase, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, ServiceId, Timestamp};
+use gantry_reconcile::View;
 use gantry_state::{Change, Key, Object, Op, State, Transaction};
 
 use crate::admission::unchanged;
@@ -93,7 +94,7 @@ impl Mover {
     /// Returns the next step, if one is due. `fresh_id` generates the id of a move from the given node.
     pub(crate) fn decide(
         &mut self,
-        state: &State,
+        view: &View<'_>,
         clocks: Clocks,
         fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
     ) -> Option<Transaction> {
@@ -108,11 +109,11 @@ impl Mover {
         if std::mem::replace(&mut self.is_checked, true) && !is_scan_due {
             return None;
         }
-        let now = clocks.now;
+        let (state, now) = (view.state, view.now);
         let nodes = || self.nodes.iter().filter_map(|id| state.node(*id));
         let mut step = nodes()
             .find_map(|node| recovery::adopt(state, now, node))
-            .or_else(|| state.volume_moves().find_map(|one| phases::advance(state, now, one)));
+            .or_else(|| state.volume_moves().find_map(|one| phases::advance(view, one)));
         if step.is_none() && is_scan_due {
             step = nodes()
                 .find_map(|node| drain::start(state, now, node, fresh_id))

@@ -5,8 +5,9 @@
 //! **Invariant:** they go back only while the source is still sealed, and no user can have run on the target.
 
 use gantry_model::volume_move::{CopyState, MovePhase, Origin, VolumeMove};
-use gantry_model::{DurationMs, NodeId, Timestamp};
-use gantry_reconcile::moves::{MoveGroup, is_evacuating, stop_blocker, unfenced_user, users};
+use gantry_model::{DurationMs, NodeId};
+use gantry_reconcile::View;
+use gantry_reconcile::moves::{MoveGroup, is_evacuating, is_given_up, stop_blocker, unfenced_user, users};
 use gantry_state::{State, Transaction};
 
 use super::{recovery, writes};
@@ -15,17 +16,23 @@ use super::{recovery, writes};
 const STOP_WAIT_MAX: DurationMs = DurationMs::secs(60);
 
 /// Returns the move's next step, if it is due.
-pub(super) fn advance(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
+pub(super) fn advance(view: &View<'_>, record: &VolumeMove) -> Option<Transaction> {
+    let (state, now) = (view.state, view.now);
     let enter = |phase| Some(writes::enter(state, now, record, phase));
     let (source, target) = (record.transfer.source, record.transfer.target);
     match record.phase {
-        MovePhase::Copying | MovePhase::Stopping | MovePhase::Finalizing => match before_switch(state, now, record) {
+        MovePhase::Copying | MovePhase::Stopping | MovePhase::Finalizing => match before_switch(view, record) {
             Ok(None) => None,
             Ok(Some(phase @ MovePhase::Activating)) => Some(writes::switch(state, now, record, phase)),
             Ok(Some(phase)) => enter(phase),
             Err(reason) => Some(writes::fail(state, now, record, &reason)),
         },
         MovePhase::Activating => match reported(state, target, record) {
+            Some(CopyState::Activated)
+                if record.transfer.is_failover() && !users(state, source, &record.keys).is_empty() =>
+            {
+                None
+            }
             Some(CopyState::Activated) => enter(MovePhase::Retiring),
             Some(CopyState::Idle) => Some(writes::revert(state, now, record, "the target has lost its copy")),
             _ if state.node(target).is_none() => Some(writes::revert(state, now, record, "the target was removed")),
@@ -45,9 +52,10 @@ pub(super) fn reported(state: &State, node: NodeId, record: &VolumeMove) -> Opti
 }
 
 /// Returns the next phase of a move that can be cancelled, `None` to wait, or why it is aborted.
-fn before_switch(state: &State, now: Timestamp, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+fn before_switch(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+    let state = view.state;
     if record.transfer.origin != Origin::Source {
-        return before_replacement(state, now, record);
+        return before_replacement(view, record);
     }
     check_nodes(state, record)?;
     check_volumes(state, record)?;
@@ -58,7 +66,7 @@ fn before_switch(state: &State, now: Timestamp, record: &VolumeMove) -> Result<O
             let is_synced = states == (Some(CopyState::Offered), Some(CopyState::Synced));
             (is_synced && stop_blocker(state, record).is_none()).then_some(MovePhase::Stopping)
         }
-        MovePhase::Stopping => have_users_stopped(state, now, record)?.then_some(MovePhase::Finalizing),
+        MovePhase::Stopping => have_users_stopped(view, record)?.then_some(MovePhase::Finalizing),
         _ => (states == (Some(CopyState::Sealed), Some(CopyState::Staged))).then_some(MovePhase::Activating),
     };
     if next.is_some() {
@@ -68,7 +76,8 @@ fn before_switch(state: &State, now: Timestamp, record: &VolumeMove) -> Result<O
 }
 
 /// Like [`before_switch`], for a promotion or a restore.
-fn before_replacement(state: &State, now: Timestamp, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+fn before_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
+    let (state, now) = (view.state, view.now);
     let (source, target) = (record.transfer.source, record.transfer.target);
     let target = state.node(target).ok_or("the target was removed")?;
     if !state.is_ready(target.id) {
@@ -102,19 +111,21 @@ fn before_replacement(state: &State, now: Timestamp, record: &VolumeMove) -> Res
         MovePhase::Copying => (is_complete && stop_blocker(state, record).is_none()).then_some(MovePhase::Stopping),
         _ if !is_complete => return Err(format!("node {} has lost its copy", target.name)),
         MovePhase::Stopping => {
-            let is_due = have_users_stopped(state, now, record)? && report.error.is_none();
+            let is_due = have_users_stopped(view, record)? && report.error.is_none();
             is_due.then_some(MovePhase::Finalizing)
         }
         _ => (report.state == CopyState::Staged).then_some(MovePhase::Activating),
     })
 }
 
-fn have_users_stopped(state: &State, now: Timestamp, record: &VolumeMove) -> Result<bool, String> {
+fn have_users_stopped(view: &View<'_>, record: &VolumeMove) -> Result<bool, String> {
+    let (state, now) = (view.state, view.now);
     let source = record.transfer.source;
     if let Some(replica) = unfenced_user(state, source, &record.keys).filter(|_| !record.is_forced) {
         return Err(format!("{} may still be running", replica.object()));
     }
-    let users = users(state, source, &record.keys);
+    let mut users = users(state, source, &record.keys);
+    users.retain(|one| !is_given_up(view, record, one));
     let is_late = state.is_ready(source) && now.since(record.phase_since) > STOP_WAIT_MAX;
     match users.iter().find(|one| is_late && one.is_active()) {
         Some(replica) => Err(format!("{} could not be stopped for {STOP_WAIT_MAX}", replica.object())),

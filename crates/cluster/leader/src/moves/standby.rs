@@ -1,6 +1,6 @@
 //! Starts, replaces and promotes standby copies.
 //!
-//! **Invariant:** a complete copy is given up only while the source is up and has the volumes, or when no policy requests it any more.
+//! **Invariant:** a complete copy is given up only while the source is up and has the volumes, or on a user's request.
 
 use gantry_model::object::{Availability, Node, VolumeRecord};
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
@@ -27,10 +27,11 @@ pub(super) fn start(
     fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
 ) -> Option<Transaction> {
     state.standby_policy(volume)?;
-    if !volume.used || !state.is_ready(volume.node) || state.standby_of(&volume.key).is_some() {
+    if !volume.used || volume.lost.is_some() || !state.is_ready(volume.node) || state.standby_of(&volume.key).is_some()
+    {
         return None;
     }
-    let group = MoveGroup::of(state, volume).ok()?;
+    let group = MoveGroup::to_replace(state, volume).ok()?;
     if group.current_move(state).is_some() || group.keys.iter().any(|key| state.standby_of(key).is_some()) {
         return None;
     }
@@ -56,7 +57,8 @@ pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Op
         Ok(false) if !state.is_ready(target.id) => Some(format!("node {} is down", target.name)),
         Ok(false) => {
             let error = target.move_report(record.id()).and_then(|one| one.error.as_ref());
-            error.map(|error| format!("node {}: {error}", target.name))
+            let error = error.map(|error| format!("node {}: {error}", target.name));
+            error.or_else(|| ineligibility(state, record, target))
         }
         Err(reason) => Some(format!("not promoted automatically: {reason}")),
     };
@@ -87,22 +89,32 @@ fn interval(state: &State, record: &VolumeMove) -> Option<DurationMs> {
 /// Returns the target, or why the copy is given up.
 fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Result<&'a Node, String> {
     let target = state.node(record.transfer.target).ok_or("its node was removed")?;
-    let mut wanted = volumes(state, record).filter(|one| state.standby_policy(one).is_some());
-    let volume = wanted.next().ok_or("no service requests it any more")?;
-    if volume.node != record.transfer.source {
+    if volumes(state, record).any(|volume| volume.node != record.transfer.source) {
         return Err("the volumes have moved".to_string());
     }
-    let has_copy = state.standby_taken_at(record).is_some();
-    if !state.is_source_intact(record) {
-        let is_waiting = has_copy || !state.has_lost_volume(record);
-        return is_waiting.then_some(target).ok_or("the volumes are lost".to_string());
+    if state.volume_moves().any(|other| supersedes(other, record)) {
+        return Err("a volume was restored".to_string());
     }
-    let group = MoveGroup::of(state, volume)?;
+    let has_copy = state.standby_taken_at(record).is_some();
+    if has_copy && !state.is_source_intact(record) && !is_abandoned(state, record) {
+        return Ok(target);
+    }
+    let mut wanted = volumes(state, record).filter(|one| state.standby_policy(one).is_some());
+    let volume = wanted.next().ok_or("no service requests it any more")?;
+    if state.has_lost_volume(record) {
+        return Err("the volumes are lost".to_string());
+    }
+    if !state.is_ready(record.transfer.source) {
+        return Ok(target);
+    }
+    let group = MoveGroup::to_replace(state, volume)?;
     if group.keys != record.keys {
         return Err("its replicas now use other volumes".to_string());
     }
     let problem = if target.availability == Availability::Drain {
         "is drained"
+    } else if group.check_eligible(state, target).is_err() {
+        "cannot run the replicas"
     } else if !state.is_ready(target.id) && now.since(target.status_since) > TARGET_WAIT_MAX {
         "is down"
     } else if !has_copy && record.failure.is_some() && now.since(record.started_at) > TARGET_WAIT_MAX {
@@ -117,6 +129,27 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
         )),
         Err(_) => Ok(target),
     }
+}
+
+/// Whether `other` has restored one of the volumes since the standby copy was started.
+fn supersedes(other: &VolumeMove, standby: &VolumeMove) -> bool {
+    other.transfer.origin == Origin::Backup
+        && matches!(other.phase, MovePhase::Retiring | MovePhase::Done)
+        && other.started_at > standby.started_at
+        && !other.keys.is_disjoint(&standby.keys)
+}
+
+/// Whether a user has deleted the volumes, or has chosen to run without their lost data by removing the policy.
+fn is_abandoned(state: &State, record: &VolumeMove) -> bool {
+    let kept = || volumes(state, record).filter(|one| one.deleted_at.is_none());
+    let is_released = state.has_lost_volume(record) && kept().any(|one| state.has_users(one));
+    (is_released || kept().next().is_none()) && kept().all(|one| state.standby_policy(one).is_none())
+}
+
+/// Returns why the target could not run the users.
+fn ineligibility(state: &State, record: &VolumeMove, target: &Node) -> Option<String> {
+    let group = MoveGroup::to_replace(state, volumes(state, record).next()?).ok()?;
+    group.check_eligible(state, target).err()
 }
 
 /// Returns whether to promote the copy now, or why that is requested but not allowed.
@@ -136,7 +169,7 @@ fn check_automatic_promotion(
         return Ok(false);
     };
     let taken_at = state.standby_taken_at(record).ok_or("there is no complete copy")?;
-    let age = source.status_since.since(taken_at);
+    let age = DurationMs::secs(source.status_since.since(taken_at).0.div_ceil(1000));
     if age > max_age {
         let name = &source.name;
         return Err(format!(
@@ -153,7 +186,7 @@ fn check_automatic_promotion(
 /// Checks that the copy has every volume of the users, and that its node can run them.
 pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), String> {
     volumes(state, record).try_for_each(|volume| {
-        let group = MoveGroup::with_lost(state, volume)?;
+        let group = MoveGroup::to_replace(state, volume)?;
         match group.keys.difference(&record.keys).next() {
             Some(key) => Err(format!("the copy lacks volume {key}")),
             None => group.check_target(state, target),

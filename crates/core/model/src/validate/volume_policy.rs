@@ -61,6 +61,8 @@ fn check_backup(at: Field<'_>, backup: &BackupPolicy) {
             to.reject("expected an absolute path or s3:https://HOST/BUCKET[/PREFIX]")
         }
         None if backup.to.split('/').any(|part| part == "..") => to.reject("must not contain '..'"),
+        None if backup.to.bytes().all(|byte| byte == b'/') => to.reject("must not be the root directory"),
+        Some(url) if url.starts_with('/') => to.reject("expected s3:https://HOST/BUCKET[/PREFIX], as in restic"),
         None => to.absolute_path(&backup.to),
         Some(url) => {
             let rest = ["https://", "http://"]

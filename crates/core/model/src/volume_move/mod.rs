@@ -297,6 +297,8 @@ pub struct MoveReport {
     pub error: Option<String>,
     /// When the users were frozen for the standby copy that the target has, by the target's clock.
     pub taken_at: Option<Timestamp>,
+    /// Whether the source lacks a volume of that copy, or has created it anew.
+    pub is_original_lost: bool,
 }
 
 impl MoveReport {
@@ -310,6 +312,7 @@ impl MoveReport {
             copied: ByteSize::ZERO,
             error: None,
             taken_at: None,
+            is_original_lost: false,
         }
     }
 }

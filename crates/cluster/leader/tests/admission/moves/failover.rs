@@ -160,6 +160,35 @@ fn a_source_that_returns_in_time_keeps_its_newer_data() {
 }
 
 #[test]
+fn a_cancelled_promotion_leaves_the_successors_waiting_for_the_former_replicas() {
+    let mut world = with_standby(1, None);
+    let home = lose_home(&mut world);
+    promote(&mut world, true).expect("forced");
+    world.run_until(|world| world.phase() == Some(MovePhase::Finalizing));
+    world.commit(&world.admit_cancel().expect("admitted"));
+    let former = world.state().replicas_on(world.machines[home].id);
+    assert_eq!(former.filter(|one| one.holds_resources()).count(), 2);
+    world.reconnect();
+    world.run_until(|world| world.running() == 2 && has_copy(world));
+    assert_eq!((world.home(), world.replacements), (home, 0));
+}
+
+#[test]
+fn the_last_copy_outlives_its_services() {
+    let mut world = with_standby(1, None);
+    lose_home(&mut world);
+    let deleted = world.state().services().cloned().map(|mut service| {
+        service.deleting = true;
+        Op::put(service)
+    });
+    world.write(deleted.collect());
+    (0..30).for_each(|_| world.round());
+    assert!(has_copy(&world));
+    world.reconnect();
+    world.run_until(|world| world.machines.iter().all(|one| one.staged.is_empty()));
+}
+
+#[test]
 fn replicas_wait_for_the_promotion_after_their_node_is_removed() {
     let mut world = with_standby(1, None);
     let home = lose_home(&mut world);

@@ -178,6 +178,7 @@ impl<'a> Backup<'a> {
                 large_files,
                 base_flush: self.flush.as_ref(),
                 clones: 0,
+                known_chunks: 0,
                 changed: None,
             };
             self.latest = scan.entry(".".as_ref(), self.latest.take())?;
@@ -232,6 +233,7 @@ impl Commit<'_, '_> {
             mut node,
             entries,
             clone,
+            known: _,
         }: Draft,
         path: &Path,
     ) -> Result<Node> {
@@ -249,8 +251,8 @@ impl Commit<'_, '_> {
             let clone = self.clones.join(number.to_string());
             let content = self.archiver.file(
                 self.queue,
-                &File::open(&clone).context("open", &clone)?,
-                node.size,
+                (&File::open(&clone).context("open", &clone)?, node.size),
+                Vec::new(),
                 path,
             )?;
             node.content = (content.bytes == node.size).then_some(content.chunks);

@@ -5,11 +5,13 @@
 
 use std::io::Read;
 use std::path::Path;
+use std::sync::mpsc;
 
 use gantry_env::{Env, System};
 
 use crate::Result;
 use crate::error::Context;
+use crate::id::Id;
 
 const CHUNK_BYTES_MIN: usize = 256 << 10;
 pub const CHUNK_BYTES_MAX: usize = 4 << 20;
@@ -30,12 +32,12 @@ impl Chunker {
         }
     }
 
-    /// Passes all of `input` to `emit`. `path` names the input in errors.
+    /// Passes all of `input` to `emit`, with the ID of each chunk. `path` names the input in errors.
     pub fn split(
         &mut self,
         mut input: impl Read,
         path: &Path,
-        mut emit: impl FnMut(&[u8]) -> Result<()>,
+        mut emit: impl FnMut(&[u8], Id) -> Result<()>,
     ) -> Result<()> {
         self.buffer.clear();
         loop {
@@ -46,30 +48,49 @@ impl Chunker {
                 .read_to_end(&mut self.buffer)
                 .context("read", path)?
                 < room;
-            let mut rest = &self.buffer[..];
-            while rest.len() >= CHUNK_BYTES_MAX || (ended && !rest.is_empty()) {
-                let (chunk, after) = rest.split_at(self.boundary(rest));
-                emit(chunk)?;
-                rest = after;
+            let mut used = 0;
+            for (chunk, id) in self.identify(ended) {
+                emit(chunk, id)?;
+                used += chunk.len();
             }
             if ended {
                 return Ok(());
             }
-            self.buffer.drain(..self.buffer.len() - rest.len());
+            self.buffer.drain(..used);
         }
     }
 
-    fn boundary(&self, data: &[u8]) -> usize {
-        let end = data.len().min(CHUNK_BYTES_MAX);
-        let (mut position, mut hash) = (CHUNK_BYTES_MIN, 0_u64);
-        while position < end {
-            hash = (hash << 1).wrapping_add(self.table[data[position] as usize]);
-            position += 1;
-            if hash < BOUNDARY {
-                return position;
-            }
+    /// Returns the complete chunks of the buffer. A second thread hashes them while the next boundaries are found.
+    fn identify(&self, ended: bool) -> Vec<(&[u8], Id)> {
+        let mut rest = &self.buffer[..];
+        let chunks = std::iter::from_fn(|| {
+            let is_complete = rest.len() >= CHUNK_BYTES_MAX || (ended && !rest.is_empty());
+            is_complete.then(|| rest.split_off(..self.boundary(rest)))?
+        });
+        let with_id = |chunk| (chunk, Id::of(chunk));
+        if self.buffer.len() < CHUNK_BYTES_MAX {
+            return chunks.map(with_id).collect();
         }
-        end
+        std::thread::scope(|scope| {
+            let (sender, receiver) = mpsc::sync_channel(2 * CHUNK_BYTES_MAX / CHUNK_BYTES_MIN);
+            let hashing = scope.spawn(move || receiver.into_iter().map(with_id).collect());
+            chunks.for_each(|chunk| sender.send(chunk).unwrap_or_default());
+            drop(sender);
+            hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    fn boundary(&self, data: &[u8]) -> usize {
+        let (end, mut hash) = (data.len().min(CHUNK_BYTES_MAX), 0_u64);
+        let found = data
+            .get(CHUNK_BYTES_MIN..end)
+            .unwrap_or_default()
+            .iter()
+            .position(|byte| {
+                hash = (hash << 1).wrapping_add(self.table[*byte as usize]);
+                hash < BOUNDARY
+            });
+        found.map_or(end, |position| CHUNK_BYTES_MIN + position + 1)
     }
 }
 

@@ -11,6 +11,7 @@ use rustix::io::Errno;
 
 use crate::chunker::{CHUNK_BYTES_MAX, Chunker};
 use crate::error::Context;
+use crate::fingerprint::{Fingerprinter, KnownChunk};
 use crate::id::Id;
 use crate::index::{BlobType, Index};
 use crate::listing::ListingBuilder;
@@ -34,6 +35,7 @@ pub struct Archiver<'a> {
     pub reader: Reader<'a>,
     pub cancel: &'a AtomicBool,
     chunker: Chunker,
+    fingerprinter: Fingerprinter,
 }
 
 /// The chunks of a file and their total size.
@@ -41,6 +43,8 @@ pub struct Archiver<'a> {
 pub struct Content {
     pub chunks: Vec<Id>,
     pub bytes: u64,
+    /// The chunks before the first hole.
+    pub known: Vec<KnownChunk>,
 }
 
 impl<'a> Archiver<'a> {
@@ -50,15 +54,22 @@ impl<'a> Archiver<'a> {
             reader,
             cancel,
             chunker: Chunker::new(store.key.chunker_table()),
+            fingerprinter: Fingerprinter::new(),
         })
     }
 
-    /// Saves the first `size` bytes of a file, or fewer if it shrinks.
-    pub fn file(&mut self, queue: &Queue, mut file: &File, size: u64, path: &Path) -> Result<Content> {
+    /// Saves the first `size` bytes of a file, or fewer if it shrinks. `known` is what an earlier pass has read of it.
+    pub fn file(
+        &mut self,
+        queue: &Queue,
+        (mut file, size): (&File, u64),
+        known: Vec<KnownChunk>,
+        path: &Path,
+    ) -> Result<Content> {
         if size > FILE_BYTES_MAX {
             return Err(Error::unsupported(path, "it is larger than 4 TiB"));
         }
-        let mut content = Content::default();
+        let mut content = self.reread(queue, file.take(size), known, path)?;
         while content.bytes < size {
             check_cancel(self.cancel)?;
             let (holes, end) = next_segment(file, content.bytes, size).context("find the holes of", path)?;
@@ -77,11 +88,38 @@ impl<'a> Archiver<'a> {
         Ok(content)
     }
 
+    /// Reads the start of a file with the boundaries of an earlier pass, and hashes only the chunks that have changed.
+    fn reread(&mut self, queue: &Queue, mut input: impl Read, known: Vec<KnownChunk>, path: &Path) -> Result<Content> {
+        let (mut content, mut buffer) = (Content::default(), Vec::new());
+        for mut chunk in known {
+            check_cancel(self.cancel)?;
+            buffer.resize(chunk.bytes as usize, 0);
+            match input.read_exact(&mut buffer) {
+                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => break,
+                result => result.context("read", path)?,
+            }
+            let fingerprint = self.fingerprinter.of(&buffer);
+            if fingerprint != chunk.fingerprint {
+                (chunk.id, chunk.fingerprint) = (Id::of(&buffer), fingerprint);
+                if self.reader.index.add(BlobType::Data, chunk.id)? {
+                    queue.push(BlobType::Data, chunk.id, buffer.clone())?;
+                }
+            }
+            content.chunks.push(chunk.id);
+            content.bytes += chunk.bytes;
+            content.known.push(chunk);
+        }
+        Ok(content)
+    }
+
     /// Appends all of `input` to `content`.
     pub fn stream(&mut self, queue: &Queue, input: impl Read, path: &Path, content: &mut Content) -> Result<()> {
-        self.chunker.split(input, path, |chunk| {
+        self.chunker.split(input, path, |chunk, id| {
             check_cancel(self.cancel)?;
-            let id = Id::of(chunk);
+            if content.known.len() == content.chunks.len() {
+                let (bytes, fingerprint) = (chunk.len() as u64, self.fingerprinter.of(chunk));
+                content.known.push(KnownChunk { id, bytes, fingerprint });
+            }
             if self.reader.index.add(BlobType::Data, id)? {
                 queue.push(BlobType::Data, id, chunk.to_vec())?;
             }

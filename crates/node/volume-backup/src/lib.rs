@@ -18,6 +18,7 @@ mod chunker;
 mod content;
 mod crypto;
 mod error;
+mod fingerprint;
 mod id;
 mod index;
 mod listing;

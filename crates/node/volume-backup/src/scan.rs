@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::content::Archiver;
 use crate::error::Context;
+use crate::fingerprint::KnownChunk;
 use crate::index::BlobType;
 use crate::listing::{Listing, ListingBuilder};
 use crate::lock::check_cancel;
@@ -28,6 +29,9 @@ use crate::{Error, Result, metadata};
 /// Smaller files are read instead of cloned, which takes about as long.
 const CLONE_BYTES_MIN: u64 = 64 << 10;
 
+/// How many chunks a pass remembers for the next: about 48 GiB of files, in 13 MiB of drafts.
+const KNOWN_CHUNKS_MAX: usize = 1 << 16;
+
 /// An entry as a pass or a snapshot found it. A file without content has not been read, or changed while it was read.
 #[derive(Serialize, Deserialize)]
 pub struct Draft {
@@ -36,6 +40,9 @@ pub struct Draft {
     pub entries: Option<Extent>,
     /// The name of the clone that has a file's content.
     pub clone: Option<u64>,
+    /// What was read of a large file, even if it changed meanwhile.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub known: Vec<KnownChunk>,
 }
 
 impl From<Node> for Draft {
@@ -44,6 +51,7 @@ impl From<Node> for Draft {
             node,
             entries: None,
             clone: None,
+            known: Vec::new(),
         }
     }
 }
@@ -67,13 +75,14 @@ pub struct Scan<'a, 'b> {
     /// The flush before the base was read.
     pub base_flush: Option<&'a Flush>,
     pub clones: u64,
+    pub known_chunks: usize,
     /// An entry that disappeared or changed while it was read.
     pub changed: Option<PathBuf>,
 }
 
 impl Scan<'_, '_> {
     /// Returns the draft for `path`, or `None` if it has disappeared. `base` is its state in the previous pass or snapshot.
-    pub fn entry(&mut self, path: &Path, base: Option<Draft>) -> Result<Option<Draft>> {
+    pub fn entry(&mut self, path: &Path, mut base: Option<Draft>) -> Result<Option<Draft>> {
         check_cancel(self.archiver.cancel)?;
         let entry = match Resolve::NoSymlinks.open(self.root, path, OFlag::O_PATH | OFlag::O_NOFOLLOW) {
             // The last error is for a directory that is moved out of the volume during the lookup.
@@ -85,6 +94,10 @@ impl Scan<'_, '_> {
         };
         let status = entry.metadata().context("read the status of", path)?;
         let mut draft = Draft::from(metadata::read(&entry, &status, path)?);
+        draft.known = base
+            .as_mut()
+            .map(|base| std::mem::take(&mut base.known))
+            .unwrap_or_default();
         match draft.node.kind {
             Kind::Dir => draft.entries = Some(self.directory(entry, path, base)?),
             Kind::File if self.is_unchanged(base.as_ref(), &draft.node, &status)? => {
@@ -168,7 +181,12 @@ impl Scan<'_, '_> {
                 status.len()
             }
             LargeFiles::Clone(_) | LargeFiles::Read => {
-                let content = self.archiver.file(self.queue, &file, status.len(), path)?;
+                let known = std::mem::take(&mut draft.known);
+                let content = self.archiver.file(self.queue, (&file, status.len()), known, path)?;
+                if (2..=KNOWN_CHUNKS_MAX - self.known_chunks).contains(&content.known.len()) {
+                    self.known_chunks += content.known.len();
+                    draft.known = content.known;
+                }
                 draft.node.content = Some(content.chunks);
                 content.bytes
             }

@@ -309,7 +309,8 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
     if version > ClusterVersion::BASE {
         facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
         facts.volume_moves = record(json!([
-            { "transfer": transfer, "state": "sealed", "total": 2_000, "copied": 1_000, "error": "failed", "taken_at": AT },
+            { "transfer": transfer, "state": "sealed", "total": 2_000, "copied": 1_000, "error": "failed", "taken_at": AT,
+              "is_original_lost": true },
         ]));
         facts.attached = record(json!([
             { "name": "box", "network": "static", "address": "10.128.0.250", "static_address": "172.28.0.10" },

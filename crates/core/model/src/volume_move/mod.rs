@@ -297,7 +297,7 @@ pub struct MoveReport {
     pub error: Option<String>,
     /// When the users were frozen for the standby copy that the target has, by the target's clock.
     pub taken_at: Option<Timestamp>,
-    /// Whether the source lacks a volume of that copy, or has created it anew.
+    /// Whether the source lacks a volume of that copy, or has recreated it.
     pub is_original_lost: bool,
 }
 

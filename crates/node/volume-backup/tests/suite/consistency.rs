@@ -140,3 +140,15 @@ while True:
         }
     }
 }
+
+#[test]
+fn changes_to_large_files_between_the_passes_are_captured() {
+    let Some(fixture) = Fixture::new("ext4") else { return };
+    fixture.shell("for name in changed grown shrunk replaced; do head -c 6M /dev/urandom >$name; done");
+    let change = || {
+        fixture.shell("echo new | dd of=changed bs=1 seek=3000000 conv=notrunc status=none; echo more >>grown");
+        fixture.shell("truncate -s 2500000 shrunk; rm replaced; head -c 5M /dev/urandom >replaced");
+        Ok(())
+    };
+    fixture.assert_restores_volume(&fixture.attempt(SERIES, &mut Hooks(change, || Ok(()))).unwrap());
+}

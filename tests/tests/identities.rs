@@ -477,16 +477,17 @@ fn stalled_handshakes_do_not_lock_out_admins_or_agents() {
 
 #[test]
 fn a_namespace_is_refused_where_it_has_no_effect() {
-    for command in [
-        "cluster token create admin",
-        "node ls",
-        "volume ls",
-        "image ls",
-        "container prune -f",
+    for (command, code) in [
+        ("cluster token create admin", 2),
+        ("node ls", 2),
+        ("volume ls -q", 1),
+        ("volume prune -f", 2),
+        ("image ls", 2),
+        ("container prune -f", 2),
     ] {
         let mut gantry = std::process::Command::new(binary());
         let output = gantry.args(command.split(' ')).args(["-n", "site"]).output();
-        let error = CommandOutput::of(&output.expect("gantry runs")).fails_with(2);
+        let error = CommandOutput::of(&output.expect("gantry runs")).fails_with(code);
         assert!(error.contains("--namespace"), "{command}: {error}");
     }
 }

@@ -23,9 +23,10 @@ fn data_dir(cluster: &Cluster, host: &str) -> PathBuf {
 /// Returns the peak resident size of the agent.
 fn peak_kib(cluster: &Cluster, host: &str) -> u64 {
     let path = format!("/proc/{}/status", cluster.process("agent", host).0);
-    let status = fs::read_to_string(path).unwrap();
-    let value = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-    value.trim_end_matches("kB").trim().parse().unwrap()
+    let status = fs::read_to_string(path).expect("the agent runs");
+    let value = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    let kib = value.and_then(|value| value.trim_end_matches("kB").trim().parse().ok());
+    kib.expect("the status has a peak size")
 }
 
 #[test]

@@ -76,6 +76,14 @@ pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
 }
 
 async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
+    // Ignoring it would make `volume rm $(volume ls -q -n NAME)` remove the volumes of other namespaces.
+    if global.namespace.is_some() {
+        let reason = "-n/--namespace cannot be used with the listing of one node, which includes all namespaces";
+        let problem = ApiError::new(gantry_model::ErrorCode::Invalid, "volume ls", reason);
+        return Err(problem
+            .hint("omit --node, -q, -o name and --format, and connect to a cluster")
+            .into());
+    }
     let volumes = fetch(&Engine::open(global, args.node.name()).await?, args).await?;
     let entries = volumes.into_iter().map(|volume| Entry::Listed(Box::new(volume), None));
     let table = table(entries.collect(), args.size, false, System.now());

@@ -6,9 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use gantry_tests::{CommandOutput, Lab, binary, busybox_rootfs, until};
+use gantry_tests::{CommandOutput, Lab, Process, binary, busybox_rootfs, until};
 use serde_json::Value;
 use tempfile::TempDir;
+
+const POWER_OFF: &str = "RTMIN+4";
+const REBOOT: &str = "RTMIN+5";
 
 const WORKSTATION: &str = "h1";
 const MACHINES: [&str; 5] = ["h2", "h3", "h4", "h5", "h6"];
@@ -138,12 +141,15 @@ impl Site {
         self.local_ok(&format!("cp {files} '{}/root'", self.lab.root(host).display()));
     }
 
-    /// Shuts a machine down through systemd.
-    fn shut_down(&self, host: &str, verb: &str) {
-        let _ = self.lab.exec(host, &["systemctl", "--no-block", verb]);
-        until("the machine is off", || match self.lab.exec(host, &["true"]).code {
-            0 => Err("it runs".to_string()),
-            _ => Ok(()),
+    /// Shuts a machine down with a signal of systemd(1). No command enters the machine meanwhile, because the shutdown would stop it,
+    /// and `nsenter` would never return.
+    fn shut_down(&self, host: &str, signal: &str) {
+        let pid = fs::read_to_string(self.lab.dir(host).join("pid")).expect("the host has booted");
+        let init = Process(pid.trim().parse().expect("a process ID"));
+        init.signal(signal);
+        until("the machine is off", || match init.is_alive() {
+            true => Err("it runs".to_string()),
+            false => Ok(()),
         });
     }
 }
@@ -307,9 +313,9 @@ fn units_need_no_quorum_and_return_after_a_reboot(site: &Site) {
         "h2",
         "mkdir /etc/systemd/system/gantry-.service.d; printf '[Service]\\nWatchdogSec=10\\n' >/etc/systemd/system/gantry-.service.d/test.conf",
     );
-    site.shut_down("h3", "poweroff");
-    site.shut_down("h4", "poweroff");
-    site.shut_down("h2", "reboot");
+    site.shut_down("h3", POWER_OFF);
+    site.shut_down("h4", POWER_OFF);
+    site.shut_down("h2", REBOOT);
     site.lab.boot("h2");
     site.until_on("h2", "the boot completes", "systemctl is-active multi-user.target");
     for unit in ["gantry-server", "gantry-agent"] {

@@ -45,10 +45,10 @@ pub(super) fn advance(view: &View<'_>, record: &VolumeMove) -> Option<Transactio
     }
 }
 
-/// Returns the state that a node reports, unless its last action has failed.
+/// Returns the state that a node reports, unless its last action has failed. A node that holds nothing may never repeat that action.
 pub(super) fn reported(state: &State, node: NodeId, record: &VolumeMove) -> Option<CopyState> {
     let report = state.move_report(node, record.id())?;
-    report.error.is_none().then_some(report.state)
+    (report.error.is_none() || report.state == CopyState::Idle).then_some(report.state)
 }
 
 /// Returns the next phase of a move that can be cancelled, `None` to wait, or why it is aborted.

@@ -208,6 +208,17 @@ fn a_node_cannot_take_a_volume_by_reporting_a_move() {
 }
 
 #[test]
+fn a_move_that_has_failed_before_a_recovery_ends() {
+    let mut world = World::new(1);
+    let (source, _) = start_move(&mut world);
+    world.receive(source);
+    world.act(source, true);
+    world.restore(world.state().clone());
+    world.run_until(World::is_settled);
+    assert_eq!((world.phase(), world.home()), (Some(MovePhase::Aborted), source));
+}
+
+#[test]
 fn the_record_of_an_ended_move_expires() {
     let mut world = World::new(1);
     start_move(&mut world);

@@ -45,7 +45,6 @@ fn a_target_that_fills_up_aborts_the_move() {
 }
 
 #[test]
-#[ignore = "the transfer's own tests cover this in CI"]
 fn volumes_leave_a_full_source() {
     let shop = with_small_disk("h2");
     let spare = super::volumes_dir(&shop.cluster, "h2").join(".moves/spare/record");

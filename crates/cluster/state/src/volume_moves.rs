@@ -163,7 +163,10 @@ impl State {
             MovePhase::Recovering => {
                 let source = record.transfer.source;
                 let report = self.move_report(source, record.id());
+                // The lost history may have returned volumes that this state binds to the target.
+                let is_elsewhere = |key: &String| self.volume_node(key) != Some(source);
                 report.is_some_and(|report| report.state == CopyState::Sealed)
+                    || record.keys.iter().any(is_elsewhere)
                     || !self.has_data_of(source, &record.transfer)
             }
             MovePhase::Copying | MovePhase::Retiring | MovePhase::Done | MovePhase::Aborted => false,

@@ -219,6 +219,21 @@ fn a_move_that_has_failed_before_a_recovery_ends() {
 }
 
 #[test]
+fn replicas_do_not_start_on_a_target_that_has_discarded_its_copy() {
+    let mut world = World::new(1);
+    let (source, target) = start_move(&mut world);
+    world.run_until(|world| world.phase() == Some(MovePhase::Activating));
+    let backup = world.state().clone();
+    world.restore(backup.clone());
+    world.run_until(World::is_settled);
+    world.restore(backup);
+    (0..6).for_each(|_| world.lead());
+    let placed = world.state().replicas_on(world.machines[target].id).count();
+    world.run_until(World::is_settled);
+    assert_eq!((placed, world.home()), (0, source));
+}
+
+#[test]
 fn the_record_of_an_ended_move_expires() {
     let mut world = World::new(1);
     start_move(&mut world);

@@ -1,4 +1,4 @@
-// Runs e2e/ in the system's Chromium, against the cluster that tests/tests/console starts.
+// Runs e2e/ in the system's Chromium, against the cluster that tests/tests/black_box/console starts.
 
 import { execFileSync } from "node:child_process";
 import { defineConfig } from "@playwright/test";

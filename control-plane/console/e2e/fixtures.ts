@@ -6,10 +6,10 @@ import { test as base, expect, type Page } from "@playwright/test";
 
 export { expect };
 
-/** Returns a variable that tests/tests/console sets. */
+/** Returns a variable that tests/tests/black_box/console sets. */
 export function env(name: string): string {
   const value = process.env[name];
-  if (!value) throw new Error(`${name} is not set; run the specs through tests/tests/console`);
+  if (!value) throw new Error(`${name} is not set; run the specs through tests/tests/black_box/console`);
   return value;
 }
 

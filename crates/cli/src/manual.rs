@@ -182,7 +182,7 @@ mod tests {
         lines.filter(|words| !words.is_empty()).collect()
     }
 
-    /// Also covers the `no-run` blocks, which `tests/tests/docs.rs` skips.
+    /// Also covers the `no-run` blocks, which `tests/tests/black_box/docs.rs` skips.
     #[test]
     fn documented_commands_parse() {
         let mut count = 0;

@@ -1,11 +1,11 @@
-//! Follows `upgrade.md` under systemd, and makes upgrades fail. `tests/tests/upgrade.rs` upgrades a larger cluster under load.
+//! Follows `upgrade.md` under systemd, and makes upgrades fail. `tests/tests/black_box/upgrade.rs` upgrades a larger cluster under load.
 
 use std::fs;
 use std::process::Command;
 
 use gantry_tests::CommandOutput;
 
-use crate::machine::Machine;
+use crate::operations::machine::Machine;
 
 /// A release that describes itself like gantry, and does something else as a daemon.
 const FAKE: &str = r#"

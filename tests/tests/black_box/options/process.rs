@@ -4,7 +4,7 @@ use std::fs;
 
 use gantry_tests::{Cluster, binary, until};
 
-use crate::{IMAGE, NODE, on_node, start, stdout, try_run};
+use crate::options::{IMAGE, NODE, on_node, start, stdout, try_run};
 
 /// A vendor-style CDI spec for a fake GPU, built from files that every machine has.
 const GPU: &str = r#"{"cdiVersion": "0.6.0", "kind": "nvidia.com/gpu", "containerEdits": {"env": ["DRIVER=made-up"]}, "devices": [

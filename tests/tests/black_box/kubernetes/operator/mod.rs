@@ -5,7 +5,7 @@ use std::path::Path;
 use gantry_tests::{Kubernetes, until};
 use serde_json::json;
 
-use crate::webhooks::{assert_contains, create_backup};
+use crate::kubernetes::webhooks::{assert_contains, create_backup};
 
 /// Creates the operator's certificate and code, and prints the `caBundle`.
 const PREPARE: &str = "

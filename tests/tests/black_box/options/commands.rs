@@ -6,7 +6,7 @@ use std::process::Stdio;
 use gantry_tests::{CommandOutput, binary, until};
 use serde_json::Value;
 
-use crate::{IMAGE, NODE, on_node, start, try_run};
+use crate::options::{IMAGE, NODE, on_node, start, try_run};
 
 #[test]
 fn container_output_formats_match_docker() {

@@ -2,7 +2,7 @@
 
 use gantry_tests::until;
 
-use crate::{NODE, on_node, start, stdout, try_run};
+use crate::options::{NODE, on_node, start, stdout, try_run};
 
 #[test]
 fn volumes_outlive_containers() {

@@ -5,7 +5,7 @@ use std::process::Command;
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, until};
 use serde_json::{Value, json};
 
-use crate::proxy::{add_user, on_network};
+use crate::console::proxy::{add_user, on_network};
 
 /// `busy` uses all of its CPU limit, and 20 MiB of memory.
 const SHOP: &str = r#"

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_tests::{Cluster, ClusterSpec, Lab, binary};
 
-use crate::proxy::{PROXY, Proxy, add_user, on_network};
+use crate::console::proxy::{PROXY, Proxy, add_user, on_network};
 
 const CHROMIUM: &str = "/usr/bin/chromium";
 const IMAGE: &str = "busybox:1";

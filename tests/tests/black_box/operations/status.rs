@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, binary, until};
 use serde_json::Value;
 
-use crate::repair::SlowDisk;
+use crate::operations::repair::SlowDisk;
 
 /// Part of every planted secret.
 const MARKER: &str = "hunter2";

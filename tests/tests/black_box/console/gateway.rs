@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, until};
 use serde_json::Value;
 
-use crate::proxy::{PROXY, Proxy, add_user, on_network};
+use crate::console::proxy::{PROXY, Proxy, add_user, on_network};
 
 const SERVER: &str = "https://10.77.0.1:7600";
 const WHO_AM_I: &str = "gantry.api.v1.Access/WhoAmI";

@@ -5,7 +5,7 @@ use std::time::Duration;
 use gantry_tests::{until, within};
 use serde_json::Value;
 
-use crate::{IMAGE, NODE, on_node, start, stdout, try_run};
+use crate::options::{IMAGE, NODE, on_node, start, stdout, try_run};
 
 /// Much shorter than the node's periodic network resync.
 const FIREWALL_RECOVERY_MAX: Duration = Duration::from_secs(20);

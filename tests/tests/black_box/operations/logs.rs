@@ -2,7 +2,7 @@
 
 use gantry_tests::{Cluster, ClusterSpec, until};
 
-use crate::machine::Machine;
+use crate::operations::machine::Machine;
 
 const DRIVERS: &str = r#"
 name: shop

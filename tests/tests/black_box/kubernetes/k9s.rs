@@ -2,7 +2,7 @@
 
 use gantry_tests::{Kubernetes, until};
 
-use crate::webhooks::create_backup;
+use crate::kubernetes::webhooks::create_backup;
 
 /// How k9s starts an error and a warning at the bottom of the screen, and the button of its error dialog.
 const BANNERS: [&str; 3] = ["😡", "😗", "Dismiss"];

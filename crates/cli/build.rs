@@ -12,6 +12,14 @@ fn main() {
     if env_var("CARGO_CFG_TARGET_OS") != "linux" {
         return;
     }
+    if env_var("PROFILE") == "release" && std::env::var_os("CARGO_FEATURE_JEMALLOC").is_none() {
+        println!("cargo::warning=servers are slower and use more memory without jemalloc: add `--features jemalloc`");
+    }
+    // A packaged RocksDB comes with the version of the library that it was compiled for.
+    println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    if std::env::var_os("ROCKSDB_LIB_DIR").is_some_and(|dir| Path::new(&dir).join(CPP_LIBRARY).exists()) {
+        return;
+    }
     let dir = PathBuf::from(env_var("OUT_DIR")).join("static");
     // The linker uses the first match on its search path, so this directory contains only that library.
     if link_into(&dir, CPP_LIBRARY) {

@@ -29,7 +29,6 @@ use clap::CommandFactory;
 use gantry_client::{Client, Config, Engine};
 use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_sys::memory::Allocator;
 
 use crate::args::{Cli, Command, Global};
 use crate::failure::{Failure, Outcome};
@@ -40,8 +39,9 @@ const DAEMON_THREADS: usize = 2;
 /// The conventional exit code for a usage error.
 const EXIT_USAGE: u8 = 2;
 
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: gantry_sys::allocator::Allocator = gantry_sys::allocator::Allocator;
 
 fn main() -> ExitCode {
     if let Some(code) = gantry_control_plane::run_manifest_trial_if_invoked() {

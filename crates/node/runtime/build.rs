@@ -1,6 +1,6 @@
 //! Builds the shim as a small static executable that this crate embeds.
 //!
-//! A nested cargo builds the `gantry-shim` package with a dedicated profile into this crate's output directory. The
+//! A nested cargo builds the `gantry-shim` package with the profile `shim`, or `shim-dev` in a debug build. The
 //! shim is static so that it runs on any node, and small because one runs per container.
 
 use std::hash::{DefaultHasher, Hasher};
@@ -27,16 +27,6 @@ const INHERITED: &[&str] = &[
     "PROFILE",
 ];
 
-/// The shim's build profile.
-const PROFILE: &[(&str, &str)] = &[
-    ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "s"),
-    ("CARGO_PROFILE_RELEASE_LTO", "fat"),
-    ("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "1"),
-    ("CARGO_PROFILE_RELEASE_PANIC", "abort"),
-    ("CARGO_PROFILE_RELEASE_DEBUG", "0"),
-    ("CARGO_PROFILE_RELEASE_STRIP", "symbols"),
-];
-
 fn main() {
     // Read at run time, because another checkout that shares the target directory may have compiled this build script.
     let workspace = PathBuf::from(variable("CARGO_MANIFEST_DIR")).join("../../..");
@@ -50,14 +40,18 @@ fn main() {
     }
     println!("cargo::rerun-if-changed=build.rs");
     let target = variable("TARGET");
-    let dir = PathBuf::from(variable("OUT_DIR")).join("shim");
-    let pinned = build(&workspace, &dir, &target, &["--locked", "--offline"]);
-    if !pinned && !build(&workspace, &dir, &target, &[]) {
-        panic!("failed to build the shim: run `cargo build -p gantry-shim --release` for details");
+    let profile = if variable("PROFILE") == "release" { "shim" } else { "shim-dev" };
+    // OUT_DIR is PROFILE/build/PACKAGE-HASH/out. Clippy has another hash than the compiler, but needs the same shim.
+    let out = PathBuf::from(variable("OUT_DIR"));
+    let dir = out.ancestors().nth(3).unwrap_or(&out).join("shim");
+    let pinned = build(&workspace, &dir, &target, &["--profile", profile, "--locked", "--offline"]);
+    if !pinned && !build(&workspace, &dir, &target, &["--profile", profile]) {
+        panic!("failed to build the shim: run `cargo build -p gantry-shim --profile {profile}` for details");
     }
-    let program = dir.join(&target).join("release/gantry-shim");
+    let content = fs::read(dir.join(&target).join(profile).join("gantry-shim")).expect("the shim was just built");
+    let program = out.join("gantry-shim");
+    fs::write(&program, &content).expect("the output directory is writable");
     println!("cargo::rustc-env=GANTRY_SHIM_PROGRAM={}", program.display());
-    let content = fs::read(&program).expect("the shim was just built");
     let mut hasher = DefaultHasher::new();
     hasher.write(&content);
     println!("cargo::rustc-env=GANTRY_SHIM_BUILD={:016x}", hasher.finish());
@@ -71,15 +65,7 @@ fn build(workspace: &Path, dir: &Path, target: &str, options: &[&str]) -> bool {
     let mut cargo = Command::new(variable("CARGO"));
     cargo
         .current_dir(workspace)
-        .args([
-            "build",
-            "--quiet",
-            "--release",
-            "--package",
-            "gantry-shim",
-            "--bin",
-            "gantry-shim",
-        ])
+        .args(["build", "--quiet", "--package", "gantry-shim", "--bin", "gantry-shim"])
         .args(["--target", target, "--target-dir"])
         .arg(dir)
         .args(options);
@@ -99,6 +85,5 @@ fn build(workspace: &Path, dir: &Path, target: &str, options: &[&str]) -> bool {
         }
     }
     cargo.env("RUSTFLAGS", "-C target-feature=+crt-static");
-    cargo.envs(PROFILE.iter().copied());
     cargo.status().is_ok_and(|status| status.success())
 }

@@ -77,7 +77,8 @@ fn build_release(workspace: &Path, target: &Path) -> Result<PathBuf, String> {
     run(&mut Command::new(workspace.join("deploy/build-console")))?;
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
-        .args(["build", "--release", "--locked", "-p", "gantry-cli", "--target-dir"])
+        .args(["build", "--release", "--locked", "-p", "gantry-cli"])
+        .args(["--features", "jemalloc", "--target-dir"])
         .arg(target);
     // A release uses the fully optimized build of librocksdb-sys, not the development cache.
     run(cargo

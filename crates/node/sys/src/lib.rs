@@ -7,10 +7,11 @@
 //! file system operations that the shim and the agent share.
 //! Out of scope: any policy, and anything that `nix` already wraps safely.
 
+#[cfg(feature = "jemalloc")]
+pub mod allocator;
 pub mod bpf;
 pub mod capability;
 pub mod loopback;
-#[cfg(feature = "memory")]
 pub mod memory;
 pub mod mount;
 pub mod path;

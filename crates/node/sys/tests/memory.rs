@@ -1,12 +1,13 @@
 //! Tests the allocator in a dedicated binary.
-#![cfg(all(feature = "memory", target_env = "gnu"))]
+#![cfg(target_env = "gnu")]
 
 use std::process::Command;
 
-use gantry_sys::memory::{Allocator, release_unused};
+use gantry_sys::memory::release_unused;
 
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: gantry_sys::allocator::Allocator = gantry_sys::allocator::Allocator;
 
 const BURST_KIB: usize = 100_000;
 
@@ -21,12 +22,13 @@ fn resident_kib() -> usize {
 
 /// Re-executes itself with the argument `server`, which also selects this test by name.
 #[test]
-fn server_uses_jemalloc_and_both_allocators_release_memory() {
+fn server_uses_jemalloc_if_it_is_linked_and_both_allocators_release_memory() {
     let is_server = std::env::args().any(|argument| argument == "server");
     let mut burst: Vec<Vec<u8>> = (0..BURST_KIB).map(|_| vec![1; 1024]).collect();
     // SAFETY: the call takes no arguments and returns plain integers.
     let by_glibc = unsafe { libc::mallinfo2() }.uordblks / 1024;
-    assert_eq!(by_glibc < BURST_KIB, is_server, "{by_glibc} KiB");
+    let uses_jemalloc = is_server && cfg!(feature = "jemalloc");
+    assert_eq!(by_glibc < BURST_KIB, uses_jemalloc, "{by_glibc} KiB");
     burst.drain(..BURST_KIB - 1);
     release_unused();
     assert!(resident_kib() < BURST_KIB / 4, "{} KiB", resident_kib());

@@ -3,6 +3,8 @@
 //! Fields are named so that new ones can be added; an unknown one is an error.
 //! RocksDB checksums its own blocks; this checksum also covers
 //! corruption in memory on the way there, and binds a value to its key.
+//!
+//! Each type of reader or writer compiles the serde code of the whole model again, so decode only from slices.
 
 use std::io;
 
@@ -13,7 +15,12 @@ use serde::de::DeserializeOwned;
 const CHECKSUM_BYTES: usize = 4;
 
 pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    rmp_serde::to_vec_named(value).map_err(io::Error::other)
+    append(Vec::new(), value)
+}
+
+fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> io::Result<Vec<u8>> {
+    rmp_serde::encode::write_named(&mut bytes, value).map_err(io::Error::other)?;
+    Ok(bytes)
 }
 
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
@@ -21,8 +28,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 }
 
 pub fn encode_checksummed<T: Serialize>(key: &[u8], value: &T) -> io::Result<Vec<u8>> {
-    let mut stored = vec![0; CHECKSUM_BYTES];
-    rmp_serde::encode::write_named(&mut stored, value).map_err(io::Error::other)?;
+    let mut stored = append(vec![0; CHECKSUM_BYTES], value)?;
     let sum = checksum(key, &stored[CHECKSUM_BYTES..]);
     stored[..CHECKSUM_BYTES].copy_from_slice(&sum);
     Ok(stored)

@@ -31,9 +31,6 @@ const CHECKSUM_BYTES: usize = 32;
 const EXTENSION: &str = "snapshot";
 const TEMPORARY: &str = "part";
 
-/// Maximum header size; enough for a membership of thousands of servers.
-const HEADER_BYTES_MAX: u32 = 1024 * 1024;
-
 /// Bytes read and hashed at once.
 const BUFFER_BYTES: usize = 256 * 1024;
 
@@ -266,25 +263,19 @@ fn write(file: Writer, meta: &SnapshotMeta, state: &State) -> io::Result<()> {
 
 fn read(file: &SnapshotFile) -> io::Result<LoadedSnapshot> {
     let corrupt = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_string());
-    let content = check(file)?;
-    let mut reader = BufReader::with_capacity(BUFFER_BYTES, file.reader()).take(content);
-    let (mut magic, mut length) = ([0; MAGIC.len()], [0; 4]);
-    reader.read_exact(&mut magic)?;
-    if &magic != MAGIC {
-        return Err(corrupt("not a snapshot of this version"));
-    }
-    reader.read_exact(&mut length)?;
-    let length = u32::from_le_bytes(length);
-    if length > HEADER_BYTES_MAX {
-        return Err(corrupt("the header is too long"));
-    }
-    let mut header = vec![0; length as usize];
-    reader.read_exact(&mut header)?;
-    let header: Header = decode(&header)?;
-    let state = rmp_serde::from_read(&mut reader).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    let mut content = vec![0; usize::try_from(check(file)?).map_err(io::Error::other)?];
+    file.reader().read_exact(&mut content)?;
+    let (length, rest) = content
+        .strip_prefix(MAGIC)
+        .and_then(<[u8]>::split_first_chunk)
+        .ok_or_else(|| corrupt("not a snapshot of this version"))?;
+    let (header, state) = rest
+        .split_at_checked(u32::from_le_bytes(*length) as usize)
+        .ok_or_else(|| corrupt("the header is too long"))?;
+    let header: Header = decode(header)?;
     Ok(LoadedSnapshot {
         meta: header.meta,
-        state,
+        state: decode(state)?,
     })
 }
 

@@ -438,6 +438,8 @@ fn database_options() -> rocksdb::Options {
     // one.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_paranoid_checks(true);
+    // The default depends on the libraries that RocksDB was built with, and a build without them could not read the files.
+    options.set_compression_type(rocksdb::DBCompressionType::None);
     options.set_keep_log_file_num(4);
     // Use a small LRU cache; the default is a private 32 MB cache per column family.
     let mut tables = rocksdb::BlockBasedOptions::default();

@@ -25,7 +25,8 @@ commands:
               --binary FILE        package this binary instead of building a release
               --out DIR            default: package in the target directory
               --compression LEVEL  gzip level, or 0 for none; default: 9
-  rocksdb   Build RocksDB into the cache and print the environment variables that select it
+  rocksdb DIR
+            Compile RocksDB into DIR/librocksdb.a
   tidy      Check file headers, file lengths, terminology, stored types, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
@@ -33,7 +34,7 @@ fn main() -> ExitCode {
     let outcome = match command.as_deref() {
         Some("kubernetes-schema") => kubernetes_schema::generate(&workspace_root(), std::env::args().nth(2)),
         Some("package") => package::build(&workspace_root(), std::env::args().skip(2)),
-        Some("rocksdb") => rocksdb::build_cached(),
+        Some("rocksdb") => rocksdb::build_into(std::env::args().nth(2)),
         Some("tidy") => tidy(),
         _ => {
             eprintln!("{USAGE}");

@@ -1,4 +1,5 @@
 //! Builds the RocksDB sources that `librocksdb-sys` ships into a static archive, once for all profiles and checkouts.
+//! `deploy/setup` falls back to this if it cannot install a packaged RocksDB.
 //!
 //! `librocksdb-sys` compiles 340 translation units for every profile and target directory. Compiled as a few dozen
 //! unity units, the same sources take about a third of the CPU time, and `ROCKSDB_LIB_DIR` lets every later build reuse
@@ -34,27 +35,10 @@ const FLAGS: &[&str] = &[
     "-DROCKSDB_RANGESYNC_PRESENT",
 ];
 
-/// Ensures that the archive is in the cache, then prints the variables that make cargo link it.
-///
-/// The output is meant for `eval`: `eval "$(cargo xtask rocksdb)"`. Progress goes to standard error.
-pub fn build_cached() -> Result<(), String> {
-    let sources = locate_sources()?;
-    let dir_name = sources.file_name().ok_or("the librocksdb-sys directory has no name")?;
-    let destination = cache_dir()?.join("librocksdb").join(dir_name);
-    if !destination.join("librocksdb.a").exists() {
-        build(&sources, &destination)?;
-    }
-    println!("export ROCKSDB_LIB_DIR='{}' ROCKSDB_STATIC=1", destination.display());
-    Ok(())
-}
-
-/// `$GANTRY_CACHE`, or `$HOME/.cache/gantry`.
-fn cache_dir() -> Result<PathBuf, String> {
-    if let Some(dir) = std::env::var_os("GANTRY_CACHE") {
-        return Ok(PathBuf::from(dir));
-    }
-    let home = std::env::var_os("HOME").ok_or("HOME is not set: set GANTRY_CACHE to a directory")?;
-    Ok(PathBuf::from(home).join(".cache/gantry"))
+/// Writes `librocksdb.a` into the directory `destination`. Progress goes to standard error.
+pub fn build_into(destination: Option<String>) -> Result<(), String> {
+    let destination = destination.ok_or("rocksdb requires the directory for the archive")?;
+    build(&locate_sources()?, Path::new(&destination))
 }
 
 /// Locates the unpacked sources of the locked `librocksdb-sys` version with `cargo metadata`.
@@ -78,7 +62,7 @@ fn locate_sources() -> Result<PathBuf, String> {
 }
 
 fn build(sources: &Path, destination: &Path) -> Result<(), String> {
-    let work = destination.with_extension("building");
+    let work = destination.join("objects");
     fs::create_dir_all(&work).map_err(|error| format!("failed to create {}: {error}", work.display()))?;
     let list = fs::read_to_string(sources.join("rocksdb_lib_sources.txt"))
         .map_err(|error| format!("failed to read RocksDB's list of sources: {error}"))?;
@@ -90,7 +74,6 @@ fn build(sources: &Path, destination: &Path) -> Result<(), String> {
         .collect();
     let objects = compile_all(sources, &work, &files)?;
     archive(&work, &objects)?;
-    fs::create_dir_all(destination).map_err(|error| error.to_string())?;
     fs::rename(work.join("librocksdb.a"), destination.join("librocksdb.a"))
         .map_err(|error| format!("failed to move the archive into place: {error}"))?;
     fs::remove_dir_all(&work).map_err(|error| format!("failed to remove {}: {error}", work.display()))

@@ -53,7 +53,7 @@ pub struct AgentConfig {
     pub eviction: EvictionConfig,
     /// HTTP ingress listeners, opened once a service has an ingress rule.
     pub ingress: gantry_ingress::Config,
-    /// The cluster versions that the agent supports; fewer than the binary's if it emulates an older one.
+    /// The cluster versions that the agent supports.
     pub versions: VersionRange,
     /// Why the agent accepts no new binary through the API. If it does, the caller of `run` must follow it with
     /// `gantry_upgrade::restart_if_upgrading`.

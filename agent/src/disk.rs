@@ -2,7 +2,7 @@
 //!
 //! | path | contents |
 //! |---|---|
-//! | `FORMAT` | layout version; other versions are rejected |
+//! | `CLUSTER_VERSIONS` | the range of the last agent that used the directory, which the next one must overlap |
 //! | `LOCK` | ensures one agent per directory |
 //! | `identity/` | key and certificate, and the files of `membership` |
 //! | `servers.json` | last known server addresses |
@@ -28,9 +28,8 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Machine;
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
-use gantry_model::phase::Phase;
 use gantry_model::spec::{Container, DataKind, HealthCheck};
-use gantry_model::version::{ClusterVersion, VersionRange};
+use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_sys::process::is_locked_by_exiting_process;
 use nix::fcntl::{Flock, FlockArg};
@@ -39,8 +38,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::retained_logs::RetainedLogs;
 
-/// Version of the layout.
-pub const FORMAT: u32 = 3;
+const VERSIONS_FILE: &str = "CLUSTER_VERSIONS";
+
+/// A directory with one of these files is not new. Builds without [`VERSIONS_FILE`] wrote `FORMAT` instead.
+const DATA_FILES: [&str; 2] = ["FORMAT", "set.json"];
 
 /// Interval between attempts to lock the directory.
 const LOCK_POLL: Duration = Duration::from_millis(20);
@@ -113,12 +114,15 @@ impl Disk {
     /// Opens the directories, creating them if necessary.
     ///
     /// # Errors
-    /// Fails if another agent is using them, a newer version wrote them, or on an I/O error.
-    pub fn open(data_dir: &Path, run_dir: &Path) -> Result<Self, ApiError> {
+    /// Fails if another agent is using them, an agent of other `versions` wrote them, or on an I/O error.
+    pub fn open(data_dir: &Path, run_dir: &Path, versions: VersionRange) -> Result<Self, ApiError> {
+        let recorded = read_versions(data_dir, versions)?;
         gantry_pki::ensure_private_dir(data_dir)?;
         create_private_dir(run_dir).map_err(|error| io_error("create", run_dir, &error))?;
         let lock = lock(&data_dir.join("LOCK"))?;
-        check_format(&data_dir.join("FORMAT"))?;
+        if recorded != Some(versions) {
+            write_bytes(&data_dir.join(VERSIONS_FILE), format!("{versions}\n").as_bytes())?;
+        }
         let disk = Self {
             data_dir: data_dir.to_path_buf(),
             run_dir: run_dir.to_path_buf(),
@@ -128,28 +132,6 @@ impl Disk {
         let replicas = disk.data_dir.join("replicas");
         create_private_dir(&replicas).map_err(|error| io_error("create", &replicas, &error))?;
         Ok(disk)
-    }
-
-    /// Checks that the agent can manage every replica that may have containers. A record of a newer version cannot be decoded, and
-    /// its containers would be removed as leftovers.
-    ///
-    /// # Errors
-    /// Names the first replica that needs a newer agent.
-    pub fn check_replicas(&self, supported: VersionRange) -> Result<(), ApiError> {
-        for id in self.replicas()? {
-            let Ok(Some(record)) = read::<serde_json::Value>(&self.replica(id).join("record.json")) else {
-                continue;
-            };
-            let required = ClusterVersion::deserialize(&record["item"]["required_version"]).unwrap_or_default();
-            let has_ended = Phase::deserialize(&record["machine"]["observed"]["phase"]).is_ok_and(Phase::is_terminal);
-            let was_prepared = record["images"].as_object().is_none_or(|images| !images.is_empty());
-            if required > supported.max && was_prepared && !has_ended {
-                let reason = format!("requires cluster version {required}, but this binary supports {supported}");
-                return Err(ApiError::new(ErrorCode::Invalid, format!("replica {id}"), reason)
-                    .hint("run the newer agent again, and drain the node before you downgrade it"));
-            }
-        }
-        Ok(())
     }
 
     /// Returns the identity directory.
@@ -394,27 +376,26 @@ fn lock(path: &Path) -> Result<Flock<File>, ApiError> {
     Err(ApiError::new(ErrorCode::Conflict, "agent", reason).hint("stop it, or use a different data directory"))
 }
 
-fn check_format(path: &Path) -> Result<(), ApiError> {
-    let text = match fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return write_bytes(path, format!("{FORMAT}\n").as_bytes());
+/// Returns the range that the directory records if it overlaps `supported`, or `None` if the directory is new. Changes nothing.
+fn read_versions(data_dir: &Path, supported: VersionRange) -> Result<Option<VersionRange>, ApiError> {
+    let path = data_dir.join(VERSIONS_FILE);
+    let object = format!("data directory {}", data_dir.display());
+    if !path.exists() {
+        if DATA_FILES.iter().any(|name| data_dir.join(name).exists()) {
+            return Err(supported.unversioned_error(object));
         }
-        text => text.map_err(|error| io_error("read", path, &error))?,
-    };
-    match text.trim().parse::<u32>() {
-        Ok(FORMAT) => Ok(()),
-        Ok(version) => {
-            let reason = format!(
-                "{} has format version {version}, but this binary supports {FORMAT}",
-                path.display()
-            );
-            Err(ApiError::new(ErrorCode::Conflict, "agent", reason).hint("run the version of gantry that wrote it"))
-        }
-        Err(_) => {
-            let reason = format!("{} is corrupt: invalid version '{}'", path.display(), text.trim());
-            Err(ApiError::new(ErrorCode::Internal, "agent", reason).hint(format!("write {FORMAT} to it")))
-        }
+        return Ok(None);
     }
+    let text = fs::read_to_string(&path).map_err(|error| io_error("read", &path, &error))?;
+    let recorded: VersionRange = text.trim().parse().map_err(|_| {
+        let reason = format!("{} is corrupt: invalid version '{}'", path.display(), text.trim());
+        ApiError::new(ErrorCode::Internal, "agent", reason).hint(format!(
+            "if this build of gantry wrote the directory, write {supported} to the file"
+        ))
+    })?;
+    let nearest = supported.max.clamp(recorded.min, recorded.max);
+    supported.check_stored(object, nearest)?;
+    Ok(Some(recorded))
 }
 
 pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<(), ApiError> {
@@ -467,7 +448,7 @@ mod tests {
             tempfile::tempdir().expect("a temp dir"),
             tempfile::tempdir().expect("a temp dir"),
         );
-        let disk = Disk::open(data_dir.path(), run_dir.path()).expect("opened");
+        let disk = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).expect("opened");
         assert_eq!(disk.load_set(), []);
         let items = [data(1, DataKind::Config), data(2, DataKind::Secret)];
         disk.save_set(&items).expect("saved");
@@ -487,9 +468,9 @@ mod tests {
             tempfile::tempdir().expect("a temp dir"),
             tempfile::tempdir().expect("a temp dir"),
         );
-        let first = Disk::open(data_dir.path(), run_dir.path()).expect("opened");
+        let first = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).expect("opened");
         std::thread::scope(|scope| {
-            let second = scope.spawn(|| Disk::open(data_dir.path(), run_dir.path()).is_ok());
+            let second = scope.spawn(|| Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).is_ok());
             std::thread::sleep(LOCK_POLL * 3);
             drop(first);
             assert!(second.join().expect("no panic"));
@@ -497,28 +478,57 @@ mod tests {
     }
 
     #[test]
-    fn second_agent_and_other_format_versions_are_rejected() {
+    fn second_agent_is_rejected() {
         let (data_dir, run_dir) = (
             tempfile::tempdir().expect("a temp dir"),
             tempfile::tempdir().expect("a temp dir"),
         );
-        let first = Disk::open(data_dir.path(), run_dir.path()).expect("opened");
-        let problem = Disk::open(data_dir.path(), run_dir.path()).err().expect("in use");
+        let first = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).expect("opened");
+        let problem = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT)
+            .err()
+            .expect("in use");
         assert!(problem.reason.contains("another agent"), "{problem}");
         drop(first);
-        for version in [FORMAT - 1, FORMAT + 1] {
-            fs::write(data_dir.path().join("FORMAT"), format!("{version}\n")).expect("written");
-            let problem = Disk::open(data_dir.path(), run_dir.path()).err().expect("refused");
-            assert!(problem.reason.contains(&format!("version {version},")), "{problem}");
+    }
+
+    #[test]
+    fn directory_of_an_older_build_is_refused_and_left_unchanged() {
+        for (name, content, reason) in [
+            (VERSIONS_FILE, "1-2\n", "is at cluster version 2"),
+            ("FORMAT", "3\n", "no cluster version"),
+            ("set.json", "[]", "no cluster version"),
+        ] {
+            let dir = tempfile::tempdir().expect("a temp dir");
+            let file = dir.path().join(name);
+            fs::write(&file, content).expect("written");
+            let opened = Disk::open(dir.path(), &dir.path().join("run"), VersionRange::CURRENT);
+            let error = opened.err().expect("refused");
+            assert_eq!(error.object, format!("data directory {}", dir.path().display()));
+            assert!(
+                error.reason.contains(reason) && error.hint.contains("no migration"),
+                "{error}"
+            );
+            assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
+            assert_eq!(fs::read_to_string(file).expect("read"), content);
         }
-        fs::write(data_dir.path().join("FORMAT"), "x").expect("written");
-        assert!(Disk::open(data_dir.path(), run_dir.path()).is_err());
+    }
+
+    #[test]
+    fn each_agent_must_overlap_the_versions_of_the_last_one() {
+        let dir = tempfile::tempdir().expect("a temp dir");
+        let opens = |range: &str| {
+            let versions = range.parse().expect("a range");
+            Disk::open(&dir.path().join("data"), &dir.path().join("run"), versions).is_ok()
+        };
+        let opened = ["3", "4-5", "3-4", "3", "3-4", "4-5", "3"].map(opens);
+        assert_eq!(opened, [true, false, true, true, true, true, false]);
     }
 
     #[test]
     fn concurrent_saves_keep_the_newest_servers() {
         let dir = tempfile::tempdir().expect("a temp dir");
-        let disk = Disk::open(&dir.path().join("data"), &dir.path().join("run")).expect("opened");
+        let disk =
+            Disk::open(&dir.path().join("data"), &dir.path().join("run"), VersionRange::CURRENT).expect("opened");
         let version = AtomicU32::new(1);
         let current = || vec![format!("server-{}", version.fetch_add(1, Ordering::Relaxed))];
         std::thread::scope(|scope| {

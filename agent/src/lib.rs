@@ -115,9 +115,7 @@ pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(),
     let disk = {
         let (data_dir, run_dir) = (config.data_dir.clone(), config.run_dir.clone());
         let versions = config.versions;
-        let open =
-            move || Disk::open(&data_dir, &run_dir).and_then(|disk| disk.check_replicas(versions).map(|()| disk));
-        blocking(open).await?
+        blocking(move || Disk::open(&data_dir, &run_dir, versions)).await?
     };
     let listener = listen(config.listen).await?;
     let name = match &config.name {

@@ -30,7 +30,7 @@ pub struct ServerConfig {
     pub names: Vec<String>,
     /// Join settings, needed on the first start, and to find the other servers when all have moved.
     pub join: Option<JoinConfig>,
-    /// The cluster versions that the server supports; fewer than the binary's if it emulates an older one.
+    /// The cluster versions that the server supports.
     pub versions: VersionRange,
     /// A file with unlock keys, one per line. If the data directory needs another, the server waits for it.
     pub unlock_key_file: Option<PathBuf>,

@@ -63,7 +63,7 @@ impl EnrollmentService {
             id: self.generate_id(record.role),
         };
         let mut reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
-        let policy = cluster.key_policy().filter(|_| subject.role == Role::Server);
+        let policy = (subject.role == Role::Server).then(|| cluster.key_policy());
         reply.key_policy = policy.map(|policy| KeyPolicy {
             generation: policy.generation,
             unlock_key: policy.unlock_key.map(|key| key.as_str().to_string()),

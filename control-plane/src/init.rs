@@ -102,9 +102,7 @@ pub fn init(config: &InitConfig, env: &dyn Env) -> Result<InitReport, ApiError> 
     let valid = bootstrap.cluster.validate();
     valid.map_err(|violations| violations.into_error("cluster settings"))?;
     let keys = Keyring::open(&config.data_dir, &[])?;
-    if let Some(policy) = bootstrap.cluster.key_policy() {
-        keys.initialize(&policy)?;
-    }
+    keys.initialize(&bootstrap.cluster.key_policy())?;
     write_bootstrap(&keys, &config.data_dir, &bootstrap)?;
     server.save(&dir)?;
     Ok(InitReport {

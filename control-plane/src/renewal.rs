@@ -128,7 +128,5 @@ async fn renew_when_due(
 
 fn covers_hosts(credentials: &Credentials, hosts: &[String]) -> bool {
     let names = credentials.identity().names().unwrap_or_default();
-    // A certificate from an earlier release lacks the address by which pods reach the server.
-    let api_address = gantry_model::cluster_network::API_ADDRESS.to_string();
-    hosts.iter().chain([&api_address]).all(|host| names.contains(host))
+    hosts.iter().all(|host| names.contains(host))
 }

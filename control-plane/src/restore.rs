@@ -9,7 +9,7 @@ use std::{fs, io};
 use futures::future::join_all;
 use gantry_env::{Env, FreshIds, WriteOptions, sync_dir, write_atomic};
 use gantry_model::object::{ClusterRecord, IdentityRecord, Recovery, RecoveryHold, Role, VolumeRecord};
-use gantry_model::version::{Feature, VersionRange};
+use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ErrorCode, KeyEpoch, ServerId, Timestamp, plural};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Validity};
 use gantry_raft::{Keyring, Options};
@@ -48,7 +48,7 @@ pub async fn restore(
 ) -> Result<Identity, ApiError> {
     let (raft_dir, marker) = (data_dir.join("raft"), data_dir.join(RESTORING_FILE));
     check_unused(data_dir)?;
-    let (cluster, now, id) = (cluster_of(&backup.state, versions)?, env.now(), env.server_id());
+    let (cluster, now, id) = (cluster_of(&backup.state)?, env.now(), env.server_id());
     let issue = |role, id: String, hosts: &[String], lifetime| -> Result<Identity, ApiError> {
         let ca = CertificateAuthority::signer(cluster, role)?;
         Ok(ca.issue_for_hosts(&Subject { role, id }, hosts, Validity::starting(now, lifetime), env)?)
@@ -84,9 +84,7 @@ pub async fn restore(
     ignore_missing(gantry_sys::tree::remove_all(&raft_dir)).map_err(|error| failed(&raft_dir, &error))?;
     ignore_missing(fs::remove_file(data_dir.join("keys"))).map_err(|error| failed(data_dir, &error))?;
     let keys = Keyring::open(data_dir, &[])?;
-    if let Some(policy) = state.cluster().and_then(ClusterRecord::key_policy) {
-        keys.rotate(&policy)?;
-    }
+    keys.rotate(&cluster_of(&state)?.key_policy())?;
     let options = Options {
         versions,
         keys: keys.clone(),
@@ -150,7 +148,7 @@ pub(crate) async fn force_new_cluster(
 
 async fn drop_other_members(options: &Options, channels: &Channels, now: Timestamp) -> Result<(), ApiError> {
     let history = gantry_raft::read_history(options).await?;
-    let cluster = cluster_of(&history.state, options.versions)?.clone();
+    let cluster = cluster_of(&history.state)?.clone();
     if history.state.is_revoked(&options.id.to_string()) {
         return Err(gantry_rpc::status::revoked(Role::Server, &options.id.to_string()));
     }
@@ -184,8 +182,7 @@ async fn drop_other_members(options: &Options, channels: &Channels, now: Timesta
     Ok(())
 }
 
-fn cluster_of(state: &State, versions: VersionRange) -> Result<&ClusterRecord, ApiError> {
-    versions.check_feature("recovery", Feature::Backups)?;
+fn cluster_of(state: &State) -> Result<&ClusterRecord, ApiError> {
     state.cluster().ok_or_else(|| {
         ApiError::new(ErrorCode::NotFound, "this server", "has no state of a cluster")
             .hint("use another server, or `gantry cluster restore`")
@@ -234,14 +231,6 @@ fn takeover(
         transaction.ops.push(warning(message));
     }
     transaction.ops.extend(gantry_leader::suspend_moves(state, now));
-    if !state.supports(Feature::Backups) {
-        cluster.config.version = Feature::Backups.since();
-        let message = format!(
-            "raised the cluster version to {} for the recovery",
-            cluster.config.version
-        );
-        transaction.ops.push(warning(message));
-    }
     // Nodes may be sending on either link, so none may be rekeyed until all have acknowledged this epoch.
     cluster.tunnels.epoch = KeyEpoch {
         number: cluster.tunnels.epoch.number + EPOCH_GAP,

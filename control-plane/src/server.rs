@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use gantry_env::{Env, System};
-use gantry_model::version::Feature;
 use gantry_model::{ApiError, ErrorCode, ServerId};
 use gantry_pki::Identity;
 use gantry_proto::api::access_server::AccessServer;
@@ -22,7 +21,7 @@ use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::api::usage_server::UsageServer;
 use gantry_proto::internal::raft_server::RaftServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
-use gantry_raft::{Keyring, Options, Replicated};
+use gantry_raft::{Keyring, OpenError, Options, Replicated};
 use gantry_rpc::{AgentRuntime, Channels, Credentials, ENROLL_BYTES_MAX, ServeOptions, WithLimits, systemd};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_exiting_process;
@@ -55,8 +54,13 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     // An upgrade stops the server, but not the caller.
     let shutdown = shutdown.child_token();
     let env: Arc<dyn Env> = Arc::new(System);
-    gantry_pki::ensure_private_dir(&config.data_dir)?;
     let raft_dir = config.data_dir.join("raft");
+    // A path that cannot be read gets a more precise error from the steps below.
+    match gantry_raft::check_version(&raft_dir, config.versions) {
+        Ok(()) | Err(OpenError::Io { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    gantry_pki::ensure_private_dir(&config.data_dir)?;
     if shutdown
         .run_until_cancelled(wait_for_predecessor(&raft_dir))
         .await
@@ -77,8 +81,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         )
         .hint("is another server running? choose another --listen")
     })?;
-    let has_run =
-        Identity::exists(&identity_dir(&config.data_dir)) && read_bootstrap(&keys, &config.data_dir)?.is_none();
+    let has_run = has_run(&config, &keys)?;
     // Enrollment may block for minutes until the cluster is reachable.
     let Some(identity) = shutdown.run_until_cancelled(identity(&config, &keys)).await else {
         return Ok(());
@@ -99,12 +102,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     restore::force_new_cluster(&config, &options, &channels, env.now()).await?;
     let peer_builds = Arc::<PeerBuilds>::default();
     let peer_addresses = Arc::<PeerAddresses>::default();
-    let transport = GrpcTransport::new(
-        channels.clone(),
-        config.versions,
-        peer_builds.clone(),
-        peer_addresses.clone(),
-    );
+    let transport = GrpcTransport::new(channels.clone(), peer_builds.clone(), peer_addresses.clone());
     let raft = Replicated::open(options, Arc::new(transport)).await?;
     let context = Arc::new(Context {
         server,
@@ -267,6 +265,20 @@ fn manifests(context: &Arc<Context>, kubernetes: axum::Router, config: &ServerCo
     ManifestsService::new(api, config.manifest_trial.as_deref())
 }
 
+/// Returns whether the server has an identity and no cluster left to bootstrap. Fails if that cluster has an unsupported version,
+/// which the Raft directory does not record before the first start.
+fn has_run(config: &ServerConfig, keys: &Keyring) -> Result<bool, ApiError> {
+    if !Identity::exists(&identity_dir(&config.data_dir)) {
+        return Ok(false);
+    }
+    let Some(bootstrap) = read_bootstrap(keys, &config.data_dir)? else {
+        return Ok(true);
+    };
+    let object = format!("data directory {}", config.data_dir.display());
+    config.versions.check_stored(object, bootstrap.cluster.config.version)?;
+    Ok(false)
+}
+
 /// Loads the identity from disk, or enrolls with the join token.
 async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, ApiError> {
     if Identity::exists(&identity_dir(&config.data_dir)) {
@@ -280,9 +292,7 @@ async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, 
     })?;
     let enrolling = join::enroll(join, &config.advertise);
     let enrolled = systemd::supervised("joining the cluster", || async {}, enrolling).await?;
-    if let Some(policy) = &enrolled.key_policy
-        && config.versions.supports(Feature::EncryptionAtRest)
-    {
+    if let Some(policy) = &enrolled.key_policy {
         keyring.initialize(policy)?;
     }
     keys::save_identity(keyring, &config.data_dir, &enrolled.identity)?;

@@ -75,15 +75,6 @@ impl Cluster {
         Self::launch(lab, shape, options, binary())
     }
 
-    /// Starts a cluster that runs another binary.
-    ///
-    /// # Panics
-    /// Panics if it does not become ready.
-    #[must_use]
-    pub fn start_from(binary: &str, shape: ClusterSpec) -> Self {
-        Self::launch(Lab::up(shape.servers + shape.agents), shape, &[], binary.to_string())
-    }
-
     /// Selects the binary for later commands, servers and agents.
     pub fn use_binary(&self, binary: &str) {
         self.binary.replace(binary.to_string());

@@ -231,7 +231,7 @@ async fn wait_for_static_address(context: &EngineContext, joined: &NetworkMember
         let reason = format!("no server has granted address {address}");
         Err(
             ApiError::new(ErrorCode::Unavailable, format!("network {}", joined.network), reason)
-                .hint("try again; static addresses need cluster version 2"),
+                .hint("check that the node can reach the servers, and try again"),
         )
     })
 }

@@ -50,7 +50,8 @@ impl Fixture {
         let shared = Arc::new(Shared {
             drivers: self.machine.drivers(),
             outbox: StatusOutbox::default(),
-            disk: Disk::open(self.data.path(), self.run.path()).expect("the previous agent has exited"),
+            disk: Disk::open(self.data.path(), self.run.path(), Default::default())
+                .expect("the previous agent has exited"),
             clock: Clock::new(Arc::new(System)),
             cluster_view: Default::default(),
             ingress: Default::default(),

@@ -66,15 +66,6 @@ pub(super) async fn prepare_container(
     item: &ReplicaAssignment,
     target: &Container,
 ) -> Result<LaunchSpec, PrepareError> {
-    let (required, supported) = (item.required_version, shared.versions);
-    if required > supported.max {
-        return Err(PrepareError::Failed(Failure {
-            reason: format!(
-                "its spec requires cluster version {required}, but the agent supports {supported}: upgrade the agent"
-            ),
-            retryable: false,
-        }));
-    }
     await_deleted_predecessor(shared, item).await;
     let id = item.spec.template.container_id(item.id, &target.name);
     // The first container goes by the name of the replica.

@@ -70,7 +70,6 @@ pub(crate) fn replica(slot: u32) -> ReplicaAssignment {
         address: Ipv4Addr::new(10, 128, 0, u8::try_from(slot + 1).expect("small")),
         desired: Desired::Run,
         spec: Arc::new(spec()),
-        required_version: Default::default(),
         stop_timeout: None,
         pod: None,
     }

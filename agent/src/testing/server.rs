@@ -20,7 +20,7 @@ use gantry_proto::internal::{
     LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem,
     SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
 };
-use gantry_rpc::{Credentials, WithLimits, status};
+use gantry_rpc::{Credentials, WithLimits};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -99,8 +99,6 @@ pub(crate) struct State {
     pub(crate) sessions: u32,
     /// All messages from agents, each with its session number.
     pub(crate) received: Vec<(u32, agent_message::Message)>,
-    /// If set, sessions are redirected to this leader.
-    pub(crate) leader: Option<String>,
     /// If set, sessions are declared to be relayed to this leader.
     pub(crate) relays_to: Option<String>,
     /// The agents returned as holders of any image.
@@ -234,9 +232,6 @@ impl Session for Server {
 
     async fn open(&self, request: Request<Streaming<AgentMessage>>) -> Result<Response<Self::OpenStream>, Status> {
         gantry_rpc::require(&request, &[Role::Agent])?;
-        if let Some(leader) = &self.state().leader {
-            return Err(status::not_leader(Some(leader)));
-        }
         let (sender, stream) = mpsc::channel(256);
         let relays_to = self.state().relays_to.clone();
         let welcome = Welcome {

@@ -328,7 +328,6 @@ async fn removed_node_runs_pre_stop_hooks_within_the_grace_period_and_signals_si
     template.init_containers[1].spec.stop_grace_period = Some(DurationMs::secs(10));
     template.first_mut().hooks.pre_stop = vec![Hook::Sleep(DurationMs::secs(60))];
     template.first_mut().spec.stop_grace_period = Some(DurationMs(50));
-    item.required_version = item.spec.required_version();
     initialize(&fixture, item, migrate).await;
 
     // Keeps the containers for inspection.

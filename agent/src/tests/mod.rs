@@ -3,6 +3,7 @@
 
 mod auxiliary;
 mod core;
+mod golden;
 mod harness;
 mod leases;
 mod names;
@@ -11,4 +12,3 @@ mod probes;
 mod real;
 mod session;
 mod standalone;
-mod versions;

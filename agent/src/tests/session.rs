@@ -125,20 +125,6 @@ async fn lost_session_is_reopened_and_all_statuses_are_resent() {
 }
 
 #[tokio::test]
-async fn leader_redirect_is_followed() {
-    let cluster = Cluster::new();
-    let (follower, leader) = (cluster.server().await, cluster.server().await);
-    follower.state().leader = Some(leader.address.to_string());
-    leader.state().first = first(vec![item(1)]);
-    let fixture = Fixture::new();
-    let agent = fixture.start_in(&cluster, vec![follower.address.to_string()]);
-    until("a session with the leader", || leader.state().sessions == 1).await;
-    until("its set is acknowledged", || leader.is_acknowledged()).await;
-    assert_eq!(follower.state().sessions, 0);
-    agent.stop().await;
-}
-
-#[tokio::test]
 async fn relayed_session_moves_to_a_reachable_leader() {
     let cluster = Cluster::new();
     let (follower, leader) = (cluster.server().await, cluster.server().await);

@@ -38,7 +38,7 @@ pub struct Backup {
 impl Backup {
     /// Returns the unencrypted file. Blocking.
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
-        let version = self.state.cluster_version().unwrap_or_default();
+        let version = self.state.cluster_version().unwrap_or(ClusterVersion::LATEST);
         let prefix = [MAGIC.as_slice(), version.0.to_le_bytes().as_slice()].concat();
         let mut writer = BufWriter::with_capacity(BUFFER_BYTES, zstd::Encoder::new(prefix, COMPRESSION_LEVEL)?);
         rmp_serde::encode::write_named(&mut writer, self).map_err(io::Error::other)?;
@@ -47,12 +47,12 @@ impl Backup {
         Ok(file)
     }
 
-    /// Verifies and decodes an unencrypted file. Blocking.
+    /// Verifies and decodes an unencrypted file, which errors call `object`. Blocking.
     ///
     /// # Errors
     /// Fails if the file is not an intact backup, or its cluster version is not among `versions`.
-    pub fn decode(file: &[u8], versions: VersionRange) -> Result<Self, ApiError> {
-        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, "backup", reason);
+    pub fn decode(object: &str, file: &[u8], versions: VersionRange) -> Result<Self, ApiError> {
+        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, object, reason);
         if !file.starts_with(MAGIC) {
             return Err(invalid("is not a backup of a cluster").hint("create one with `gantry cluster backup FILE`"));
         }
@@ -60,7 +60,7 @@ impl Backup {
         let intact = intact.filter(|(content, sum)| Sha256::digest(content).as_slice() == sum.as_slice());
         let parts = intact.and_then(|(content, _)| content.get(MAGIC.len()..)?.split_first_chunk::<4>());
         let (version, compressed) = parts.ok_or_else(|| invalid("is corrupt or truncated").hint("use another copy"))?;
-        versions.check_cluster("backup", ClusterVersion(u32::from_le_bytes(*version)))?;
+        versions.check_stored(object, ClusterVersion(u32::from_le_bytes(*version)))?;
         let content =
             zstd::decode_all(compressed).map_err(|error| invalid(&format!("failed to decompress: {error}")))?;
         rmp_serde::from_slice(&content).map_err(|error| invalid(&format!("failed to decode: {error}")))
@@ -80,7 +80,7 @@ mod tests {
             state: State::default(),
         };
         let file = backup.encode().expect("encoded");
-        let decode = |file: &[u8]| Backup::decode(file, VersionRange::CURRENT);
+        let decode = |file: &[u8]| Backup::decode("backup", file, VersionRange::CURRENT);
         assert_eq!(decode(&file).expect("decoded").servers, backup.servers);
         for position in 0..file.len() {
             let mut changed = file.clone();
@@ -88,6 +88,8 @@ mod tests {
             assert!(decode(&changed).is_err(), "byte {position} changed");
             assert!(decode(&file[..position]).is_err(), "cut at {position}");
         }
-        assert!(Backup::decode(&file, VersionRange::up_to(ClusterVersion(9))).is_err());
+        let next = ClusterVersion::LATEST.next();
+        let error = Backup::decode("backup", &file, VersionRange { min: next, max: next }).expect_err("too old");
+        assert!(error.hint.contains("no migration"), "{error}");
     }
 }

@@ -8,7 +8,6 @@ mod file;
 mod schedule;
 
 use gantry_leader::admission::{Decision, unchanged};
-use gantry_model::version::Feature;
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_state::{Key, Op, State, Transaction};
 use tokio::sync::Semaphore;
@@ -71,7 +70,7 @@ pub(crate) async fn take(context: &Context, protection: Protection) -> Result<Ta
     })
 }
 
-/// Records that a backup was stored, if the cluster version has the field.
+/// Records that a backup was stored.
 ///
 /// # Errors
 /// Fails if the write fails.
@@ -80,9 +79,8 @@ pub(crate) async fn record(context: &Context, taken_at: Timestamp) -> Result<(),
         let now = context.env.now();
         let mut cluster = context.cluster(state)?.clone();
         cluster.last_backup_at = Some(taken_at.min(now));
-        let ops = Vec::from_iter(state.supports(Feature::Backups).then(|| Op::put(cluster)));
         Ok(Decision {
-            transaction: Transaction::new(now, ops).requiring(unchanged(state, Key::Cluster)),
+            transaction: Transaction::new(now, vec![Op::put(cluster)]).requiring(unchanged(state, Key::Cluster)),
             changes: Vec::new(),
         })
     };

@@ -42,7 +42,6 @@ impl KeysService {
         let members = self.context.raft.members();
         let servers = join_all(members.servers.iter().map(|member| self.keys_of(member))).await;
         Ok(ListServerKeysReply {
-            encrypted: cluster.key_policy().is_some(),
             generation: cluster.keys.data_key_generation,
             has_unlock_key: cluster.keys.unlock_key.is_some(),
             servers,

@@ -302,8 +302,6 @@ async fn open(context: &Context, state: &State, (replica, container): Source<'_>
         replica: replica.id.to_string(),
         container: container.to_string(),
         services: Vec::new(),
-        // An older agent rejects the field.
-        sources_max: 0,
         ..request.clone()
     };
     let node = node_of(state, replica).map_err(|problem| {

@@ -209,7 +209,7 @@ async fn add(context: &Context, request: &ChangeServerRequest) -> Result<(), Api
     }
     let versions = VersionRange::from_proto(request.cluster_versions)?;
     let state = context.raft.linearizable().await?;
-    versions.check_cluster("cluster", context.cluster(&state)?.config.version)?;
+    versions.check_cluster(context.cluster(&state)?.config.version)?;
     if let Some(hold) = state.recovery_hold() {
         let reason = format!("accepts no server until its recovery is complete: {}", hold.reason);
         return Err(ApiError::new(ErrorCode::Conflict, "cluster", reason));

@@ -1,7 +1,6 @@
 //! Node updates and removal.
 
 use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
-use gantry_model::version::Feature;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
@@ -24,8 +23,6 @@ pub async fn update(context: &Context, request: &UpdateNodeRequest) -> Result<No
             let node = find::node(state, &request.node)?;
             let mut edited = node.clone();
             edit(&mut edited, request)?;
-            // A cluster that cannot move volumes keeps them anyway, and its older servers cannot read the field.
-            edited.keeps_volumes &= state.supports(Feature::VolumeMoves);
             let unchanged = edited == *node;
             let ops = if unchanged {
                 Vec::new()

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
-use gantry_model::version::{ClusterVersion, Feature};
+use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
@@ -30,7 +30,7 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
             version::check_change(state, servers, cluster.config.version, *target)?;
             cluster.config.version = *target;
         }
-        edit_timing(&mut cluster.config, state, request)?;
+        edit_timing(&mut cluster.config, request)?;
         edit(&mut cluster.config, request)
     };
     let changed = change(context, edit_record).await?;
@@ -78,7 +78,7 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
 /// A lease that was granted cannot be taken back, so a mistyped one would delay every failover for its whole length.
 const LEASE_MAX: DurationMs = DurationMs::secs(3600);
 
-fn edit_timing(config: &mut ClusterConfig, state: &State, request: &UpdateClusterRequest) -> Result<(), ApiError> {
+fn edit_timing(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<(), ApiError> {
     let before = (config.heartbeat, config.lease, config.election_timeout());
     let (heartbeat, lease, election_timeout) = (
         request.heartbeat_ms.map_or(before.0, DurationMs),
@@ -87,12 +87,6 @@ fn edit_timing(config: &mut ClusterConfig, state: &State, request: &UpdateCluste
     );
     if (heartbeat, lease, election_timeout) == before {
         return Ok(());
-    }
-    // An older leader would keep sessions whose agents count with the previous lease.
-    if !state.supports(Feature::Timing) {
-        let (feature, since) = (Feature::Timing, Feature::Timing.since());
-        let hint = format!("upgrade all servers, then run `gantry cluster update --cluster-version {since}`");
-        return Err(invalid(format!("{feature} requires cluster version {since}")).hint(hint));
     }
     if lease > LEASE_MAX.max(before.1) {
         return Err(invalid(format!("the lease must be at most {LEASE_MAX}")));

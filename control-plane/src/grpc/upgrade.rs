@@ -113,8 +113,9 @@ impl UpgradeService {
     async fn start(&self, mut input: Streaming<StartUpgradeRequest>) -> Result<Empty, ApiError> {
         let mut options = gantry_upgrade::first_message(&mut input).await?;
         let peer = self.peer(&options.member)?;
-        let version = self.context.raft.linearizable().await?.cluster_version();
-        options.cluster_version = version.unwrap_or_default().0;
+        let state = self.context.raft.linearizable().await?;
+        options.cluster_version = self.context.cluster(&state)?.config.version.0;
+        drop(state);
         let from_server = std::mem::take(&mut options.from_server);
         if from_server && (peer.is_none() || self.upgrader.digest().await?.to_string() != options.digest) {
             let object = format!("binary {}", options.digest);

@@ -10,7 +10,7 @@ const NAMED_MAX: usize = 8;
 
 /// Returns the version to which the cluster can be raised now, if there is one.
 pub(super) fn available(state: &State, servers: &[ServerStatus]) -> Option<ClusterVersion> {
-    let next = ClusterVersion(state.cluster_version()?.0.saturating_add(1));
+    let next = state.cluster_version()?.next();
     obstacles(state, servers, next).next().is_none().then_some(next)
 }
 

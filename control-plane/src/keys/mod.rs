@@ -101,7 +101,7 @@ impl LocalKeys {
         let state = self.context.raft.shared_state();
         let generation = state.cluster().map_or(0, |cluster| cluster.keys.ca_generation);
         self.credentials.revocations().announce_ca(generation);
-        let policy = state.cluster().and_then(ClusterRecord::key_policy);
+        let policy = state.cluster().map(ClusterRecord::key_policy);
         policies.send_if_modified(|known| std::mem::replace(known, policy.clone()) != policy);
     }
 

@@ -13,7 +13,7 @@ use gantry_raft::wire::{
     SnapshotMeta, StoredMembership, TransferLeaderError, TransferLeaderRequest, Vote, VoteRequest, VoteResponse,
 };
 
-use super::compression::Compression;
+use super::compression;
 
 /// Maximum total size of the decompressed entries of an append. A leader sends either one proposal, or a batch that is smaller than
 /// the largest proposal.
@@ -72,11 +72,11 @@ fn decode_membership(membership: proto::RaftMembership) -> Result<Membership, De
     Membership::new(configs, servers).map_err(DecodeError::new)
 }
 
-fn encode_entry(entry: &Entry, compression: Compression) -> proto::LogEntry {
+fn encode_entry(entry: &Entry) -> proto::LogEntry {
     let payload = match &entry.payload {
         Payload::Blank => log_entry::Payload::Blank(Empty {}),
         Payload::Membership(membership) => log_entry::Payload::Membership(encode_membership(membership)),
-        Payload::Normal(proposal) => match compression.compress_proposal(proposal) {
+        Payload::Normal(proposal) => match compression::compress_proposal(proposal) {
             Some(compressed) => log_entry::Payload::CompressedTransaction(compressed),
             None => log_entry::Payload::Transaction(Bytes::copy_from_slice(proposal.encoded())),
         },
@@ -87,39 +87,38 @@ fn encode_entry(entry: &Entry, compression: Compression) -> proto::LogEntry {
     }
 }
 
-fn decode_entry(entry: proto::LogEntry, compression: Compression) -> Result<Entry, DecodeError> {
+fn decode_entry(entry: proto::LogEntry) -> Result<Entry, DecodeError> {
     let normal = |bytes: Vec<u8>| Proposal::decode(bytes).map(Payload::Normal).map_err(DecodeError::new);
     let payload = match required("payload", entry.payload)? {
         log_entry::Payload::Blank(_) => Payload::Blank,
         log_entry::Payload::Membership(membership) => Payload::Membership(decode_membership(membership)?),
         log_entry::Payload::Transaction(bytes) => normal(bytes.to_vec())?,
-        log_entry::Payload::CompressedTransaction(bytes) => normal(compression.decompress(&bytes)?)?,
+        log_entry::Payload::CompressedTransaction(bytes) => normal(compression::decompress(&bytes)?)?,
     };
     let log_id = decode_id(required("id", entry.id)?);
     Ok(Entry { log_id, payload })
 }
 
-pub fn encode_append(to: ServerId, request: &AppendRequest, compression: Compression) -> proto::AppendRequest {
+pub fn encode_append(to: ServerId, request: &AppendRequest) -> proto::AppendRequest {
     let entries = request.entries.iter();
     proto::AppendRequest {
         to: to.0,
         vote: encode_vote(&request.vote),
         previous: request.prev_log_id.map(encode_id),
-        entries: entries.map(|entry| encode_entry(entry, compression)).collect(),
+        entries: entries.map(encode_entry).collect(),
         committed: request.leader_commit.map(encode_id),
     }
 }
 
-pub fn decode_append(request: proto::AppendRequest, compression: Compression) -> Result<AppendRequest, DecodeError> {
+pub fn decode_append(request: proto::AppendRequest) -> Result<AppendRequest, DecodeError> {
     let sizes = request.entries.iter().map(|entry| match &entry.payload {
-        Some(log_entry::Payload::CompressedTransaction(bytes)) => Compression::original_size(bytes),
+        Some(log_entry::Payload::CompressedTransaction(bytes)) => compression::original_size(bytes),
         _ => 0,
     });
     if sizes.fold(0, u64::saturating_add) > DECOMPRESSED_BYTES_MAX {
         return Err(DecodeError::new("the compressed entries are too large in total"));
     }
-    let entries = request.entries.into_iter();
-    let entries = entries.map(|entry| decode_entry(entry, compression));
+    let entries = request.entries.into_iter().map(decode_entry);
     Ok(AppendRequest {
         vote: decode_vote(request.vote)?,
         prev_log_id: request.previous.map(decode_id),
@@ -258,25 +257,24 @@ pub fn decode_header(first: Option<proto::SnapshotFrame>) -> Result<(ServerId, S
     Ok((ServerId(header.to), decoded))
 }
 
-pub fn encode_chunk(chunk: Vec<u8>, compression: Compression) -> proto::SnapshotFrame {
-    let frame = match compression.compress(&chunk) {
+pub fn encode_chunk(chunk: Vec<u8>) -> proto::SnapshotFrame {
+    let frame = match compression::compress_chunk(&chunk) {
         Some(compressed) => snapshot_frame::Frame::CompressedChunk(compressed),
         None => snapshot_frame::Frame::Chunk(chunk.into()),
     };
     proto::SnapshotFrame { frame: Some(frame) }
 }
 
-pub fn decode_chunk(frame: proto::SnapshotFrame, compression: Compression) -> Result<Vec<u8>, DecodeError> {
+pub fn decode_chunk(frame: proto::SnapshotFrame) -> Result<Vec<u8>, DecodeError> {
     match required("frame", frame.frame)? {
         snapshot_frame::Frame::Header(_) => Err(DecodeError::new("a snapshot has only one header")),
         snapshot_frame::Frame::Chunk(chunk) => Ok(chunk.into()),
-        snapshot_frame::Frame::CompressedChunk(chunk) => compression.decompress(&chunk),
+        snapshot_frame::Frame::CompressedChunk(chunk) => compression::decompress(&chunk),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::version::VersionRange;
 
     use super::*;
 
@@ -304,19 +302,14 @@ mod tests {
         assert_eq!((to, decoded.vote, decoded.bytes), (ServerId(4), header.vote, 4096));
         assert_eq!(decoded.meta, header.meta);
 
-        let compression = Compression::of(VersionRange::CURRENT);
         for chunk in [vec![1; 10], vec![1; 4096]] {
-            assert_eq!(
-                decode_chunk(encode_chunk(chunk.clone(), compression), compression),
-                Ok(chunk)
-            );
+            assert_eq!(decode_chunk(encode_chunk(chunk.clone())), Ok(chunk));
         }
     }
 
     #[test]
     fn an_append_that_expands_beyond_the_limit_is_rejected() {
-        let compression = Compression::of(VersionRange::CURRENT);
-        let compressed = compression.compress(&vec![0; PROPOSAL_BYTES_MAX]).unwrap();
+        let compressed = compression::compress_chunk(&vec![0; PROPOSAL_BYTES_MAX]).unwrap();
         let entry = proto::LogEntry {
             id: Some(encode_id(LogId::new_term_index(1, 1))),
             payload: Some(log_entry::Payload::CompressedTransaction(compressed)),
@@ -327,7 +320,7 @@ mod tests {
                 entries: vec![entry.clone(); count],
                 ..proto::AppendRequest::default()
             };
-            decode_append(request, compression).is_err_and(|error| error.reason.contains("in total"))
+            decode_append(request).is_err_and(|error| error.reason.contains("in total"))
         };
         assert_eq!([1, 3].map(is_too_large), [false, true]);
     }

@@ -19,7 +19,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::compression::Compression;
 use super::{consensus, forwarding};
 use crate::context::{Build, Context};
 
@@ -60,10 +59,6 @@ impl RaftService {
         });
     }
 
-    fn compression(&self) -> Compression {
-        Compression::of(self.context.raft.versions())
-    }
-
     async fn handle(&self, to: u64, request: wire::Request) -> Result<wire::Response, Status> {
         let handled = self.context.raft.handle(ServerId(to), request).await;
         handled.map_err(rejected)
@@ -100,7 +95,7 @@ impl Raft for RaftService {
     async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendReply>, Status> {
         self.watch_leader(&request);
         let to = request.get_ref().to;
-        let request = consensus::decode_append(request.into_inner(), self.compression()).map_err(malformed)?;
+        let request = consensus::decode_append(request.into_inner()).map_err(malformed)?;
         let wire::Response::Append(response) = self.handle(to, wire::Request::Append(request)).await? else {
             return Err(mismatched());
         };
@@ -197,10 +192,10 @@ impl Raft for RaftService {
     ) -> Result<Response<InstallSnapshotReply>, Status> {
         let mut incoming = request.into_inner();
         let (to, header) = consensus::decode_header(incoming.message().await?).map_err(malformed)?;
-        let (compression, (sender, chunks)) = (self.compression(), mpsc::channel(CHUNKS_AHEAD));
+        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let pump = async move {
             while let Some(frame) = incoming.message().await? {
-                let chunk = consensus::decode_chunk(frame, compression).map_err(malformed)?;
+                let chunk = consensus::decode_chunk(frame).map_err(malformed)?;
                 if sender.send(chunk).await.is_err() {
                     break;
                 }

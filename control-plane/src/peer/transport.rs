@@ -20,7 +20,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::compression::Compression;
 use super::{consensus, forwarding};
 use crate::context::{Build, PeerAddresses, PeerBuilds};
 
@@ -36,23 +35,16 @@ const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
 #[derive(Clone)]
 pub struct GrpcTransport {
     channels: Channels,
-    versions: VersionRange,
     peers: Arc<PeerBuilds>,
     addresses: Arc<PeerAddresses>,
 }
 
 impl GrpcTransport {
-    /// Creates a transport for a server with these versions. It records what the other servers run in `peers`.
+    /// Creates a transport, which records what the other servers run in `peers`.
     #[must_use]
-    pub const fn new(
-        channels: Channels,
-        versions: VersionRange,
-        peers: Arc<PeerBuilds>,
-        addresses: Arc<PeerAddresses>,
-    ) -> Self {
+    pub const fn new(channels: Channels, peers: Arc<PeerBuilds>, addresses: Arc<PeerAddresses>) -> Self {
         Self {
             channels,
-            versions,
             peers,
             addresses,
         }
@@ -66,15 +58,11 @@ impl GrpcTransport {
             .max_encoding_message_size(limit)
     }
 
-    fn compression(&self, peer: &Peer) -> Compression {
-        Compression::between(self.versions, self.peers.get(peer.id).map(|build| build.versions))
-    }
-
     async fn send(&self, peer: &Peer, request: Request, timeout: Duration) -> Result<Response, TransportError> {
         let (mut client, to) = (self.client(peer), peer.id);
         Ok(match request {
             Request::Append(request) => {
-                let request = consensus::encode_append(to, &request, self.compression(peer));
+                let request = consensus::encode_append(to, &request);
                 let reply = received(client.append(within(timeout, request)).await);
                 // After a failure, the server may come back with another release.
                 let reply = reply.inspect_err(|_| self.peers.set(to, None))?;
@@ -183,8 +171,7 @@ impl Transport for GrpcTransport {
         header: SnapshotHeader,
         chunks: mpsc::Receiver<Vec<u8>>,
     ) -> BoxFuture<'a, Result<Vote, TransportError>> {
-        let compression = self.compression(peer);
-        let chunks = ReceiverStream::new(chunks).map(move |chunk| consensus::encode_chunk(chunk, compression));
+        let chunks = ReceiverStream::new(chunks).map(consensus::encode_chunk);
         let frames = tokio_stream::once(consensus::encode_header(peer.id, &header)).chain(chunks);
         async move {
             let request = within(SNAPSHOT_DEADLINE, frames);

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
 use futures::future::BoxFuture;
-use gantry_model::version::Feature;
 use gantry_model::{ImageReference, NodeId};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
@@ -25,7 +24,7 @@ use gantry_proto::internal::{
     PingRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server,
     session_server,
 };
-use gantry_rpc::status::{from_error, unreachable_servers};
+use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -65,8 +64,7 @@ impl SessionService {
             source: source.ok_or_else(|| Status::internal("the request has no source address"))?,
             is_relayed: false,
         };
-        let unreachable = unreachable_servers(&request).unwrap_or_default();
-        self.0.open(origin, &unreachable, request.into_inner()).await
+        self.0.open(origin, request.into_inner()).await
     }
 }
 
@@ -107,16 +105,13 @@ impl RelayService {
     }
 
     async fn open_session(self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
-        let versions = self.0.context.raft.versions();
-        let supported = versions.check_feature("this server", Feature::RelayedSessions);
-        supported.map_err(|problem| from_error(&problem))?;
         let (mut parts, body) = request.into_parts();
         let (Some(origin), Some(node)) = (Origin::relayed(&parts.headers), parts.headers.remove(NODE_HEADER)) else {
             return Err(Status::invalid_argument(
                 "a relayed session must name its node and source address",
             ));
         };
-        let opened = self.0.open(origin, &[], body).await;
+        let opened = self.0.open(origin, body).await;
         let mut response = opened.unwrap_or_else(Status::into_http);
         response.headers_mut().insert(NODE_HEADER, node);
         Ok(response)

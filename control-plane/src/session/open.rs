@@ -1,4 +1,4 @@
-//! Opens a session: the leader admits the node, and a follower relays or redirects its agent.
+//! Opens a session: the leader admits the node, and a follower relays the session to the leader.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::hello::parse_node_info;
-use super::relay::{Accepted, Origin, RETRY_DELAY, Relay, may_relay};
+use super::relay::{Accepted, Origin, RETRY_DELAY, Relay};
 use super::stream::{Incoming, response};
 use super::task::{self, Admitted};
 use super::udp_heartbeat::UdpHeartbeats;
@@ -36,14 +36,6 @@ pub(super) struct SessionOpener {
     pub relay: Relay,
 }
 
-/// How a follower treats a request.
-enum FollowerPolicy<'a> {
-    /// Relays the hello, which is given as a gRPC frame.
-    Relay(Origin, &'a Bytes),
-    /// Names the leader, unless it is one of these servers, which the agent could not reach.
-    Redirect(&'a [String]),
-}
-
 /// Where a session is served.
 enum Destination {
     Local(Arc<TermHandle>),
@@ -52,20 +44,15 @@ enum Destination {
 }
 
 impl SessionOpener {
-    /// Opens a session. `unreachable` lists the servers that the agent could not reach.
-    pub async fn open(&self, origin: Origin, unreachable: &[String], body: Body) -> Result<Response<Body>, Status> {
+    /// Opens a session.
+    pub async fn open(&self, origin: Origin, body: Body) -> Result<Response<Body>, Status> {
         let mut incoming = Incoming::new(body);
         let first = read_hello(origin.node, &mut incoming).await;
         let (frame, hello) = first.map_err(|problem| from_error(&problem))?;
         // A digest of another size, for example from another version, is treated as absent.
         let (digest, revocations_seen) = (AssignmentDigest::from_words(&hello.digest), hello.revocations_seen);
         let node_info = parse_node_info(origin.node, hello);
-        let is_relayable = |node_info: &NodeInfo| may_relay(&self.context.raft.state(), &node_info.facts);
-        let policy = match !origin.is_relayed && node_info.as_ref().is_ok_and(is_relayable) {
-            true => FollowerPolicy::Relay(origin, &frame),
-            false => FollowerPolicy::Redirect(unreachable),
-        };
-        let term = match self.find_leader(&policy).await? {
+        let term = match self.find_leader(origin, &frame).await? {
             Destination::Local(term) => term,
             Destination::Relayed(term, accepted) => return Ok(accepted.forward(&self.context, term, incoming)),
         };
@@ -82,7 +69,7 @@ impl SessionOpener {
 
     /// Waits for a usable leader, which finds it sooner than retries by the agent would. This server may be the one that is cut off,
     /// so it leaves the agent half of its lease to try another.
-    async fn find_leader(&self, policy: &FollowerPolicy<'_>) -> Result<Destination, Status> {
+    async fn find_leader(&self, origin: Origin, hello: &Bytes) -> Result<Destination, Status> {
         let context = &self.context;
         let (mut started, mut leadership) = (context.term_started.subscribe(), context.raft.leadership());
         let deadline = context.env.monotonic() + DurationMs(context.timing().lease.0 / 2).min(ELECTION_MAX);
@@ -95,8 +82,8 @@ impl SessionOpener {
             let outcome = tokio::select! {
                 biased;
                 Ok(()) = started.changed() => None,
-                changed = leadership.changed() => changed.is_err().then(|| Err(not_leader(None))),
-                outcome = self.follow(policy, now.term, leader.as_ref(), deadline) => Some(outcome),
+                changed = leadership.changed() => changed.is_err().then(|| Err(not_leader())),
+                outcome = self.follow(origin, hello, now.term, leader.as_ref(), deadline) => Some(outcome),
             };
             if let Some(outcome) = outcome {
                 return outcome;
@@ -104,38 +91,31 @@ impl SessionOpener {
         }
     }
 
-    /// Handles a request for as long as the leadership stays the same.
+    /// Handles a request for as long as the leadership stays the same. `hello` is a gRPC frame.
     async fn follow(
         &self,
-        policy: &FollowerPolicy<'_>,
+        origin: Origin,
+        hello: &Bytes,
         term: u64,
         leader: Option<&Leader>,
         deadline: DurationMs,
     ) -> Result<Destination, Status> {
         loop {
-            match (policy, leader) {
-                (FollowerPolicy::Relay(origin, hello), Some(leader)) => {
-                    if let Some(accepted) = self
-                        .relay
-                        .open(&self.context, leader, *origin, Bytes::clone(hello))
-                        .await
-                    {
-                        return Ok(Destination::Relayed(term, Box::new(accepted)));
-                    }
-                }
-                (FollowerPolicy::Redirect(unreachable), Some(leader)) if !unreachable.contains(&leader.address) => {
+            if let Some(leader) = leader {
+                // A session is never relayed twice.
+                if origin.is_relayed {
                     break;
                 }
-                (FollowerPolicy::Relay(..) | FollowerPolicy::Redirect(_), _) => {}
+                if let Some(accepted) = self.relay.open(&self.context, leader, origin, hello.clone()).await {
+                    return Ok(Destination::Relayed(term, Box::new(accepted)));
+                }
             }
             if self.context.env.monotonic() >= deadline {
                 break;
             }
             tokio::time::sleep(RETRY_DELAY.to_std()).await;
         }
-        // An agent that may be relayed tries the other followers first, since it may have no route to the leader.
-        let named = leader.filter(|_| matches!(policy, FollowerPolicy::Redirect(_)));
-        Err(not_leader(named.map(|leader| leader.address.as_str())))
+        Err(not_leader())
     }
 
     /// Checks that the machine may use the node's identity, and registers the node.
@@ -168,7 +148,7 @@ impl SessionOpener {
         let revision = registered.map_err(|problem| from_error(&problem))?;
         match term.wait_for_revision(revision).await {
             true => Ok(node_info),
-            false => Err(not_leader(None)),
+            false => Err(not_leader()),
         }
     }
 }

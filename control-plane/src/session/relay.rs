@@ -8,12 +8,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt, stream};
-use gantry_model::object::NodeFacts;
-use gantry_model::version::Feature;
 use gantry_model::{DurationMs, NodeId};
 use gantry_raft::Leader;
 use gantry_rpc::Remote;
-use gantry_state::State;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, TE};
 use hyper::{Method, Request, Response, Uri};
 use tokio::sync::oneshot;
@@ -38,11 +35,6 @@ const CONNECTIONS: usize = 4;
 
 /// After the leader could not be reached, no session tries again for this long.
 pub(super) const RETRY_DELAY: DurationMs = DurationMs(250);
-
-/// Returns whether the session of a node may be relayed. If not, followers redirect its agent, which keeps no standby connection.
-pub(super) fn may_relay(state: &State, facts: &NodeFacts) -> bool {
-    state.supports(Feature::RelayedSessions) && facts.cluster_versions.supports(Feature::RelayedSessions)
-}
 
 /// The authenticated agent of a session.
 #[derive(Debug, Clone, Copy)]

@@ -21,7 +21,7 @@ use gantry_rpc::status::revoked;
 use tokio::sync::{mpsc, watch};
 
 use super::hello::parse_node_info;
-use super::relay::{Origin, may_relay};
+use super::relay::Origin;
 use super::stream::Incoming;
 use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
 use super::{registration, report};
@@ -89,7 +89,6 @@ pub(super) fn spawn(
     // Subscribed before the welcome is built, so that no change is missed.
     let servers = term.servers.subscribe();
     let mut task = SessionTask {
-        may_relay: may_relay(&context.raft.state(), &admitted.node_info.facts),
         context,
         udp_heartbeats,
         term,
@@ -133,8 +132,6 @@ struct SessionTask {
     /// The last inventory of this session.
     inventory: Option<report::ReportedImages>,
     origin: Origin,
-    /// Whether the agent may resume through a follower.
-    may_relay: bool,
     /// The revision of the agent's revocation list.
     revocations_seen: u64,
 }
@@ -323,7 +320,7 @@ impl SessionTask {
         let servers = members.servers.iter().map(|server| server.address.clone()).collect();
         let leader = members.get(self.context.server).map(|own| own.address.clone());
         let followers = members.voters().chain(members.learners());
-        let relays = followers.filter(|server| self.may_relay && server.id != self.context.server);
+        let relays = followers.filter(|server| server.id != self.context.server);
         let relays = relays.map(|server| server.address.clone()).collect();
         let nodes = self.term.leases().node_count().saturating_sub(SPREAD_NODES_MIN);
         server_message::Message::Welcome(Welcome {

@@ -96,6 +96,7 @@ struct Driver {
     usage_task: Option<JoinHandle<()>>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "only one event exists at a time, on the stack")]
 enum Event {
     Feed(Result<Update, FeedError>),
     Reports(Option<Vec<Op>>),

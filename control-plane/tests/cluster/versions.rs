@@ -17,7 +17,11 @@ use crate::servers::{Cluster, Server};
 async fn a_server_that_is_too_old_cannot_join() {
     let mut cluster = Cluster::start(1).await;
     let mut old = Server::new();
-    old.versions = VersionRange::up_to(ClusterVersion::LATEST.previous());
+    let previous = ClusterVersion::LATEST.previous();
+    old.versions = VersionRange {
+        min: previous,
+        max: previous,
+    };
     old.start(Some(JoinConfig {
         servers: vec![cluster.servers[0].address.to_string()],
         token: cluster.report.server_token.clone(),
@@ -33,7 +37,11 @@ async fn a_server_that_is_too_old_cannot_join() {
 async fn a_client_two_versions_ahead_is_told_what_to_run() {
     let cluster = Cluster::start(1).await;
     let call = |ahead: u32| {
-        let versions = VersionRange::up_to(ClusterVersion(ClusterVersion::LATEST.0 + ahead));
+        let max = ClusterVersion(ClusterVersion::LATEST.0 + ahead);
+        let versions = VersionRange {
+            min: max.previous(),
+            max,
+        };
         cluster.pool.call(Idempotency::Idempotent, move |channel| async move {
             let mut request = Request::new(Empty {});
             let header = versions.to_string().parse().expect("a valid header");

@@ -40,11 +40,20 @@ fn main() {
     }
     println!("cargo::rerun-if-changed=build.rs");
     let target = variable("TARGET");
-    let profile = if variable("PROFILE") == "release" { "shim" } else { "shim-dev" };
+    let profile = if variable("PROFILE") == "release" {
+        "shim"
+    } else {
+        "shim-dev"
+    };
     // OUT_DIR is PROFILE/build/PACKAGE-HASH/out. Clippy has another hash than the compiler, but needs the same shim.
     let out = PathBuf::from(variable("OUT_DIR"));
     let dir = out.ancestors().nth(3).unwrap_or(&out).join("shim");
-    let pinned = build(&workspace, &dir, &target, &["--profile", profile, "--locked", "--offline"]);
+    let pinned = build(
+        &workspace,
+        &dir,
+        &target,
+        &["--profile", profile, "--locked", "--offline"],
+    );
     if !pinned && !build(&workspace, &dir, &target, &["--profile", profile]) {
         panic!("failed to build the shim: run `cargo build -p gantry-shim --profile {profile}` for details");
     }

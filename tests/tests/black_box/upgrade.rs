@@ -1,7 +1,7 @@
 //! A rolling upgrade under load loses no request and no write, and restarts no container.
 //!
-//! The previous version is the binary in `GANTRY_PREVIOUS_BIN`, which must support one cluster version less. Without it, the binary
-//! under test emulates version 1. The members are upgraded from it manually, and then again by `gantry cluster upgrade`.
+//! The new release is the binary under test, which emulates the next cluster version. The members are upgraded to it manually, and
+//! then again by `gantry cluster upgrade`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -44,14 +44,13 @@ services:
     deploy: { replicas: 0 }
 "#;
 
-/// Needs version 2 on the node that is upgraded last. An agent that ignored `user` would run the hook as root.
-const HOOKED: &str = r#"
+/// Runs on the node whose agent is upgraded only after the raise.
+const PINNED: &str = r#"
 name: new
 services:
-  hooked:
+  pinned:
     image: busybox:v1
     command: ["sleep", "100000"]
-    post_start: [{ command: ["true"], user: "65534" }]
     stop_grace_period: 0s
     deploy: { placement: { constraints: ["node.hostname==h5"] } }
 "#;
@@ -59,15 +58,13 @@ services:
 /// The binary under test on each host, which `gantry cluster upgrade` replaces.
 const INSTALLED: &str = "/srv/gantry";
 
-/// Returns the path of the previous version.
-fn previous_binary(dir: &Path) -> String {
-    std::env::var("GANTRY_PREVIOUS_BIN").unwrap_or_else(|_| {
-        let path = dir.join("gantry-version-1");
-        let script = format!("#!/bin/sh\nGANTRY_EMULATED_VERSION=1 exec '{}' \"$@\"\n", binary());
-        fs::write(&path, script).expect("the script can be written");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("the mode can be set");
-        path.to_string_lossy().into_owned()
-    })
+/// Returns the path of a script that runs the installed binary as one that also supports `version`.
+fn emulating_binary(dir: &Path, version: u64) -> String {
+    let path = dir.join("gantry-new");
+    let script = format!("#!/bin/sh\nGANTRY_EMULATED_VERSION={version} exec {INSTALLED} \"$@\"\n");
+    fs::write(&path, script).expect("the script can be written");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("the mode can be set");
+    path.to_string_lossy().into_owned()
 }
 
 /// A binary and its newest cluster version.
@@ -154,8 +151,6 @@ fn write(lab: &Lab, context: &Path, manifest: &str, releases: [&Release; 2], don
 fn upgrade(cluster: &Cluster, old: &Release, new: &Release) {
     let version = new.version.to_string();
     let raise = ["cluster", "update", "--cluster-version", &version];
-    let hooked = cluster.manifest("hooked.yaml", HOOKED);
-    let is_hook_new = old.version == 1;
 
     replace_server(cluster, "h2", new);
     let refusal = cluster.gantry(&raise).err;
@@ -170,10 +165,6 @@ fn upgrade(cluster: &Cluster, old: &Release, new: &Release) {
         replace_server(cluster, host, new);
     }
     replace_agent(cluster, "h4", new);
-    if is_hook_new {
-        let refusal = cluster.gantry(&["apply", "-f", &hooked]).err;
-        assert!(refusal.contains("requires cluster version 2"), "{refusal}");
-    }
 
     until("the version can be raised", || {
         let status = cluster.json(&["cluster", "status"])?;
@@ -184,26 +175,11 @@ fn upgrade(cluster: &Cluster, old: &Release, new: &Release) {
         }
     });
     let _ = cluster.gantry(&raise).ok();
-    let _ = cluster.gantry(&["apply", "-f", &hooked]).ok();
-    if is_hook_new {
-        until("the old agent is avoided", || {
-            let explanation = cluster.gantry(&["explain", "hooked"]).out;
-            if explanation.contains("older than cluster version 2") {
-                Ok(())
-            } else {
-                Err(explanation)
-            }
-        });
-    }
+    let pinned = cluster.manifest("pinned.yaml", PINNED);
+    let _ = cluster.gantry(&["apply", "-f", &pinned]).ok();
+    let _ = cluster.until_ready("pinned", 1);
     replace_agent(cluster, "h5", new);
-    let _ = cluster.until_ready("hooked", 1);
-    for host in cluster.servers() {
-        until(&format!("the files of {host} are encrypted"), || {
-            let search = ["grep", "-rlasF", "PRIVATE KEY", "/var/lib/gantry/server/raft"];
-            let readable = cluster.lab.exec(&host, &search).out;
-            readable.is_empty().then_some(()).ok_or(readable)
-        });
-    }
+    let _ = cluster.until_ready("pinned", 1);
 
     stop(cluster, "server", "h2");
     let downgraded = cluster.lab.exec("h2", &["timeout", "20", &old.binary, "server"]);
@@ -248,8 +224,7 @@ fn upgrade_with_command(cluster: &Cluster) {
 #[test]
 fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
     let dir = TempDir::new().expect("temporary directory");
-    let previous = previous_binary(dir.path());
-    let cluster = Cluster::start_from(&previous, SHAPE);
+    let cluster = Cluster::start(SHAPE);
     for host in [cluster.servers(), cluster.agents()].concat() {
         let installed = cluster.lab.srv(&host, "gantry");
         let linked = fs::hard_link(binary(), &installed);
@@ -275,11 +250,11 @@ fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
     let status = cluster.json(&["cluster", "status"]).expect("a status");
     let version = status["version"].as_u64().expect("a cluster version");
     let old = Release {
-        binary: previous,
+        binary: binary(),
         version,
     };
     let new = Release {
-        binary: INSTALLED.to_string(),
+        binary: emulating_binary(dir.path(), version + 1),
         version: version + 1,
     };
 

@@ -12,7 +12,6 @@ use gantry_model::assignment::{
 use gantry_model::object::NodeFacts;
 use gantry_model::phase::Observed;
 use gantry_model::spec::ServiceSpec;
-use gantry_model::version::ClusterVersion;
 use gantry_model::{DurationMs, Name, ReplicaId, ServiceId};
 use prost::Message;
 
@@ -69,7 +68,6 @@ pub fn encode_revision(replica: &ReplicaAssignment) -> Bytes {
         service_name: replica.service_name.to_string(),
         number: replica.revision,
         spec: Convert::to_proto(&replica.spec),
-        required_version: replica.required_version.0,
     };
     revision.encode_to_vec().into()
 }
@@ -153,7 +151,6 @@ impl ReplicaGroup {
                 desired: field("desired", replica.desired)?,
                 stop_timeout: replica.stop_timeout_ms.map(DurationMs),
                 spec: spec.clone(),
-                required_version: ClusterVersion(revision.required_version),
                 pod: field::<Option<PodAssignment>, _>("pod", replica.pod.clone())?.map(Arc::new),
             };
             put.push((Assignment::Replica(assignment), replica.hash));

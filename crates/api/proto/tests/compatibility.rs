@@ -67,7 +67,7 @@ fn golden_fields_and_methods_are_only_added() {
     let broken: Vec<&String> = recorded.difference(&current).collect();
     assert!(
         broken.is_empty(),
-        "removed or changed, which breaks the previous version: {broken:#?}"
+        "removed or changed, which needs a new cluster version: {broken:#?}"
     );
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         fs::create_dir_all(&dir).expect("create the directory");

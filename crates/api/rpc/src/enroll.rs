@@ -20,7 +20,7 @@ pub struct Enrolled {
     pub servers: Vec<String>,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// For a server: how to encrypt its files, unless the cluster version requires unencrypted ones.
+    /// For a server: how to encrypt its files.
     pub key_policy: Option<KeyPolicy>,
 }
 

@@ -9,7 +9,7 @@ use std::error::Error;
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode};
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::ConnectFailure;
@@ -32,13 +32,6 @@ const REASONS: [(ErrorCode, &str); 9] = [
 
 /// The reason of [`version_too_old`].
 const TOO_OLD: &str = "is too old";
-
-/// The trailer in which a server names the leader.
-pub const LEADER_TRAILER: &str = "gantry-leader";
-
-/// The header in an agent's session request that lists, comma-separated, the servers that it could not reach. Instead
-/// of redirecting to one of these, a server waits for another leader.
-const UNREACHABLE_HEADER: &str = "gantry-unreachable";
 
 /// The trailer that carries a [`Rejection`].
 const REJECTION_TRAILER: &str = "gantry-rejection";
@@ -192,37 +185,11 @@ pub fn token_command(role: Role) -> String {
     }
 }
 
-/// Returns the status of a server that is not the leader: `FAILED_PRECONDITION`, with the leader's address if known.
+/// Returns the status of a server that is not the leader: `FAILED_PRECONDITION`.
 #[must_use]
-pub fn not_leader(leader: Option<&str>) -> Status {
+pub fn not_leader() -> Status {
     let problem = ApiError::new(ErrorCode::Unavailable, "this server", "is not the leader");
-    let mut status = with_code(Code::FailedPrecondition, &problem);
-    if let Some(value) = leader.and_then(|address| address.parse().ok()) {
-        status.metadata_mut().insert(LEADER_TRAILER, value);
-    }
-    status
-}
-
-/// Adds the servers that could not be reached to a request.
-pub fn set_unreachable_servers<T>(request: &mut Request<T>, unreachable_servers: &[String]) {
-    // A server never redirects to an address that is not a valid header value.
-    if let Ok(value) = unreachable_servers.join(",").parse() {
-        request.metadata_mut().insert(UNREACHABLE_HEADER, value);
-    }
-}
-
-/// Returns the servers that the caller could not reach, or `None` if the header is absent.
-#[must_use]
-pub fn unreachable_servers<T>(request: &Request<T>) -> Option<Vec<String>> {
-    let value = request.metadata().get(UNREACHABLE_HEADER)?.to_str().ok()?;
-    Some(value.split(',').map(str::to_string).collect())
-}
-
-/// The leader's address that a status names.
-#[must_use]
-pub fn leader(status: &Status) -> Option<String> {
-    let value = status.metadata().get(LEADER_TRAILER)?;
-    value.to_str().ok().map(ToString::to_string)
+    with_code(Code::FailedPrecondition, &problem)
 }
 
 fn with_code(grpc_code: Code, problem: &ApiError) -> Status {
@@ -419,7 +386,7 @@ mod tests {
 
         let status = from_error(&ApiError::new(ErrorCode::Invalid, "user alice", "is invalid"));
         assert!(status.get_details_bad_request().is_none());
-        assert_eq!(to_error(&not_leader(None), "server x").code, ErrorCode::Unavailable);
+        assert_eq!(to_error(&not_leader(), "server x").code, ErrorCode::Unavailable);
     }
 
     #[test]
@@ -447,15 +414,6 @@ mod tests {
             (ErrorCode::Unavailable, "server a:1")
         );
         assert!(!problem.hint.is_empty());
-    }
-
-    #[test]
-    fn the_leader_is_named_in_a_trailer() {
-        assert_eq!(
-            leader(&not_leader(Some("10.0.0.1:7600"))).as_deref(),
-            Some("10.0.0.1:7600")
-        );
-        assert_eq!(leader(&not_leader(None)), None);
     }
 
     #[test]

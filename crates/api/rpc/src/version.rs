@@ -3,10 +3,10 @@
 use gantry_model::version::{ClusterVersion, VersionRange};
 use gantry_model::{ApiError, ErrorCode};
 
-/// Makes a server, an agent or a client behave as a binary whose newest cluster version is the given one.
+/// Makes a debug build claim to support the next cluster version too, so that an upgrade can be tested with one binary.
 const EMULATED_VERSION: &str = "GANTRY_EMULATED_VERSION";
 
-/// The request header in which a client states its versions, such as `1-2`.
+/// The request header in which a client states its versions, such as `3-4`.
 pub(crate) const VERSIONS_HEADER: &str = "gantry-versions";
 
 /// Returns the versions of this binary, or those that `GANTRY_EMULATED_VERSION` selects.
@@ -17,12 +17,19 @@ pub fn supported_versions() -> Result<VersionRange, ApiError> {
     let Some(text) = std::env::var_os(EMULATED_VERSION).filter(|text| !text.is_empty()) else {
         return Ok(VersionRange::CURRENT);
     };
-    let current = VersionRange::CURRENT;
-    match text.to_string_lossy().parse().map(ClusterVersion) {
-        Ok(max) if current.contains(max) => Ok(VersionRange { max, ..current }),
-        _ => {
-            let reason = format!("expected a version from {} to {}", current.min, current.max);
-            Err(ApiError::new(ErrorCode::Invalid, EMULATED_VERSION, reason))
-        }
+    let next = ClusterVersion::LATEST.next();
+    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, EMULATED_VERSION, reason).hint("unset it");
+    if !cfg!(debug_assertions) {
+        return Err(invalid("is supported only by debug builds".to_string()));
     }
+    if text.to_string_lossy().parse() != Ok(next.0) {
+        return Err(invalid(format!(
+            "invalid version '{}': expected {next}",
+            text.display()
+        )));
+    }
+    Ok(VersionRange {
+        min: ClusterVersion::LATEST,
+        max: next,
+    })
 }

@@ -180,7 +180,8 @@ async fn download(
 /// Writes a backup to a new data directory, and saves an admin context for the restored cluster.
 pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     let versions = gantry_rpc::supported_versions()?;
-    let backup = Backup::decode(&read_backup(&args).await?, versions)?;
+    let (file, object) = read_backup(&args).await?;
+    let backup = Backup::decode(&object, &file, versions)?;
     let cluster = backup.state.cluster().cloned();
     let cluster = cluster.ok_or_else(|| ApiError::new(ErrorCode::Invalid, "backup", "contains no cluster"))?;
     let (state, name) = (&backup.state, cluster.name);
@@ -252,8 +253,8 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     Ok(())
 }
 
-/// Returns the content of the backup file, decrypted.
-async fn read_backup(args: &RestoreArgs) -> Result<Vec<u8>, ApiError> {
+/// Returns the content of the backup file, decrypted, and its name in errors.
+async fn read_backup(args: &RestoreArgs) -> Result<(Vec<u8>, String), ApiError> {
     let (file, object) = if let Some(location) = &args.from {
         let file = backup_repository::load(location, args.snapshot.as_deref()).await?;
         (file, format!("backup in {location}"))
@@ -263,8 +264,8 @@ async fn read_backup(args: &RestoreArgs) -> Result<Vec<u8>, ApiError> {
         (file, path.display().to_string())
     };
     match (&args.key_file, is_encrypted(&file)) {
-        (Some(key_file), true) => decrypt(&file, &read_secret(key_file)?),
-        (None, false) => Ok(file),
+        (Some(key_file), true) => Ok((decrypt(&file, &read_secret(key_file)?)?, object)),
+        (None, false) => Ok((file, object)),
         (None, true) => Err(ApiError::new(ErrorCode::Invalid, object, "is encrypted")
             .hint("name a file with its passphrase, age identity or unlock key with --key-file")),
         // Otherwise anyone could substitute a file for one that a passphrase authenticates.

@@ -150,7 +150,7 @@ pub struct UpdateArgs {
     /// Time without a heartbeat after which servers may replace their leader, from 750ms to 10s; raise it for slow disks or links
     #[arg(long, value_name = "DURATION")]
     election_timeout: Option<DurationMs>,
-    /// Raise the cluster version once all servers are upgraded; this enables its features and ends the option to downgrade
+    /// Raise the cluster version once all servers are upgraded; this ends the option to downgrade
     #[arg(long, value_name = "VERSION")]
     cluster_version: Option<u32>,
 }
@@ -571,7 +571,7 @@ mod tests {
             unknown: id == "dd",
             lagging: id == "cc",
             release: "0.1.0".to_string(),
-            cluster_versions: reachable.then_some(gantry_proto::api::VersionRange { min: 1, max: 2 }),
+            cluster_versions: reachable.then_some(gantry_proto::api::VersionRange { min: 3, max: 4 }),
         };
         let reply = ClusterStatusReply {
             name: "prod".to_string(),
@@ -590,21 +590,21 @@ mod tests {
             replicas_running: 7,
             replicas_desired: 9,
             replicas_unknown: 2,
-            version: 1,
-            available_version: Some(2),
+            version: 3,
+            available_version: Some(4),
             recovery_hold: String::new(),
         };
         let expected = "\
 Cluster prod: leader aa, term 3, revision 12
-Version    1, can be raised with `gantry cluster update --cluster-version 2`
+Version    3, can be raised with `gantry cluster update --cluster-version 4`
 Nodes      2 ready, 1 down
 Services   4
 Replicas   7 of 9 ready, 2 unknown
 
 SERVER   ADDRESS   ROLE      STATUS        LOG   VERSION
-aa       aa:7600   leader    reachable     12    0.1.0 (1-2)
+aa       aa:7600   leader    reachable     12    0.1.0 (3-4)
 bb       bb:7600   learner   unreachable   -     -
-cc       cc:7600   voter     lagging       3     0.1.0 (1-2)
+cc       cc:7600   voter     lagging       3     0.1.0 (3-4)
 dd       dd:7600   voter     unknown       -     -
 ";
         assert_eq!(format_status(&reply), expected);

@@ -54,12 +54,6 @@ pub struct UnlockArgs {
 pub async fn run(global: &Global, command: Command) -> Outcome {
     let client = Client::open(global).await?;
     let before = list(&client).await?;
-    if !before.encrypted {
-        let reason = "requires cluster version 2, because the previous release cannot read encrypted files";
-        return Err(ApiError::new(ErrorCode::Invalid, "encryption at rest", reason)
-            .hint("upgrade all servers, then run `gantry cluster update --cluster-version 2`")
-            .into());
-    }
     match command {
         Command::Status => show(global, &before),
         Command::Rotate(args) => show(global, &rotate(&client, &before, None, &args).await?),

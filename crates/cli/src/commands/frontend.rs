@@ -187,7 +187,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
     Ok(())
 }
 
-/// Returns the number of endpoints as a table cell. An older server does not report it.
+/// Returns the number of endpoints as a table cell.
 pub(super) fn ready(status: Option<&EndpointStatus>) -> String {
     cell(status.into_iter().map(|one| one.ready.to_string()))
 }

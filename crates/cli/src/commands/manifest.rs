@@ -182,12 +182,6 @@ pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Re
     let loaded = load(sources, &options, &DiskFiles);
     eprint!("{}", render(&loaded.diagnostics, &loaded.sources, style::on_stderr()));
     if let Some(application) = loaded.application {
-        let versions = gantry_rpc::supported_versions()?;
-        for (name, spec) in &application.services {
-            for feature in spec.features() {
-                versions.check_feature(format!("service {name}"), feature)?;
-            }
-        }
         let images = loaded.images;
         let (sockets, paths): (BTreeMap<_, _>, _) = loaded
             .project_paths

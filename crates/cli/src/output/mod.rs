@@ -36,7 +36,7 @@ pub enum Format {
     Template(template::FormatTemplate),
 }
 
-/// Formats the release of a server or an agent with the cluster versions that it supports: `0.1.0 (1-2)`.
+/// Formats the release of a server or an agent with the cluster versions that it supports: `0.1.0 (3-4)`.
 pub fn version(release: &str, versions: VersionRange) -> String {
     format!("{release} ({versions})")
 }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::{Availability, Node, NodeFacts};
 use gantry_model::spec::{MountKind, VOLUME_SLOT};
-use gantry_model::version::Feature;
 use gantry_model::{NodeId, Timestamp};
 use gantry_state::{NewEvent, Op, State};
 
@@ -37,12 +36,6 @@ pub(crate) fn validate(state: &State, node: &mut Node, now: Timestamp) -> Vec<St
         } else {
             warnings.push("applied changed agent labels".to_string());
         }
-    }
-    let conditions = &mut node.facts.conditions;
-    conditions.retain(|one| one.feature().is_none_or(|feature| state.supports(feature)));
-    if !state.supports(Feature::VolumeMoves) {
-        node.facts.volume_sizes.clear();
-        node.facts.volume_moves.clear();
     }
     node.facts.volumes = volumes(state, node, known, now);
     let declared = std::mem::take(&mut node.facts.attached);

@@ -104,8 +104,6 @@ impl<'a> Registration<'a> {
             let object = format!("node {}", node_info.id);
             return Err(ApiError::new(ErrorCode::Denied, object, "was removed from the cluster"));
         }
-        self.state
-            .check_agent(&node_info.name, node_info.facts.cluster_versions)?;
         match self.state.node(node_info.id) {
             Some(known) => self.rejoin(known, node_info),
             // The agent timed out and retried within this batch.

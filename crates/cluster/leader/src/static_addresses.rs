@@ -8,7 +8,6 @@ use std::net::Ipv4Addr;
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::Node;
 use gantry_model::resource::{Kind, ResourceKey};
-use gantry_model::version::Feature;
 use gantry_state::{Key, Object, Op, Precondition, State, Transaction};
 
 /// Moves the addresses that `node` cannot have to its refused ones. The caller then adds the node to `transaction`.
@@ -34,9 +33,6 @@ pub(crate) fn grant(state: &State, node: &mut Node, transaction: &mut Transactio
             transaction.require.push(Precondition::Unchanged { key, modified });
             transaction.ops.push(Op::put(network.clone()));
         }
-    }
-    if !state.supports(Feature::StaticAddresses) {
-        refused.clear();
     }
     node.facts.refused_addresses = refused;
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use gantry_env::{WriteOptions, sync_dir, write_atomic};
 use gantry_model::version::{ClusterVersion, VersionRange};
 
-use crate::OpenError;
+use crate::{OpenError, rocksdb_version};
 
 /// The layout version; other versions are rejected. A change of the content is a cluster version instead.
 const FORMAT: u32 = 5;
@@ -62,12 +62,36 @@ impl Dir {
     }
 }
 
-/// Checks that a server with these versions can use the directory.
+/// Checks that a server with these versions can use the directory. Changes nothing. Blocking.
 ///
 /// # Errors
-/// Fails if the directory is at another cluster version.
+/// Fails if the directory is at another cluster version, or a newer RocksDB wrote its log.
 pub fn check_version(root: &Path, supported: VersionRange) -> Result<(), OpenError> {
-    VersionFile::open(root, supported).map(drop)
+    read_version(root, supported)?;
+    rocksdb_version::check(&Dir::at(root).log)
+}
+
+/// Returns the cluster version of the directory if it is supported, or `None` if the directory is new.
+fn read_version(root: &Path, supported: VersionRange) -> Result<Option<ClusterVersion>, OpenError> {
+    let path = root.join(VERSION_FILE);
+    let object = format!("data directory {}", root.display());
+    match fs::read_to_string(&path) {
+        Ok(text) => {
+            let version = ClusterVersion(parse_number(&path, &text)?);
+            supported
+                .check_stored(object, version)
+                .map_err(OpenError::UnsupportedVersion)?;
+            Ok(Some(version))
+        }
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(OpenError::Io {
+            path: root.to_path_buf(),
+            source,
+        }),
+        Err(_) if root.join(FORMAT_FILE).exists() => {
+            Err(OpenError::UnsupportedVersion(supported.unversioned_error(object)))
+        }
+        Err(_) => Ok(None),
+    }
 }
 
 /// A copy of the cluster version that a binary can read without decoding the log or a snapshot.
@@ -75,44 +99,41 @@ pub fn check_version(root: &Path, supported: VersionRange) -> Result<(), OpenErr
 pub struct VersionFile {
     path: PathBuf,
     supported: VersionRange,
-    recorded: Option<ClusterVersion>,
+    recorded: ClusterVersion,
 }
 
 impl VersionFile {
-    /// Reads the file, which is missing until the server has applied the cluster record.
+    /// Reads and checks the file. A new directory gets it before any other file, with the oldest supported version.
     pub fn open(root: &Path, supported: VersionRange) -> Result<Self, OpenError> {
-        let path = root.join(VERSION_FILE);
-        let recorded = match fs::read_to_string(&path) {
-            Ok(text) => Some(ClusterVersion(parse_number(&path, &text)?)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(source) => {
-                let path = root.to_path_buf();
-                return Err(OpenError::Io { path, source });
-            }
-        };
-        if let Some(version) = recorded {
-            let checked = supported.check_cluster(format!("data directory {}", root.display()), version);
-            checked.map_err(OpenError::UnsupportedVersion)?;
-        }
-        Ok(Self {
-            path,
+        let recorded = read_version(root, supported)?;
+        let file = Self {
+            path: root.join(VERSION_FILE),
             supported,
-            recorded,
-        })
+            recorded: recorded.unwrap_or(supported.min),
+        };
+        if recorded.is_none() {
+            let created = fs::create_dir_all(root).and_then(|()| file.write(file.recorded));
+            created.map_err(|source| OpenError::Io {
+                path: root.to_path_buf(),
+                source,
+            })?;
+        }
+        Ok(file)
     }
 
     /// Records the version of the applied state if it is newer, and fails if this server does not support it. An older version occurs
     /// while the log is replayed.
     pub fn record(&mut self, version: Option<ClusterVersion>) -> io::Result<()> {
-        let is_newer = |version: &ClusterVersion| Some(*version) > self.recorded && *version >= self.supported.min;
-        let Some(version) = version.filter(is_newer) else {
+        let Some(version) = version.filter(|version| *version > self.recorded) else {
             return Ok(());
         };
-        write_atomic(&self.path, format!("{version}\n").as_bytes(), WriteOptions::PUBLIC)?;
-        self.recorded = Some(version);
-        self.supported
-            .check_cluster("cluster", version)
-            .map_err(io::Error::other)
+        self.write(version)?;
+        self.recorded = version;
+        self.supported.check_cluster(version).map_err(io::Error::other)
+    }
+
+    fn write(&self, version: ClusterVersion) -> io::Result<()> {
+        write_atomic(&self.path, format!("{version}\n").as_bytes(), WriteOptions::PUBLIC)
     }
 }
 
@@ -153,7 +174,10 @@ mod tests {
     #[test]
     fn a_raised_version_is_recorded_even_by_a_server_that_does_not_support_it() {
         let root = tempfile::tempdir().unwrap();
-        let range = |max| VersionRange::up_to(ClusterVersion(max));
+        let range = |max: u32| VersionRange {
+            min: ClusterVersion(max - 1),
+            max: ClusterVersion(max),
+        };
         let mut file = VersionFile::open(root.path(), range(5)).unwrap();
         for version in [1, 5, 4] {
             file.record(Some(ClusterVersion(version))).unwrap();

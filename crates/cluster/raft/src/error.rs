@@ -29,6 +29,16 @@ pub enum OpenError {
     /// The directory is at a cluster version that this server does not support.
     #[error(transparent)]
     UnsupportedVersion(ApiError),
+    /// A newer RocksDB has opened the log.
+    #[error("{} was written by RocksDB {found}, but this binary has the older RocksDB {linked}", path.display())]
+    NewerRocksDb {
+        /// The log directory.
+        path: PathBuf,
+        /// The version that wrote it.
+        found: String,
+        /// The version in this binary.
+        linked: String,
+    },
     /// Another process holds the lock.
     #[error("{} is in use by another process", path.display())]
     Locked {
@@ -99,9 +109,6 @@ pub enum ProposeError {
         /// The encoded size.
         bytes: usize,
     },
-    /// Definitely not applied: the transaction uses a feature that the cluster version lacks.
-    #[error(transparent)]
-    Unsupported(ApiError),
     /// Definitely not applied: this server has stopped.
     #[error("Raft has stopped on this server: {reason}")]
     Stopped {
@@ -167,9 +174,6 @@ pub enum ChangeError {
 /// A request that was not processed. To the sender, this is [`crate::TransportError::NotSent`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HandleError {
-    /// An entry uses a feature that this server does not support.
-    #[error(transparent)]
-    Unsupported(ApiError),
     /// The request is addressed to another server.
     #[error("this is server {this}, the request is for {expected}")]
     OtherServer {
@@ -212,6 +216,11 @@ impl From<OpenError> for ApiError {
             }
             OpenError::UnsupportedFormat { .. } => (ErrorCode::Invalid, "run the version of gantry that wrote it"),
             OpenError::UnsupportedVersion(problem) => return problem.clone(),
+            OpenError::NewerRocksDb { .. } => (
+                ErrorCode::Invalid,
+                "run the build of gantry that wrote it, or a newer one; to downgrade, remove this server from the cluster and join \
+                 again with an empty data directory, or restore a backup if it is the only server",
+            ),
             OpenError::Locked { .. } => (
                 ErrorCode::Conflict,
                 "stop the other gantry server, or give this one its own directory",
@@ -237,7 +246,6 @@ impl From<ProposeError> for ApiError {
                 "check whether the change was applied before retrying",
             ),
             ProposeError::TooLarge { .. } => (ErrorCode::Invalid, "split it into smaller changes"),
-            ProposeError::Unsupported(problem) => return problem.clone(),
             ProposeError::Stopped { .. } => (ErrorCode::Unavailable, RESTART),
         };
         Self::new(code, "cluster", error.to_string()).hint(hint)

@@ -1,7 +1,7 @@
-//! Golden files of the stored format: a log, a vote and a snapshot for each supported cluster version, in `golden/`.
+//! Golden files of the stored format: a log, a vote and a snapshot of the current cluster version, in `golden/`.
 //!
-//! Re-encoding must give the same bytes, so that a server of that version can read what this one writes. `UPDATE_EXPECT=1` rewrites
-//! the files of the newest version from `samples`, and those of an older one only if they are missing.
+//! Re-encoding must give the same bytes, so that an accidental change of the format is noticed. `UPDATE_EXPECT=1` rewrites the files
+//! from `samples`.
 
 mod samples;
 
@@ -11,7 +11,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use gantry_model::resource::Spec;
-use gantry_model::version::{ClusterVersion, VersionRange};
+use gantry_model::version::ClusterVersion;
 use gantry_state::{Object, Op, Precondition, RegistryObject, State, Transaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,15 +30,11 @@ fn package() -> PathBuf {
         .into()
 }
 
-fn versions() -> impl Iterator<Item = ClusterVersion> {
-    (VersionRange::CURRENT.min.0..=VersionRange::CURRENT.max.0).map(ClusterVersion)
-}
-
-/// Returns the directory of a version, after updating it if that was requested.
-fn golden(version: ClusterVersion) -> PathBuf {
-    let dir = package().join(format!("golden/v{version}"));
-    if std::env::var_os("UPDATE_EXPECT").is_some() && (version == ClusterVersion::LATEST || !dir.exists()) {
-        write(&dir, &samples::log(version, &package()));
+/// Returns the directory of the files, after updating it if that was requested.
+fn golden() -> PathBuf {
+    let dir = package().join(format!("golden/v{}", ClusterVersion::LATEST));
+    if std::env::var_os("UPDATE_EXPECT").is_some() {
+        write(&dir, &samples::log(&package()));
     }
     dir
 }
@@ -133,29 +129,22 @@ fn assert_all_variants<'a, T: Serialize + DeserializeOwned + 'a>(values: impl It
 }
 
 #[test]
-fn files_of_every_supported_version_are_read_and_written_unchanged() {
-    for version in versions() {
-        let dir = golden(version);
-        let read = |name: &str| fs::read(dir.join(name)).expect("create the golden files with UPDATE_EXPECT=1");
-        let (log, vote, snapshot) = (read("log"), read("vote"), read("state.snapshot"));
-        let entries = decode_log(&log);
-        assert!(encode_log(&entries) == log, "the log of version {version} changed");
-        assert_eq!(encode(&decode::<Vote>(&vote).unwrap()).unwrap(), vote);
+fn golden_files_are_read_and_written_unchanged() {
+    let dir = golden();
+    let read = |name: &str| fs::read(dir.join(name)).expect("create the golden files with UPDATE_EXPECT=1");
+    let (log, vote, snapshot) = (read("log"), read("vote"), read("state.snapshot"));
+    let entries = decode_log(&log);
+    assert!(encode_log(&entries) == log, "the log changed");
+    assert_eq!(encode(&decode::<Vote>(&vote).unwrap()).unwrap(), vote);
 
-        let loaded = Snapshots::open(&dir, Keyring::default()).unwrap().1;
-        let encoded = encode_snapshot(&loaded.meta, &loaded.state);
-        assert!(encoded == snapshot, "the snapshot of version {version} changed");
-        // Servers of two releases would diverge.
-        let (meta, state) = replay(&entries);
-        let replayed = encode_snapshot(&meta, &state);
-        assert!(replayed == snapshot, "the log of version {version} has another effect");
-        for transaction in transactions(&entries) {
-            assert_eq!(state.check_features(transaction), Ok(()));
-        }
-        if version == ClusterVersion::LATEST {
-            assert_complete(&entries);
-        }
-    }
+    let loaded = Snapshots::open(&dir, Keyring::default()).unwrap().1;
+    let encoded = encode_snapshot(&loaded.meta, &loaded.state);
+    assert!(encoded == snapshot, "the snapshot changed");
+    // Servers of two builds would diverge.
+    let (meta, state) = replay(&entries);
+    let replayed = encode_snapshot(&meta, &state);
+    assert!(replayed == snapshot, "the log has another effect");
+    assert_complete(&entries);
 }
 
 fn assert_complete(entries: &[Entry]) {
@@ -193,7 +182,7 @@ fn assert_complete(entries: &[Entry]) {
 
 #[test]
 fn an_unknown_field_fails_the_decoding() {
-    for object in samples::objects(ClusterVersion::LATEST) {
+    for object in samples::objects() {
         let mut json = serde_json::to_value(&object).unwrap();
         let mut fields = &mut json;
         // Descend through the enums to the fields of the record.

@@ -19,8 +19,8 @@ use crate::codec::{decode_checksummed, encode_checksummed};
 /// The name of the file in a server's data directory, and the context of its checksum and encryption.
 const FILE: &str = "keys";
 
-/// The data keys of one server; clones share them. Without a key, data is stored unencrypted, as cluster version 1 requires. The
-/// default has no file, and so never gets a key.
+/// The data keys of one server; clones share them. The default, which tests use, has no file and never gets a key, so it stores
+/// data unencrypted.
 #[derive(Debug, Clone, Default)]
 pub struct Keyring {
     keys: Arc<ArcSwap<Keys>>,

@@ -44,6 +44,7 @@ mod read_index_batcher;
 mod recovery;
 mod replicated;
 mod resource_history;
+mod rocksdb_version;
 mod runtime;
 mod segments;
 mod serve;

@@ -31,6 +31,7 @@ use crate::clock;
 use crate::codec::{decode_checksummed, encode_checksummed};
 use crate::keyring::Keyring;
 use crate::log_cache::LogCache;
+use crate::rocksdb_version;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 const ENTRIES: &str = "entries";
@@ -262,6 +263,7 @@ fn join(flusher: thread::JoinHandle<()>) {
 impl LogStore {
     /// Opens and checks the whole log. Blocking.
     pub fn open(path: &Path, server: ServerId, keys: Keyring) -> Result<OpenedLog, OpenError> {
+        rocksdb_version::check(path)?;
         let options = database_options();
         // Column families opened only by name would get RocksDB's defaults instead of these options.
         let families = [DEFAULT_COLUMN_FAMILY_NAME, ENTRIES, METADATA].map(|name| (name, options.clone()));

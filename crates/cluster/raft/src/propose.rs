@@ -61,9 +61,6 @@ impl Replicated {
     /// # Errors
     /// See [`ProposeError`]; each variant states whether the transaction may have been applied.
     pub async fn propose(&self, transaction: Transaction) -> Result<Proposed, ProposeError> {
-        // The version never decreases, so a stale state can only refuse too much.
-        let admitted = self.shared_state().check_features(&transaction);
-        admitted.map_err(ProposeError::Unsupported)?;
         let proposal = encoded(transaction)?;
         let timeout = Duration::from_millis(self.inner.options.deadline_ms);
         let deadline = Deadline::after(timeout);

@@ -44,7 +44,7 @@ impl Recovery {
         write_atomic(&dir.join(ORIGIN_FILE), b"", WriteOptions::PUBLIC)
     }
 
-    /// Checks the origin of a locked directory. One without the file is new, or from an older release. Blocking.
+    /// Checks the origin of a locked directory. One without the file is new. Blocking.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let origin = dir.join(ORIGIN_FILE);
         let is_copy = match fs::read(&origin) {

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use gantry_model::ServerId;
-use gantry_model::version::ClusterVersion;
 
 use crate::leader::LeaderRequest;
 use crate::read::ReadIndex;
 use crate::replicated::Inner;
 use crate::snapshot::{Snapshot, SnapshotFile};
-use crate::wire::{Attempt, Payload, Proposal, Request, Response, SnapshotHeader, Vote};
+use crate::wire::{Attempt, Request, Response, SnapshotHeader, Vote};
 use crate::{HandleError, Replicated};
 
 impl Replicated {
@@ -30,11 +29,6 @@ impl Replicated {
         }
         Ok(match request {
             Request::Append(request) => {
-                for entry in &request.entries {
-                    if let Payload::Normal(proposal) = &entry.payload {
-                        inner.check_supported(proposal)?;
-                    }
-                }
                 inner.appends_received.fetch_add(1, Ordering::Relaxed);
                 Response::Append(raft.append_entries(request).await.map_err(stopped)?)
             }
@@ -44,7 +38,6 @@ impl Replicated {
                 Response::TransferLeader(raft.handle_transfer_leader(request).await.map_err(stopped)?)
             }
             Request::Propose(forwarded) => {
-                inner.check_supported(&forwarded.request)?;
                 Response::Propose(inner.handle_forwarded(forwarded.request, forwarded.timeout_ms).await)
             }
             Request::ReadIndex(forwarded) => {
@@ -89,17 +82,6 @@ impl Inner {
             this: self.options.id,
             expected: to,
         })
-    }
-
-    /// A server that emulates an older version refuses the entries that a binary of that version could not decode.
-    fn check_supported(&self, proposal: &Proposal) -> Result<(), HandleError> {
-        let versions = self.options.versions;
-        if versions.max == ClusterVersion::LATEST {
-            return Ok(());
-        }
-        let mut used = proposal.transaction().features();
-        used.try_for_each(|(_, feature)| versions.check_feature("log entry", feature))
-            .map_err(HandleError::Unsupported)
     }
 
     /// Attempts a forwarded request on this server only. A request is never forwarded twice, so it cannot loop.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot, VolumeRecord};
 use gantry_model::spec::{LocalKind, MountKind, VolumeRule};
-use gantry_model::version::Feature;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MovePhase, VolumeMove};
 use gantry_model::{ByteSize, NodeId, ServiceId};
 use gantry_scheduler::eligible;
@@ -181,9 +180,6 @@ impl MoveGroup {
         if !node.is_schedulable() {
             return reject("accepts no replicas: it is down, paused, drained or under pressure".to_string());
         }
-        if !node.facts.cluster_versions.supports(Feature::VolumeMoves) {
-            return reject("has an agent that is too old to move volumes".to_string());
-        }
         let mut retiring = state.volume_moves().filter(|one| one.phase == MovePhase::Retiring);
         if retiring.any(|one| one.transfer.source == node.id && !one.keys.is_disjoint(&self.keys)) {
             return reject("has not yet retired its copy from the last move".to_string());
@@ -309,12 +305,8 @@ pub fn users<'a>(state: &'a State, node: NodeId, keys: &BTreeSet<String>) -> Vec
 
 /// Whether the node is being drained of its volumes.
 #[must_use]
-pub fn is_evacuating(state: &State, node: &Node) -> bool {
-    node.availability == Availability::Drain
-        && !node.keeps_volumes
-        && node.status == NodeStatus::Ready
-        && state.supports(Feature::VolumeMoves)
-        && node.facts.cluster_versions.supports(Feature::VolumeMoves)
+pub fn is_evacuating(node: &Node) -> bool {
+    node.availability == Availability::Drain && !node.keeps_volumes && node.status == NodeStatus::Ready
 }
 
 /// Returns the data that pins replicas to the node, except that of global services, which a drain stops.
@@ -329,6 +321,6 @@ pub fn volumes_to_drain(state: &State, node: NodeId) -> impl Iterator<Item = &Vo
 pub(crate) fn has_leaving_volumes(state: &State, node: NodeId) -> bool {
     let is_outgoing = |one: &VolumeMove| one.transfer.source == node && one.phase.is_running();
     let can_leave = |record| MoveGroup::of(state, record).is_ok_and(|group| group.choose_target(state).is_ok());
-    state.node(node).is_some_and(|node| is_evacuating(state, node))
+    state.node(node).is_some_and(is_evacuating)
         && (state.volume_moves().any(is_outgoing) || volumes_to_drain(state, node).any(can_leave))
 }

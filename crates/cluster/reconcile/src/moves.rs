@@ -109,7 +109,7 @@ pub struct DrainedVolume {
 /// Returns the data that a drain has yet to move off the node; nothing if the drain keeps volumes.
 #[must_use]
 pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
-    if !state.node(node).is_some_and(|node| is_evacuating(state, node)) {
+    if !state.node(node).is_some_and(is_evacuating) {
         return Vec::new();
     }
     let left = |record: &VolumeRecord| {

@@ -7,10 +7,9 @@ use gantry_model::ServiceId;
 use gantry_model::id_map::IdMap;
 use gantry_model::object::Node;
 use gantry_model::spec::{Placement, ServiceSpec, TaintEffect, WEIGHT_MAX};
-use gantry_model::version::ClusterVersion;
 use std::collections::HashMap;
 
-use crate::constraint::{holds, missing_device, outdated_agent, static_failure, untolerated};
+use crate::constraint::{holds, missing_device, static_failure, untolerated};
 use crate::nodes::{NodeIx, Nodes};
 
 /// Maximum number of cached classes. A class for 10,000 nodes takes 1 to 21 KB.
@@ -29,7 +28,6 @@ pub(crate) struct Classes {
 pub(crate) struct Class {
     placement: Placement,
     devices: Vec<String>,
-    required_version: ClusterVersion,
     platform: Option<String>,
     /// Bitset of eligible nodes.
     eligible: Vec<u64>,
@@ -72,9 +70,8 @@ impl Classes {
             *self = Self::default();
         }
         let (placement, devices) = (&spec.placement, spec.named_devices().map(str::to_string).collect());
-        let required_version = spec.required_version();
         let content = format!(
-            "{:?} {:?} {:?} {:?} {devices:?} {platform:?} {required_version}",
+            "{:?} {:?} {:?} {:?} {devices:?} {platform:?}",
             placement.constraints, placement.alternatives, placement.tolerations, placement.affinities
         );
         if let Some(index) = self.by_content.get(&content) {
@@ -89,7 +86,6 @@ impl Classes {
                 ..Placement::default()
             },
             devices,
-            required_version,
             platform: platform.map(str::to_string),
             eligible: Vec::new(),
             affinity_scores: Vec::new(),
@@ -109,7 +105,6 @@ impl Class {
             && self.placement.tolerations == placement.tolerations
             && self.placement.affinities == placement.affinities
             && self.devices.iter().map(String::as_str).eq(spec.named_devices())
-            && self.required_version == spec.required_version()
             && self.platform.as_deref() == platform
     }
 
@@ -159,7 +154,6 @@ impl Class {
         record.is_schedulable()
             && static_failure(record, &self.placement, platform, TaintEffect::NoSchedule).is_none()
             && missing_device(record, self.devices.iter().map(String::as_str)).is_none()
-            && outdated_agent(record, self.required_version).is_none()
     }
 
     /// Whether the node is eligible.

@@ -13,7 +13,6 @@ use gantry_model::spec::{
     version_parts,
 };
 use gantry_model::system_ports::host_of;
-use gantry_model::version::ClusterVersion;
 
 use crate::verbs::Verbs;
 
@@ -77,13 +76,6 @@ pub(crate) enum StaticFilterFailure {
     Platform,
     /// The node has no device with this CDI name.
     Device(String),
-    /// The node's agent does not support this cluster version, which the spec requires.
-    AgentVersion(ClusterVersion),
-}
-
-/// Returns the failure of a node whose agent would ignore a part of the spec.
-pub(crate) fn outdated_agent(node: &Node, required: ClusterVersion) -> Option<StaticFilterFailure> {
-    (node.facts.cluster_versions.max < required).then_some(StaticFilterFailure::AgentVersion(required))
 }
 
 /// Returns the first device that the node is known to lack.
@@ -145,7 +137,6 @@ pub(crate) fn describe(
         StaticFilterFailure::Taint(taint) => format!("{has} the taint {taint}"),
         StaticFilterFailure::Device(name) if name == DOCKER_SOCKET => format!("{has} no Docker socket"),
         StaticFilterFailure::Device(name) => format!("{has} no device {name}"),
-        StaticFilterFailure::AgentVersion(required) => format!("{has} an agent older than cluster version {required}"),
         StaticFilterFailure::Platform => format!(
             "image is for {}, node is {}/{}",
             platform.unwrap_or_default(),
@@ -163,7 +154,6 @@ pub(crate) fn describe(
 pub fn eligible(node: &Node, spec: &ServiceSpec, platform: Option<&str>) -> Result<(), String> {
     let failure = static_failure(node, &spec.placement, platform, TaintEffect::NoSchedule);
     let failure = failure.or_else(|| missing_device(node, spec.named_devices()));
-    let failure = failure.or_else(|| outdated_agent(node, spec.required_version()));
     failure.map_or(Ok(()), |failure| {
         Err(describe(Verbs::SINGULAR, &failure, node, &spec.placement, platform))
     })

@@ -378,10 +378,7 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
             | FilterFailure::MemoryPressure
             | FilterFailure::PidPressure
             | FilterFailure::Static(
-                StaticFilterFailure::Constraint(_)
-                    | StaticFilterFailure::Taint(_)
-                    | StaticFilterFailure::Device(_)
-                    | StaticFilterFailure::AgentVersion(_)
+                StaticFilterFailure::Constraint(_) | StaticFilterFailure::Taint(_) | StaticFilterFailure::Device(_)
             )
             | FilterFailure::Volume
             | FilterFailure::MaxPerNode { .. }
@@ -436,7 +433,6 @@ fn filter_hint(filter: &str) -> &'static str {
         "ready" => "restart the agent on that node, or add a node",
         "constraint" => "label a node with 'gantry node update --label-add', or change the constraint",
         "taint" => "tolerate the taint in x-gantry.placement.tolerations, or remove its label from a node",
-        "agent_version" => "upgrade gantry on a node; 'gantry node ls' shows the versions",
         "platform" => "use an image for this platform, or add a node that runs it",
         "device" => "add a node with that device, or have its vendor's toolkit write a CDI specification into /etc/cdi",
         "volume" => "make the node with the volumes available again, or set x-gantry.placement.volumes to prefer",

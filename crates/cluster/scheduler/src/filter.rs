@@ -7,7 +7,7 @@ use gantry_model::spec::{ServiceAffinityRule, TaintEffect};
 use gantry_model::{ByteSize, MilliCpu};
 
 use crate::address;
-use crate::constraint::{StaticFilterFailure, missing_device, outdated_agent, static_failure};
+use crate::constraint::{StaticFilterFailure, missing_device, static_failure};
 use crate::context::SchedulingContext;
 use crate::node_usage::NodeUsage;
 use crate::nodes::{NodeIx, Nodes};
@@ -67,7 +67,6 @@ impl FilterFailure {
             Self::Static(StaticFilterFailure::Taint(_)) => "taint",
             Self::Static(StaticFilterFailure::Platform) => "platform",
             Self::Static(StaticFilterFailure::Device(_)) => "device",
-            Self::Static(StaticFilterFailure::AgentVersion(_)) => "agent_version",
             Self::Volume => "volume",
             Self::ServiceAffinity(_) => "service_affinity",
             Self::Cpu { .. } => "cpu",
@@ -115,7 +114,6 @@ impl SchedulingContext<'_> {
         is_position_independent
             && *placement == other.request.spec.placement
             && self.request.spec.named_devices().eq(other.request.spec.named_devices())
-            && self.request.spec.required_version() == other.request.spec.required_version()
             && (&self.reservation, &self.platform) == (&other.reservation, &other.platform)
     }
 
@@ -147,7 +145,6 @@ impl SchedulingContext<'_> {
         let static_result = static_failure(node, &spec.placement, self.platform.as_deref(), TaintEffect::NoSchedule);
         static_result
             .or_else(|| missing_device(node, spec.named_devices()))
-            .or_else(|| outdated_agent(node, spec.required_version()))
             .map(FilterFailure::Static)
     }
 

@@ -35,7 +35,6 @@ mod state;
 mod tables;
 mod transaction;
 mod trie;
-mod version;
 mod volume_moves;
 mod volumes;
 

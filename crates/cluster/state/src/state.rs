@@ -9,6 +9,7 @@ use gantry_model::object::{
     Service, ServiceStatus, TagRecord, TokenRecord,
 };
 use gantry_model::spec::DataKind;
+use gantry_model::version::ClusterVersion;
 use gantry_model::{DataId, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp, TokenId};
 
 use crate::audit::AuditLog;
@@ -142,6 +143,12 @@ impl State {
     getter! {
         /// An issued identity.
         identity, Key::Identity(id.to_string()), Identity, IdentityRecord, (id: &str)
+    }
+
+    /// Returns the cluster version, or `None` before the cluster is initialized.
+    #[must_use]
+    pub fn cluster_version(&self) -> Option<ClusterVersion> {
+        self.cluster().map(|cluster| cluster.config.version)
     }
 
     /// Returns whether the identity is revoked. An unknown identity is not: this state may predate its enrolment.

@@ -14,7 +14,6 @@ use crate::net::Ipv4Net;
 use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec};
-use crate::version::ClusterVersion;
 use crate::volume_move::MoveAssignment;
 use crate::{
     ByteSize, Bytes64, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId,
@@ -137,9 +136,6 @@ pub struct ReplicaAssignment {
     pub stop_timeout: Option<DurationMs>,
     /// The spec of the replica's revision.
     pub spec: Arc<ServiceSpec>,
-    /// The version that the agent must support. The leader computes it, because an older agent does not see newer fields of `spec`.
-    #[serde(default)]
-    pub required_version: ClusterVersion,
     /// Set if the replica is a pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Arc<PodAssignment>>,

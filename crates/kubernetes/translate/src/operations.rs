@@ -2,7 +2,6 @@
 
 use gantry_kube_objects::decode::DEPTH_MAX;
 use gantry_kube_objects::{Json, ResourceType, Status, patch};
-use gantry_model::version::Feature;
 use gantry_state::State;
 use serde_json::Value;
 
@@ -35,7 +34,6 @@ pub fn put(
     old: Option<&Value>,
     new: &Value,
 ) -> Result<Object, Status> {
-    check_version(write.state())?;
     crate::lengths::check(resource, old, new)?;
     let (handler, key) = (handler::of(resource), ObjectKey::of(new));
     if old.is_none() {
@@ -82,7 +80,6 @@ pub fn delete(
     old: &Value,
     options: &DeleteOptions,
 ) -> Result<Option<Object>, Status> {
-    check_version(write.state())?;
     handler::of(resource).delete(write, resource, old, options)?;
     // kubectl waits until the returned uid is gone, so a successor of the same name must not be returned.
     let remains = |found: &Object| {
@@ -95,15 +92,4 @@ fn unversioned(object: &Value) -> Value {
     let mut object = object.clone();
     object.remove_at("metadata.resourceVersion");
     object
-}
-
-fn check_version(state: &State) -> Result<(), Status> {
-    if state.supports(Feature::Kubernetes) {
-        return Ok(());
-    }
-    let since = Feature::Kubernetes.since();
-    Err(Status::method_not_allowed(format!(
-        "writes through the Kubernetes API require cluster version {since}: upgrade all servers, then run `gantry cluster update \
-         --cluster-version {since}`"
-    )))
 }

@@ -388,7 +388,6 @@ mod tests {
     fn full_set_lists_all_replicas_including_known_ones() {
         let replica = Assignment::Replica(ReplicaAssignment {
             id: ReplicaId(7),
-            required_version: Default::default(),
             stop_timeout: None,
             pod: None,
             service: ServiceId(1),

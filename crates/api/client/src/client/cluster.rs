@@ -22,13 +22,6 @@ pub struct ProjectDirectory {
     pub mount: ProjectMount,
 }
 
-/// Removes `keep_replicas` if the server does not know that field, which almost every manifest sets. Returns whether to try again.
-fn adapt_to_version_1<T>(reply: &Result<T, ApiError>, application: Option<&mut api::Application>) -> bool {
-    let is_unknown = |problem: &ApiError| problem.object == "application" && problem.reason == "unknown field number 7";
-    let rejected = application.filter(|_| reply.as_ref().is_err_and(is_unknown));
-    rejected.is_some_and(|application| !std::mem::take(&mut application.keep_replicas).is_empty())
-}
-
 impl Client {
     /// Sends a request that may be repeated. Each attempt gets a copy of it.
     pub(super) async fn query<R: Clone, T, F, Fut>(&self, request: &R, call: F) -> Result<T, ApiError>
@@ -62,7 +55,7 @@ impl Client {
     }
 
     /// As [`Self::apply`], with all the options of a request.
-    pub async fn apply_request(&self, mut request: api::ApplyRequest) -> Result<api::ApplyReply, ApiError> {
+    pub async fn apply_request(&self, request: api::ApplyRequest) -> Result<api::ApplyReply, ApiError> {
         // A one-off command may have finished and been deleted before a retry, which would run it again.
         let specs = request.application.iter().flat_map(|one| one.services.values());
         let has_one_off = specs
@@ -72,30 +65,20 @@ impl Client {
             true => Idempotency::NonIdempotent,
             false => Idempotency::Idempotent,
         };
-        loop {
-            let reply = self.call(repeat, |mut cluster| {
-                let request = request.clone();
-                async move { cluster.apply(request).await }
-            });
-            let reply = reply.await;
-            if !adapt_to_version_1(&reply, request.application.as_mut()) {
-                return reply;
-            }
-        }
+        let reply = self.call(repeat, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.apply(request).await }
+        });
+        reply.await
     }
 
     /// Returns what an apply or the removal of nodes would change.
-    pub async fn plan(&self, mut request: api::PlanRequest) -> Result<api::PlanReply, ApiError> {
-        loop {
-            let reply = self.query(
-                &request,
-                |mut cluster, request| async move { cluster.plan(request).await },
-            );
-            let reply = reply.await;
-            if !adapt_to_version_1(&reply, request.application.as_mut()) {
-                return reply;
-            }
-        }
+    pub async fn plan(&self, request: api::PlanRequest) -> Result<api::PlanReply, ApiError> {
+        let reply = self.query(
+            &request,
+            |mut cluster, request| async move { cluster.plan(request).await },
+        );
+        reply.await
     }
 
     /// Opens a stream of log records.

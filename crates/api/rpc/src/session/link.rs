@@ -9,7 +9,7 @@ use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{AgentMessage, Heartbeat, Hello, ServerMessage, Welcome, agent_message, server_message};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::standby::Standby;
 use crate::udp_heartbeat::UdpHeartbeat;
@@ -87,21 +87,14 @@ pub struct SessionLink {
 
 impl SessionLink {
     /// Sends the hello and waits for the welcome.
-    pub(super) async fn open(
-        servers: &ServerPool,
-        address: &str,
-        unreachable: &[String],
-        hello: Hello,
-    ) -> Result<Self, Status> {
+    pub(super) async fn open(servers: &ServerPool, address: &str, hello: Hello) -> Result<Self, Status> {
         let (outgoing, messages) = mpsc::channel(OUTGOING_MAX);
         let message = Some(agent_message::Message::Hello(hello));
         let queued = outgoing.try_send(AgentMessage { message });
         queued.map_err(|_| Status::internal("a new channel has capacity"))?;
         let mut client = SessionClient::new(servers.channel(address)).with_limits();
         let opening = async {
-            let mut request = Request::new(ReceiverStream::new(messages));
-            status::set_unreachable_servers(&mut request, unreachable);
-            let mut incoming = client.open(request).await?.into_inner();
+            let mut incoming = client.open(ReceiverStream::new(messages)).await?.into_inner();
             match incoming.message().await?.and_then(|first| first.message) {
                 Some(server_message::Message::Welcome(welcome)) => Ok((incoming, welcome)),
                 Some(_) | None => Err(Status::unavailable("the session closed before the welcome message")),

@@ -50,7 +50,7 @@ async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, Str
         Err(_) => return Ok(None),
     };
     let (engine, qualified) = Engine::of_replica(&client, &replica).await?;
-    // Only some calls, and no agent of version 1, accept the qualified name.
+    // Only some calls accept the qualified name.
     let has_node_access = client.is_allowed(verb::CREATE, resource::NODES_PROXY).await?;
     let name = if has_node_access {
         replica.id.to_string()

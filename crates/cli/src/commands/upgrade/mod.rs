@@ -97,7 +97,7 @@ pub async fn run(global: &Global, args: &UpgradeArgs) -> Outcome {
     }
     if let Some(version) = client.status().await.ok().and_then(|status| status.available_version) {
         output::note(&format!(
-            "note: `gantry cluster update --cluster-version {version}` enables the new features and ends the option to downgrade"
+            "note: `gantry cluster update --cluster-version {version}` completes the upgrade and ends the option to downgrade"
         ));
     }
     Ok(())

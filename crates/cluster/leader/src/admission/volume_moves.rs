@@ -2,7 +2,6 @@
 
 use gantry_model::object::VolumeRecord;
 use gantry_model::spec::LocalKind;
-use gantry_model::version::Feature;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MovePhase, Origin, VolumeMove};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId, Timestamp};
 use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating, unfenced_user};
@@ -52,7 +51,6 @@ pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -
     let mut record = writes::new_move(state, now, id, (volume, group), target.id);
     record.rate_limit = request.rate_limit;
     let transaction = writes::create(state, record);
-    state.check_features(&transaction)?;
     Ok((id, decision(transaction)))
 }
 
@@ -63,8 +61,6 @@ fn check_source(state: &State, id: NodeId) -> Result<(), String> {
         .filter(|one| one.transfer.source == id && one.phase.is_running() && !one.transfer.is_failover());
     let problem = if !state.is_ready(id) {
         "is down".to_string()
-    } else if !node.facts.cluster_versions.supports(Feature::VolumeMoves) {
-        "has an agent that is too old to move volumes".to_string()
     } else if outgoing.count() >= OUTGOING_MAX {
         format!("is already the source of {OUTGOING_MAX} moves")
     } else {
@@ -166,7 +162,6 @@ pub fn restore(
     let mut record = new_restore(state, now, id, request)?;
     record.taken_at = Some(taken_at);
     let transaction = writes::create(state, record);
-    state.check_features(&transaction)?;
     Ok((id, decision(transaction)))
 }
 
@@ -255,7 +250,7 @@ pub fn cancel(state: &State, now: Timestamp, id: MoveId) -> Result<Decision, Api
         );
     }
     let source = state.node(record.transfer.source);
-    if let Some(node) = source.filter(|node| record.is_drain && is_evacuating(state, node)) {
+    if let Some(node) = source.filter(|node| record.is_drain && is_evacuating(node)) {
         return Err(conflict(format!("is moved by the drain of node {}", node.name))
             .hint(format!("run `gantry node drain {} --keep-volumes`", node.name)));
     }

@@ -210,7 +210,6 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         desired: replica.desired,
         stop_timeout: stop_timeout(state, replica),
         spec: revision.spec.clone(),
-        required_version: revision.spec.required_version(),
         pod: revision
             .spec
             .template

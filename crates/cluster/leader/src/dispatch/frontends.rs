@@ -11,7 +11,6 @@ use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{Node, Replica, Rollout, Service};
 use gantry_model::placeholder::Placeholders;
 use gantry_model::spec::{PortMode, PortSpec, ServiceSpec};
-use gantry_model::version::Feature;
 use gantry_model::{LONG_NAME_LENGTH_MAX, Name, ServiceId};
 use gantry_state::{Backend, Frontend, State};
 
@@ -106,9 +105,6 @@ fn members(state: &State, namespace: &Name, replicas: &[&Replica]) -> BTreeMap<S
 
 /// Returns the placed replicas that are not endpoints or have a hostname.
 fn hosts(state: &State, service: &Service, replicas: &[&Replica]) -> Vec<ReplicaHost> {
-    if !state.supports(Feature::ReplicaNames) {
-        return Vec::new();
-    }
     // A one-off command has the hostname of its service, but must not receive that service's connections.
     let with_hostname = |spec: &&ServiceSpec| spec.template.first().spec.hostname.is_some() && !spec.is_one_off();
     let revisions = state.revisions_of(service.id);

@@ -27,7 +27,7 @@ pub(super) fn start(
     fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
 ) -> Option<Transaction> {
     let outgoing = || state.volume_moves().filter(|one| one.transfer.source == node.id);
-    if !is_evacuating(state, node)
+    if !is_evacuating(node)
         || outgoing()
             .filter(|one| one.phase.is_running() && !one.transfer.is_failover())
             .count()

@@ -142,7 +142,7 @@ fn check_nodes(state: &State, record: &VolumeMove) -> Result<(), String> {
         if !state.is_ready(id) {
             return Err(format!("node {} is down", node.name));
         }
-        if record.is_drain && id == record.transfer.source && !is_evacuating(state, node) {
+        if record.is_drain && id == record.transfer.source && !is_evacuating(node) {
             return Err(format!("node {} is no longer drained of its volumes", node.name));
         }
     }

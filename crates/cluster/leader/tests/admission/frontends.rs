@@ -5,13 +5,11 @@ use std::collections::BTreeSet;
 use gantry_leader::admission::policy::check_write;
 use gantry_leader::admission::resources;
 use gantry_leader::dispatch::{EndpointStatus, Subscriptions, common_assignment};
-use gantry_leader::{NodeInfo, register};
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendAssignment};
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::resource::{Kind, Resource, ResourceKey, Spec};
 use gantry_model::spec::{EndpointMode, ServiceSpec};
-use gantry_model::version::{ClusterVersion, VersionRange};
 use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{NoAcks, View, reconcile};
 use gantry_state::{Object, Op, Outcome, Precondition, PreconditionFailure, Transaction};
@@ -329,53 +327,6 @@ fn certificates_and_the_networks_of_stored_frontends_are_in_use() {
         cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(stored)]));
     }
     assert_eq!(used(&mut cluster), [true; 3]);
-}
-
-fn facts_of_version_1() -> NodeFacts {
-    NodeFacts {
-        cluster_versions: VersionRange::up_to(ClusterVersion::BASE),
-        ..NodeFacts::default()
-    }
-}
-
-#[test]
-fn frontends_are_introduced_only_if_every_agent_supports_them() {
-    let mut cluster = Cluster::new();
-    cluster.apply(&application(&[("blue", workload("blue"))]));
-    cluster.add_node(facts_of_version_1());
-    cluster.assert_refused(&frontend("shop/web", ("app", "web"), None), ADMIN, "are older: alpha");
-    let admit = |service: &str| {
-        let changed = application(&[(service, workload("green"))]);
-        let mut decision = admission::apply(&cluster.state, &cluster.env, &changed, false).expect("it is valid");
-        check_write(&cluster.state, &mut decision.transaction, ADMIN)
-    };
-    assert_eq!(admit("blue"), Ok(()), "it already uses the feature");
-    let refused = admit("green").expect_err("it is new");
-    assert!(refused.reason.ends_with("are older: alpha"), "{refused}");
-}
-
-#[test]
-fn an_older_agent_is_refused_while_frontends_are_in_use() {
-    let node_info = NodeInfo {
-        id: NodeId(2),
-        name: "beta".to_string(),
-        address: "192.0.2.2:7601".to_string(),
-        facts: facts_of_version_1(),
-    };
-    let refusal = |cluster: &Cluster| register(&cluster.state, Timestamp(2), &node_info).err();
-    let mut cluster = Cluster::new();
-    assert_eq!(refusal(&cluster), None);
-    cluster.apply(&application(&[("blue", workload("blue"))]));
-    let refused = refusal(&cluster).expect("a service uses the feature");
-    assert!(
-        refused.reason.contains("service shop/blue") && refused.hint.contains("upgrade"),
-        "{refused}"
-    );
-    cluster
-        .store(&frontend("shop/web", ("app", "web"), None), ADMIN)
-        .expect("it is valid");
-    let refused = refusal(&cluster).expect("a frontend uses the feature");
-    assert!(refused.reason.contains("shop/web"), "{refused}");
 }
 
 #[test]

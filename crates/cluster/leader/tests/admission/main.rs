@@ -11,7 +11,6 @@ mod policy;
 mod pulls;
 mod suspend;
 mod updates;
-mod versions;
 
 use std::collections::BTreeMap;
 

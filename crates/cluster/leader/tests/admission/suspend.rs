@@ -1,11 +1,9 @@
 //! Stopping and starting services.
 
-use gantry_leader::admission::{self, Action, policy, suspend};
+use gantry_leader::admission::{self, Action, suspend};
+use gantry_model::ErrorCode;
 use gantry_model::object::Suspension;
 use gantry_model::spec::{Dependency, DependencyCondition};
-use gantry_model::version::ClusterVersion;
-use gantry_model::{ErrorCode, Timestamp};
-use gantry_state::{Op, Transaction};
 
 use crate::{Cluster, application, name, spec};
 
@@ -50,18 +48,6 @@ fn stopped_service_keeps_its_spec_until_a_start_or_an_apply() {
         &[name("db"), name("cache")],
     );
     assert_eq!(missing.expect_err("cache does not exist").code, ErrorCode::NotFound);
-}
-
-#[test]
-fn stop_requires_cluster_version_2() {
-    let mut cluster = Cluster::new();
-    let mut record = cluster.state.cluster().expect("a cluster").clone();
-    record.config.version = ClusterVersion::BASE;
-    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(record)]));
-    cluster.apply(&application(&[("web", spec())]));
-    let mut decision = suspend::stop(&cluster.state, &cluster.env, &name("shop"), &[name("web")]).expect("valid");
-    let problem = policy::check_write(&cluster.state, &mut decision.transaction, true).expect_err("version 1 lacks it");
-    assert!(problem.reason.starts_with("a stopped service requires"), "{problem}");
 }
 
 #[test]

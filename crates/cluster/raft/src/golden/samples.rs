@@ -21,7 +21,6 @@ use gantry_model::resource::{
 use gantry_model::spec::{
     Application, DataKind, ExecHook, Hook, LocalKind, Probe, ProbeAction, ServiceSpec, SharedMount, SharedVolume,
 };
-use gantry_model::version::{ClusterVersion, VersionRange};
 use gantry_model::{
     ByteSize, Bytes64, DataId, Digest, DurationMs, MoveId, Name, NodeId, QualifiedName, ReplicaId, ServerId, ServiceId,
     Timestamp, TokenId, Uid,
@@ -77,7 +76,7 @@ fn revision(number: u32, spec: ServiceSpec) -> Object {
     })
 }
 
-/// Returns the specs of the Compose test cases, which set most fields, and one with the features of version 2.
+/// Returns the specs of the Compose test cases, which set most fields, and one that sets the others.
 fn specs(package: &Path) -> Vec<ServiceSpec> {
     let mut specs = Vec::new();
     for case in ["everything", "jobs", "placement"] {
@@ -258,7 +257,7 @@ fn registry() -> [RegistryObject; 3] {
     ]
 }
 
-fn cluster(version: ClusterVersion) -> ClusterRecord {
+fn cluster() -> ClusterRecord {
     let root = RootCertificate {
         certificate_pem: "certificate".to_string(),
         key_pem: "key".to_string(),
@@ -268,68 +267,57 @@ fn cluster(version: ClusterVersion) -> ClusterRecord {
         created_at: AT,
         keys: Default::default(),
         root: root.clone(),
-        config: ClusterConfig {
-            version,
-            ..ClusterConfig::default()
-        },
+        config: ClusterConfig::default(),
         subnets_allocated: 1,
         last_backup_at: None,
         recovery: None,
         tunnels: Default::default(),
     };
-    if version > ClusterVersion::BASE {
-        cluster.keys = record(json!({
-            "data_key_generation": 1, "unlock_key": UnlockKey::from_bytes([1; 32]), "ca_generation": 1,
-            "ca_rotation": { "root": root, "cross_signed_pem": "certificate", "started_at": AT, "signs_members": true },
-        }));
-        cluster.config.election_timeout = Some(DurationMs::secs(1));
-        cluster.config.previous_lease = Some(DurationMs::secs(60));
-        cluster.last_backup_at = Some(AT);
-        cluster.recovery = Some(record(json!({
-            "at": AT, "former_servers": [[ServerId(2), "192.0.2.2:7600"]], "hold": { "reason": "ahead", "is_confirmed": true },
-        })));
-    }
+    cluster.keys = record(json!({
+        "data_key_generation": 1, "unlock_key": UnlockKey::from_bytes([1; 32]), "ca_generation": 1,
+        "ca_rotation": { "root": root, "cross_signed_pem": "certificate", "started_at": AT, "signs_members": true },
+    }));
+    cluster.config.election_timeout = Some(DurationMs::secs(1));
+    cluster.config.previous_lease = Some(DurationMs::secs(60));
+    cluster.last_backup_at = Some(AT);
+    cluster.recovery = Some(record(json!({
+        "at": AT, "former_servers": [[ServerId(2), "192.0.2.2:7600"]], "hold": { "reason": "ahead", "is_confirmed": true },
+    })));
     cluster
 }
 
-/// Returns an object of each table, and a resource of each kind that the version has.
-pub fn objects(version: ClusterVersion) -> Vec<Object> {
+/// Returns an object of each table, and a resource of each kind.
+pub fn objects() -> Vec<Object> {
     let mut facts = NodeFacts {
-        cluster_versions: VersionRange::up_to(version),
-        conditions: [NodeCondition::MemoryPressure, NodeCondition::PidPressure]
-            .into_iter()
-            .filter(|_| version > ClusterVersion::BASE)
-            .collect(),
+        conditions: [NodeCondition::MemoryPressure, NodeCondition::PidPressure].into(),
         ..NodeFacts::default()
     };
     let transfer = json!({
         "id": MoveId(4), "source": NODE, "target": NodeId(2), "names": ["shop_data"], "prefixes": ["anon."],
         "origin": "standby",
     });
-    if version > ClusterVersion::BASE {
-        facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
-        facts.volume_moves = record(json!([
-            { "transfer": transfer, "state": "sealed", "total": 2_000, "copied": 1_000, "error": "failed", "taken_at": AT,
-              "is_original_lost": true },
-        ]));
-        facts.attached = record(json!([
-            { "name": "box", "network": "static", "address": "10.128.0.250", "static_address": "172.28.0.10" },
-        ]));
-        facts.refused_addresses = record(json!({ "172.28.0.11": "already used" }));
-    }
+    facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
+    facts.volume_moves = record(json!([
+        { "transfer": transfer, "state": "sealed", "total": 2_000, "copied": 1_000, "error": "failed", "taken_at": AT,
+          "is_original_lost": true },
+    ]));
+    facts.attached = record(json!([
+        { "name": "box", "network": "static", "address": "10.128.0.250", "static_address": "172.28.0.10" },
+    ]));
+    facts.refused_addresses = record(json!({ "172.28.0.11": "already used" }));
     let mut objects = vec![
-        Object::from(cluster(version)),
+        Object::from(cluster()),
         Object::from(record::<Node>(json!({
             "id": NODE, "name": "alpha", "address": "192.0.2.1:7601", "subnet": "10.128.0.0/24", "labels": { "zone": "a" },
             "status": "ready", "status_since": AT, "facts": facts, "joined_at": AT,
-            "keeps_volumes": version > ClusterVersion::BASE,
+            "keeps_volumes": true,
         }))),
         Object::from(record::<Service>(json!({
             "id": SERVICE, "namespace": "shop", "name": "web", "spec": ServiceSpec::default(), "revision": 1,
             "networks": { "shop_default": { "vip": "10.96.0.1", "names": ["web"] } },
             "rollout": { "from": 0, "to": 1, "kind": "update", "state": "running", "started_at": AT },
-            "suspension": (version > ClusterVersion::BASE).then_some("stopped"),
-            "metadata": { "stop_timeout": (version > ClusterVersion::BASE).then_some(1_000) },
+            "suspension": "stopped",
+            "metadata": { "stop_timeout": 1_000 },
             "created_at": AT, "updated_at": AT,
         }))),
         revision(1, ServiceSpec::default()),
@@ -363,9 +351,9 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
         Object::Volume(Box::new(record::<VolumeRecord>(json!({
             "key": "shop_data", "kind": LocalKind::Named, "name": "shop_data", "node": NODE, "user": qualified(),
             "pinned": true, "used": true,
-            "backup": (version > ClusterVersion::BASE).then(|| json!({
+            "backup": {
                 "since": AT, "succeeded_at": AT, "failed_at": AT, "failure": "the disk is full", "is_overdue": true,
-            })),
+            },
         })))),
         Object::from(image()),
         Object::Tag(TagRecord {
@@ -379,22 +367,14 @@ pub fn objects(version: ClusterVersion) -> Vec<Object> {
         Object::from(IdentityRecord::new(Role::Agent, &NODE.to_string(), "alpha", AT, AT)),
     ];
     objects.extend(registry().map(Object::Registry));
-    let is_stored = |resource: &Resource| {
-        resource
-            .kind()
-            .feature()
-            .is_none_or(|feature| version.supports(feature))
-    };
-    objects.extend(resources().into_iter().filter(is_stored).map(Object::from));
-    if version > ClusterVersion::BASE {
-        let network = Spec::Network(record(json!({ "subnet": "172.28.0.0/24" })));
-        objects.push(Object::from(Resource::new(None, name("static"), network)));
-        objects.push(Object::VolumeMove(Box::new(record(json!({
-            "transfer": transfer, "keys": ["shop_data"], "namespace": "shop", "phase": "aborted", "started_at": AT,
-            "phase_since": AT, "is_drain": true, "rate_limit": 1_000, "size": 2_000, "failure": "it was cancelled",
-            "interval": 30_000, "is_forced": true, "taken_at": AT,
-        })))));
-    }
+    objects.extend(resources().into_iter().map(Object::from));
+    let network = Spec::Network(record(json!({ "subnet": "172.28.0.0/24" })));
+    objects.push(Object::from(Resource::new(None, name("static"), network)));
+    objects.push(Object::VolumeMove(Box::new(record(json!({
+        "transfer": transfer, "keys": ["shop_data"], "namespace": "shop", "phase": "aborted", "started_at": AT,
+        "phase_since": AT, "is_drain": true, "rate_limit": 1_000, "size": 2_000, "failure": "it was cancelled",
+        "interval": 30_000, "is_forced": true, "taken_at": AT,
+    })))));
     objects
 }
 
@@ -496,13 +476,10 @@ fn preconditions(objects: &[Object]) -> Vec<Precondition> {
     all
 }
 
-/// Returns a log that uses everything that the version has.
-pub fn log(version: ClusterVersion, package: &Path) -> Vec<Entry> {
-    let objects = objects(version);
-    let specs = specs(package)
-        .into_iter()
-        .filter(|spec| spec.required_version() <= version);
-    let revisions = (2..).zip(specs).map(|(number, spec)| revision(number, spec));
+/// Returns a log that uses every operation, object and precondition.
+pub fn log(package: &Path) -> Vec<Entry> {
+    let objects = objects();
+    let revisions = (2..).zip(specs(package)).map(|(number, spec)| revision(number, spec));
     let rejected = Transaction {
         at: AT,
         require: preconditions(&objects),

@@ -1,5 +1,6 @@
 //! Corrupt, torn and foreign files cause a clear error that names the file, never a wrong state.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -90,6 +91,52 @@ async fn newer_layout_is_rejected_with_a_hint() {
     assert!(open_error(dir.path()).await.1.contains("FORMAT is corrupt"));
     fs::remove_file(dir.path().join("FORMAT")).unwrap();
     assert!(open_error(dir.path()).await.1.contains("FORMAT is corrupt"));
+}
+
+/// Returns the content of every file below `dir`.
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else {
+            found.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    found
+}
+
+/// Asserts that the directory is refused by name and left unchanged.
+async fn assert_refused(dir: &Path, reason: &str, hint: &str) {
+    let before = files(dir);
+    let (error, message) = open_error(dir).await;
+    assert!(message.contains(dir.to_str().unwrap()), "{message}");
+    let error = ApiError::from(error);
+    assert!(error.reason.contains(reason) && error.hint.contains(hint), "{error}");
+    assert!(files(dir) == before, "the directory was changed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn directory_of_an_older_build_is_refused_and_left_unchanged() {
+    let dir = stopped_server_dir(3, |_| ()).await;
+    let version_file = dir.path().join("CLUSTER_VERSION");
+    fs::write(&version_file, "2\n").unwrap();
+    assert_refused(dir.path(), "is at cluster version 2", "no migration").await;
+    fs::remove_file(&version_file).unwrap();
+    assert_refused(dir.path(), "no cluster version", "no migration").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn log_of_a_newer_rocksdb_is_refused_and_left_unchanged() {
+    let dir = stopped_server_dir(3, |_| ()).await;
+    let is_options = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with("OPTIONS-");
+    let path = files(dir.path()).into_keys().rfind(is_options).unwrap();
+    let options = fs::read_to_string(&path).unwrap();
+    fs::write(&path, options.replace("rocksdb_version=", "rocksdb_version=9")).unwrap();
+    assert_refused(dir.path(), "was written by RocksDB 9", "that wrote it").await;
+    fs::write(&path, options).unwrap();
+    open(dir.path()).await.unwrap().shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -276,7 +276,10 @@ fn pinned_replica_keeps_serving_on_drained_node_and_update_waits() {
     let id = world.apply_spec("db", spec.clone());
     world.rounds(6);
     let (first, home) = (world.endpoints(id)[0].id, homes(&world, id)[&Slot::Index(1)]);
-    world.edit_node(home, |node| node.availability = Availability::Drain);
+    world.edit_node(home, |node| {
+        node.availability = Availability::Drain;
+        node.keeps_volumes = true;
+    });
     spec.restart_generation = 1;
     world.apply_spec("db", spec);
     world.rounds(10);

@@ -67,7 +67,10 @@ fn a_drain_moves_a_replica_unless_a_modified_file_pins_it() {
         if is_modified {
             modify(&mut world, id, &spec);
         }
-        world.edit_node(home, |node| node.availability = Availability::Drain);
+        world.edit_node(home, |node| {
+            node.availability = Availability::Drain;
+            node.keeps_volumes = true;
+        });
         world.rounds(12);
         assert_eq!(node_of(&world, id) != home, moves, "{:#?}", world.describe());
         assert_eq!(remaining(&world.state, home).iter().any(|one| one.stays), !moves);

@@ -2,9 +2,8 @@
 
 use gantry_model::object::{Availability, ImageRecord, Node, NodeCondition, NodeStatus};
 use gantry_model::phase::Phase;
-use gantry_model::spec::{GenericResource, Hook, ServiceSpec, Toleration, VolumeRule};
-use gantry_model::version::{ClusterVersion, VersionRange};
-use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId};
+use gantry_model::spec::{GenericResource, ServiceSpec, Toleration, VolumeRule};
+use gantry_model::{ByteSize, MilliCpu, NodeId};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::Object;
 
@@ -389,15 +388,4 @@ fn disk_pressure_rejects_replicas() {
     let cache = with_node(|node| node.facts.conditions = [NodeCondition::DiskPressure].into());
     let expected = ("disk_pressure".to_string(), "has disk pressure".to_string());
     assert_eq!(rejection(cache, &spec()), Some(expected));
-}
-
-#[test]
-fn an_older_agent_gets_only_replicas_that_it_fully_supports() {
-    let old = || with_node(|one| one.facts.cluster_versions = VersionRange::up_to(ClusterVersion::BASE));
-    let hooked = spec_with(|spec| spec.template.first_mut().hooks.pre_stop = vec![Hook::Sleep(DurationMs(1))]);
-    assert_eq!(rejection(old(), &spec()), None);
-    assert_eq!(rejection(with_node(|_| ()), &hooked), None);
-    let (filter, reason) = rejection(old(), &hooked).expect("the node is rejected");
-    assert_eq!(filter, "agent_version");
-    assert_eq!(reason, "has an agent older than cluster version 2");
 }

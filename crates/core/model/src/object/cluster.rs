@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterKeys, IngressNodes, KeyPolicy, Recovery, RootCertificate};
 use crate::net::Ipv4Net;
 use crate::spec::{Rebalance, Strategy};
-use crate::version::{ClusterVersion, Feature};
+use crate::version::ClusterVersion;
 use crate::{DurationMs, Encryption, KeyEpoch, Timestamp};
 
 /// The cluster's singleton record.
@@ -38,14 +38,13 @@ pub struct ClusterRecord {
 }
 
 impl ClusterRecord {
-    /// Returns what the servers' data keys must match, or `None` if the cluster version requires unencrypted files.
+    /// Returns what the servers' data keys must match.
     #[must_use]
-    pub fn key_policy(&self) -> Option<KeyPolicy> {
-        let is_encrypted = self.config.version.supports(Feature::EncryptionAtRest);
-        is_encrypted.then(|| KeyPolicy {
+    pub fn key_policy(&self) -> KeyPolicy {
+        KeyPolicy {
             generation: self.keys.data_key_generation,
             unlock_key: self.keys.unlock_key.clone(),
-        })
+        }
     }
 
     /// Iterates over the trusted roots: the cluster's, and then the new one of a rotation.
@@ -74,7 +73,7 @@ pub struct TunnelRotation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// The version whose features may be used. It never decreases.
+    /// The version of the stored formats and protocols. It never decreases.
     pub version: ClusterVersion,
     /// The pool of replica addresses, split into one subnet per node.
     pub replica_pool: Ipv4Net,

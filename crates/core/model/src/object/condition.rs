@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ServiceId;
 use crate::spec::Protocol;
-use crate::version::Feature;
 
 /// Maximum number of conditions that a node reports. Each change rewrites the node's record in the Raft log.
 pub const NODE_CONDITIONS_MAX: usize = 64;
@@ -45,15 +44,6 @@ impl NodeCondition {
     #[must_use]
     pub const fn is_pressure(&self) -> bool {
         !matches!(self, Self::PortInUse(_))
-    }
-
-    /// Returns the feature that the cluster version needs to store the condition.
-    #[must_use]
-    pub const fn feature(&self) -> Option<Feature> {
-        match self {
-            Self::MemoryPressure | Self::PidPressure => Some(Feature::NodePressure),
-            Self::DiskPressure | Self::PortInUse(_) => None,
-        }
     }
 
     /// Returns the kind of the event that is recorded when the condition starts.

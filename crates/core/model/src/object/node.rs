@@ -10,8 +10,8 @@ use super::NodeCondition;
 use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
 use crate::resource::RecordMeta;
-use crate::spec::{DOCKER_SOCKET, GenericResource, Taint, TaintEffect};
-use crate::version::{ClusterVersion, VersionRange};
+use crate::spec::{GenericResource, Taint, TaintEffect};
+use crate::version::VersionRange;
 use crate::volume_move::MoveReport;
 use crate::{BoxedOrDefault, ByteSize, MilliCpu, MoveId, NodeId, Timestamp, TunnelKey};
 
@@ -200,10 +200,8 @@ impl Node {
     /// Returns whether the node is known to lack one of a spec's [named devices](crate::spec::ServiceSpec::named_devices).
     #[must_use]
     pub fn lacks_device(&self, name: &str) -> bool {
-        // Agents of the first version do not look for the socket.
-        let is_reported = name != DOCKER_SOCKET || self.facts.cluster_versions.max > ClusterVersion::BASE;
         let devices = self.facts.devices.as_ref();
-        is_reported && devices.is_some_and(|devices| devices.iter().all(|device| device != name))
+        devices.is_some_and(|devices| devices.iter().all(|device| device != name))
     }
 
     /// Returns the taints, from labels of the form `gantry.taint.KEY=VALUE:EFFECT`.

@@ -100,16 +100,6 @@ impl FrontendSpec {
     pub fn is_on_pod_network(&self) -> bool {
         self.networks.iter().any(|one| one.name == POD_NETWORK)
     }
-
-    /// Returns whether it needs [`Feature::Kubernetes`](crate::version::Feature::Kubernetes).
-    #[must_use]
-    pub fn uses_kubernetes(&self) -> bool {
-        self.is_on_pod_network()
-            || self.includes_unready
-            || self.external_name.is_some()
-            || self.networks.iter().any(|one| one.address.is_some())
-            || self.ports.iter().any(|one| one.target_name.is_some())
-    }
 }
 
 impl FrontendNetwork {

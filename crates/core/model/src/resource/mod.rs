@@ -34,7 +34,6 @@ pub use user::{AccessTokenSpec, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};
 
 use crate::spec::DataKind;
-use crate::version::Feature;
 use crate::{Name, Text};
 
 /// An object with common metadata.
@@ -202,24 +201,6 @@ impl From<DataKind> for Kind {
 }
 
 impl Kind {
-    /// Returns the feature that the cluster version must have to store resources of this kind.
-    #[must_use]
-    pub const fn feature(self) -> Option<Feature> {
-        match self {
-            Self::Generic => Some(Feature::GenericResources),
-            Self::Frontend | Self::Route => Some(Feature::Frontends),
-            Self::Namespace
-            | Self::User
-            | Self::AccessToken
-            | Self::Role
-            | Self::RoleBinding
-            | Self::Config
-            | Self::Secret
-            | Self::Network
-            | Self::Volume => None,
-        }
-    }
-
     /// All kinds in key order.
     pub const ALL: [Self; 12] = [
         Self::Namespace,

@@ -8,7 +8,6 @@ mod build_cache;
 mod container;
 mod cron;
 mod docker_socket;
-mod features;
 mod health;
 mod image_layout;
 mod image_mount;

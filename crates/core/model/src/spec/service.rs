@@ -174,8 +174,6 @@ impl ServiceSpec {
         };
         self.template != other.template
             || self.restart != other.restart
-            // The agents of the running replicas may be too old for the change.
-            || other.required_version() > self.required_version()
             // A container is bound to its node's lease when it starts.
             || self.is_exclusive() != other.is_exclusive()
             || self.is_leased() != other.is_leased()

@@ -138,16 +138,6 @@ fn invalid_references_are_located() {
 }
 
 #[test]
-fn a_host_name_with_a_trailing_dot_needs_a_later_cluster_version() {
-    let features = |hostname: &str| {
-        let loaded = load_texts(&[format!("services: {{a: {{image: i, hostname: {hostname}}}}}").as_str()]);
-        let services = loaded.application.expect("it is valid").services;
-        services.values().flat_map(|spec| spec.features()).count()
-    };
-    assert_eq!(features("mail.example."), features("mail.example") + 1);
-}
-
-#[test]
 fn inherited_mounts_are_bounded() {
     let mounts: Vec<String> = (0..300).map(|index| format!("/srv/{index}:/m{index}")).collect();
     let heirs = (0..300).map(|index| format!("h{index}: {{image: i, volumes_from: [a]}}"));

@@ -48,11 +48,8 @@ struct Writes<'a> {
 /// invalidate a quota check or change a namespace's settings.
 ///
 /// # Errors
-/// [`ErrorCode::Invalid`] for a feature that the cluster version lacks, [`ErrorCode::Conflict`] for one that an agent lacks,
 /// [`ErrorCode::Denied`] for a Pod Security violation or a protected service, and [`ErrorCode::Exhausted`] for a quota.
 pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access: bool) -> Result<(), ApiError> {
-    state.check_features(transaction)?;
-    state.check_agents_support(transaction)?;
     if !has_host_access {
         let mut ops = transaction.ops.iter();
         ops.try_for_each(|op| protected::check_data_deletion(state, op))?;

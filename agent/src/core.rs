@@ -20,6 +20,7 @@ use gantry_model::container::AttachedContainer;
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::{ApiError, DurationMs, NodeId, ReplicaId, Timestamp};
 use gantry_netplan::{NodeNetwork, Peer};
+use gantry_rpc::task::JoinSetExt;
 use imbl::OrdMap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -270,7 +271,7 @@ impl Core {
             Wake::Save => {
                 self.save_at = None;
                 let shared = Arc::clone(&self.shared);
-                self.background.spawn(save_set(shared, self.set.clone()));
+                self.background.spawn_boxed(save_set(shared, self.set.clone()));
             }
         }
     }
@@ -328,7 +329,7 @@ impl Core {
                 let others = self.auxiliaries.iter().filter(|(_, replica)| **replica == id);
                 let containers = others.map(|(container, _)| *container).chain([id]).collect();
                 self.background
-                    .spawn(retain_volumes(Arc::clone(&self.shared), id, containers));
+                    .spawn_boxed(retain_volumes(Arc::clone(&self.shared), id, containers));
             }
         }
     }
@@ -376,7 +377,7 @@ impl Core {
         for id in unwanted {
             self.remove_worker(id);
         }
-        self.background.spawn(scan_replicas(Arc::clone(&self.shared)));
+        self.background.spawn_boxed(scan_replicas(Arc::clone(&self.shared)));
     }
 
     /// Removes state that has no worker. This is safe because an assigned replica gets its worker before any state is
@@ -388,7 +389,8 @@ impl Core {
         };
         let left: Vec<_> = found.into_iter().filter(|id| !is_known(id)).collect();
         if !left.is_empty() {
-            self.background.spawn(remove_leftovers(Arc::clone(&self.shared), left));
+            self.background
+                .spawn_boxed(remove_leftovers(Arc::clone(&self.shared), left));
         }
     }
 
@@ -397,14 +399,14 @@ impl Core {
         let id = item.id;
         let worker = Worker::new(Arc::clone(&self.shared), item, inbox, self.shutdown.clone());
         if self.orphans.is_empty() {
-            self.tasks.spawn(worker.run());
+            self.tasks.spawn_boxed(worker.run());
             return;
         }
         let (stopped, shutdown) = (
             all_stopped(Arc::clone(&self.shared), self.orphans.clone()),
             self.shutdown.clone(),
         );
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             match shutdown.run_until_cancelled(stopped).await {
                 Some(()) => worker.run().await,
                 None => WorkerExit::Shutdown(id),
@@ -415,7 +417,7 @@ impl Core {
     fn recover(&mut self, record: Record) {
         let inbox = self.register(&record.item);
         let worker = Worker::recover(Arc::clone(&self.shared), record, inbox, self.shutdown.clone());
-        self.tasks.spawn(worker.run());
+        self.tasks.spawn_boxed(worker.run());
     }
 
     fn register(&mut self, item: &ReplicaAssignment) -> watch::Receiver<Option<Command>> {

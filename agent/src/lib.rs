@@ -61,6 +61,7 @@ use gantry_proto::api::engine_server::EngineServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
+use gantry_rpc::task::{self, JoinSetExt};
 use gantry_rpc::{Channels, Credentials, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
@@ -295,13 +296,13 @@ impl Agent {
         let (sessions, recovery) = (session.opened(), session.recovery_service());
         self.spawn_persistence(&mut tasks, session.opened(), &scope);
         let (rejected, mut rejection) = oneshot::channel::<Rejected>();
-        tasks.spawn(core.run());
-        tasks.spawn(self.moves.clone().run());
-        tasks.spawn(async move {
+        tasks.spawn_boxed(core.run());
+        tasks.spawn_boxed(self.moves.clone().run());
+        tasks.spawn_boxed(async move {
             datapath.run().await;
             Ok(())
         });
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             if let Some(rejection) = session.run().await {
                 tracing::error!(problem = %rejection.problem, "node rejected by the cluster; stopping its replicas");
                 drop(rejected.send(rejection));
@@ -310,12 +311,12 @@ impl Agent {
         });
         self.spawn_renewal(&mut tasks, &scope);
         let (recorder, stop) = (Arc::clone(&self.usage), scope.clone());
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             stop.run_until_cancelled(recorder.run()).await;
             Ok(())
         });
         let (shared, stop) = (Arc::clone(&self.shared), scope.clone());
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             stop.run_until_cancelled(dynamic_info::monitor_devices(&shared.dynamic_info))
                 .await;
             Ok(())
@@ -393,7 +394,7 @@ impl Agent {
         let revocations = self.credentials.revocations().subscribe();
         let persist = membership::persist(Arc::clone(&self.shared), self.token_id.clone(), sessions, revocations);
         let scope = scope.clone();
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             scope.run_until_cancelled(persist).await;
             Ok(())
         });
@@ -423,7 +424,7 @@ impl Agent {
             upgrader: self.upgrader,
         };
         let trial = grpc::upgrade::pass_trial(Arc::clone(&self.shared));
-        tokio::spawn(scope.clone().run_until_cancelled_owned(trial));
+        task::spawn(scope.clone().run_until_cancelled_owned(trial));
         let service = NodeService {
             shared: self.shared,
             containers: self.containers,
@@ -456,18 +457,18 @@ impl Agent {
             self.credentials,
         );
         let (own, remote) = (scope.clone(), scope.clone());
-        tasks.spawn(self.socket.serve(routes.clone(), own));
-        tasks.spawn(async move {
+        tasks.spawn_boxed(self.socket.serve(routes.clone(), own));
+        tasks.spawn_boxed(async move {
             gantry_rpc::serve_with_options(listener, credentials, routes, options, remote).await;
             Ok(())
         });
         let (naming, ends) = (service.clone(), scope.clone());
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             grpc::names::sync(&naming, sessions, &ends).await;
             Ok(())
         });
         let (engine, scope) = (self.engine, scope.clone());
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             grpc::run_maintenance(&service, &scope).await;
             engine.finished().await;
             Ok(())
@@ -479,7 +480,7 @@ impl Agent {
         let (shared, data_dir, scope) = (Arc::clone(&self.shared), self.data_dir.clone(), scope.clone());
         let pressure = self.pressure.clone();
         let bridge = Arc::clone(&self.engine.context().bridge);
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             let files = drivers::volumes::shipped::monitor(data_dir, &shared.dynamic_info);
             let all = futures::future::join3(files, pressure.run(), bridge.monitor_host_ports());
             scope.run_until_cancelled(all).await;
@@ -490,7 +491,7 @@ impl Agent {
     fn spawn_renewal(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
         let (shared, credentials, servers) = (Arc::clone(&self.shared), self.credentials.clone(), self.servers.clone());
         let (token, scope) = (self.token.clone(), scope.clone());
-        tasks.spawn(async move {
+        tasks.spawn_boxed(async move {
             let env: &dyn Env = &System;
             identity::renew_certificate(credentials, &shared.disk, (servers, token), env, scope.clone()).await;
             // If renewal stops, the agent keeps working until its certificate expires.

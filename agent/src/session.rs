@@ -19,6 +19,7 @@ use gantry_proto::api;
 use gantry_proto::internal::Hello;
 use gantry_rpc::session::SessionDialer;
 use gantry_rpc::status::Rejection;
+use gantry_rpc::task;
 use gantry_rpc::{Remote, ServerPool, status};
 use gantry_runtime::since_boot_ms;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -185,7 +186,7 @@ impl Session {
             relayed = welcome.is_relayed,
             "session opened"
         );
-        tokio::spawn(publish_server(Arc::clone(&self.shared), address.to_string()));
+        task::spawn(publish_server(Arc::clone(&self.shared), address.to_string()));
         let mut stream = SessionStream::new(self, &mut link, dynamic_info);
         self.shared.has_session.store(true, Ordering::Relaxed);
         let loss = stream.run(hello_ms).await;
@@ -258,7 +259,7 @@ async fn publish_server(shared: Arc<Shared>, address: String) {
 
 fn save_servers(shared: &Arc<Shared>, servers: &ServerPool) {
     let (shared, servers) = (Arc::clone(shared), servers.clone());
-    tokio::task::spawn_blocking(move || {
+    task::spawn_blocking(move || {
         if let Err(problem) = shared.disk.save_servers(|| servers.addresses().to_vec()) {
             tracing::warn!(%problem, "failed to save the server addresses");
         }

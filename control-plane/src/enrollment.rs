@@ -13,6 +13,7 @@ use gantry_proto::Convert;
 use gantry_proto::api::enrollment_server::Enrollment;
 use gantry_proto::api::{EnrollReply, EnrollRequest, KeyPolicy, RenewRequest, SyncTrustReply};
 use gantry_rpc::status::{from_error, revoked, token_command};
+use gantry_rpc::task;
 use gantry_rpc::{RetryPolicy, require};
 use gantry_state::{Key, Op, State, Transaction};
 use tonic::{Request, Response, Status};
@@ -164,7 +165,7 @@ impl EnrollmentService {
         }
         let reply = self.sign(self.context.cluster(&state)?, subject.clone(), hosts, csr_der)?;
         let (service, issued) = (self.clone(), reply.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let is_transient = |problem: &ApiError| matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout);
             let recording = RetryPolicy::DAEMON.retry(is_transient, || service.record(&subject, None, &issued));
             if let Err(problem) = recording.await {

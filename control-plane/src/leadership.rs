@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use gantry_model::{DurationMs, NodeId};
 use gantry_raft::Leadership;
+use gantry_rpc::task;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -145,12 +146,12 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
 fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: Vec<NodeId>) -> LeaderTerm {
     let (handle, reports) = TermHandle::new(term);
     let handle = Arc::new(handle);
-    tokio::spawn(fan_out_changes(context.clone(), handle.clone()));
-    tokio::spawn(publish_servers(context.clone(), handle.clone()));
+    task::spawn(fan_out_changes(context.clone(), handle.clone()));
+    task::spawn(publish_servers(context.clone(), handle.clone()));
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
     let (own_context, own_handle) = (context.clone(), handle.clone());
-    let controller = tokio::spawn(async move {
+    let controller = task::spawn(async move {
         if !awaited.is_empty() {
             recovery::await_sessions(&own_handle, awaited).await;
             // The earlier one may not have seen the last registration yet.
@@ -158,16 +159,16 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
         }
         lead(own_context, own_handle, reports, standby).await;
     });
-    tokio::spawn(pull_images(context.clone(), handle.clone()));
-    tokio::spawn(renew_certificates(context.clone(), handle.clone()));
-    tokio::spawn(collect_garbage(context.clone(), handle.clone()));
-    tokio::spawn(complete_deletions(context.clone(), handle.clone()));
-    tokio::spawn(expire_previous_lease(context.clone(), handle.clone()));
-    tokio::spawn(back_up_volumes(context.clone(), handle.clone()));
-    tokio::spawn(remove_volumes(context.clone(), handle.clone()));
-    tokio::spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
-    tokio::spawn(recovery::announce_to_absent(context.clone(), handle.clone()));
-    tokio::spawn(replicate_images(context.clone(), term, handle.ended.clone()));
+    task::spawn(pull_images(context.clone(), handle.clone()));
+    task::spawn(renew_certificates(context.clone(), handle.clone()));
+    task::spawn(collect_garbage(context.clone(), handle.clone()));
+    task::spawn(complete_deletions(context.clone(), handle.clone()));
+    task::spawn(expire_previous_lease(context.clone(), handle.clone()));
+    task::spawn(back_up_volumes(context.clone(), handle.clone()));
+    task::spawn(remove_volumes(context.clone(), handle.clone()));
+    task::spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
+    task::spawn(recovery::announce_to_absent(context.clone(), handle.clone()));
+    task::spawn(replicate_images(context.clone(), term, handle.ended.clone()));
     LeaderTerm {
         handle,
         controller,

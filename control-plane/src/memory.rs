@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gantry_rpc::task;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -32,7 +33,7 @@ pub async fn release_after_bursts(context: Arc<Context>, stop: CancellationToken
         };
         if idle_polls == IDLE_POLLS {
             context.raft.release_applied();
-            tokio::task::spawn_blocking(gantry_sys::memory::release_unused);
+            task::spawn_blocking(gantry_sys::memory::release_unused);
         }
     }
 }

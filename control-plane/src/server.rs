@@ -22,6 +22,7 @@ use gantry_proto::api::usage_server::UsageServer;
 use gantry_proto::internal::raft_server::RaftServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_raft::{Keyring, OpenError, Options, Replicated};
+use gantry_rpc::task;
 use gantry_rpc::{AgentRuntime, Channels, Credentials, ENROLL_BYTES_MAX, ServeOptions, WithLimits, systemd};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_exiting_process;
@@ -31,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::config::ServerConfig;
-use crate::context::{Context, PeerAddresses, PeerBuilds};
+use crate::context::{Components, Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
 use crate::grpc::{
     AccessService, BackupService, ClusterService, DiagnosticsService, EngineRelay, KeysService, ManifestsService,
@@ -104,7 +105,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let peer_addresses = Arc::<PeerAddresses>::default();
     let transport = GrpcTransport::new(channels.clone(), peer_builds.clone(), peer_addresses.clone());
     let raft = Replicated::open(options, Arc::new(transport)).await?;
-    let context = Arc::new(Context {
+    let context = Arc::new(Context::from(Components {
         server,
         listen_port: config.listen.port(),
         raft,
@@ -118,13 +119,13 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         instruments: Default::default(),
         peer_addresses,
         peer_builds,
-    });
+    }));
 
     let udp_heartbeats = Arc::new(UdpHeartbeats::default());
     let stop = CancellationToken::new();
-    let revoking = tokio::spawn(revocation::follow(context.clone(), stop.clone()));
+    let revoking = task::spawn(revocation::follow(context.clone(), stop.clone()));
     let local_keys = LocalKeys::new(context.clone(), credentials.clone(), &config);
-    let rotating = tokio::spawn(local_keys.clone().follow(stop.clone()));
+    let rotating = task::spawn(local_keys.clone().follow(stop.clone()));
     let diagnostics = DiagnosticsService::new(context.clone(), credentials.clone(), config.data_dir.clone());
     let upgrader = Upgrader::new(
         format!("server {}", config.advertise),
@@ -133,7 +134,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         shutdown.clone(),
     );
     let upgrade = UpgradeService::new(context.clone(), upgrader, local_keys.clone());
-    tokio::spawn(
+    task::spawn(
         stop.clone()
             .run_until_cancelled_owned(UpgradeService::pass_trial(context.clone())),
     );
@@ -148,7 +149,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         manifests(&context, kubernetes.clone(), &config),
     );
     let console = crate::console::paths(config.console, &api);
-    let serving = tokio::spawn(gantry_rpc::serve_with_options(
+    let serving = task::spawn(gantry_rpc::serve_with_options(
         listener,
         credentials.clone(),
         api,
@@ -162,21 +163,21 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         },
         stop.clone(),
     ));
-    let heartbeats = tokio::spawn(session::listen(
+    let heartbeats = task::spawn(session::listen(
         context.clone(),
         udp_heartbeats,
         config.listen,
         stop.clone(),
     ));
-    let auditing = tokio::spawn(context.clone().write_audit_batches(stop.clone()));
-    let leading = tokio::spawn(leadership::follow(context.clone(), stop.clone()));
-    let backing_up = tokio::spawn(backup::run_schedule(
+    let auditing = task::spawn(context.clone().write_audit_batches(stop.clone()));
+    let leading = task::spawn(leadership::follow(context.clone(), stop.clone()));
+    let backing_up = task::spawn(backup::run_schedule(
         context.clone(),
         config.backups.clone(),
         stop.clone(),
     ));
-    let releasing = tokio::spawn(memory::release_after_bursts(context.clone(), stop.clone()));
-    let renewing = tokio::spawn(renewal::renew_server(
+    let releasing = task::spawn(memory::release_after_bursts(context.clone(), stop.clone()));
+    let renewing = task::spawn(renewal::renew_server(
         context.clone(),
         credentials,
         renewal::ServerCertificate {

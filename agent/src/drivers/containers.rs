@@ -17,6 +17,7 @@ use gantry_lifecycle::{Attempt, RecoveredContainer};
 use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, LogLimits, Resources, UserNamespace};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
+use gantry_rpc::task;
 use gantry_runtime::{
     DataFile, ExecSpec, Handle, HandleError, HostFile, ImageDefaults, LaunchError, LaunchInput, LogSettings,
     ResolvedMount, ResolvedMountKind, Shim, State,
@@ -615,7 +616,7 @@ impl Runtime for Containers {
             };
             let launched = blocking(start).await;
             // Prewarm in the background.
-            drop(tokio::task::spawn_blocking(move || again.prewarm_shim()));
+            drop(task::spawn_blocking(move || again.prewarm_shim()));
             launched
         }
         .boxed()

@@ -12,6 +12,7 @@ use gantry_datapath::{DnsServer, LocalAttachment, LocalNetwork, LocalPort, Upstr
 use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ReplicaId};
 use gantry_netplan::Zone;
+use gantry_rpc::task;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -55,7 +56,7 @@ impl LocalBridge {
             let server = DnsServer::bind(listen, zone, Upstreams::default()).await;
             let server = server.map_err(|error| problem(&error))?;
             let shutdown = self.shutdown.clone();
-            tokio::spawn(async move { server.run(shutdown.cancelled()).await });
+            task::spawn(async move { server.run(shutdown.cancelled()).await });
             *is_running = true;
         }
         Ok(())

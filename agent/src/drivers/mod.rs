@@ -13,6 +13,7 @@ pub(crate) mod service_network;
 mod user_ids;
 pub(crate) mod volumes;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -506,6 +507,12 @@ pub trait Bridge: Send + Sync + 'static {
 
 /// Runs an operation on the blocking thread pool.
 pub(crate) async fn blocking<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> T {
+    // The operations have a hundred types of result, and Tokio would compile its task for each of them.
+    let result = run_blocking(Box::new(|| Box::new(operation()))).await;
+    *result.downcast().expect("the operation returns this type")
+}
+
+async fn run_blocking(operation: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
     match tokio::task::spawn_blocking(operation).await {
         Ok(value) => value,
         Err(error) => match error.try_into_panic() {

@@ -13,6 +13,7 @@ use gantry_datapath::{
 };
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_netplan::{Plan, Zone};
+use gantry_rpc::task;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -73,7 +74,7 @@ impl ServiceNetwork {
             .await
             .map_err(|error| problem(&error))?;
         let shutdown = self.shutdown.clone();
-        let task = tokio::spawn(async move { server.run(shutdown.cancelled()).await });
+        let task = task::spawn(async move { server.run(shutdown.cancelled()).await });
         *dns_server = Some(DnsTask { address, task });
         Ok(())
     }

@@ -40,6 +40,7 @@ use gantry_model::container::{Container, ContainerStatus, NetworkMembership, Net
 use gantry_model::phase::Health;
 use gantry_model::spec::{ContainerSpec, NamespaceMode, PortMode, PortSpec, Protocol, RestartCondition};
 use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId, signal};
+use gantry_rpc::task::JoinSetExt;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -171,7 +172,7 @@ impl Engine {
         self.context.register(id, entry.clone());
         let mut tasks = self.tasks.lock().await;
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(actor.run());
+        tasks.spawn_boxed(actor.run());
         entry
     }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use gantry_model::ReplicaId;
 use gantry_model::spec::{PortSpec, Protocol};
+use gantry_rpc::task;
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrIn6, bind, listen, setsockopt, socket, sockopt,
 };
@@ -42,9 +43,9 @@ impl Relays {
             };
             let (at, to) = (SocketAddrV6::new(address, published, 0, 0), (to, port.target));
             let served = match port.protocol {
-                Protocol::Tcp => listener(at).map(|listener| drop(tokio::spawn(serve(listener, to, cancel.clone())))),
+                Protocol::Tcp => listener(at).map(|listener| drop(task::spawn(serve(listener, to, cancel.clone())))),
                 Protocol::Udp => datagrams::listener(at)
-                    .map(|socket| drop(tokio::spawn(datagrams::serve(socket, to, cancel.clone())))),
+                    .map(|socket| drop(task::spawn(datagrams::serve(socket, to, cancel.clone())))),
             };
             if let Err(error) = served {
                 tracing::info!(%error, %container, port = published, "failed to serve port over IPv6");
@@ -93,7 +94,7 @@ fn listener(address: SocketAddrV6) -> io::Result<TcpListener> {
 async fn serve(listener: TcpListener, to: (Ipv4Addr, u16), cancel: CancellationToken) {
     while let Some(accepted) = cancel.run_until_cancelled(listener.accept()).await {
         match accepted {
-            Ok((client, _)) => drop(tokio::spawn(forward(client, to))),
+            Ok((client, _)) => drop(task::spawn(forward(client, to))),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept an IPv6 connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;

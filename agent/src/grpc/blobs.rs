@@ -19,6 +19,7 @@ use gantry_proto::internal::{
 };
 use gantry_rpc::Caller;
 use gantry_rpc::status::to_error;
+use gantry_rpc::task;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::{Request, Streaming};
 
@@ -128,7 +129,7 @@ pub(super) async fn write(service: &NodeService, mut input: Streaming<UploadPiec
     let store = Arc::clone(service.images.store());
     // This future is dropped if the caller disconnects, so only a separate task can signal to the store that the stream
     // was cut short.
-    let receiving = tokio::spawn(receive(input, chunks));
+    let receiving = task::spawn(receive(input, chunks));
     let appended = blocking(move || append(&store, &start, ChunkReader::new(source))).await;
     let received = receiving.await.unwrap_or(Ok(()));
     match appended {

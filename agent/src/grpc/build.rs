@@ -21,6 +21,7 @@ use gantry_proto::api::{
     BuildInput, BuildOutput, PruneImagesReply, PruneImagesRequest, PushImageRequest, build_input, build_output,
 };
 use gantry_rpc::status::{from_error, to_error};
+use gantry_rpc::task::{self, JoinSetExt};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
@@ -93,9 +94,9 @@ pub(super) async fn open(
     // This task keeps the response stream open while the client can send, so it must end with the build, even on a
     // panic.
     let mut receiving = JoinSet::new();
-    receiving.spawn(Arc::clone(&remote).receive(input));
+    receiving.spawn_boxed(Arc::clone(&remote).receive(input));
     let service = service.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let last = build(&service, request, &remote, &cancel).await;
         // The client may have disconnected.
         drop(output.send(last.map_err(|problem| from_error(&problem))).await);

@@ -15,6 +15,7 @@ use gantry_model::container::ContainerStatus;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::api::{ExecInput, ExecOutput, ExecStart, TerminalSize, exec_input, exec_output};
 use gantry_rpc::status::{from_error, to_error};
+use gantry_rpc::task;
 use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
@@ -72,7 +73,7 @@ pub(super) async fn open(
     let send = |output| drop(sender.try_send(Ok(ExecOutput { output: Some(output) })));
     match session {
         Session::Running(started, exit) => {
-            tokio::spawn(serve(started, exit, size, input, sender, cancel));
+            task::spawn(serve(started, exit, size, input, sender, cancel));
         }
         Session::Detached => send(exec_output::Output::ExitCode(0)),
         Session::CannotRun { code, reason } => {

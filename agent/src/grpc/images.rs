@@ -14,6 +14,7 @@ use gantry_proto::api::{
     RemoveImageRequest, import_image_chunk,
 };
 use gantry_rpc::status::{from_error, to_error};
+use gantry_rpc::task;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -79,7 +80,7 @@ pub(super) fn send_bytes(
     write: impl FnOnce(&mut ChunkWriter) -> Result<(), ApiError> + Send + 'static,
 ) -> ResponseStream<Chunk> {
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
-    tokio::task::spawn_blocking(move || {
+    task::spawn_blocking(move || {
         let mut sink = ChunkWriter {
             sender,
             buffer: Vec::with_capacity(CHUNK_BYTES),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_rpc::status::from_error;
+use gantry_rpc::task;
 use gantry_runtime::logs::{Range, Reader, Record, Stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,7 +26,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn open(service: &NodeService, request: LogsRequest) -> Result<ResponseStream<LogRecord>, ApiError> {
     let (sender, stream) = mpsc::channel(STREAM_BUFFER);
     if request.removed {
-        tokio::spawn(send_retained(service.clone(), request, sender));
+        task::spawn(send_retained(service.clone(), request, sender));
         return Ok(ReceiverStream::new(stream));
     }
     let target = service.container_of(&request.replica, &request.container).await?;
@@ -34,7 +35,7 @@ pub(super) async fn open(service: &NodeService, request: LogsRequest) -> Result<
         is_active: target.is_active,
         ..Follower::new(service, &request, target.name, sender)
     };
-    tokio::spawn(follower.run(reader));
+    task::spawn(follower.run(reader));
     Ok(ReceiverStream::new(stream))
 }
 

@@ -13,6 +13,7 @@ use gantry_proto::api::port_forward_input::Input;
 use gantry_proto::api::port_forward_output::Output;
 use gantry_proto::api::{PortForwardInput, PortForwardOutput};
 use gantry_rpc::status::{from_error, to_error};
+use gantry_rpc::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
@@ -58,7 +59,7 @@ pub(super) async fn open(
     let mut socket = connect(service, item, port, &object).await?;
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let shutdown = service.shutdown.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _permit = permit;
         let copied = tokio::select! {
             copied = copy(&mut socket, input, &sender) => copied,

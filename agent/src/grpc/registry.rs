@@ -16,6 +16,7 @@ use gantry_proto::api;
 use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
 use gantry_registry_client::{Client, Keychain, Options, Phase, Platforms, Progress, PullRequest, PushRequest, Step};
 use gantry_rpc::status::from_error;
+use gantry_rpc::task::{self, JoinSetExt};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -107,13 +108,13 @@ impl Registries {
     {
         let (sender, responses) = mpsc::channel(STREAM_BUFFER);
         let node = self.node.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let buffer = Arc::new(ProgressBuffer::default());
             // Dropped with this task when the caller disconnects, which cancels the transfer.
             let mut running = JoinSet::new();
             let work = work(Arc::clone(&buffer));
             let closing = Arc::clone(&buffer);
-            running.spawn(async move {
+            running.spawn_boxed(async move {
                 let outcome = work.await;
                 closing.close();
                 outcome

@@ -11,6 +11,7 @@ use gantry_model::{DurationMs, Timestamp};
 use gantry_pki::AccessSecret;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{AuthorizeScrapeReply, AuthorizeScrapeRequest};
+use gantry_rpc::task;
 use gantry_rpc::{Idempotency, ServerPool};
 use gantry_telemetry::{Refusal, Visibility};
 use hyper::HeaderMap;
@@ -91,7 +92,7 @@ impl TokenCache {
             return Err(unavailable("too many tokens are being verified"));
         };
         let cache = Arc::clone(self);
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let _permit = permit;
             let token = secret.to_string();
             let call = |channel: Channel| {

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::internal::{BackUpVolumeReply, BackUpVolumeRequest, VolumeRepository};
+use gantry_rpc::task;
 use gantry_volume_backup::{BackupRequest, Error, Freeze, Keep, Repository, Snapshot};
 use gantry_volume_sync::Control;
 use tokio::runtime::Handle;
@@ -54,7 +55,7 @@ impl Moves {
             drop(changes.changed().await);
         }
         let turn = Turn(self.clone(), name.clone());
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let own = &turn.0;
             let _slot = own.backup_slots.acquire().await;
             let outcome = own.run_backup(&target, &request).await;

@@ -26,6 +26,7 @@ use gantry_model::volume_move::{
 };
 use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, NodeId, Timestamp};
 use gantry_rpc::Channels;
+use gantry_rpc::task::JoinSetExt;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -133,7 +134,7 @@ impl Moves {
             assignments.mark_unchanged();
             for (transfer, role) in self.transfers() {
                 if running.insert(transfer.id) {
-                    tasks.spawn(self.clone().follow(transfer, role));
+                    tasks.spawn_boxed(self.clone().follow(transfer, role));
                 }
             }
             tokio::select! {

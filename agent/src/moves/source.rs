@@ -12,6 +12,7 @@ use gantry_pki::Peer;
 use gantry_proto::api::Chunk;
 use gantry_proto::internal::pull_volume_request::Piece;
 use gantry_proto::internal::{DescribeMoveReply, DescribeMoveRequest, MovedVolume, PullVolumeRequest};
+use gantry_rpc::task;
 use gantry_volume_sync::{Control, Pass, SendOptions};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -250,7 +251,7 @@ impl Moves {
             cancel.clone(),
         );
         let data = self.store.volume(&start.volume).join("_data");
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _guard = cancel.clone().drop_guard();
             let send = move |control: &Control| gantry_volume_sync::send(stream, &data, &options, control);
             tokio::select! {

@@ -14,6 +14,7 @@ use gantry_pki::Peer;
 use gantry_proto::api::Empty;
 use gantry_proto::internal::{FreezeVolumesRequest, MovedVolume};
 use gantry_rpc::status::from_error;
+use gantry_rpc::task;
 use gantry_volume_sync::Pass;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -184,7 +185,7 @@ impl Moves {
         self.frozen
             .send_modify(|all| drop(all.insert(access.id, frozen.ended())));
         let (own, (outgoing, responses)) = (self.clone(), mpsc::channel(2));
-        tokio::spawn(async move {
+        task::spawn(async move {
             drop(outgoing.try_send(Ok(Empty {})));
             let outcome = own.hold(&access, (frozen, frozen_at), input).await;
             own.frozen

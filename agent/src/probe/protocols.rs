@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gantry_model::spec::HttpGet;
 use gantry_registry_client::InsecureVerifier;
+use gantry_rpc::task;
 use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::client::conn::{http1, http2};
 use hyper::{Request, StatusCode};
@@ -76,7 +77,7 @@ where
     }
     let request = builder.body(Empty::<Bytes>::new()).map_err(reason)?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(reason)?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let _connection = AbortOnDropHandle::new(task::spawn(connection));
     let response = sender.send_request(request).await.map_err(reason)?;
     let status = response.status();
     // Read only so that the server sees no reset.
@@ -108,7 +109,7 @@ pub(super) async fn grpc(stream: TcpStream, service: &str) -> Result<(), String>
         .map_err(reason)?;
     let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(reason)?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let _connection = AbortOnDropHandle::new(task::spawn(connection));
     let (head, body) = sender.send_request(request).await.map_err(reason)?.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(reason)?;
     // An error without a message has its status in the headers.

@@ -19,6 +19,7 @@ use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
 use gantry_model::spec::{CONFIG_ERROR, RestartCondition};
 use gantry_model::{ApiError, ReplicaId, Timestamp};
+use gantry_rpc::task::JoinSetExt;
 use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::{Mutex, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -289,7 +290,7 @@ impl Worker {
     fn on_blocked(&mut self, index: usize, reason: &str, mut changes: watch::Receiver<bool>) {
         let event = ContainerEvent::PrepareBlocked(format!("{CONFIG_ERROR}{reason}"));
         self.step(Event::Container(index, event));
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let _ = tokio::time::timeout(pod::RETRY_INTERVAL.to_std(), changes.changed()).await;
             Outcome::Unblocked(index)
         });
@@ -418,7 +419,7 @@ impl Worker {
         let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
         let (container, lock) = (self.record.container(index).0.clone(), Arc::clone(&self.prepare_lock));
         let handover = self.handover_of(index);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let guard = lock.lock().await;
             let changes = shared.pod_data.subscribe();
             let span = tracing::debug_span!(
@@ -461,7 +462,7 @@ impl Worker {
         let runs_once = self.record.item.spec.is_one_off() && !reruns;
         let container = self.record.container(index).0;
         let joining = (!container.joins.is_empty()).then(|| (self.record.item.clone(), container.clone()));
-        self.starts.spawn(async move {
+        self.starts.spawn_boxed(async move {
             // The host may have lost power after the start of a one-off command and before that was recorded.
             let (node, id) = (Arc::clone(&shared), launch.id);
             let may_have_run = runs_once && blocking(move || node.disk.has_rebooted_since_start(id)).await;
@@ -541,7 +542,7 @@ impl Worker {
     }
 
     fn spawn(&mut self, event: impl Future<Output = Option<Event>> + Send + 'static) -> AbortHandle {
-        self.tasks.spawn(async move { Outcome::Event(event.await) })
+        self.tasks.spawn_boxed(async move { Outcome::Event(event.await) })
     }
 
     fn cancel_hooks(&mut self, index: usize) {
@@ -605,7 +606,7 @@ impl Worker {
     fn watch_connections(&mut self, reported: Option<Connections>, until: Timestamp) {
         let (shared, id) = (Arc::clone(&self.shared), self.id());
         let may_skip = reported.is_none() && traffic::has_no_successor(&shared.cluster_view.load(), &self.record.item);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             if may_skip && traffic::is_unused(&shared, id).await {
                 return Outcome::Drain(DrainStatus::Drained);
             }

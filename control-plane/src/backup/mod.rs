@@ -9,9 +9,9 @@ mod schedule;
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_rpc::task::spawn_blocking;
 use gantry_state::{Key, Op, State, Transaction};
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
 pub use self::encryption::{Encryption, Recipient, decrypt, encrypt, is_encrypted};
 pub use self::file::Backup;

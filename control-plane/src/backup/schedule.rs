@@ -12,8 +12,8 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_leader::admission::Decision;
 use gantry_leader::record_once;
 use gantry_model::{ApiError, DurationMs, ErrorCode, ServerId, Timestamp};
+use gantry_rpc::task::spawn_blocking;
 use gantry_state::{EVENT_WARNING, NewEvent, State, Transaction};
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::{Protection, Recipient, internal, is_encrypted, record, take};

@@ -15,6 +15,9 @@ use crate::call::Call;
 /// progress; more consecutive failures than this indicate a hot object.
 const ATTEMPTS_MAX: usize = 16;
 
+/// Decides on a view of the state. This is a trait object so that the commit path is compiled once, and not for each caller.
+type Decide<'a> = &'a mut (dyn FnMut(&State) -> Result<Decision, ApiError> + Send);
+
 /// The result of a successful commit.
 #[derive(Debug)]
 pub struct Committed {
@@ -31,20 +34,17 @@ impl Context {
     /// # Errors
     /// Returns errors from `decide`, the policy or the write, and [`ErrorCode::Conflict`] if every attempt conflicts with another
     /// write.
-    pub async fn commit<F>(&self, decide: F) -> Result<Committed, ApiError>
+    pub async fn commit<F>(&self, mut decide: F) -> Result<Committed, ApiError>
     where
-        F: FnMut(&State) -> Result<Decision, ApiError>,
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
-        self.commit_checked(Cost::of_caller(), decide).await
+        self.commit_checked(Cost::of_caller(), &mut decide).await
     }
 
-    async fn commit_checked<F>(&self, cost: Cost, mut decide: F) -> Result<Committed, ApiError>
-    where
-        F: FnMut(&State) -> Result<Decision, ApiError>,
-    {
+    async fn commit_checked(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
         let call = Call::current();
         let has_host_access = call.as_ref().is_some_and(|call| call.has_host_access);
-        let admit = |state: &State| -> Result<Decision, ApiError> {
+        let mut admit = |state: &State| -> Result<Decision, ApiError> {
             let mut decision = decide(state)?;
             pulls::keep_tags(state, &mut decision, || {
                 call.as_ref().is_some_and(|call| call.may_move_tags(state))
@@ -56,7 +56,7 @@ impl Context {
             Ok(decision)
         };
         let span = tracing::debug_span!(target: SPAN_TARGET, "commit");
-        let committed = self.commit_with_retries(cost, admit).instrument(span).await?;
+        let committed = self.commit_with_retries(cost, &mut admit).instrument(span).await?;
         if let (Some(call), Some(Op::Audit(_))) = (&call, committed.decision.transaction.ops.last()) {
             call.is_recorded.store(true, Ordering::Relaxed);
         }
@@ -69,7 +69,7 @@ impl Context {
     /// See [`Self::commit`].
     pub async fn commit_unless<F>(&self, is_dry_run: bool, decide: F) -> Result<Committed, ApiError>
     where
-        F: FnMut(&State) -> Result<Decision, ApiError>,
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
         self.commit_at_cost(Cost::of_caller(), is_dry_run, decide).await
     }
@@ -82,11 +82,16 @@ impl Context {
         mut decide: F,
     ) -> Result<Committed, ApiError>
     where
-        F: FnMut(&State) -> Result<Decision, ApiError>,
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
-        if !is_dry_run {
-            return self.commit_checked(cost, decide).await;
+        if is_dry_run {
+            self.dry_run(cost, &mut decide).await
+        } else {
+            self.commit_checked(cost, &mut decide).await
         }
+    }
+
+    async fn dry_run(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
         let state = self.raft.linearizable().await?;
         let admit = || -> Result<Decision, ApiError> {
             let mut decision = decide(&state)?;
@@ -104,18 +109,15 @@ impl Context {
 
     /// Like [`Self::commit`], without Pod Security, quotas and audit. Only for the leader's own writes to services, which must
     /// also succeed for protected ones.
-    pub(crate) async fn commit_unchecked<F>(&self, decide: F) -> Result<Committed, ApiError>
+    pub(crate) async fn commit_unchecked<F>(&self, mut decide: F) -> Result<Committed, ApiError>
     where
-        F: FnMut(&State) -> Result<Decision, ApiError>,
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
-        self.commit_with_retries(Cost::Low, decide).await
+        self.commit_with_retries(Cost::Low, &mut decide).await
     }
 
-    async fn commit_with_retries<F>(&self, cost: Cost, mut decide: F) -> Result<Committed, ApiError>
-    where
-        F: FnMut(&State) -> Result<Decision, ApiError>,
-    {
-        if let Some(committed) = self.commit_as_leader(cost, &mut decide).await? {
+    async fn commit_with_retries(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
+        if let Some(committed) = self.commit_as_leader(cost, decide).await? {
             return Ok(committed);
         }
         let mut last = String::new();
@@ -148,11 +150,7 @@ impl Context {
 
     /// Fast path on the leader that skips the read-index round, because the write itself confirms the view. Returns
     /// `None` if nothing was written, since a no-op or an error is then based on an unconfirmed view.
-    async fn commit_as_leader(
-        &self,
-        cost: Cost,
-        decide: impl FnOnce(&State) -> Result<Decision, ApiError>,
-    ) -> Result<Option<Committed>, ApiError> {
+    async fn commit_as_leader(&self, cost: Cost, decide: Decide<'_>) -> Result<Option<Committed>, ApiError> {
         let Some((state, term)) = self.view_as_leader().await else {
             return Ok(None);
         };

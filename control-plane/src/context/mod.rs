@@ -9,6 +9,8 @@ mod isolation;
 mod peer_addresses;
 mod peer_builds;
 
+use std::borrow::Borrow;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
@@ -29,7 +31,27 @@ pub use self::peer_builds::{Build, PeerBuilds};
 use crate::term_state::{TermHandle, Warmup};
 
 /// Shared by all services of one server.
-pub struct Context {
+///
+/// The trait object hides the fields from the compiler's `Send` and `Sync` checks. It would otherwise repeat them, down to openraft's
+/// internals, for every future that borrows the context, which doubles the time to check this crate.
+pub struct Context(Box<dyn Borrow<Components> + Send + Sync>);
+
+impl From<Components> for Context {
+    fn from(components: Components) -> Self {
+        Self(Box::new(components))
+    }
+}
+
+impl Deref for Context {
+    type Target = Components;
+
+    fn deref(&self) -> &Components {
+        (*self.0).borrow()
+    }
+}
+
+/// The fields of a [`Context`].
+pub struct Components {
     /// The ID of this server.
     pub server: ServerId,
     /// The listen port, which may differ from the advertised port.

@@ -10,6 +10,7 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, EventBatch, EventsRequest};
 use gantry_rpc::status::from_error;
+use gantry_rpc::task;
 use gantry_state::State;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -54,7 +55,7 @@ pub fn list(state: &State, request: &EventsRequest) -> EventBatch {
 pub fn watch(context: &Arc<Context>, request: EventsRequest) -> ResponseStream<EventBatch> {
     let (batches, receiver) = mpsc::channel(1);
     let context = context.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         if let Err(problem) = follow(&context, request, &batches).await {
             let _ = batches.send(Err(from_error(&problem))).await;
         }

@@ -15,6 +15,7 @@ use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, ServiceId};
 use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_raft::{ChangeFeed, FeedError, Update};
 use gantry_rpc::status::{from_error, to_error};
+use gantry_rpc::task;
 use gantry_state::{State, Table};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -66,7 +67,7 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
         {
             return Err(problem);
         }
-        tokio::spawn(follower.run((state, feed), records));
+        task::spawn(follower.run((state, feed), records));
         return Ok(Box::pin(ReceiverStream::new(receiver)));
     }
     let mut sources = match &selection {

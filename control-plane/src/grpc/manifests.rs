@@ -19,6 +19,7 @@ use gantry_manifests::kubernetes::is_kubernetes;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::manifests_server::Manifests;
 use gantry_proto::api::{ManifestReply, ManifestRequest};
+use gantry_rpc::task;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
@@ -87,7 +88,7 @@ impl ManifestsService {
         };
         let trial_program = self.trial_program.clone();
         // In its own task, so that a lost connection does not end an apply halfway.
-        let running = tokio::spawn(async move {
+        let running = task::spawn(async move {
             let _turn = turn;
             if let Some(program) = trial_program {
                 trial::run(&program, &request).await?;
@@ -114,7 +115,7 @@ impl Manifests for ManifestsService {
 }
 
 async fn run(api: Loopback, goal: Goal, request: ManifestRequest) -> Result<ManifestReply, ApiError> {
-    let parsed = tokio::task::spawn_blocking(move || parse(request)).await;
+    let parsed = task::spawn_blocking(move || parse(request)).await;
     match parsed.map_err(panicked)?? {
         Parsed::Compose(project) => project.run(&api, goal).await,
         Parsed::Kubernetes(objects) => objects.run(&api, goal).await,

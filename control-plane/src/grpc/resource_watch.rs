@@ -10,6 +10,7 @@ use std::time::Duration;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{self, EventType, WatchEvent};
 use gantry_rpc::status::{from_error, version_too_old};
+use gantry_rpc::task;
 use gantry_state::{Change, Key, Object};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
@@ -70,7 +71,7 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
         events: events.clone(),
     };
     let initial = request.send_initial_state.then_some(view);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let ended = watch.run(initial).await;
         drop(watch);
         if let Err(status) = ended {

@@ -37,7 +37,7 @@ impl ResourcesService {
     /// Creates or updates a resource; `admit` also receives the expected version.
     async fn write<F>(&self, request: api::WriteRequest, admit: F) -> Result<api::Resource, ApiError>
     where
-        F: Fn(&State, &dyn Env, &Resource, u64) -> Result<Admitted, ApiError>,
+        F: Fn(&State, &dyn Env, &Resource, u64) -> Result<Admitted, ApiError> + Sync,
     {
         let call = caller()?;
         let missing = || ApiError::new(ErrorCode::Invalid, "resource", "is required");
@@ -89,7 +89,7 @@ impl ResourcesService {
     /// Returns the resource with its previous version, and the revision of the write if there was one.
     async fn commit<F>(&self, dry_run: bool, admit: F) -> Result<(api::Resource, Option<u64>), ApiError>
     where
-        F: Fn(&State) -> Result<Admitted, ApiError>,
+        F: Fn(&State) -> Result<Admitted, ApiError> + Sync,
     {
         let mut response = api::Resource::default();
         let decide = |state: &State| -> Result<Decision, ApiError> {

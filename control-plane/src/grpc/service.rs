@@ -76,7 +76,7 @@ impl ClusterService {
     /// Commits a decision about one service and returns the updated service.
     async fn change_service<F>(&self, namespace: &str, name: &str, mut decide: F) -> RpcResult<ServiceReply>
     where
-        F: FnMut(&State, &gantry_model::object::Service) -> Result<Decision, ApiError>,
+        F: FnMut(&State, &gantry_model::object::Service) -> Result<Decision, ApiError> + Send,
     {
         let committed = self
             .context

@@ -107,7 +107,7 @@ async fn commit(
     context: &Context,
     is_dry_run: bool,
     (namespace, name): (&Name, &Name),
-    decide: impl Fn(&View) -> Result<Decision, ApiError>,
+    decide: impl Fn(&View) -> Result<Decision, ApiError> + Sync,
 ) -> Result<api::Resource, ApiError> {
     let mut view = View::of(&context.raft, State::default());
     let committed = context.commit_unless(is_dry_run, |state| {

@@ -40,7 +40,7 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
 /// Applies `edit` to the cluster record, commits it, and returns the result. Records an event for each changed setting.
 async fn change(
     context: &Context,
-    edit: impl Fn(&mut ClusterRecord, &State) -> Result<(), ApiError>,
+    edit: impl Fn(&mut ClusterRecord, &State) -> Result<(), ApiError> + Sync,
 ) -> Result<ClusterRecord, ApiError> {
     let mut edited = None;
     let decide = |state: &State| {

@@ -13,6 +13,7 @@ use gantry_proto::api::upgrade_server::Upgrade;
 use gantry_proto::api::{Empty, StartUpgradeRequest, UpgradeOptions, UpgradeStatus, UpgradeStatusRequest};
 use gantry_rpc::Remote;
 use gantry_rpc::status::to_error;
+use gantry_rpc::task;
 use gantry_upgrade::{RUNNING_BINARY, Upgrader};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -131,9 +132,9 @@ impl UpgradeService {
             ..StartUpgradeRequest::default()
         });
         if from_server {
-            tokio::task::spawn_blocking(move || send_own_binary(&parts));
+            task::spawn_blocking(move || send_own_binary(&parts));
         } else {
-            tokio::spawn(relay(input, parts));
+            task::spawn(relay(input, parts));
         }
         let response = peer.client.start_upgrade(ReceiverStream::new(receiver)).await;
         response

@@ -10,6 +10,7 @@ use gantry_model::{ApiError, ErrorCode, MoveId, Timestamp};
 use gantry_proto::api;
 use gantry_proto::internal::RestoredVolume;
 use gantry_reconcile::moves::MoveGroup;
+use gantry_rpc::task;
 use gantry_state::State;
 
 use super::volume_moves::{self, find_volume};
@@ -35,7 +36,7 @@ pub async fn back_up(
     let (context, key, object) = (context.clone(), record.key.clone(), record.describe());
     drop(state);
     // The outcome is recorded even if the caller disconnects.
-    let task = tokio::spawn(async move { volume_backups::back_up(&context, &key, None).await });
+    let task = task::spawn(async move { volume_backups::back_up(&context, &key, None).await });
     let interrupted = |_| {
         ApiError::new(
             ErrorCode::Unavailable,

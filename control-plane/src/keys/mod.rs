@@ -14,6 +14,7 @@ use gantry_model::object::{ClusterRecord, KeyPolicy};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::ServerKeys;
 use gantry_rpc::Credentials;
+use gantry_rpc::task;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -131,7 +132,7 @@ impl LocalKeys {
         };
         if let Some(policy) = policy {
             let keys = raft.keys().clone();
-            let rotated = tokio::task::spawn_blocking(move || keys.rotate(&policy)).await;
+            let rotated = task::spawn_blocking(move || keys.rotate(&policy)).await;
             rotated.map_err(|error| failed(error.into()))??;
         }
         if !raft.keys().is_rotating() {
@@ -140,7 +141,7 @@ impl LocalKeys {
         gantry_rpc::renewal::save_again(&self.credentials, &identity_dir(&self.data_dir)).await?;
         raft.reencrypt().await.map_err(failed)?;
         let keys = raft.keys().clone();
-        let finished = tokio::task::spawn_blocking(move || keys.finish_rotation()).await;
+        let finished = task::spawn_blocking(move || keys.finish_rotation()).await;
         finished.map_err(|error| failed(error.into()))??;
         let has_unlock_key = raft.keys().has_unlock_key();
         tracing::info!(has_unlock_key, "encrypted the data directory with a new key");

@@ -53,7 +53,7 @@ impl Commit<'_> {
     /// Commits what `step` adds to a write. `step` returns the object as it will read back.
     pub async fn run<F>(&self, step: F) -> Result<Outcome, Status>
     where
-        F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status>,
+        F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status> + Sync,
     {
         let env = &self.request.context.env;
         let started = env.monotonic().to_std();
@@ -75,7 +75,7 @@ impl Commit<'_> {
 
     async fn attempt<F>(&self, step: &F) -> Result<Decided, Status>
     where
-        F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status>,
+        F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status> + Sync,
     {
         let (context, principal) = (&self.request.context, &self.request.call.principal);
         let (ports, mut decided) = (context.server_ports(), Decided::Stale);

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gantry_kube_translate::ObjectKey;
+use gantry_rpc::task;
 
 use super::selection::Cursor;
 
@@ -40,7 +41,7 @@ impl Cursors {
         }
         kept.push_back((position.clone(), cursor));
         let cursors = self.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::time::sleep(KEPT_FOR).await;
             cursors.take(&position);
         });

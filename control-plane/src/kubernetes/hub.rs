@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use gantry_kube_translate::events;
+use gantry_rpc::task;
 use gantry_state::State;
 use tokio::sync::watch;
 
@@ -46,7 +47,7 @@ impl Hubs {
         let state = context.raft.state();
         let (sender, receiver) = watch::channel(Log::starting_at(state.revision()));
         let sequence = (served.resource.built_in_kind() == "Event").then(|| last_event(&state));
-        tokio::spawn(run(context.clone(), served.clone(), sender, sequence));
+        task::spawn(run(context.clone(), served.clone(), sender, sequence));
         let hub = Arc::new(Hub(receiver));
         hubs.insert(key, Arc::downgrade(&hub));
         hub

@@ -12,6 +12,7 @@ use gantry_model::{DurationMs, NodeId, ServerId, Timestamp};
 use gantry_pki::{CertificateAuthority, Subject, Validity};
 use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
 use gantry_raft::{Options, Peer, Replicated, Transport, TransportError};
+use gantry_rpc::task;
 use gantry_rpc::{Channels, Credentials};
 use gantry_state::{NewEvent, Object, Op, Outcome, Precondition, Transaction};
 use tempfile::TempDir;
@@ -20,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{GRACE_MAX, follow, grace};
-use crate::context::Context;
+use crate::context::{Components, Context};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -108,7 +109,7 @@ impl Server {
         let mut servers = net.servers.lock().unwrap_or_else(PoisonError::into_inner);
         servers.insert(id, raft.clone());
         drop(servers);
-        let context = Arc::new(Context {
+        let context = Arc::new(Context::from(Components {
             listen_port: 0,
             server: id,
             raft,
@@ -122,10 +123,10 @@ impl Server {
             instruments: Default::default(),
             peer_addresses: Default::default(),
             peer_builds: Default::default(),
-        });
+        }));
         let stop = CancellationToken::new();
         Self {
-            following: tokio::spawn(follow(context.clone(), stop.clone())),
+            following: task::spawn(follow(context.clone(), stop.clone())),
             context,
             stop,
             _dir: dir,
@@ -232,7 +233,7 @@ async fn partitioned_leader_steps_down_before_successor_marks_node_down() {
     // This entry reaches only the log of the isolated leader.
     let event = Op::Record(NewEvent::new("node alpha", "decided", "while cut off"));
     let decision = Transaction::new(System.now(), vec![event]).requiring(Precondition::Term(term.term));
-    let proposing = tokio::spawn({
+    let proposing = task::spawn({
         let raft = isolated.raft.clone();
         async move { raft.propose(decision).await }
     });

@@ -18,6 +18,7 @@ use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use gantry_raft::Health;
+use gantry_rpc::task;
 use gantry_rpc::{Caller, Credentials};
 use gantry_telemetry::{Refusal, Scrape, Visibility, describe_process};
 use hyper::HeaderMap;
@@ -95,7 +96,7 @@ impl Exporter {
     /// Computes a response off the async workers, since its cost grows with the cluster.
     async fn respond(self, compute: impl FnOnce(&Self) -> Response + Send + 'static) -> Result<Response, Refusal> {
         let permit = self.responses.clone().acquire_owned().await;
-        let computed = tokio::task::spawn_blocking(move || {
+        let computed = task::spawn_blocking(move || {
             let _permit = permit;
             compute(&self)
         });

@@ -14,6 +14,7 @@ use gantry_proto::internal::{
 use gantry_proto::{Convert, DecodeError};
 use gantry_raft::HandleError;
 use gantry_raft::wire::{self, Forwarded, Proposal};
+use gantry_rpc::task;
 use gantry_rpc::{Caller, Remote, require};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -53,7 +54,7 @@ impl RaftService {
             return;
         }
         let (context, ended) = (self.context.clone(), caller.closed.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             ended.cancelled().await;
             context.raft.on_leader_disconnect().await;
         });

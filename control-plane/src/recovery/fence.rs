@@ -6,7 +6,7 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::{ApiError, ErrorCode, ServerId};
 use gantry_proto::internal::recovery_server::Recovery;
 use gantry_proto::internal::{AnnounceRecoveryReply, AnnounceRecoveryRequest};
-use tokio::task::spawn_blocking;
+use gantry_rpc::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 

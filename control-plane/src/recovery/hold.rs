@@ -119,7 +119,10 @@ async fn compare(context: &Context, since: &mut DurationMs) -> Result<Option<Vec
 }
 
 /// Replaces the hold, if there is one, and records the change as an event.
-async fn update(context: &Context, edit: impl Fn(&RecoveryHold) -> Option<RecoveryHold>) -> Result<(), ApiError> {
+async fn update(
+    context: &Context,
+    edit: impl Fn(&RecoveryHold) -> Option<RecoveryHold> + Sync,
+) -> Result<(), ApiError> {
     let decide = |state: &State| -> Result<Decision, ApiError> {
         let mut transaction = Transaction::new(context.env.now(), Vec::new()).requiring(unchanged(state, Key::Cluster));
         let mut cluster = context.cluster(state)?.clone();

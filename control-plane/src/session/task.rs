@@ -18,6 +18,7 @@ use gantry_proto::internal::{
 };
 use gantry_proto::{Convert, internal};
 use gantry_rpc::status::revoked;
+use gantry_rpc::task;
 use tokio::sync::{mpsc, watch};
 
 use super::hello::parse_node_info;
@@ -106,7 +107,7 @@ pub(super) fn spawn(
         revocations_seen: admitted.revocations_seen,
     };
     task.queue_welcome();
-    tokio::spawn(task.run(incoming, servers, admitted.node_info.name));
+    task::spawn(task.run(incoming, servers, admitted.node_info.name));
     receiver
 }
 

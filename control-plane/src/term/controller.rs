@@ -9,6 +9,7 @@ use gantry_leader::{Clocks, Controller, OutcomeUnknown, TermStatus, VolatileStat
 use gantry_model::object::NodeStatus;
 use gantry_model::{ApiError, DurationMs, ReplicaId};
 use gantry_raft::{ChangeFeed, FeedError, ProposeError, Proposed, Update};
+use gantry_rpc::task;
 use gantry_state::{Op, Outcome, Transaction};
 use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::mpsc;
@@ -53,7 +54,7 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
             leases.extend(node.id, deadline);
         }
     }
-    tokio::spawn(announce_leader(context.clone(), term.clone()));
+    task::spawn(announce_leader(context.clone(), term.clone()));
     let nodes = term.leases().node_count().saturating_sub(POSTPONE_NODES_MIN);
     let resume_at = (nodes > 0).then(|| context.env.monotonic() + DurationMs(nodes as u64).min(POSTPONE_MAX));
     let mut driver = Driver {
@@ -226,7 +227,7 @@ impl Driver {
         self.usage_due_at = now + USAGE_INTERVAL;
         let measured = self.controller.average_usage(now);
         if !measured.is_empty() {
-            self.usage_task = Some(tokio::spawn(record_usage(self.context.clone(), measured)));
+            self.usage_task = Some(task::spawn(record_usage(self.context.clone(), measured)));
         }
     }
 
@@ -285,7 +286,7 @@ impl Driver {
             [],
             "transaction violates an invariant"
         );
-        self.proposal = Some(tokio::spawn(propose(self.context.clone(), transaction, writer)));
+        self.proposal = Some(task::spawn(propose(self.context.clone(), transaction, writer)));
     }
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use gantry_raft::{ChangeFeed, FeedError, Update};
+use gantry_rpc::task;
 use gantry_scheduler::SchedulerCache;
 use gantry_state::State;
 use tokio::sync::oneshot;
@@ -28,7 +29,7 @@ impl Standby {
     /// Starts tracking from the current state.
     pub fn start(context: Arc<Context>) -> Self {
         let (takeover_tx, takeover_rx) = oneshot::channel();
-        let task = AbortOnDropHandle::new(tokio::spawn(follow(context, takeover_rx)));
+        let task = AbortOnDropHandle::new(task::spawn(follow(context, takeover_rx)));
         Self { takeover_tx, task }
     }
 
@@ -64,5 +65,5 @@ async fn prepare(context: &Context) -> Option<Prepared> {
         state,
         feed,
     };
-    tokio::task::spawn_blocking(build).await.ok()
+    task::spawn_blocking(build).await.ok()
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, Once, PoisonError};
 
 use gantry_env::Env;
 use gantry_model::DurationMs;
+use gantry_rpc::task;
 
 /// Number of times a heartbeat waits to be scheduled: once to be read, and once to be passed to its session.
 const SCHEDULING_HOPS: u64 = 2;
@@ -54,7 +55,7 @@ impl SessionRuntimeLag {
     pub fn watch(&self, env: &Arc<dyn Env>) {
         self.watched.call_once(|| {
             let (seen, env) = (Arc::downgrade(&self.seen), env.clone());
-            tokio::spawn(async move {
+            task::spawn(async move {
                 while let Some(seen) = seen.upgrade() {
                     seen.lock()
                         .unwrap_or_else(PoisonError::into_inner)

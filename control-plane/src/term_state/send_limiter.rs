@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use gantry_rpc::task;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Number of permits per priority.
@@ -78,7 +79,7 @@ pub struct Permit(OwnedSemaphorePermit);
 impl Permit {
     /// Releases the permit after yielding to other runnable tasks.
     pub fn release(self) {
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::task::yield_now().await;
             drop(self.0);
         });

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use gantry_leader::dispatch::Subscriptions;
 use gantry_raft::{ChangeFeed, Replicated};
+use gantry_rpc::task;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -33,7 +34,7 @@ impl Warmup {
         let needed = CancellationToken::new();
         *current = Some(Preparation::start(raft, needed.clone()));
         let slot = self.0.clone();
-        tokio::spawn(needed.run_until_cancelled_owned(async move {
+        task::spawn(needed.run_until_cancelled_owned(async move {
             tokio::time::sleep(TTL).await;
             lock(&slot).take();
         }));
@@ -52,7 +53,7 @@ impl Preparation {
     fn start(raft: &Replicated, needed: CancellationToken) -> Self {
         let (state, feed) = raft.watch_from();
         let stop = needed.clone();
-        let subscriptions = tokio::task::spawn_blocking(move || {
+        let subscriptions = task::spawn_blocking(move || {
             let mut subscriptions = Subscriptions::of(state);
             subscriptions.fill_cache(|| !stop.is_cancelled());
             subscriptions

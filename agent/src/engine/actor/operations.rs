@@ -8,6 +8,7 @@ use gantry_lifecycle::{Attempt, ContainerAction, ContainerEvent, Operation};
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
 use gantry_model::spec::{Resources, RestartCondition, RestartPolicy, SwapLimit};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_rpc::task::JoinSetExt;
 use nix::libc;
 
 use super::{Actor, ContainerUpdate, Lock, Outcome, Reply, Task, respond};
@@ -42,7 +43,7 @@ impl Actor {
         self.saves.in_flight = true;
         let (store, record) = (self.context.store.clone(), self.record.clone());
         let dir_lock = Arc::clone(&self.dir_lock);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let _guard = dir_lock.lock().await;
             let saved = blocking(move || store.save(&record)).await;
             if let Err(problem) = &saved {
@@ -59,7 +60,7 @@ impl Actor {
             self.record.lifecycle.attempt(),
         );
         self.tasks
-            .spawn(async move { Outcome::Found(process::find(context.runtime.as_ref(), id, attempt).await) });
+            .spawn_boxed(async move { Outcome::Found(process::find(context.runtime.as_ref(), id, attempt).await) });
     }
 
     pub(super) fn begin(&mut self, action: ContainerAction) {
@@ -78,7 +79,7 @@ impl Actor {
         let (context, record) = (Arc::clone(&self.context), self.record.clone());
         let (image, attach) = (self.image.take(), self.attach.take());
         let (dir_lock, network_lock) = (Arc::clone(&self.dir_lock), Arc::clone(&self.network_lock));
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
             let started = launch::launch(&context, record, image, attach, &dir_lock).await;
             Outcome::Started(started.map(Box::new))
@@ -101,7 +102,7 @@ impl Actor {
             Operation::Wait | Operation::Check(_) | Operation::Hooks(..) => {}
         }
         self.tasks
-            .spawn(async move { process.execute(operation).await.map_or(Outcome::Done, Outcome::Event) });
+            .spawn_boxed(async move { process.execute(operation).await.map_or(Outcome::Done, Outcome::Event) });
     }
 
     fn emit_kill_event(&self, signal: i32) {
@@ -128,7 +129,7 @@ impl Actor {
         }
         self.emit_kill_event(signal);
         let (context, id) = (Arc::clone(&self.context), self.record.id);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             respond(reply, context.runtime.signal(id, attempt, signal).await);
             Outcome::Done
         });
@@ -146,7 +147,7 @@ impl Actor {
             return respond(reply, Err(self.conflict(reason, "")));
         }
         let (context, id) = (Arc::clone(&self.context), self.record.id);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let result = context.runtime.freeze(id, frozen).await;
             Outcome::Frozen { frozen, result, reply }
         });
@@ -205,7 +206,7 @@ impl Actor {
             self.record.clone(),
             Arc::clone(&self.network_lock),
         );
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
             let result = match &change {
                 NetworkChange::Join(joined) => networks::connect(&context, &record, joined).await,
@@ -238,7 +239,7 @@ impl Actor {
         };
         let (context, id) = (Arc::clone(&self.context), self.record.id);
         let before = self.record.spec.resources.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let result = context.runtime.update_resources(id, resources.clone()).await;
             if result.is_err()
                 && let Err(problem) = context.runtime.update_resources(id, before).await
@@ -291,7 +292,7 @@ impl Actor {
         self.changed();
         let (context, record) = (Arc::clone(&self.context), self.record.clone());
         let network_lock = Arc::clone(&self.network_lock);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
             let released = with_retries(|| networks::release(&context, &record)).await;
             Outcome::Released(released)
@@ -304,7 +305,7 @@ impl Actor {
         self.changed();
         let (context, record) = (Arc::clone(&self.context), self.record.clone());
         let (dir_lock, network_lock) = (Arc::clone(&self.dir_lock), Arc::clone(&self.network_lock));
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
             let removed = with_retries(|| remove(&context, &record, volumes, &dir_lock)).await;
             Outcome::Removed(removed, reply)

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use gantry_rpc::task;
 use nix::sys::socket::SockType;
 use tokio::net::UdpSocket;
 use tokio_util::sync::CancellationToken;
@@ -47,7 +48,7 @@ pub(super) async fn serve(socket: UdpSocket, to: (Ipv4Addr, u16), cancel: Cancel
                     table(&clients).insert(client, Arc::clone(&flow));
                     let replies = forward_replies(Arc::clone(&flow), Arc::clone(&socket), client, Arc::clone(&clients));
                     let cancel = cancel.clone();
-                    tokio::spawn(async move { cancel.run_until_cancelled(replies).await });
+                    task::spawn(async move { cancel.run_until_cancelled(replies).await });
                     flow
                 }
                 Err(error) => {

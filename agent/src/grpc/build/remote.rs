@@ -19,6 +19,7 @@ use gantry_proto::api::{
     BuildInput, BuildOutput, CachePart, ContextEntries, FileChunk, NeedFiles, SecretReply, SshData, build_input,
     build_output,
 };
+use gantry_rpc::task;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
@@ -92,7 +93,7 @@ impl RemoteClient {
     pub(super) async fn receive(self: Arc<Self>, mut input: Streaming<BuildInput>) {
         let (sender, mut receiver) = mpsc::channel(INPUT_QUEUE_CAPACITY);
         let handler = Arc::clone(&self);
-        let handling = tokio::spawn(blocking(move || {
+        let handling = task::spawn(blocking(move || {
             while let Some(message) = receiver.blocking_recv() {
                 if let Err(problem) = handler.handle_input(message) {
                     handler.close(problem);

@@ -11,6 +11,7 @@ use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::{AttachInput, AttachOutput, AttachStart, attach_input, attach_output};
 use gantry_rpc::status::{from_error, to_error};
+use gantry_rpc::task;
 use tokio::io::Interest;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -45,7 +46,7 @@ pub(super) async fn open(
     };
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let service = service.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         if let Err(problem) = serve(&service, start, input, &sender).await {
             // The client may have disconnected.
             drop(sender.send(Err(from_error(&problem))).await);
@@ -238,7 +239,7 @@ async fn start_attached(
         handover: None,
     };
     let (engine, started) = (service.engine.clone(), entry.clone());
-    let starting = tokio::spawn(async move { engine.start(id, &started, Some(request)).await });
+    let starting = task::spawn(async move { engine.start(id, &started, Some(request)).await });
     if let Ok(attached) = opened.await {
         return Ok((session, Some(attached)));
     }

@@ -4,6 +4,7 @@ use gantry_model::{ApiError, EngineEvent, ErrorCode, Subject};
 use gantry_proto::Convert;
 use gantry_proto::api::{EngineEvents, ImageInfo, WatchEventsRequest};
 use gantry_rpc::status::from_error;
+use gantry_rpc::task;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,7 +21,7 @@ pub(super) fn watch(
     let (history, mut receiver) = service.engine.context().journal.follow();
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let (shutdown, only_past) = (service.shutdown.clone(), request.only_past);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let past = history.iter().filter(|event| filters.matches(event));
         let past = batch(past.map(AsRef::as_ref));
         if sender.send(Ok(past)).await.is_err() || only_past {

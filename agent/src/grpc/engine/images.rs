@@ -11,6 +11,7 @@ use gantry_proto::api::{
     self, Empty, PruneImagesReply, PruneImagesRequest, PullImageRequest, PushImageRequest, TagImageRequest,
     TransferProgress,
 };
+use gantry_rpc::task;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -76,7 +77,7 @@ fn with_events(
 ) -> ResponseStream<TransferProgress> {
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let service = service.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         while let Some(step) = steps.next().await {
             if let Ok(TransferProgress {
                 result: Some(result), ..

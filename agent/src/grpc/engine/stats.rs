@@ -13,6 +13,7 @@ use gantry_proto::api::{
     StatsContainersReply, StatsContainersRequest, TopContainerReply, TopContainerRequest, TopProcess,
 };
 use gantry_rpc::status::from_error;
+use gantry_rpc::task;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -36,7 +37,7 @@ pub(super) async fn open(
     }
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let service = service.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             let round = sample(&service, &request).await;
             let round = round.map_err(|problem| from_error(&problem));

@@ -13,6 +13,7 @@ use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::{DiagnoseRequest, DoctorStatus, GetFindingsReply, GetFindingsRequest};
 use gantry_raft::Member;
 use gantry_rpc::Remote;
+use gantry_rpc::task;
 use tokio::sync::Mutex;
 
 use super::{DiagnosticsService, MemberTarget, PROBE_TIMEOUT, node_target, probe_nodes};
@@ -54,7 +55,7 @@ pub(super) async fn get(
 
     let (service, mut last) = (service.clone(), service.last_run.clone().lock_owned().await);
     // In its own task, so that cancelled calls cannot start one run after another.
-    let judged = tokio::spawn(async move {
+    let judged = task::spawn(async move {
         let now_us = service.context.env.monotonic_us();
         let mut run = match last.take() {
             Some(run) if run.is_reusable(now_us, request.refresh) => run,

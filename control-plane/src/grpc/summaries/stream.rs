@@ -8,6 +8,7 @@ use std::time::Duration;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::api::{self, ClusterStatusReply, Freshness};
 use gantry_rpc::status::from_error;
+use gantry_rpc::task;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
@@ -139,7 +140,7 @@ impl Streams {
         stream.check_quorum().await;
         let first = stream.compute().await.map_err(|problem| from_error(&problem))?;
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let ended = tokio::select! {
                 () = sender.closed() => Ok(()),
                 ended = stream.run(first, &sender) => ended,
@@ -208,7 +209,7 @@ impl<T: Summary> Stream<T> {
         let _turn = self.shared.computations.acquire(&self.call.authenticated).await;
         let mut index = self.shared.index.clone().lock_owned().await;
         let (context, call, query) = (self.shared.context.clone(), self.call.clone(), self.query.clone());
-        let computing = tokio::task::spawn_blocking(move || {
+        let computing = task::spawn_blocking(move || {
             let (state, env) = (context.raft.shared_state(), context.env.as_ref());
             let started_us = env.monotonic_us();
             index.update(&state, &context.raft.resource_history());

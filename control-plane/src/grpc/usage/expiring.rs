@@ -43,7 +43,7 @@ impl<K: Ord + Send + 'static, V: Clone + Send + 'static> Expiring<K, V> {
         }
         inner.current.insert(key, value.clone());
         if !std::mem::replace(&mut inner.has_sweeper, true) {
-            tokio::spawn(sweep(Arc::clone(&self.inner)));
+            gantry_rpc::task::spawn(sweep(Arc::clone(&self.inner)));
         }
         value
     }

@@ -12,6 +12,7 @@ use gantry_proto::api::{PortForwardInput, PortForwardOutput, PortForwardStart};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::WithLimits;
 use gantry_rpc::status::to_error;
+use gantry_rpc::task::JoinSetExt;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_stream::wrappers::ReceiverStream;
@@ -150,7 +151,7 @@ impl Session {
         let messages = messages.map(|input| PortForwardInput { input: Some(input) });
         let mut client = NodeAgentClient::new(self.entrance.channel.clone()).with_limits();
         let writer = self.writer.clone();
-        let task = self.tasks.spawn(async move {
+        let task = self.tasks.spawn_boxed(async move {
             match client.port_forward(messages).await {
                 Ok(output) => forward_output(output.into_inner(), &writer, pair).await,
                 Err(status) => fail(&writer, pair, &to_error(&status, "agent").to_string()).await,

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, future};
 use gantry_kube_objects::Status;
+use gantry_rpc::task;
 use hyper::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{HeaderMap, StatusCode};
@@ -138,11 +139,11 @@ impl Upgrade {
             upgraded,
             permit,
         } = self;
-        tokio::spawn(async move {
+        task::spawn(async move {
             let Ok(socket) = upgraded.await else { return };
             let (received, incoming) = mpsc::channel(1);
             let (outgoing, to_send) = mpsc::channel(QUEUE_MAX);
-            let running = tokio::spawn(session(Connection::new(framing, incoming, outgoing)));
+            let running = task::spawn(session(Connection::new(framing, incoming, outgoing)));
             match is_websocket {
                 true => transfer_messages(TokioIo::new(socket), received, to_send).await,
                 false => transfer_bytes(TokioIo::new(socket), received, to_send).await,

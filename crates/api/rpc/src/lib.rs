@@ -26,6 +26,7 @@ mod server;
 pub mod session;
 pub mod status;
 pub mod systemd;
+pub mod task;
 mod tls;
 pub mod udp_heartbeat;
 mod unauthenticated;

@@ -187,13 +187,28 @@ impl<M: Convert<P> + Ord, P> Convert<Vec<P>> for BTreeSet<M> {
     }
 
     fn from_proto(items: Vec<P>) -> Result<Self, DecodeError> {
-        <Vec<M> as Convert<Vec<P>>>::from_proto(items).map(Self::from_iter)
+        <Vec<M> as Convert<Vec<P>>>::from_proto(items).map(insert_all)
     }
 }
 
 impl<K: Convert<String> + Ord, M: Convert<P>, P> Convert<BTreeMap<String, P>> for BTreeMap<K, M> {
     fn to_proto(&self) -> BTreeMap<String, P> {
-        self.iter().map(encode_entry).collect()
+        insert_all(self.iter().map(encode_entry))
+    }
+
+    fn from_proto(entries: BTreeMap<String, P>) -> Result<Self, DecodeError> {
+        let mut decoded = Self::new();
+        for entry in entries {
+            let (key, value) = decode_entry(entry)?;
+            decoded.insert(key, value);
+        }
+        Ok(decoded)
+    }
+}
+
+impl<K: Convert<String> + Ord, M: Convert<P>, P> Convert<BTreeMap<String, P>> for SmallMap<K, M> {
+    fn to_proto(&self) -> BTreeMap<String, P> {
+        insert_all(self.iter().map(encode_entry))
     }
 
     fn from_proto(entries: BTreeMap<String, P>) -> Result<Self, DecodeError> {
@@ -201,14 +216,11 @@ impl<K: Convert<String> + Ord, M: Convert<P>, P> Convert<BTreeMap<String, P>> fo
     }
 }
 
-impl<K: Convert<String> + Ord, M: Convert<P>, P> Convert<BTreeMap<String, P>> for SmallMap<K, M> {
-    fn to_proto(&self) -> BTreeMap<String, P> {
-        self.iter().map(encode_entry).collect()
-    }
-
-    fn from_proto(entries: BTreeMap<String, P>) -> Result<Self, DecodeError> {
-        entries.into_iter().map(decode_entry).collect()
-    }
+/// Like `collect`, which for a B-tree compiles a sorting algorithm for each type of item.
+fn insert_all<C: Default + Extend<T>, T>(items: impl IntoIterator<Item = T>) -> C {
+    let mut collection = C::default();
+    collection.extend(items);
+    collection
 }
 
 fn encode_entry<K: Convert<String>, M: Convert<P>, P>((key, value): (&K, &M)) -> (String, P) {

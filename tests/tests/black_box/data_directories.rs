@@ -42,6 +42,42 @@ fn a_world_readable_data_directory_is_corrected_at_start() {
 }
 
 #[test]
+fn a_data_directory_of_an_older_build_is_refused_and_left_unchanged() {
+    let cluster = Cluster::start(shape(1));
+    cluster.process("server", "h1").kill();
+    cluster.process("agent", "h2").kill();
+    shell(
+        &cluster.lab,
+        "h1",
+        &format!("echo 2 >{SERVER_DIR}/raft/CLUSTER_VERSION"),
+    );
+    shell(&cluster.lab, "h2", &format!("echo 1-2 >{AGENT_DIR}/CLUSTER_VERSIONS"));
+    for (host, dir, command) in [
+        ("h1", SERVER_DIR, "server"),
+        ("h1", SERVER_DIR, "server --force-new-cluster"),
+        ("h1", SERVER_DIR, "dev --data-dir /var/lib/gantry"),
+        ("h2", AGENT_DIR, "agent"),
+    ] {
+        let contents = || {
+            shell(
+                &cluster.lab,
+                host,
+                &format!("find {dir} -type f | sort | xargs sha256sum"),
+            )
+        };
+        let before = contents();
+        let context = cluster.context();
+        let script = format!("GANTRY_CONTEXT={} timeout 20 {} {command}", context.display(), binary());
+        let error = cluster.lab.exec(host, &["sh", "-c", &script]).fails_with(1);
+        assert!(
+            error.contains(dir) && error.contains("cluster version 2") && error.contains("no migration"),
+            "{command}: {error}"
+        );
+        assert_eq!(contents(), before, "{command}");
+    }
+}
+
+#[test]
 fn a_server_whose_disk_is_full_exits_non_zero_and_restarts_with_its_data() {
     let lab = Lab::up(2);
     shell(

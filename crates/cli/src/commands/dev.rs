@@ -75,7 +75,10 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
     };
     let server = gantry_control_plane::run(server, shutdown.clone());
     let agent = async {
-        let join = join(&global, &agent_dir, &address).await?;
+        let joining = shutdown.run_until_cancelled(join(&global, &agent_dir, &address));
+        let Some(join) = joining.await.transpose()? else {
+            return Ok(());
+        };
         let config = AgentConfig {
             data_dir: agent_dir,
             run_dir: args.run_dir,

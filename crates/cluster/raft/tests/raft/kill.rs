@@ -30,8 +30,9 @@ async fn open(dir: &Path) -> Replicated {
     server
 }
 
-/// Not a real test: the child process that is killed. Writes as fast as it can and prints the acknowledged writes.
+/// The child process that is killed. Writes as fast as it can and prints the acknowledged writes.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "not a test: another test runs it as a child process"]
 async fn child() {
     let Ok(dir) = std::env::var(DIR) else { return };
     let first: u64 = std::env::var(FIRST).unwrap().parse().unwrap();
@@ -53,7 +54,7 @@ async fn child() {
 /// Runs the child for about `lifetime` after its first acknowledgement and returns what it acknowledged.
 fn run_and_kill(dir: &Path, first: u64, lifetime: Duration) -> Vec<u64> {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["kill::child", "--exact", "--nocapture"])
+        .args(["kill::child", "--ignored", "--exact", "--nocapture"])
         .env(DIR, dir)
         .env(FIRST, first.to_string())
         .stdout(Stdio::piped())

@@ -124,6 +124,13 @@ fn cache_survives_a_restart_and_can_be_pruned() {
     }
     let lab = lab();
     let first = lab.build(DOCKERFILE);
+    assert!(first.path("three").is_some());
+    let result = first.result.clone();
+    drop(first);
+    let lab = lab.restart();
+    let second = lab.build(DOCKERFILE);
+    assert_eq!(second.recording.executed(), Vec::<String>::new());
+    assert_eq!(second.result, result);
     let usage = lab.builder.usage().expect("usage");
     assert_eq!((usage.records.len(), usage.contents > 0), (6, true));
     assert_eq!(
@@ -142,7 +149,7 @@ fn cache_survives_a_restart_and_can_be_pruned() {
     );
     assert_eq!(lab.build(DOCKERFILE).recording.executed().len(), 5);
     assert_eq!(lab.build(DOCKERFILE).recording.executed(), Vec::<String>::new());
-    assert!(first.path("three").is_some());
+    assert!(second.path("three").is_some());
 }
 
 #[test]

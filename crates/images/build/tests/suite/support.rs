@@ -287,6 +287,14 @@ impl Lab {
         lab
     }
 
+    /// Closes the builder and the store, and opens their directories again, as a restarted agent does.
+    pub fn restart(mut self) -> Self {
+        let dir = std::mem::replace(&mut self.dir, tempfile::tempdir().expect("temporary directory"));
+        let parent = self.parent.clone();
+        drop(self);
+        Self::in_dir(dir, parent)
+    }
+
     /// Creates a lab that has the image `busybox`.
     pub fn with_busybox() -> Self {
         let lab = Self::new();

@@ -86,8 +86,9 @@ fn work(dir: &Path) {
     }
 }
 
-/// Not a real test: the process that [`a_killed_store_verifies`] kills.
+/// The process that [`a_killed_store_verifies`] kills.
 #[test]
+#[ignore = "not a test: another test runs it as a child process"]
 fn victim() {
     if let Some(dir) = std::env::var_os(VICTIM) {
         work(Path::new(&dir));
@@ -103,7 +104,7 @@ fn a_killed_store_verifies() {
         .unwrap_or(ROUNDS);
     for round in 0..rounds {
         let mut victim = Command::new(std::env::current_exe().expect("current executable"))
-            .args(["--exact", "killed::victim", "--nocapture"])
+            .args(["--ignored", "--exact", "killed::victim", "--nocapture"])
             .env(VICTIM, temp_dir.path())
             .stdout(Stdio::null())
             .spawn()

@@ -471,7 +471,7 @@ const READER_VARIABLE: &str = "GANTRY_TEST_READER";
 /// Measures how long a process in the cgroup takes to read a file with direct I/O.
 fn time_to_read(group: &Group, file: &Path) -> Duration {
     let mut child = Command::new(std::env::current_exe().expect("test program"))
-        .args(["--exact", "limits::helper_reads_a_file"])
+        .args(["--ignored", "--exact", "limits::helper_reads_a_file"])
         .env(READER_VARIABLE, file)
         .stdin(std::process::Stdio::piped())
         .stdout(std::process::Stdio::null())
@@ -485,6 +485,7 @@ fn time_to_read(group: &Group, file: &Path) -> Duration {
 }
 
 #[test]
+#[ignore = "not a test: another test runs it as a child process"]
 fn helper_reads_a_file() {
     const CHUNK: usize = 64 << 10;
     const ALIGNMENT: usize = 4096;

@@ -295,6 +295,7 @@ fn shimless_container_is_adopted_by_the_subreaper_and_inherits_streams() {
 }
 
 #[test]
+#[ignore = "not a test: another test runs it as a child process"]
 fn helper_subreaper_with_streams() {
     if !is_reaper() {
         return;
@@ -326,6 +327,7 @@ fn shimless_container_supports_signals_and_exec() {
 }
 
 #[test]
+#[ignore = "not a test: another test runs it as a child process"]
 fn helper_subreaper_with_signals() {
     if !is_reaper() {
         return;

@@ -139,7 +139,12 @@ fn a_container_outlives_the_process_that_launched_it() {
     let plan_file = lab.path("plan.json");
     fs::write(&plan_file, plan).expect("plan");
     let mut agent = std::process::Command::new(std::env::current_exe().expect("test program"))
-        .args(["--exact", "lifecycle::helper_launches_and_hangs", "--nocapture"])
+        .args([
+            "--ignored",
+            "--exact",
+            "lifecycle::helper_launches_and_hangs",
+            "--nocapture",
+        ])
         .env("GANTRY_TEST_PLAN", &plan_file)
         .spawn()
         .expect("spawns");
@@ -156,6 +161,7 @@ fn a_container_outlives_the_process_that_launched_it() {
 }
 
 #[test]
+#[ignore = "not a test: another test runs it as a child process"]
 fn helper_launches_and_hangs() {
     let Some(plan) = std::env::var_os("GANTRY_TEST_PLAN") else {
         return;

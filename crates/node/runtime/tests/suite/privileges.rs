@@ -53,6 +53,7 @@ fn default_capabilities_match_docker() {
 
 /// Runs inside the container, from the host root bound at /host, and makes system calls that a shell cannot.
 #[test]
+#[ignore = "not a test: another test runs it as a child process"]
 fn helper_makes_refused_calls() {
     if std::env::var_os("GANTRY_TEST_CALLS").is_none() {
         return;
@@ -76,7 +77,7 @@ fn system_calls_are_filtered() {
         return;
     }
     let program = std::env::current_exe().expect("test program");
-    let call = "--exact privileges::helper_makes_refused_calls --nocapture --test-threads 1";
+    let call = "--ignored --exact privileges::helper_makes_refused_calls --nocapture --test-threads 1";
     let script = format!(
         "unshare -m true; echo unshare $?; mount -t tmpfs x /tmp; echo mount $?; \
          GANTRY_TEST_CALLS=1 chroot /host {} {call}",

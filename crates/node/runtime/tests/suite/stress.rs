@@ -73,6 +73,7 @@ fn configured_starts() -> Option<u64> {
 }
 
 #[test]
+#[ignore = "not a test: another test runs it as a child process"]
 fn helper_starts_and_stops_at_random() {
     if std::env::var_os(RANDOM_VARIABLE).is_none() {
         return;

@@ -38,7 +38,7 @@ pub fn can_run() -> bool {
 /// Runs another test of this binary in a subprocess with `variable` set, and returns its output.
 pub fn run_in_subprocess(test: &str, variable: &str) -> String {
     let result = std::process::Command::new(std::env::current_exe().expect("test program"))
-        .args(["--exact", test, "--nocapture"])
+        .args(["--ignored", "--exact", test, "--nocapture"])
         .env(variable, "1")
         .output()
         .expect("runs");
@@ -47,7 +47,7 @@ pub fn run_in_subprocess(test: &str, variable: &str) -> String {
         String::from_utf8_lossy(&result.stdout),
         String::from_utf8_lossy(&result.stderr)
     );
-    assert!(result.status.success(), "{output}");
+    assert!(result.status.success() && output.contains(" 1 passed"), "{output}");
     output
 }
 

@@ -86,14 +86,7 @@ impl Cluster {
     /// Panics if it does not become ready.
     #[must_use]
     pub fn launch(lab: Lab, shape: ClusterSpec, options: &[&str], binary: String) -> Self {
-        let cluster = Self {
-            binary: RefCell::new(binary),
-            lab,
-            shape,
-            dir: TempDir::new().expect("temporary directory"),
-            processes: RefCell::default(),
-            tokens: RefCell::default(),
-        };
+        let cluster = Self::new(lab, shape, binary);
         cluster.initialise(options);
         for index in 1..=shape.servers {
             cluster.start_server(&format!("h{index}"));
@@ -103,6 +96,30 @@ impl Cluster {
             cluster.start_agent(&host);
         }
         cluster.until_nodes_ready(shape.agents);
+        cluster
+    }
+
+    fn new(lab: Lab, shape: ClusterSpec, binary: String) -> Self {
+        Self {
+            binary: RefCell::new(binary),
+            lab,
+            shape,
+            dir: TempDir::new().expect("temporary directory"),
+            processes: RefCell::default(),
+            tokens: RefCell::default(),
+        }
+    }
+
+    /// Leaves the cluster running, and moves its admin identity to `context`, in the temporary directory's file system.
+    pub(crate) fn detach(self, context: &Path) {
+        std::fs::rename(self.context(), context).expect("the context can be moved");
+        std::mem::forget(self.lab);
+    }
+
+    /// Takes over a cluster after [`Self::detach`], without its processes and tokens.
+    pub(crate) fn attach(lab: Lab, shape: ClusterSpec, context: &Path) -> Self {
+        let cluster = Self::new(lab, shape, binary());
+        std::fs::rename(context, cluster.context()).expect("the context can be moved");
         cluster
     }
 

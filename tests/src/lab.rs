@@ -92,6 +92,21 @@ impl Lab {
         lab
     }
 
+    /// Starts `count` hosts that `tests/run` removes only when it ends. It recognizes them by its own PID in their name.
+    pub(crate) fn up_for_the_run(count: usize) -> Self {
+        let Ok(runner) = std::env::var("GANTRY_RUNNER_PID") else {
+            return Self::up(count);
+        };
+        let lab = Self::existing(&format!("t{runner}x{}", std::process::id()));
+        let _ = lab.run(&["up", &count.to_string()]).ok();
+        lab
+    }
+
+    /// Takes over the hosts that another process has started.
+    pub(crate) fn existing(name: &str) -> Self {
+        Self { name: name.to_string() }
+    }
+
     /// Returns the lab's name, which is part of the name of every resource that it creates.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -139,14 +154,23 @@ impl Lab {
     /// Runs a command on a host.
     #[must_use]
     pub fn exec(&self, host: &str, command: &[&str]) -> CommandOutput {
-        self.run(&[&["exec", host], command].concat())
+        let output = self.command(host).args(command).stdin(Stdio::null()).output();
+        CommandOutput::of(&output.expect("nsenter can be run"))
     }
 
-    /// Returns a command that runs on a host, for further configuration.
+    /// Returns a command that runs on a host, for further configuration. This is `deploy/lab exec` without the cost of a shell.
+    ///
+    /// # Panics
+    /// Panics if the lab has no such host.
     #[must_use]
     pub fn command(&self, host: &str) -> Command {
-        let mut command = Command::new(script());
-        command.args([&self.name, "exec", host]);
+        let init = std::fs::read_to_string(self.dir(host).join("pid")).expect("the lab has the host");
+        let mut command = Command::new("nsenter");
+        command.args(["-t", init.trim(), "-m", "-u", "-p", "-i", "-n"]);
+        if self.dir(host).join("booted").exists() {
+            command.arg("--cgroup");
+        }
+        command.arg("--");
         command
     }
 
@@ -238,7 +262,7 @@ impl Lab {
 
     /// Collects panics from the logs. A violated invariant panics only one task in a debug build, so the cluster may
     /// otherwise recover unnoticed.
-    fn panics(&self) -> Vec<String> {
+    pub(crate) fn panics(&self) -> Vec<String> {
         let first = |(log, text): (PathBuf, String)| {
             let lines: Vec<&str> = text[text.find("panicked at ")?..].lines().take(4).collect();
             Some(format!("{}: {}", log.display(), lines.join("\n")))

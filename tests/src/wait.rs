@@ -8,16 +8,31 @@ use nix::time::{ClockId, clock_gettime};
 /// Default timeout for anything that is not slow by design.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Bounds of the polling interval, which is a tenth of the time waited so far: short waits end promptly, and long ones
-/// leave the CPUs to concurrent tests.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
+/// The polling interval is a quarter of the time waited so far, within these bounds. A check usually runs the CLI, which takes 50 ms of
+/// CPU time from the concurrent tests.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+/// The longest polling interval if the deadline is what the test checks.
+const PRECISE_POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Polls `check` until it succeeds, and returns its value.
 ///
 /// # Panics
 /// Panics with the last error if `limit` is exceeded.
-pub fn within<T>(limit: Duration, what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
+pub fn within<T>(limit: Duration, what: &str, check: impl FnMut() -> Result<T, String>) -> T {
+    poll(limit, PRECISE_POLL_INTERVAL_MAX, what, check)
+}
+
+/// Like [`within`], with the default deadline. It may notice the condition half a second late.
+///
+/// # Panics
+/// Panics on timeout.
+pub fn until<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
+    poll(DEADLINE, POLL_INTERVAL_MAX, what, check)
+}
+
+fn poll<T>(limit: Duration, interval_max: Duration, what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let started = now();
     loop {
         match check() {
@@ -25,17 +40,9 @@ pub fn within<T>(limit: Duration, what: &str, mut check: impl FnMut() -> Result<
             Err(last) if started.elapsed() > limit => {
                 panic!("timed out after {limit:?} waiting until {what}; last seen: {last}")
             }
-            Err(_) => std::thread::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)),
+            Err(_) => std::thread::sleep((started.elapsed() / 4).clamp(POLL_INTERVAL_MIN, interval_max)),
         }
     }
-}
-
-/// Calls [`within`] with the default deadline.
-///
-/// # Panics
-/// Panics on timeout.
-pub fn until<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
-    within(DEADLINE, what, check)
 }
 
 /// How long `act` took, in milliseconds.

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::process::Stdio;
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, until};
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, SharedCluster, until};
 use serde_json::Value;
 
 /// The node whose local agent the CLI uses by default.
@@ -62,7 +62,7 @@ fn assert_nothing_leaks(cluster: &Cluster) {
 
 #[test]
 fn run_forwards_output_and_exit_status() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     let result = run(cluster, &["busybox:v1", "sh", "-c", "echo out; echo err >&2; exit 3"]);
     assert_eq!((result.out.as_str(), result.code), ("out\n", 3));
     assert!(result.err.contains("err\n"), "{}", result.err);
@@ -76,7 +76,7 @@ fn run_forwards_output_and_exit_status() {
 
 #[test]
 fn run_failures_have_the_exit_codes_of_docker() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     assert_eq!(run(cluster, &["busybox:v1", "/no/such/program"]).code, 127);
     assert_eq!(run(cluster, &["busybox:v1", "/etc"]).code, 126);
     let detached = run(cluster, &["-d", "busybox:v1", "/no/such/program"]);
@@ -100,7 +100,7 @@ fn run_failures_have_the_exit_codes_of_docker() {
 
 #[test]
 fn run_forwards_stdin() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     let mut child = cluster
         .command(NODE, &["run", "--rm", "-i", "busybox:v1", "wc", "-c"])
         .stdin(Stdio::piped())
@@ -117,7 +117,7 @@ fn run_forwards_stdin() {
 
 #[test]
 fn run_sets_environment_directory_user_and_hostname() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     let variables = run(
         cluster,
         &[
@@ -141,7 +141,7 @@ fn run_sets_environment_directory_user_and_hostname() {
 
 #[test]
 fn run_with_rm_releases_the_name_immediately() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     for _ in 0..3 {
         assert_eq!(
             run(cluster, &["--name", "again", "busybox:v1", "true"]).code,
@@ -181,7 +181,7 @@ fn start_web(cluster: &Cluster) -> String {
 
 #[test]
 fn ps_lists_a_running_container() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     let id = start_web(cluster);
     let listed = on_node(cluster, &["ps"]);
     assert!(listed.contains("web") && listed.contains("busybox:v1"), "{listed}");
@@ -192,7 +192,7 @@ fn ps_lists_a_running_container() {
 
 #[test]
 fn name_or_port_in_use_is_rejected() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     start_web(cluster);
     let twice = cluster.gantry_on(NODE, &["run", "-d", "--name", "web", "busybox:v1", "true"]);
     assert_eq!(twice.code, 125);
@@ -206,7 +206,7 @@ fn name_or_port_in_use_is_rejected() {
 
 #[test]
 fn exec_runs_attached_and_detached() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     start_web(cluster);
     assert_eq!(
         on_node(cluster, &["exec", "web", "--", "cat", "/www/index.html"]),
@@ -229,7 +229,7 @@ fn exec_runs_attached_and_detached() {
 
 #[test]
 fn logs_top_and_stats_describe_a_running_container() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     start_web(cluster);
     until("its log shows the request", || {
         let log = cluster.gantry_on(NODE, &["logs", "web"]);
@@ -252,7 +252,7 @@ fn logs_top_and_stats_describe_a_running_container() {
 
 #[test]
 fn container_is_paused_renamed_stopped_started_and_removed() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     start_web(cluster);
     // With a namespace, the name is that of a service.
     let _ = cluster.gantry_on(NODE, &["kill", "-n", "shop", "web"]).fails_with(1);
@@ -279,7 +279,7 @@ fn container_is_paused_renamed_stopped_started_and_removed() {
 
 #[test]
 fn exceeding_the_memory_limit_is_reported_as_an_oom_kill() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     let hungry = [
         "run",
         "--name",
@@ -302,7 +302,7 @@ fn exceeding_the_memory_limit_is_reported_as_an_oom_kill() {
 
 #[test]
 fn on_failure_policy_limits_restarts() {
-    let cluster = &start(1);
+    let cluster = &SharedCluster::take();
     let _ = on_node(
         cluster,
         &[

@@ -6,7 +6,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Lab, Process, Stopwatch, binary, program_rootfs, until, within};
+use gantry_tests::{Cluster, ClusterSpec, DEADLINE, Lab, Process, Stopwatch, binary, program_rootfs, until, within};
 use nix::sched::{CloneFlags, setns};
 
 const SHAPE: ClusterSpec = ClusterSpec {
@@ -61,7 +61,7 @@ fn get(cluster: &Cluster, client: &str, address: &str) -> String {
 }
 
 fn until_body(cluster: &Cluster, client: &str, address: &str, expected: &str) {
-    until(&format!("{client} gets '{expected}' from {address}"), || {
+    within(DEADLINE, &format!("{client} gets '{expected}' from {address}"), || {
         let body = get(cluster, client, address);
         if body == expected { Ok(()) } else { Err(body) }
     });

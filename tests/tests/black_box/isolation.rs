@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, until};
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, SharedCluster, until};
 
 const NODE: &str = "h2";
 
@@ -196,7 +196,7 @@ fn add_does_not_follow_a_redirect_to_the_nodes_loopback() {
 
 #[test]
 fn a_container_holds_no_writable_inode_of_the_node() {
-    let cluster = start();
+    let cluster = SharedCluster::take();
     let probe = "[ /proc/self/fd/0 -ef /dev/null ] && echo own || echo shared";
     assert_eq!(gantry(&cluster, "run --rm busybox:v1 sh -c", &[probe]).ok(), "own\n");
     // PID 1 runs the shim binary; the chmod sets the mode that it already has.

@@ -1,6 +1,6 @@
 //! Auxiliary containers, request-based autoscaling, rebalancing to a returning node, and fencing of exclusive replicas.
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Stopwatch, until};
+use gantry_tests::{Cluster, ClusterSpec, CommandOutput, DEADLINE, Stopwatch, until, within};
 
 /// A lease that a busy machine does not miss.
 const LONG_LEASE_S: u32 = 20;
@@ -238,16 +238,18 @@ fn until_replaced(cluster: &Cluster, host: &str) -> String {
     let mut agents = cluster.agents().into_iter();
     let other = agents.find(|other| other != host).expect("there are two");
     let watch = Stopwatch::start();
-    until("the node is marked down", || {
+    within(DEADLINE, "the node is marked down", || {
         let why = cluster.gantry(&["explain", "only"]).out;
         match why.contains("it is exclusive: a replacement starts once node") {
             true => Ok(()),
             false => Err(why),
         }
     });
-    until("its successor runs", || match cluster.containers(&other).len() {
-        0 => Err(format!("{:?} still runs", cluster.containers(host))),
-        _ => Ok(()),
+    within(DEADLINE, "its successor runs", || {
+        match cluster.containers(&other).len() {
+            0 => Err(format!("{:?} still runs", cluster.containers(host))),
+            _ => Ok(()),
+        }
     });
     assert!(cluster.containers(host).is_empty(), "two replicas run concurrently");
     println!(

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Container, Lab, Stream, under_load, until, web_rootfs};
+use gantry_tests::{
+    Cluster, ClusterSpec, CommandOutput, Container, DEADLINE, Lab, Stream, under_load, until, web_rootfs, within,
+};
 use serde_json::Value;
 
 const SHAPE: ClusterSpec = ClusterSpec {
@@ -150,7 +152,7 @@ services:
         .find(|one| one["node"] == app["node"])
         .expect("one per node");
     let _ = cluster.gantry(&["node", "drain", &host]).ok();
-    until("the node is empty", || {
+    within(DEADLINE, "the node is empty", || {
         let running = cluster.containers(&host);
         let runs = |replica: &Value| running.contains_key(replica["id"].as_str().expect("an id"));
         assert!(runs(shipper) || !runs(&app), "the global service stopped first");

@@ -9,8 +9,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use gantry_tests::{
-    Cluster, ClusterSpec, Container, Lab, LoadStats, NetworkConditions, Stream, binary, machine_ms, under_load, until,
-    web_rootfs,
+    Cluster, ClusterSpec, Container, DEADLINE, Lab, LoadStats, NetworkConditions, Stream, binary, machine_ms,
+    under_load, until, web_rootfs, within,
 };
 
 /// The lease is long enough for a machine that the load saturates.
@@ -677,7 +677,7 @@ fn disconnected_node_affects_only_existing_connections() {
         |client| reachable(&client.host),
         || {
             cluster.lab.disconnect(&host);
-            until("the node is marked down", || {
+            within(DEADLINE, "the node is marked down", || {
                 let node = cluster.json(&["node", "inspect", &host])?;
                 if node["status"] == "down" {
                     Ok(())

@@ -12,10 +12,25 @@ const IMAGE: &str = "busybox:1";
 
 #[test]
 fn the_console_works_in_a_browser() {
+    run_specs(&[]);
+}
+
+/// The part of the suite that CI runs.
+#[test]
+fn a_user_logs_in_and_follows_a_rollout_in_a_browser() {
+    run_specs(&["login.spec.ts", "rollout.spec.ts"]);
+}
+
+/// Runs the given files of the suite, or else all.
+fn run_specs(files: &[&str]) {
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests"));
     let console = package.join("../control-plane/console");
     if !Path::new(CHROMIUM).exists() {
-        return eprintln!("SKIP: {CHROMIUM} is not installed");
+        let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+        if release.lines().any(|line| line == "ID=debian") {
+            return eprintln!("SKIP: {CHROMIUM} is not installed");
+        }
+        return eprintln!("SKIP: Chromium is not packaged for this distribution");
     }
     if !console.join("embed/dist").exists() {
         return eprintln!("SKIP: the web console is not built; deploy/build-console needs Node.js");
@@ -32,7 +47,7 @@ fn the_console_works_in_a_browser() {
     );
     let mut proxy = Proxy::start(&cluster, &[]);
     let mut playwright = on_network(&cluster, "node_modules/.bin/playwright");
-    playwright.arg("test").current_dir(console).envs([
+    playwright.arg("test").args(files).current_dir(console).envs([
         ("CHROMIUM", CHROMIUM.to_string()),
         ("CONSOLE_URL", PROXY.to_string()),
         ("CONSOLE_LINK", proxy.link()),

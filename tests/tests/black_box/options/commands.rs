@@ -3,14 +3,14 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
-use gantry_tests::{CommandOutput, binary, until};
+use gantry_tests::{CommandOutput, SharedCluster, binary, until};
 use serde_json::Value;
 
 use crate::options::{IMAGE, NODE, on_node, start, try_run};
 
 #[test]
 fn container_output_formats_match_docker() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let options = ["-d", "--name", "shown", "-l", "tier=front", "-p", "8099:80"];
     let _ = try_run(cluster, &options, &["sleep", "1000"]).ok();
     let shown = |arguments: &[&str]| cluster.gantry_on(NODE, arguments).ok();
@@ -62,7 +62,7 @@ fn image_output_formats_match_docker() {
 
 #[test]
 fn inspect_prints_the_objects_found_and_fails_for_the_rest() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let _ = try_run(cluster, &["-d", "--name", "second"], &["sleep", "1000"]).ok();
     let mixed = cluster.gantry_on(NODE, &["inspect", "second", "nothing", IMAGE]);
     let found: Vec<Value> = serde_json::from_str(&mixed.out).expect("the objects found are printed");
@@ -76,7 +76,7 @@ fn inspect_prints_the_objects_found_and_fails_for_the_rest() {
 
 #[test]
 fn health_check_output_is_recorded() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let options = ["-d", "--name", "site"];
     let health = ["--health-cmd", "echo fine", "--health-interval", "200ms"];
     let _ = try_run(cluster, &[&options[..], &health].concat(), &["sleep", "1000"]).ok();
@@ -94,7 +94,7 @@ fn health_check_output_is_recorded() {
 
 #[test]
 fn forced_removal_of_a_missing_container_succeeds() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     assert_eq!(cluster.gantry_on(NODE, &["rm", "-f", "missing"]).ok(), "");
 }
 
@@ -176,7 +176,7 @@ fn detach_keys_leave_the_container_running() {
 
 #[test]
 fn exec_in_a_paused_container_fails() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let gantry = |arguments: &[&str]| cluster.gantry_on(NODE, arguments);
     let _ = try_run(cluster, &["-d", "--name", "frozen"], &["sleep", "1000"]).ok();
     let _ = gantry(&["pause", "frozen"]).ok();
@@ -188,7 +188,7 @@ fn exec_in_a_paused_container_fails() {
 
 #[test]
 fn waiting_for_health_without_a_health_check_fails() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let gantry = |arguments: &[&str]| cluster.gantry_on(NODE, arguments);
     let _ = try_run(cluster, &["-d", "--name", "plain"], &["sleep", "1000"]).ok();
     let unhealthy = gantry(&["wait", "--until", "healthy", "plain"]);

@@ -1,12 +1,12 @@
 //! Volumes and bind mounts.
 
-use gantry_tests::until;
+use gantry_tests::{SharedCluster, until};
 
 use crate::options::{NODE, on_node, start, stdout, try_run};
 
 #[test]
 fn volumes_outlive_containers() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let volume = |arguments: &[&str]| cluster.gantry_on(NODE, &[&["volume"], arguments].concat());
     assert_eq!(volume(&["create", "--label", "tier=back", "data"]).ok(), "data\n");
     let _ = stdout(cluster, &["-v", "data:/data"], "echo kept > /data/file");
@@ -50,7 +50,7 @@ fn volumes_outlive_containers() {
 
 #[test]
 fn volumes_from_shares_mounts() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let volumes = [
         "--name",
         "store",
@@ -93,7 +93,7 @@ fn volumes_from_shares_mounts() {
 /// An anonymous volume shared by `--volumes-from` gets a name, and is deleted with its last container if requested.
 #[test]
 fn anonymous_volume_is_in_use_while_its_container_exists() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let volume = |arguments: &[&str]| cluster.gantry_on(NODE, &[&["volume"], arguments].concat());
     let before = volume(&["ls", "-q"]).ok();
     let _ = try_run(cluster, &["-d", "--name", "owner", "-v", "/own"], &["sleep", "1000"]).ok();
@@ -118,7 +118,7 @@ fn anonymous_volume_is_in_use_while_its_container_exists() {
 
 #[test]
 fn first_mount_of_a_volume_can_be_read_only() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let reader = try_run(
         cluster,
         &["--rm", "-v", "unread:/unread:ro"],
@@ -129,7 +129,7 @@ fn first_mount_of_a_volume_can_be_read_only() {
 
 #[test]
 fn zero_shm_size_means_the_default() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let shared = stdout(
         cluster,
         &["--shm-size", "0"],

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gantry_tests::{until, within};
+use gantry_tests::{SharedCluster, until, within};
 use serde_json::Value;
 
 use crate::options::{IMAGE, NODE, on_node, start, stdout, try_run};
@@ -35,7 +35,7 @@ fn dns_works_with_a_loopback_resolver() {
 
 #[test]
 fn shared_network_namespace_includes_name_resolution() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let names = ["--dns", "192.0.2.53", "--add-host", "db:192.0.2.7"];
     let _ = try_run(
         cluster,
@@ -99,7 +99,7 @@ fn port_is_published_on_ipv4_and_ipv6_until_removal() {
 
 #[test]
 fn each_container_gets_a_port_from_a_range() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let run = |name: &str| {
         let options = ["-d", "--name", name, "-p", "8095-8096:80"];
         try_run(cluster, &options, &["sleep", "1000"])

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use gantry_tests::{Cluster, binary, until};
+use gantry_tests::{Cluster, SharedCluster, binary, until};
 
 use crate::options::{IMAGE, NODE, on_node, start, stdout, try_run};
 
@@ -14,7 +14,7 @@ const GPU: &str = r#"{"cdiVersion": "0.6.0", "kind": "nvidia.com/gpu", "containe
 
 #[test]
 fn arguments_after_the_image_go_to_the_program() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let own = cluster.gantry_on(
         NODE,
         &[
@@ -34,7 +34,7 @@ fn arguments_after_the_image_go_to_the_program() {
 
 #[test]
 fn dockerenv_file_exists() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     assert_eq!(stdout(cluster, &[], "stat -c %s /.dockerenv"), "0\n");
 }
 
@@ -73,7 +73,7 @@ fn unset_variable_is_removed_from_the_environment() {
 
 #[test]
 fn process_limits_apply() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let options = [
         "--ulimit",
         "nofile=100:200",
@@ -135,7 +135,7 @@ fn device_write_rate_is_limited() {
 
 #[test]
 fn update_changes_only_the_given_options() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let gantry = |arguments: &[&str]| cluster.gantry_on(NODE, arguments);
     let _ = try_run(cluster, &["-d", "--name", "tuned", "-m", "64m"], &["sleep", "1000"]).ok();
     let _ = gantry(&["update", "--cpus", "0.5", "--restart", "unless-stopped", "tuned"]).ok();
@@ -180,7 +180,7 @@ fn gpus_are_resolved_through_cdi() {
 
 #[test]
 fn device_has_only_the_requested_permissions() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let device = ["--device", "/dev/net/tun:/dev/tunnel:r"];
     let script = ": < /dev/tunnel && echo read; (: > /dev/tunnel) 2>&1 | grep -o 'not permitted'";
     assert_eq!(stdout(cluster, &device, script), "read\nnot permitted\n");
@@ -188,7 +188,7 @@ fn device_has_only_the_requested_permissions() {
 
 #[test]
 fn userns_auto_maps_root_to_an_unprivileged_range() {
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let own = stdout(cluster, &["--userns", "auto"], "cat /proc/self/uid_map");
     let ids: Vec<&str> = own.split_whitespace().collect();
     assert!(ids[0] == "0" && ids[1] != "0" && ids[2] == "65536", "{own}");
@@ -221,7 +221,7 @@ fn missing_apparmor_is_reported() {
         eprintln!("SKIP: needs a kernel without AppArmor");
         return;
     }
-    let cluster = &start();
+    let cluster = &SharedCluster::take();
     let refused = try_run(
         cluster,
         &["--rm", "--security-opt", "apparmor=docker-default"],

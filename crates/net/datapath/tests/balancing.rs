@@ -40,7 +40,7 @@ async fn measure(paths: [SocketAddr; 3]) -> io::Result<[[Vec<u64>; 3]; 2]> {
 }
 
 #[test]
-#[ignore = "prints measurements: GANTRY_VM_ONLY=gantry_datapath_balancing GANTRY_VM_ARGS='--ignored --nocapture' tests/vm/run"]
+#[ignore = "prints measurements: tests/vm/run gantry-datapath balancing --ignored"]
 fn vip_latency_compared_to_ipvs() {
     let mut lab = Lab::start(1);
     // One server per path. A shared server would mistake the same client port on two paths for one connection.

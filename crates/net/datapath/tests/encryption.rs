@@ -300,7 +300,7 @@ async fn send_bulk(to: SocketAddr) -> u64 {
 
 /// Compares throughput between replicas on two nodes with that between the nodes themselves, over the same tunnel.
 #[test]
-#[ignore = "prints measurements: GANTRY_VM_ONLY=gantry_datapath GANTRY_VM_ARGS='--ignored --nocapture' tests/vm/run"]
+#[ignore = "prints measurements: tests/vm/run gantry-datapath encryption --ignored throughput"]
 fn replica_throughput_compared_to_tunnel() {
     let mut lab = encrypted(Lab::start(2));
     let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));

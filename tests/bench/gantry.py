@@ -20,7 +20,7 @@ services:
 
 
 def binary():
-    """Returns the path of the release binary."""
+    """Returns the path of the optimized binary."""
     return os.environ.get("GANTRY_BIN") or str(TARGET / "release/gantry")
 
 

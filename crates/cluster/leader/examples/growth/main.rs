@@ -1,6 +1,6 @@
 //! Measures the leader's cost per replica, and whether it stays constant as the cluster grows.
 //!
-//! `cargo run --release -p gantry-leader --example growth [NODES [REPLICAS]]`
+//! `cargo run --profile bench -p gantry-leader --example growth [NODES [REPLICAS]]`
 //!
 //! Runs the pure part of the control plane in one thread: applications are admitted, placed, applied to the state,
 //! routed to the affected nodes and encoded; every node reports its replicas as running. There is no disk, network or

@@ -1,6 +1,6 @@
 //! Benchmarks scheduling throughput and packing quality.
 //!
-//! `cargo run --release -p gantry-scheduler --example scale [speed [NODES [SERVICES [REPLICAS]]] | quality]`
+//! `cargo run --profile bench -p gantry-scheduler --example scale [speed [NODES [SERVICES [REPLICAS]]] | quality]`
 //!
 //! `speed` fills a cluster, batch by batch, with services that have constraints and spread preferences, and prints
 //! placements per second for each twentieth of the run: the last should be as fast as the first. `quality` packs

@@ -1,7 +1,7 @@
 //! Benchmarks DNS throughput and change latency on a node of a large cluster.
 //!
-//! `cargo run --release -p gantry-datapath --example node names [QUERIES [SERVICES [ENDPOINTS]]]`
-//! `cargo run --release -p gantry-datapath --example node changes [ROUNDS [SERVICES [ENDPOINTS]]]`
+//! `cargo run --profile bench -p gantry-datapath --example node names [QUERIES [SERVICES [ENDPOINTS]]]`
+//! `cargo run --profile bench -p gantry-datapath --example node changes [ROUNDS [SERVICES [ENDPOINTS]]]`
 //!
 //! `names` queries the DNS server over loopback and counts only the CPU time of the server's single thread. `changes`
 //! adds an endpoint to each service in turn, removes it again, and prints the time from the node's assignments to the

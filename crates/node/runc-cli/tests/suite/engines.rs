@@ -61,6 +61,8 @@ impl Engine {
         Command::new(&self.program)
             .args(&self.options)
             .args(args)
+            // Podman's conmon may leave a file named `oom` in its working directory.
+            .current_dir(std::env::temp_dir())
             .stdin(Stdio::null())
             .output()
             .expect("the engine runs")

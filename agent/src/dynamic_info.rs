@@ -8,6 +8,7 @@ use gantry_datapath::TunnelStatus;
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts};
 use gantry_model::spec::DOCKER_SOCKET;
+use gantry_model::volume_copy::VolumeCopy;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MoveReport};
 use gantry_model::{ByteSize, MoveId, ReplicaId, Timestamp};
 use tokio::sync::watch;
@@ -48,6 +49,10 @@ pub struct NodeDynamicInfo {
     pub volumes: BTreeMap<String, Timestamp>,
     /// The approximate sizes of the volumes.
     pub volume_sizes: BTreeMap<String, ByteSize>,
+    /// The copies of volumes, by their names.
+    pub copies: BTreeMap<String, VolumeCopy>,
+    /// The latest copies that were removed early because of disk pressure.
+    pub reclaimed_copies: Vec<String>,
     /// What the node has done for each move that it has a record of.
     pub volume_moves: BTreeMap<MoveId, MoveReport>,
     /// CDI device names, and the Docker socket.
@@ -91,6 +96,8 @@ impl NodeDynamicInfo {
             attached: self.attached.values().cloned().collect(),
             volumes: self.volumes.clone(),
             volume_sizes: self.volume_sizes.clone(),
+            copies: self.copies.clone(),
+            reclaimed_copies: self.reclaimed_copies.clone(),
             volume_moves: self.volume_moves.values().take(MOVE_REPORTS_MAX).cloned().collect(),
             devices: Some(self.devices.clone()),
             conditions: self.conditions.iter().copied().take(NODE_CONDITIONS_MAX).collect(),

@@ -31,10 +31,36 @@ pub async fn list(context: &Context, node: &Node) -> Result<Vec<Volume>, ApiErro
     Ok(Convert::from_proto(reply.items)?)
 }
 
-/// Removes a volume if it exists. The agent refuses one that is mounted.
-pub async fn remove(context: &Context, node: &Node, name: String) -> Result<(), ApiError> {
+/// Deletes a volume if it exists. It remains recoverable. The agent refuses one that is mounted.
+pub async fn delete(context: &Context, node: &Node, name: String) -> Result<(), ApiError> {
+    remove(
+        context,
+        node,
+        RemoveVolumeRequest {
+            name,
+            force: true,
+            now: false,
+        },
+    )
+    .await
+}
+
+/// Removes the data of an old or a standby copy if it exists.
+pub async fn purge(context: &Context, node: &Node, name: String) -> Result<(), ApiError> {
+    remove(
+        context,
+        node,
+        RemoveVolumeRequest {
+            name,
+            force: true,
+            now: true,
+        },
+    )
+    .await
+}
+
+async fn remove(context: &Context, node: &Node, request: RemoveVolumeRequest) -> Result<(), ApiError> {
     let mut engine = engine(context, node);
-    let request = RemoveVolumeRequest { name, force: true };
     call(node, REMOVE_TIMEOUT, engine.remove_volume(request))
         .await
         .map(drop)

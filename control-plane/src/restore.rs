@@ -8,13 +8,13 @@ use std::{fs, io};
 
 use futures::future::join_all;
 use gantry_env::{Env, FreshIds, WriteOptions, sync_dir, write_atomic};
-use gantry_model::object::{ClusterRecord, IdentityRecord, Recovery, RecoveryHold, Role, VolumeRecord};
+use gantry_model::object::{ClusterRecord, IdentityRecord, Recovery, RecoveryHold, Role};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ErrorCode, KeyEpoch, ServerId, Timestamp, plural};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Validity};
 use gantry_raft::{Keyring, Options};
 use gantry_rpc::{Channels, Credentials, Remote};
-use gantry_state::{EVENT_WARNING, NewEvent, Object, Op, Outcome, State, Transaction};
+use gantry_state::{EVENT_WARNING, NewEvent, Op, Outcome, State, Transaction};
 
 use crate::backup::Backup;
 use crate::config::{ServerConfig, host_of};
@@ -220,17 +220,7 @@ fn takeover(
     for id in &revoked {
         add_revocation(&mut transaction, state, Role::Server, id);
     }
-    // The lost history may have deleted such a volume and then created another of the same name.
-    for record in state.deleted_volumes() {
-        let message = format!("cancelled the pending deletion of {}", record.describe());
-        let kept = VolumeRecord {
-            deleted_at: None,
-            ..record.clone()
-        };
-        transaction.ops.push(Op::put(Object::Volume(Box::new(kept))));
-        transaction.ops.push(warning(message));
-    }
-    transaction.ops.extend(gantry_leader::suspend_moves(state, now));
+    transaction.ops.extend(gantry_leader::suspend_volumes(state, now));
     // Nodes may be sending on either link, so none may be rekeyed until all have acknowledged this epoch.
     cluster.tunnels.epoch = KeyEpoch {
         number: cluster.tunnels.epoch.number + EPOCH_GAP,
@@ -243,6 +233,7 @@ fn takeover(
             reason: "contacting the nodes".to_string(),
             is_confirmed: false,
         }),
+        is_reconciled: false,
     });
     transaction.ops.push(Op::put(cluster));
     transaction

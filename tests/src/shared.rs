@@ -22,7 +22,7 @@ const RESET: &str = r#"set -e
 containers=$("$0" container ls -aq)
 [ -z "$containers" ] || "$0" rm -fv $containers
 volumes=$("$0" volume ls -q)
-[ -z "$volumes" ] || "$0" volume rm $volumes"#;
+[ -z "$volumes" ] || "$0" volume rm --now $volumes"#;
 
 /// A server on `h1`, an agent on `h2` and the image `busybox:v1`, which earlier tests may have used.
 ///

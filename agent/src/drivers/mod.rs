@@ -195,6 +195,8 @@ pub struct VolumeOwner {
     pub id: ReplicaId,
     /// Namespace of its named volumes, or `None` if names are used unqualified.
     pub namespace: Option<Name>,
+    /// The replica's service as `NAMESPACE/NAME`; empty for a standalone container.
+    pub service: String,
     /// Set if anonymous volumes belong to a slot and outlive the replica: their name prefix, and the container name
     /// (empty for the main container).
     pub slot: Option<(String, String)>,
@@ -441,8 +443,17 @@ pub trait Volumes: Send + Sync + 'static {
         device: Option<VolumeDevice>,
     ) -> BoxFuture<'_, Result<(), ApiError>>;
 
-    /// Removes a named volume and its files. Succeeds if it does not exist.
-    fn delete(&self, name: String) -> BoxFuture<'_, Result<(), ApiError>>;
+    /// Turns a named volume into a deleted copy, and returns the name of that; `None` if the volume does not exist.
+    fn delete(&self, name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>>;
+
+    /// Turns the owner's anonymous volumes into deleted copies.
+    fn delete_anonymous(&self, owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// Makes a deleted, old or standby copy a volume again, and returns its name. Fails if a volume has that name.
+    fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>>;
+
+    /// Removes a deleted, old or standby copy and its files. Succeeds if it does not exist.
+    fn purge(&self, copy: String) -> BoxFuture<'_, Result<(), ApiError>>;
 }
 
 /// A volume that outlives the containers that use it.

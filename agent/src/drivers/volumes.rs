@@ -6,6 +6,7 @@
 //! under generated names in `volumes`.
 
 mod checks;
+pub(crate) mod copies;
 mod device;
 mod ephemeral;
 pub(crate) mod gate;
@@ -25,6 +26,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use gantry_env::{Env, System, sync_dir};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Failure;
 use gantry_model::container::AnonymousVolume;
@@ -32,15 +34,17 @@ use gantry_model::container::LABEL_SEEDED;
 use gantry_model::spec::{
     ContainerSpec, Mount, MountKind, SharedVolume, VolumeDevice, anonymous_volume, is_anonymous_volume,
 };
-use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, Timestamp};
+use gantry_model::volume_copy::{CopyKind, RetiredName};
+use gantry_model::{ApiError, ErrorCode, MoveId, Name, ReplicaId, Timestamp, Uid};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use tokio::sync::Notify;
 
 use super::{NamedVolume, ReadyMount, ReadySource, VolumeOwner, Volumes, blocking};
 
 pub(crate) use device::MountGuard;
 use device::Mounts;
 pub(crate) use ephemeral::open_if_unused;
-use gate::{MoveGate, original_name};
+use gate::MoveGate;
 
 /// File with a volume's labels, stored next to its data directory.
 const LABELS: &str = "labels.json";
@@ -54,7 +58,7 @@ const TARGET: &str = "target.json";
 /// Directory with the volumes that a replica's containers share, next to its anonymous volumes.
 const SHARED: &str = "shared";
 
-/// Marker file, rewritten whenever a replica starts using the volume.
+/// File with the name of a service, rewritten whenever one of its replicas starts using the volume.
 const USED: &str = "used";
 
 /// The volumes of this node.
@@ -67,6 +71,8 @@ pub(crate) struct LocalVolumes {
     sharing: Arc<Mutex<()>>,
     mounts: Arc<Mounts>,
     gate: MoveGate,
+    /// Notified when a copy may have appeared, changed its name or disappeared.
+    changed: Arc<Notify>,
 }
 
 impl LocalVolumes {
@@ -78,6 +84,7 @@ impl LocalVolumes {
             owners: "replicas",
             sharing: Arc::default(),
             gate: MoveGate::default(),
+            changed: Arc::default(),
         }
     }
 
@@ -91,15 +98,17 @@ impl LocalVolumes {
         self.gate.clone()
     }
 
-    /// Returns the old copies of moved volumes that are due for removal.
-    pub(crate) fn expired_copies(&self, now: Timestamp) -> Vec<String> {
-        let is_due =
-            |name: &String| metadata::expiry(&self.data_dir.join("volumes").join(name)).is_some_and(|at| at <= now);
-        let names = self.list(false).into_iter().map(|volume| volume.name);
-        names
-            .filter(|name| original_name(name).is_some())
-            .filter(is_due)
-            .collect()
+    /// Waits until the copies may have changed since the last call.
+    pub(crate) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Runs a blocking operation that may change the copies.
+    async fn change<T: Send + 'static>(&self, operation: impl FnOnce(&Self) -> T + Send + 'static) -> T {
+        let own = self.clone();
+        let outcome = blocking(move || operation(&own)).await;
+        self.changed.notify_one();
+        outcome
     }
 
     /// Returns a driver with the same named volumes whose anonymous volumes belong to standalone containers.
@@ -114,7 +123,7 @@ impl LocalVolumes {
     /// Returns each named volume with the time a replica last started using it (or its creation time), plus the volumes
     /// of modified shipped files.
     pub(crate) fn last_used(&self) -> BTreeMap<String, Timestamp> {
-        let is_current = |volume: &NamedVolume| !volume.anonymous && original_name(&volume.name).is_none();
+        let is_current = |volume: &NamedVolume| !volume.anonymous && CopyKind::of(&volume.name) == CopyKind::Current;
         let named = self.list(false).into_iter().filter(is_current);
         let used = |volume: &NamedVolume| {
             let marked = fs::metadata(volume.path.with_file_name(USED)).and_then(|found| found.modified());
@@ -128,17 +137,20 @@ impl LocalVolumes {
         self.data_dir.join(self.owners).join(owner.to_string()).join("volumes")
     }
 
-    /// Converts an owner's anonymous volumes to named volumes, so that they outlive it. Succeeds if there are none.
-    fn promote_anonymous(&self, owner: ReplicaId) -> Result<(), ApiError> {
+    /// Converts an owner's anonymous volumes to named volumes, so that they outlive it. Returns their names.
+    fn promote_anonymous(&self, owner: ReplicaId) -> Result<Vec<String>, ApiError> {
         let dir = self.owned(owner);
         let kept = self.data_dir.join("volumes");
-        let moved = || -> io::Result<()> {
+        let mut names = Vec::new();
+        let mut moved = || -> io::Result<()> {
             for entry in fs::read_dir(&dir)? {
                 let entry = entry?;
                 // Shared volumes already have a name.
                 if entry.file_type()?.is_dir() {
                     fs::create_dir_all(&kept)?;
-                    fs::rename(entry.path(), kept.join(self.free_name(owner)))?;
+                    let name = self.free_name(owner);
+                    fs::rename(entry.path(), kept.join(&name))?;
+                    names.push(name);
                 }
             }
             Ok(())
@@ -148,7 +160,7 @@ impl LocalVolumes {
                 let reason = format!("failed to preserve anonymous volumes in {}: {error}", dir.display());
                 Err(ApiError::new(ErrorCode::Internal, format!("container {owner}"), reason))
             }
-            Ok(()) | Err(_) => Ok(()),
+            Ok(()) | Err(_) => Ok(names),
         }
     }
 
@@ -236,7 +248,7 @@ impl LocalVolumes {
                     Some(node_name) => {
                         let volume = self.ensure_named(owner, &node_name, device.as_deref())?;
                         if owner.namespace.is_some() {
-                            write(&self.dir_of(&node_name)?.join(USED), &())?;
+                            write(&self.dir_of(&node_name)?.join(USED), &owner.service)?;
                         }
                         volume
                     }
@@ -324,9 +336,7 @@ impl LocalVolumes {
             let created_at = metadata.created().or_else(|_| metadata.modified()).ok()?;
             let labels = fs::read(dir.join(LABELS)).ok();
             let labels = labels.and_then(|text| serde_json::from_slice(&text).ok());
-            let labels = original_name(&name)
-                .map(|original| metadata::old_copy_labels(&dir, original))
-                .or(labels);
+            let labels = copies::labels(&dir, &name).or(labels);
             let is_generated = is_generated_name(&name);
             Some(NamedVolume {
                 created_at: timestamp(created_at),
@@ -362,17 +372,52 @@ impl LocalVolumes {
         device.map_or(Ok(()), |device| write(&dir.join(DEVICE), device))
     }
 
-    fn delete_named(&self, name: &str) -> Result<(), Failure> {
-        self.gate.check_unreserved(name)?;
+    /// Retires a volume as a deleted copy, and returns the name of that; `None` if the volume does not exist.
+    fn delete_named(&self, name: &str) -> Result<Option<String>, Failure> {
+        let dir = self.dir_of(name)?;
         let _removal = self.gate.begin(name);
-        let dir = self.path_of(name)?;
         self.mounts.remove(name);
-        // The limit of a project without files has no effect, so a failure does not prevent the deletion.
-        let _ = quota::lift(&dir.join("_data"));
-        match gantry_sys::tree::remove_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_failure("remove", &dir, &error)),
-            Ok(()) | Err(_) => Ok(()),
+        let copy = RetiredName {
+            kind: CopyKind::Deleted,
+            id: MoveId(System.random_u64()),
+            volume: name,
+        };
+        let volumes = self.data_dir.join("volumes");
+        match copies::retire(&dir, &volumes, copy, None).and_then(|()| sync_dir(&volumes)) {
+            Ok(()) => Ok(Some(copy.kind.copy_name(copy.id, name))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io_failure("delete", &dir, &error)),
         }
+    }
+
+    fn purge_copy(&self, name: &str) -> Result<(), Failure> {
+        let dir = self.path_of(name)?;
+        self.gate.check_unreserved(name)?;
+        let copy = RetiredName::parse(name).ok_or_else(|| permanent_failure("is not deleted".to_string()))?;
+        copies::purge(&self.data_dir.join("volumes"), copy).map_err(|error| io_failure("remove", &dir, &error))
+    }
+
+    /// Gives a retired copy the name of its volume, and returns that.
+    fn undelete_copy(&self, name: &str) -> Result<String, Failure> {
+        let dir = self.path_of(name)?;
+        let failed = |error: io::Error| io_failure("recover", &dir, &error);
+        let copy = copies::describe(&dir, name).map_err(failed)?;
+        self.gate.check_unreserved(name)?;
+        let volume = self.dir_of(&copy.volume)?;
+        let _guard = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
+        if volume.exists() {
+            return Err(permanent_failure(format!(
+                "volume {} exists: delete it first",
+                copy.volume
+            )));
+        }
+        // Another copy may supersede it, and would then replace the coming writes.
+        if copy.kind != CopyKind::Deleted {
+            metadata::update_lineage(&dir, |lineage| lineage.fork(Uid(System.random_u64()))).map_err(failed)?;
+        }
+        copies::rename_new(&dir, &volume).map_err(failed)?;
+        sync_dir(&self.data_dir.join("volumes")).map_err(failed)?;
+        Ok(copy.volume)
     }
 
     fn anonymous_of(&self, owner: &VolumeOwner, target: &str) -> Result<PathBuf, Failure> {
@@ -380,6 +425,10 @@ impl LocalVolumes {
             Some((prefix, container)) => {
                 let data = self.dir_of(&anonymous_volume(prefix, container, target))?.join("_data");
                 shipped::claim(&data, shipped::Purpose::Mounted)?;
+                // The replica can start on a full disk.
+                if metadata::user(data.parent().unwrap_or(&data)) != owner.service {
+                    let _ = write(&data.with_file_name(USED), &owner.service);
+                }
                 Ok(data)
             }
             None => self.ensure_anonymous(owner.id, target),
@@ -523,8 +572,17 @@ impl Volumes for LocalVolumes {
         mounts: &'a [Mount],
         image: &'a ImageConfig,
     ) -> BoxFuture<'a, Result<Vec<ReadyMount>, Failure>> {
-        let (own, owner, mounts, volumes) = (self.clone(), owner.clone(), mounts.to_vec(), image.volumes.clone());
-        blocking(move || own.ready(&owner, &mounts, &volumes)).boxed()
+        let (owner, mounts, volumes) = (owner.clone(), mounts.to_vec(), image.volumes.clone());
+        let has_volumes = !volumes.is_empty()
+            || mounts
+                .iter()
+                .any(|mount| matches!(mount.kind, MountKind::Volume { .. }));
+        let ready = move |own: &Self| own.ready(&owner, &mounts, &volumes);
+        if has_volumes {
+            return self.change(ready).boxed();
+        }
+        let own = self.clone();
+        blocking(move || ready(&own)).boxed()
     }
 
     fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>> {
@@ -566,7 +624,19 @@ impl Volumes for LocalVolumes {
 
     fn retain_anonymous(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         let own = self.clone();
-        blocking(move || own.promote_anonymous(replica)).boxed()
+        blocking(move || own.promote_anonymous(replica).map(drop)).boxed()
+    }
+
+    fn delete_anonymous(&self, owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
+        let delete = move |own: &Self| {
+            let mut names = own.promote_anonymous(owner)?.into_iter();
+            names.try_for_each(|name| {
+                own.delete_named(&name)
+                    .map(drop)
+                    .map_err(|failure| problem(&name, failure))
+            })
+        };
+        self.change(delete).boxed()
     }
 
     fn share(&self, owner: ReplicaId, target: String) -> BoxFuture<'_, Result<String, ApiError>> {
@@ -614,16 +684,25 @@ impl Volumes for LocalVolumes {
         labels: BTreeMap<String, String>,
         device: Option<VolumeDevice>,
     ) -> BoxFuture<'_, Result<(), ApiError>> {
-        let own = self.clone();
-        let create = move || {
+        let create = move |own: &Self| {
             own.create_named(&name, &labels, device.as_ref())
                 .map_err(|failure| problem(&name, failure))
         };
-        blocking(create).boxed()
+        self.change(create).boxed()
     }
 
-    fn delete(&self, name: String) -> BoxFuture<'_, Result<(), ApiError>> {
-        let own = self.clone();
-        blocking(move || own.delete_named(&name).map_err(|failure| problem(&name, failure))).boxed()
+    fn delete(&self, name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>> {
+        self.change(move |own| own.delete_named(&name).map_err(|failure| problem(&name, failure)))
+            .boxed()
+    }
+
+    fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>> {
+        self.change(move |own| own.undelete_copy(&copy).map_err(|failure| problem(&copy, failure)))
+            .boxed()
+    }
+
+    fn purge(&self, copy: String) -> BoxFuture<'_, Result<(), ApiError>> {
+        self.change(move |own| own.purge_copy(&copy).map_err(|failure| problem(&copy, failure)))
+            .boxed()
     }
 }

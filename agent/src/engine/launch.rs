@@ -196,6 +196,7 @@ async fn content(
     let owner = VolumeOwner {
         id: record.id,
         namespace: None,
+        service: String::new(),
         slot: None,
         external: Vec::new(),
     };

@@ -1,16 +1,32 @@
-//! Reports the approximate sizes of the node's volumes, and removes the old copies that have expired.
+//! Reports the copies of volumes on the node and their approximate sizes, and removes the deleted copies that are due.
 
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
 
-use gantry_model::{ByteSize, DurationMs, Timestamp};
+use gantry_env::{Env, System};
+use gantry_model::phase::Desired;
+use gantry_model::spec::{LocalKind, VOLUME_SLOT, anonymous_prefix};
+use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
+use gantry_model::volume_move::MoveReport;
+use gantry_model::{ApiError, ByteSize, DurationMs, Timestamp, Uid};
 use gantry_volume_sync::Control;
 
 use super::Moves;
 use super::stream::controlled;
+use crate::drivers::volumes::{copies, metadata};
 use crate::drivers::{Volumes, blocking};
+use crate::dynamic_info::NodeDynamicInfo;
+use crate::shared::Shared;
 
-/// Interval between checks for new volumes.
+/// Interval between checks that no change of a volume has triggered.
 const POLL_INTERVAL: DurationMs = DurationMs::secs(10);
+
+/// The same interval while deleted copies could relieve a full disk. It is shorter than the delay of evictions.
+const DELETED_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
+
+/// How long a change waits for further ones, since each report is a log entry.
+const REPORT_DELAY: DurationMs = DurationMs(250);
 
 /// Minimum interval between measurements of all volumes.
 const MEASURE_INTERVAL: DurationMs = DurationMs::secs(60);
@@ -24,9 +40,122 @@ const SIZES_MAX: usize = 1000;
 /// A size is reported again once it has changed by a tenth, and by at least this much: each report is a log entry.
 const CHANGE_MIN: ByteSize = ByteSize::mib(1);
 
+/// Number of copies that the node reports as removed under disk pressure. The leader records an event for each new one.
+const RECLAIMED_MAX: usize = 32;
+
 impl Moves {
-    /// Never returns.
+    /// Never returns. Measuring a large volume delays neither the reports nor the removals.
     pub(super) async fn maintain_inventory(&self) {
+        tokio::join!(self.report_changes(), self.remove_deleted(), self.measure_regularly());
+    }
+
+    async fn report_changes(&self) {
+        loop {
+            if tokio::time::timeout(POLL_INTERVAL.to_std(), self.volumes.changed())
+                .await
+                .is_ok()
+            {
+                tokio::time::sleep(REPORT_DELAY.to_std()).await;
+            }
+            self.fork_after_recovery().await;
+            if self.refresh_copies().await {
+                self.shared.dynamic_info.send_modify(|_| {});
+            }
+        }
+    }
+
+    /// Makes the reported copies agree with the disk, without a notification. Returns whether they have changed.
+    pub(super) async fn refresh_copies(&self) -> bool {
+        let _listing = self.listing.lock().await;
+        let store = self.store.clone();
+        let found = blocking(move || store.all_copies()).await;
+        let mut is_changed = false;
+        self.shared.dynamic_info.send_if_modified(|info| {
+            is_changed = std::mem::replace(&mut info.copies, found) != info.copies;
+            false
+        });
+        is_changed
+    }
+
+    /// Forks the copies that replicas use after a recovery of the cluster, whose lost history may have replaced them elsewhere.
+    async fn fork_after_recovery(&self) {
+        let view = self.shared.cluster_view.load_full();
+        let Some(recovery) = view.node.as_ref().and_then(|node| node.recovery) else {
+            return;
+        };
+        let mut due = self.shared.dynamic_info.borrow().copies.clone();
+        due.retain(|_, copy| copy.kind == CopyKind::Current && copy.lineage.recovery != Some(recovery));
+        if due.is_empty() {
+            return;
+        }
+        let (shared, store) = (Arc::clone(&self.shared), self.store.clone());
+        let fork = move || -> Result<(), ApiError> {
+            let used = used_data(&shared)?;
+            let is_used = |name: &&String| {
+                let mut used = used.iter();
+                used.any(|(kind, own)| *own == **name || (*kind == LocalKind::Anonymous && name.starts_with(own)))
+            };
+            for name in due.keys().filter(is_used) {
+                let forked = metadata::update_lineage(&store.volume(name), |lineage| {
+                    let mut forked = lineage.fork(Uid(System.random_u64()));
+                    forked.recovery = Some(recovery);
+                    forked
+                });
+                if let Err(error) = forked {
+                    tracing::warn!(%error, volume = name, "failed to update the lineage of a volume");
+                }
+            }
+            Ok(())
+        };
+        if let Err(problem) = blocking(fork).await {
+            tracing::warn!(%problem, "failed to list the volumes that are in use");
+        }
+    }
+
+    async fn remove_deleted(&self) {
+        let dir = self.store.volume("");
+        let begun = dir.clone();
+        if let Err(error) = blocking(move || copies::resume_purges(&begun)).await {
+            tracing::warn!(%error, "failed to complete the removal of a volume");
+        }
+        let mut reports = self.shared.dynamic_info.subscribe();
+        loop {
+            let listed = dir.clone();
+            let (deleted, is_short) = blocking(move || (copies::deleted(&listed), is_short_of_space(&listed))).await;
+            let has_deleted = |info: &NodeDynamicInfo| info.copies.values().any(|copy| copy.kind == CopyKind::Deleted);
+            let Some((deleted_at, name)) = deleted.into_iter().next() else {
+                drop(tokio::time::timeout(MEASURE_INTERVAL.to_std(), reports.wait_for(has_deleted)).await);
+                tokio::time::sleep(DELETED_POLL_INTERVAL.to_std()).await;
+                continue;
+            };
+            let is_expired = self.shared.clock.now().since(deleted_at) >= COPY_RETENTION;
+            if !((is_expired || is_short) && self.purge(name, is_expired).await) {
+                tokio::time::sleep(DELETED_POLL_INTERVAL.to_std()).await;
+            }
+        }
+    }
+
+    /// Returns whether the copy is gone.
+    async fn purge(&self, name: String, is_expired: bool) -> bool {
+        let is_adopted = |report: &MoveReport| report.transfer.adopted.values().any(|copy| *copy == name);
+        if self.shared.dynamic_info.borrow().volume_moves.values().any(is_adopted) {
+            return false;
+        }
+        if let Err(problem) = self.volumes.purge(name.clone()).await {
+            tracing::warn!(%problem, "failed to remove a deleted volume");
+            return false;
+        }
+        tracing::info!(copy = name, is_expired, "removed a deleted volume");
+        if !is_expired {
+            self.shared.dynamic_info.send_modify(|info| {
+                info.reclaimed_copies.insert(0, name);
+                info.reclaimed_copies.truncate(RECLAIMED_MAX);
+            });
+        }
+        true
+    }
+
+    async fn measure_regularly(&self) {
         let (clock, mut measure_at) = (&self.shared.clock, Timestamp(0));
         loop {
             tokio::time::sleep(POLL_INTERVAL.to_std()).await;
@@ -36,10 +165,11 @@ impl Moves {
                 self.measure_new_volumes().await;
                 continue;
             }
-            self.measure(BTreeMap::new()).await;
+            let mut unchanging = self.reported_sizes();
+            unchanging.retain(|name, _| CopyKind::of(name) != CopyKind::Current);
+            self.measure(unchanging).await;
             let pause = DurationMs(clock.now().since(start).0 * MEASURE_SHARE);
             measure_at = start.after(MEASURE_INTERVAL.max(pause));
-            self.expire_old_copies().await;
         }
     }
 
@@ -51,7 +181,7 @@ impl Moves {
         self.shared.dynamic_info.borrow().volume_sizes.clone()
     }
 
-    /// Measures the volumes whose size is not `known`.
+    /// Measures the copies whose size is not `known`.
     async fn measure(&self, known: BTreeMap<String, ByteSize>) {
         let (store, reported) = (self.store.clone(), self.reported_sizes());
         let measure = move |control: &Control| {
@@ -63,13 +193,14 @@ impl Moves {
                 let size = reported.get(&name).copied().filter(is_close).unwrap_or(size);
                 Some((name, size))
             };
-            let names = store.current().unwrap_or_default().into_iter();
-            if names.len() > 0
+            let mut names = store.names().unwrap_or_default();
+            names.sort_by_key(|name| CopyKind::of(name) != CopyKind::Current);
+            if !names.is_empty()
                 && let Err(error) = store.keep_spare()
             {
                 tracing::debug!(%error, "failed to allocate the spare record of a move");
             }
-            names.take(SIZES_MAX).filter_map(size).collect()
+            names.into_iter().take(SIZES_MAX).filter_map(size).collect()
         };
         let sizes: BTreeMap<String, ByteSize> = controlled(Control::default(), &self.shutdown, measure).await;
         let replace = |current: &mut BTreeMap<String, ByteSize>| std::mem::replace(current, sizes) != *current;
@@ -77,14 +208,24 @@ impl Moves {
             .dynamic_info
             .send_if_modified(|info| replace(&mut info.volume_sizes));
     }
+}
 
-    async fn expire_old_copies(&self) {
-        let (volumes, now) = (self.volumes.clone(), self.shared.clock.now());
-        for name in blocking(move || volumes.expired_copies(now)).await {
-            match self.volumes.delete(name.clone()).await {
-                Ok(()) => tracing::info!(volume = name, "removed the old copy of a volume"),
-                Err(problem) => tracing::warn!(%problem, "failed to remove the old copy of a volume"),
-            }
+/// Returns the volume names and the prefixes of anonymous volumes of the replicas that the leader wants to run.
+fn used_data(shared: &Shared) -> Result<Vec<(LocalKind, String)>, ApiError> {
+    let (view, mut used) = (shared.cluster_view.load(), Vec::new());
+    for record in shared.disk.records()? {
+        let item = &record.item;
+        if item.desired == Desired::Run && view.running.iter().any(|(id, _)| *id == item.id) {
+            let named = item.spec.local_volumes(&item.namespace);
+            used.extend(named.map(|name| (LocalKind::Named, name.replace(VOLUME_SLOT, &item.slot.to_string()))));
+            used.push((LocalKind::Anonymous, anonymous_prefix(item.service, item.slot)));
         }
     }
+    Ok(used)
+}
+
+/// The volumes may be on another file system than the one that the node's conditions describe.
+fn is_short_of_space(volumes: &Path) -> bool {
+    let free = gantry_volume_sync::available(volumes);
+    free.is_ok_and(|free| free.bytes < crate::pressure::disk_reserve_bytes(volumes) || free.inodes == 0)
 }

@@ -67,16 +67,20 @@ pub(crate) struct Moves {
     backup_slots: Arc<Semaphore>,
     /// Limits the repositories that are being opened.
     opening: Arc<Semaphore>,
+    /// Held while the copies are listed, so that an earlier list does not replace a later one.
+    listing: Arc<tokio::sync::Mutex<()>>,
     shutdown: CancellationToken,
 }
 
 /// Reserves the names and restores the reports of the recorded moves. It must precede the start of any container.
 pub(crate) async fn restore(shared: &Shared, data_dir: &Path) -> Result<(), ApiError> {
     let store = MoveStore::new(data_dir);
-    let reports = blocking(move || store.load()).await.map_err(|error| {
+    let load = move || store.load().map(|reports| (reports, store.all_copies()));
+    let (reports, copies) = blocking(load).await.map_err(|error| {
         let reason = format!("failed to read {}/volumes/.moves: {error}", data_dir.display());
         ApiError::new(ErrorCode::Internal, "agent", reason)
     })?;
+    shared.dynamic_info.send_modify(|info| info.copies = copies);
     for report in reports {
         let is_reserved = reserves_names(&report.transfer, report.state);
         shared.volume_gate.set_reserved(&report.transfer, is_reserved);
@@ -108,6 +112,7 @@ impl Moves {
             frozen: watch::Sender::default(),
             freeze_pauses: watch::Sender::default(),
             restores: Arc::default(),
+            listing: Arc::default(),
             backing_up: watch::Sender::default(),
             backup_slots: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
             opening: Arc::new(Semaphore::new(repository::OPENING_MAX)),
@@ -240,14 +245,18 @@ impl Moves {
             MoveAction::Seal => self.seal(transfer, cancel).await,
             MoveAction::Copy if transfer.origin == Origin::Backup => self.restore(transfer, cancel).await,
             MoveAction::Copy if transfer.origin == Origin::Source => self.copy(transfer, cancel).await,
+            MoveAction::Copy if transfer.origin == Origin::Adopted => self.prepare_adoption(transfer, cancel).await,
             MoveAction::Copy => Err(conflict(transfer, "the target has no complete copy".to_string())),
             MoveAction::Replicate => self.replicate(transfer, cancel).await,
             MoveAction::Finalize if transfer.origin == Origin::Source => self.finalize(transfer, cancel).await,
+            MoveAction::Finalize if transfer.origin == Origin::Adopted => self.reserve_adopted(transfer, cancel).await,
             MoveAction::Finalize => self.reserve(transfer, cancel).await,
             MoveAction::Activate => {
                 self.save(transfer, CopyState::Activating).await?;
                 self.report(transfer, Some(CopyState::Activating), None);
-                self.on_disk(transfer, "activate the copy", MoveStore::activate).await?;
+                let replaced = self.assignment(transfer.id).map(|one| one.replaced).unwrap_or_default();
+                let activate = move |store: &MoveStore, transfer: &Transfer| store.activate(transfer, &replaced);
+                self.on_disk(transfer, "activate the copy", activate).await?;
                 self.refresh_volumes(transfer).await;
                 Ok(())
             }
@@ -258,17 +267,28 @@ impl Moves {
             }
             MoveAction::Discard => {
                 self.report(transfer, Some(CopyState::Copying), None);
-                self.on_disk(transfer, "remove the copy", MoveStore::forget).await
+                self.end_record(transfer, MoveStore::forget).await
             }
             MoveAction::Acknowledge => {
                 // A recovering leader concludes from the sizes which node has the anonymous volumes.
                 self.measure_new_volumes().await;
-                self.on_disk(transfer, "remove the record", MoveStore::forget).await
+                self.end_record(transfer, MoveStore::forget).await
             }
-            MoveAction::Unseal | MoveAction::Forget => {
-                self.on_disk(transfer, "remove the record", MoveStore::forget).await
-            }
+            MoveAction::Unseal => self.end_record(transfer, MoveStore::unseal).await,
+            MoveAction::Forget => self.end_record(transfer, MoveStore::forget).await,
         }
+    }
+
+    async fn end_record(
+        &self,
+        transfer: &Transfer,
+        end: fn(&MoveStore, &Transfer) -> io::Result<()>,
+    ) -> Result<(), ApiError> {
+        self.on_disk(transfer, "remove the record", end).await?;
+        if self.refresh_copies().await {
+            self.shared.dynamic_info.send_modify(|_| {});
+        }
+        Ok(())
     }
 
     async fn save(&self, transfer: &Transfer, state: CopyState) -> Result<(), ApiError> {
@@ -293,11 +313,13 @@ impl Moves {
         let volumes = self.volumes.clone();
         let mut found = blocking(move || volumes.last_used()).await;
         found.retain(|name, _| transfer.includes(name));
+        self.refresh_copies().await;
         // Without a notification: the report that follows sends both changes in one message.
         self.shared.dynamic_info.send_if_modified(|info| {
             info.volumes.retain(|name, _| !transfer.includes(name));
-            info.volume_sizes
-                .retain(|name, _| transfer.is_in_place() || !transfer.includes(name));
+            info.volume_sizes.retain(|name, _| {
+                transfer.is_in_place() || transfer.adopted.contains_key(name) || !transfer.includes(name)
+            });
             info.volumes.extend(found);
             false
         });
@@ -333,7 +355,9 @@ impl Moves {
 fn reserves_names(transfer: &Transfer, state: CopyState) -> bool {
     match state {
         CopyState::Sealed | CopyState::Staged | CopyState::Activating => true,
-        CopyState::Copying | CopyState::Synced => transfer.origin != Origin::Standby && !transfer.is_in_place(),
+        CopyState::Copying | CopyState::Synced => {
+            matches!(transfer.origin, Origin::Source | Origin::Backup) && !transfer.is_in_place()
+        }
         // The volumes have been replaced on another node, and sealing them is being retried.
         CopyState::Offered => transfer.is_failover(),
         CopyState::Idle | CopyState::Activated => false,

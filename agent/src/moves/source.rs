@@ -133,7 +133,9 @@ impl Moves {
                 return Err(conflict(transfer, reason.to_string()));
             }
             Origin::Standby => phase == MovePhase::Standby,
-            Origin::Backup => return Err(denied(access.id, "a restore does not read from the source")),
+            Origin::Backup | Origin::Adopted => {
+                return Err(denied(access.id, "this move does not read from the source"));
+            }
         };
         Ok(is_served.then_some(assignment))
     }
@@ -190,14 +192,11 @@ impl Moves {
             self.await_next_freeze(transfer.id).await;
         }
         let names = self.plain_volumes(&transfer).await?;
-        let read = |store: &MoveStore, transfer: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
+        let read = |store: &MoveStore, _: &Transfer| -> std::io::Result<Vec<MovedVolume>> {
             // A volume whose creation was interrupted has no data.
             let mut volumes = Vec::new();
             for name in names {
                 if store.volume(&name).join("_data").try_exists()? {
-                    if transfer.origin == Origin::Standby {
-                        metadata::ensure_identity(&store.volume(&name))?;
-                    }
                     volumes.push(metadata::read(&store.volume(&name), name)?);
                 }
             }

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use bytes::Bytes;
 use futures::StreamExt;
 use gantry_model::spec::STANDBY_INTERVAL_MIN;
 use gantry_model::volume_move::{CopyState, Origin, Transfer};
@@ -80,6 +79,7 @@ impl Moves {
     /// Reports the copy that is on the disk.
     async fn report_copy(&self, transfer: &Transfer, problem: Option<&ApiError>) -> Result<(), ApiError> {
         let taken_at = self.on_disk(transfer, "read the copy", MoveStore::taken_at).await?;
+        self.refresh_copies().await;
         self.report_with(transfer, Some(CopyState::Copying), |report| {
             (report.taken_at, report.error) = (taken_at, problem.map(describe));
             if taken_at.is_some() {
@@ -127,7 +127,7 @@ impl Moves {
 
     /// Fails if a copy of the `offered` volumes would lack data that the complete copy has.
     pub(super) async fn check_offer(&self, transfer: &Transfer, offered: &[MovedVolume]) -> Result<(), ApiError> {
-        let identity = |one: &MovedVolume| (one.name.clone(), one.files.get(metadata::IDENTITY).cloned());
+        let identity = |one: &MovedVolume| (one.name.clone(), metadata::offered_identity(one));
         let identities: BTreeMap<_, _> = offered.iter().map(identity).collect();
         let find_lost = move |store: &MoveStore, transfer: &Transfer| -> io::Result<Option<String>> {
             for name in store
@@ -135,7 +135,7 @@ impl Moves {
                 .into_iter()
                 .filter(|name| transfer.names.contains(name))
             {
-                let own = store.complete_identity(transfer, &name)?.map(Bytes::from);
+                let own = store.complete_identity(transfer, &name)?;
                 if identities.get(&name) != Some(&own) {
                     return Ok(Some(name));
                 }

@@ -8,23 +8,23 @@
 //! | `.moves/ID/{work,complete}/{volumes,index}` | the same for a standby copy or a restore, while it is written and once it is complete |
 //! | `.moves/ID/complete/taken_at` | when that copy was taken. Without this file, it is not complete |
 //! | `.backups/NAME` | the scratch directory of a running backup |
-//! | `moved.ID.NAME` | the source's old copy. Its modification time is that of the move |
+//! | `moved.ID.NAME`, `standby.ID.NAME` | a volume that the move has replaced, and a complete copy that it has not used |
 //!
 //! They are in `volumes/` because it may be a file system of its own, and a copy gets its name by a rename.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use gantry_env::{WriteOptions, write_atomic};
-use gantry_model::volume_move::{CopyState, MoveReport, Origin, Transfer};
-use gantry_model::{MoveId, Timestamp};
-use nix::sys::stat::futimens;
-use nix::sys::time::TimeSpec;
+use gantry_env::{Env, System, WriteOptions, write_atomic};
+use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
+use gantry_model::volume_move::{CopyState, MoveReport, Origin, ReplacedCopy, Transfer};
+use gantry_model::{MoveId, Timestamp, Uid};
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
-use crate::drivers::volumes::gate::{old_copy_name, original_name};
+use crate::drivers::volumes::copies::{self, rename_new};
 use crate::drivers::volumes::metadata;
 
 /// The directory that [`MoveStore::keep_spare`] prepares, and its file.
@@ -46,6 +46,9 @@ const RECORDS: [(CopyState, &str); 6] = [
 
 /// File with the time of a complete copy.
 const TAKEN_AT: &str = "taken_at";
+
+/// The same file while the copy is being retired, and so no longer complete.
+const RETIRING: &str = "retiring";
 
 /// File in a volume with the ID of the restore that replaced it in place. It distinguishes the two sides of an exchange.
 const RESTORED_BY: &str = "restored-by";
@@ -89,7 +92,7 @@ impl MoveStore {
     fn copies(&self, transfer: &Transfer, name: &str) -> PathBuf {
         match transfer.origin {
             Origin::Source => self.dir(transfer.id),
-            Origin::Standby | Origin::Backup => self.dir(transfer.id).join(name),
+            Origin::Standby | Origin::Backup | Origin::Adopted => self.dir(transfer.id).join(name),
         }
     }
 
@@ -196,19 +199,94 @@ impl MoveStore {
         fs::rename(spare, dir)
     }
 
-    /// Removes the record of a move and any copies that it has staged.
+    /// Removes the record of a move and its incomplete copies. Complete copies of the source are kept, since they may be the last.
     pub(super) fn forget(&self, transfer: &Transfer) -> io::Result<()> {
         let dir = self.dir(transfer.id);
-        // A partly removed copy must not pass for a complete one.
-        if matches!(self.record(transfer.id)?, Some((CopyState::Staged, _))) {
-            self.save(transfer, CopyState::Copying)?;
-        }
         if !dir.try_exists()? {
             return Ok(());
+        }
+        let is_staged = matches!(self.record(transfer.id)?, Some((CopyState::Staged, _)));
+        match transfer.origin {
+            Origin::Source if is_staged => self.keep_complete(transfer, None)?,
+            Origin::Standby => self.keep_standby(transfer)?,
+            Origin::Source | Origin::Backup | Origin::Adopted => {}
+        }
+        // A partly removed copy must not pass for a complete one.
+        if is_staged {
+            self.save(transfer, CopyState::Copying)?;
         }
         self.remove_copies(transfer)?;
         remove(&dir)?;
         sync_dir(&self.volumes.join(".moves"))
+    }
+
+    fn keep_standby(&self, transfer: &Transfer) -> io::Result<()> {
+        let complete = self.complete(transfer);
+        if self.taken_at(transfer)?.is_some() {
+            fs::rename(complete.join(TAKEN_AT), complete.join(RETIRING))?;
+            sync_dir(&complete)?;
+        }
+        match read_if_exists(&complete.join(RETIRING))? {
+            Some(taken_at) => self.keep_complete(transfer, taken_at.parse().ok().map(Timestamp)),
+            None => Ok(()),
+        }
+    }
+
+    fn keep_complete(&self, transfer: &Transfer, taken_at: Option<Timestamp>) -> io::Result<()> {
+        let staging = self.complete(transfer).join("volumes");
+        for volume in names_in(&staging)? {
+            let mut name = RetiredName {
+                kind: CopyKind::Standby,
+                id: transfer.id,
+                volume: &volume,
+            };
+            // A recovered cluster may have assigned a move again that has left a copy.
+            if self.volume(&name.kind.copy_name(name.id, &volume)).try_exists()? {
+                name.id = MoveId(!transfer.id.0 ^ taken_at.unwrap_or_else(|| System.now()).millis());
+            }
+            copies::retire(&staging.join(&volume), &self.volumes, name, taken_at)?;
+        }
+        sync_dir(&self.volumes)
+    }
+
+    /// Forks the volumes of a move that is aborted, and removes its record.
+    pub(super) fn unseal(&self, transfer: &Transfer) -> io::Result<()> {
+        for name in self.existing(transfer)? {
+            // The replicas must be able to return to a full disk.
+            if let Err(error) = metadata::update_lineage(&self.volume(&name), |own| own.fork(Uid(System.random_u64())))
+            {
+                tracing::warn!(%error, volume = name, "failed to update the lineage of a volume");
+            }
+        }
+        self.forget(transfer)
+    }
+
+    /// Returns the copies that the node reports: those in `volumes/`, and the complete standby copies.
+    pub(super) fn all_copies(&self) -> BTreeMap<String, VolumeCopy> {
+        let mut all = BTreeMap::new();
+        let moves = names_in(&self.volumes.join(".moves")).unwrap_or_default();
+        for id in moves.iter().filter_map(|name| name.parse().ok()) {
+            all.extend(self.standby_copies(id).unwrap_or_default());
+        }
+        all.extend(copies::all(&self.volumes));
+        copies::limit(all)
+    }
+
+    fn standby_copies(&self, id: MoveId) -> io::Result<Vec<(String, VolumeCopy)>> {
+        let Some((_, path)) = self.record(id)? else {
+            return Ok(Vec::new());
+        };
+        let transfer: Transfer = serde_json::from_slice(&fs::read(path)?)?;
+        if transfer.origin != Origin::Standby {
+            return Ok(Vec::new());
+        }
+        let describe = |volume: String| {
+            let name = CopyKind::Standby.copy_name(id, &volume);
+            let copy = copies::describe(&self.complete(&transfer).join("volumes").join(&volume), &name)?;
+            let at = Timestamp(0);
+            Ok((name, VolumeCopy { volume, at, ..copy }))
+        };
+        self.complete_names(&transfer)?.into_iter().map(describe).collect()
     }
 
     /// Removes the copies of a move, but not its record.
@@ -286,11 +364,18 @@ impl MoveStore {
         self.save(transfer, CopyState::Staged)
     }
 
-    /// Gives the copies their names. Only a restore in place replaces an existing volume.
-    pub(super) fn activate(&self, transfer: &Transfer) -> io::Result<()> {
+    /// Advances the lineages of the copies, and gives them their names. Only a restore in place or an adoption replaces a volume.
+    pub(super) fn activate(&self, transfer: &Transfer, replaced: &[ReplacedCopy]) -> io::Result<()> {
+        if transfer.origin == Origin::Adopted {
+            return self.adopt(transfer, replaced);
+        }
         let staging = self.complete(transfer).join("volumes");
         for name in names_in(&staging)? {
-            match transfer.is_in_place() && self.volume(&name).try_exists()? {
+            let is_replacing = transfer.is_in_place() && self.volume(&name).try_exists()?;
+            if !(is_replacing && self.is_exchanged(transfer, &name)?) {
+                self.advance(transfer, &name, &staging.join(&name), replaced)?;
+            }
+            match is_replacing {
                 true => self.replace(transfer, &name, &staging)?,
                 false => rename_new(&staging.join(&name), &self.volume(&name))?,
             }
@@ -300,10 +385,54 @@ impl MoveStore {
         self.save(transfer, CopyState::Activated)
     }
 
+    /// Makes the copy in `dir` supersede the `replaced` copies of a volume, and the volume on this node.
+    fn advance(&self, transfer: &Transfer, volume: &str, dir: &Path, replaced: &[ReplacedCopy]) -> io::Result<()> {
+        let mut replaced = ReplacedCopy::lineages(replaced, volume);
+        if self.volume(volume).try_exists()? {
+            replaced.push(metadata::lineage(&self.volume(volume))?);
+        }
+        metadata::update_lineage(dir, |lineage| lineage.advance(transfer.id, &replaced))
+    }
+
+    /// Fails unless the copies of an adoption exist.
+    pub(super) fn check_adopted(&self, transfer: &Transfer) -> io::Result<()> {
+        let names = self.names()?;
+        let is_invalid = |(volume, copy): &(&String, &String)| {
+            !names.contains(copy) || !transfer.includes(volume) || volume.contains('/') || volume.starts_with('.')
+        };
+        let missing = transfer.adopted.iter().find(is_invalid);
+        missing.map_or(Ok(()), |(_, copy)| {
+            Err(io::Error::other(format!("{copy} does not exist")))
+        })
+    }
+
+    fn adopt(&self, transfer: &Transfer, replaced: &[ReplacedCopy]) -> io::Result<()> {
+        for (volume, copy) in &transfer.adopted {
+            let (dir, current) = (self.volume(copy), self.volume(volume));
+            // An earlier attempt has renamed it.
+            if !dir.try_exists()? {
+                continue;
+            }
+            self.advance(transfer, volume, &dir, replaced)?;
+            if copy != volume {
+                if current.try_exists()? {
+                    self.keep_as_old_copy(transfer, volume, &current)?;
+                }
+                rename_new(&dir, &current)?;
+            }
+        }
+        sync_dir(&self.volumes)?;
+        self.save(transfer, CopyState::Activated)
+    }
+
+    fn is_exchanged(&self, transfer: &Transfer, name: &str) -> io::Result<bool> {
+        Ok(read_if_exists(&self.volume(name).join(RESTORED_BY))? == Some(transfer.id.to_string()))
+    }
+
     /// Exchanges a volume with its copy in `staging`, so that its name always exists, and keeps the former data.
     fn replace(&self, transfer: &Transfer, name: &str, staging: &Path) -> io::Result<()> {
         let (staged, volume) = (staging.join(name), self.volume(name));
-        if read_if_exists(&volume.join(RESTORED_BY))? != Some(transfer.id.to_string()) {
+        if !self.is_exchanged(transfer, name)? {
             exchange(&staged, &volume)?;
         }
         sync_dir(&self.volumes)?;
@@ -312,8 +441,12 @@ impl MoveStore {
     }
 
     fn keep_as_old_copy(&self, transfer: &Transfer, name: &str, dir: &Path) -> io::Result<()> {
-        futimens(File::open(dir)?, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW)?;
-        rename_new(dir, &self.volume(&old_copy_name(transfer.id, name)))
+        let copy = RetiredName {
+            kind: CopyKind::Old,
+            id: transfer.id,
+            volume: name,
+        };
+        copies::retire(dir, &self.volumes, copy, None)
     }
 
     /// Turns the sealed volumes into old copies.
@@ -338,10 +471,10 @@ impl MoveStore {
         remove(&self.volumes.join(SCRATCH).join(name))
     }
 
-    /// Returns the names of the volumes, without old copies.
-    pub(super) fn current(&self) -> io::Result<Vec<String>> {
+    /// Returns the names of the volumes and the retired copies.
+    pub(super) fn names(&self) -> io::Result<Vec<String>> {
         let mut names = names_in(&self.volumes)?;
-        names.retain(|name| !name.starts_with('.') && original_name(name).is_none());
+        names.retain(|name| !name.starts_with('.'));
         Ok(names)
     }
 }
@@ -362,10 +495,6 @@ fn names_in(dir: &Path) -> io::Result<Vec<String>> {
 
 fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
-}
-
-fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
-    Ok(renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE)?)
 }
 
 fn exchange(one: &Path, other: &Path) -> io::Result<()> {

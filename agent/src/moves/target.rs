@@ -111,6 +111,31 @@ impl Moves {
         self.on_disk(transfer, "complete the copy", stage).await
     }
 
+    /// Checks what can be checked before the users stop for an adoption, and records it.
+    pub(super) async fn prepare_adoption(
+        &self,
+        transfer: &Transfer,
+        cancel: &CancellationToken,
+    ) -> Result<(), ApiError> {
+        self.on_disk(transfer, "find the copy", MoveStore::check_adopted)
+            .await?;
+        self.check_movable(transfer).await?;
+        self.save(transfer, CopyState::Copying).await?;
+        self.fetch_images(transfer, cancel).await
+    }
+
+    /// Reserves the names of the volumes and of their copies for an adoption.
+    pub(super) async fn reserve_adopted(
+        &self,
+        transfer: &Transfer,
+        cancel: &CancellationToken,
+    ) -> Result<(), ApiError> {
+        self.exclude_users(transfer, cancel).await?;
+        self.on_disk(transfer, "find the copy", MoveStore::check_adopted)
+            .await?;
+        self.save(transfer, CopyState::Staged).await
+    }
+
     /// Reserves the names for a standby copy or a restored backup, which is already complete and durable.
     pub(super) async fn reserve(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
         if self
@@ -178,7 +203,8 @@ impl Moves {
     pub(super) async fn check_names(&self, transfer: &Transfer) -> Result<(), ApiError> {
         let existing = self.on_disk(transfer, "list the volumes", MoveStore::existing).await?;
         existing.first().map_or(Ok(()), |name| {
-            let reason = format!("the target already has a volume {name}: remove it there with `gantry volume rm`");
+            let reason =
+                format!("the target already has a volume {name}: `gantry volume adopt {name}` lists the copies");
             Err(conflict(transfer, reason))
         })
     }

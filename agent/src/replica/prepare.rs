@@ -247,6 +247,7 @@ fn volume_owner(item: &ReplicaAssignment, container: &Container) -> VolumeOwner 
     VolumeOwner {
         id,
         namespace: Some(item.namespace.clone()),
+        service: format!("{}/{}", item.namespace, item.service_name),
         slot: item
             .spec
             .keeps_anonymous_volumes()

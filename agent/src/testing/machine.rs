@@ -517,7 +517,19 @@ impl Volumes for FakeHost {
         async { Ok(()) }.boxed()
     }
 
-    fn delete(&self, _name: String) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn delete(&self, _name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>> {
+        async { Ok(None) }.boxed()
+    }
+
+    fn delete_anonymous(&self, _owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
+        async { Ok(()) }.boxed()
+    }
+
+    fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>> {
+        async { Ok(copy) }.boxed()
+    }
+
+    fn purge(&self, _copy: String) -> BoxFuture<'_, Result<(), ApiError>> {
         async { Ok(()) }.boxed()
     }
 }

@@ -30,6 +30,7 @@ pub(crate) fn node() -> NodeAssignment {
         static_addresses: Default::default(),
         refused_addresses: Default::default(),
         volume_moves: Vec::new(),
+        recovery: None,
         internal: Default::default(),
     }
 }

@@ -150,6 +150,7 @@ fn cluster(name: &str) -> Option<Method> {
         "UpdateNode" => cluster_write(UPDATE, NODES),
         "MoveVolume" => write(volumes::move_volume),
         "CancelVolumeMove" => write(volumes::cancel_volume_move),
+        "AdoptVolume" => write(volumes::adopt_volume),
         "GetVolumeMove" => unary(Rule::Fixed(GET, Kind::Volume.plural(), Scope::Cluster), Audit::Read),
         "BackUpVolume" => stream(Rule::ByRequest(volumes::back_up_volume), Audit::Before),
         "ListVolumeSnapshots" => read(volumes::list_volume_snapshots),

@@ -21,6 +21,15 @@ pub fn cancel_volume_move(message: Bytes, _: &Identity) -> Derived {
     Ok(on_volume_move(&request.namespace, &request.volume))
 }
 
+pub fn adopt_volume(message: Bytes, _: &Identity) -> Derived {
+    let request: api::AdoptVolumeRequest = decode(message)?;
+    let mut requirement = on_volume_move(&request.namespace, &request.volume);
+    if request.force {
+        requirement.add(UPDATE, NODES, Scope::Cluster);
+    }
+    Ok(requirement)
+}
+
 pub fn back_up_volume(message: Bytes, _: &Identity) -> Derived {
     on_snapshots(CREATE, message)
 }

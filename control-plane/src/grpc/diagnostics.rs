@@ -18,7 +18,7 @@ use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::diagnostics_server::Diagnostics;
 use gantry_proto::api::{
     DiagnoseReply, DiagnoseRequest, Empty, GetFindingsReply, GetFindingsRequest, MemberProbe, MemberReport,
-    ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis,
+    ReplicaDiagnosis, ServiceDiagnosis, VolumeDiagnosis, VolumeFinding,
 };
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Member;
@@ -83,6 +83,7 @@ impl DiagnosticsService {
         reply.last_backup_at_ms = state.last_backup_at().map(|at| at.0);
         if request.servers {
             reply.volumes = volumes(&state, context.env.now());
+            reply.volume_findings = volume_findings(&state);
         }
         if request.workloads {
             (reply.services, reply.replicas) = workloads(&state);
@@ -196,6 +197,18 @@ fn workloads(state: &State) -> (Vec<ServiceDiagnosis>, Vec<ReplicaDiagnosis>) {
         services.map(|one| describe_service(state, one)).collect(),
         replicas.map(describe_replica).collect(),
     )
+}
+
+fn volume_findings(state: &State) -> Vec<VolumeFinding> {
+    let mut findings = gantry_leader::retention::findings(state);
+    findings.sort_by_key(|finding| !finding.is_blocking);
+    let encoded = findings.into_iter().take(WORKLOADS_MAX).map(|finding| VolumeFinding {
+        object: finding.object,
+        reason: finding.reason,
+        remedy: finding.remedy,
+        is_blocking: finding.is_blocking,
+    });
+    encoded.collect()
 }
 
 fn volumes(state: &State, now: Timestamp) -> Vec<VolumeDiagnosis> {

@@ -354,6 +354,10 @@ impl Cluster for ClusterService {
         wire::respond(volume_moves::start(&self.context, request.get_ref()).await)
     }
 
+    async fn adopt_volume(&self, request: Request<api::AdoptVolumeRequest>) -> RpcResult<api::AdoptVolumeReply> {
+        wire::respond(volume_moves::adopt(&self.context, request.get_ref()).await)
+    }
+
     async fn cancel_volume_move(
         &self,
         request: Request<api::CancelVolumeMoveRequest>,

@@ -226,6 +226,9 @@ pub fn redact(node: &mut api::Node) {
         facts.volumes_ms.clear();
         facts.volume_sizes_bytes.clear();
         facts.volume_moves.clear();
+        facts.copies.clear();
+        facts.reclaimed_copies.clear();
+        facts.unverified_copies.clear();
         facts.attached.clear();
         facts.refused_networks.clear();
         facts.refused_addresses.clear();

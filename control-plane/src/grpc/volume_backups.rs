@@ -137,10 +137,10 @@ fn is_same(one: &RestorePlan, other: &RestorePlan) -> bool {
 
 /// Serves `Cluster.PromoteVolume`.
 pub async fn promote(context: &Context, request: &api::PromoteVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
-    let mut id = MoveId(0);
+    let mut id = MoveId(context.env.random_u64());
     let decide = |state: &State| {
         let record = find_volume(state, &request.namespace, &request.volume)?;
-        let (promoted, decision) = admission::promote(state, context.env.now(), &record.key, request.force)?;
+        let (promoted, decision) = admission::promote(state, context.env.now(), id, &record.key, request.force)?;
         id = promoted;
         Ok(decision)
     };

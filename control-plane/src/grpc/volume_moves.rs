@@ -2,14 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use gantry_leader::admission::Decision;
+use gantry_leader::admission::volume_adoption::{self, AdoptRequest};
 use gantry_leader::admission::volume_moves::{self, MoveRequest};
 use gantry_model::object::VolumeRecord;
 use gantry_model::spec::LocalKind;
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId};
 use gantry_proto::{Convert, api};
+use gantry_reconcile::copies::{self, Located};
 use gantry_reconcile::moves::{self, MoveGroup};
-use gantry_state::State;
+use gantry_state::{State, Transaction};
 
 use super::explain::node_name;
 use crate::context::Context;
@@ -55,6 +58,58 @@ pub async fn cancel(
     };
     context.commit(decide).await?;
     get(context, id).await
+}
+
+/// Serves `Cluster.AdoptVolume`.
+pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Result<api::AdoptVolumeReply, ApiError> {
+    let is_choice = !request.node.is_empty() || !request.copy.is_empty();
+    if is_choice && request.empty {
+        return Err(ApiError::new(
+            ErrorCode::Invalid,
+            "empty",
+            "cannot be combined with a node or a copy",
+        ));
+    }
+    let (id, mut reply) = (MoveId(context.env.random_u64()), api::AdoptVolumeReply::default());
+    let decide = |state: &State| {
+        let (record, now) = (
+            find_volume(state, &request.namespace, &request.volume)?,
+            context.env.now(),
+        );
+        let summary = |one: &Located<'_>| api::CopySummary {
+            name: one.name.to_string(),
+            node: one.node.name.clone(),
+            copy: Some(one.copy.to_proto()),
+            used_at_ms: one.used_at().0,
+            size_bytes: one.size().map(|size| size.0),
+            is_bound: one.is_bound(record),
+            is_unreachable: !state.is_ready(one.node.id),
+        };
+        reply.copies = copies::of(state, record).iter().map(summary).collect();
+        reply.dispute = copies::dispute(state, record).unwrap_or_default();
+        if request.empty {
+            return volume_adoption::start_empty(state, now, &record.key);
+        }
+        if !is_choice {
+            return Ok(Decision {
+                transaction: Transaction::new(now, Vec::new()),
+                changes: Vec::new(),
+            });
+        }
+        let node = (!request.node.is_empty()).then(|| find::node(state, &request.node));
+        let choice = AdoptRequest {
+            key: record.key.clone(),
+            node: node.transpose()?.map(|node| node.id),
+            copy: Some(request.copy.clone()).filter(|copy| !copy.is_empty()),
+            is_forced: request.force,
+        };
+        volume_adoption::adopt(state, now, id, &choice)
+    };
+    context.commit(decide).await?;
+    if is_choice {
+        reply.started = Some(get(context, id).await?);
+    }
+    Ok(reply)
 }
 
 /// Serves `Cluster.GetVolumeMove`.

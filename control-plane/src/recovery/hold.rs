@@ -12,6 +12,7 @@ use gantry_model::fence::replacement_delay;
 use gantry_model::limits::truncate;
 use gantry_model::object::{NodeStatus, RecoveryHold};
 use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::LocalKind;
 use gantry_model::{ApiError, DurationMs, NodeId, plural};
 use gantry_proto::internal::AnnounceRecoveryReply;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
@@ -208,6 +209,28 @@ impl Findings {
         findings
     }
 
+    /// Warns of the volumes that resuming would continue with, although a silent node may have promoted their standby copy.
+    fn older_volumes(&self, state: &State) -> String {
+        let pinned = state
+            .volumes("")
+            .filter(|record| record.pinned && record.lost.is_none());
+        let at_risk = pinned.filter_map(|record| {
+            let node = state
+                .node(record.node)
+                .filter(|node| !self.silent.contains(&node.name))?;
+            (record.kind != LocalKind::Bind).then(|| format!("{} on {}", record.describe(), node.name))
+        });
+        let at_risk: BTreeSet<String> = at_risk.collect();
+        match self.silent.is_empty() || at_risk.is_empty() {
+            true => String::new(),
+            false => format!(
+                "; without {}, these may continue on older data: {}",
+                list(&self.silent),
+                list(&at_risk)
+            ),
+        }
+    }
+
     /// Returns why the hold must continue, `waited` after the last lease may have been renewed.
     fn blocker(&self, state: &State, is_confirmed: bool, waited: DurationMs) -> Option<String> {
         if !self.attached.is_empty() {
@@ -218,16 +241,18 @@ impl Findings {
         }
         if !self.unknown.is_empty() && !is_confirmed {
             return Some(format!(
-                "the recovered state lacks {}: {}; apply your current manifests, then run `gantry cluster resume` to replace them",
+                "the recovered state lacks {}: {}; apply your current manifests, then run `gantry cluster resume` to replace them{}",
                 plural(self.unknown.len(), "replica"),
-                list(&self.unknown)
+                list(&self.unknown),
+                self.older_volumes(state)
             ));
         }
         if self.has_data && !self.silent.is_empty() && !is_confirmed {
             return Some(format!(
                 "the nodes {} do not respond, and may hold newer replicas and data; start them, or make sure that they are off, apply \
-                 your current manifests and run `gantry cluster resume`",
-                list(&self.silent)
+                 your current manifests and run `gantry cluster resume`{}",
+                list(&self.silent),
+                self.older_volumes(state)
             ));
         }
         if self.is_unknown_running {

@@ -1,4 +1,4 @@
-//! Removes the data of deleted volumes from their nodes. `gantry_leader::admission::volume_deletion` decides each step.
+//! Has the nodes delete volumes and remove expendable copies. `volume_deletion` and `retention` of `gantry_leader` decide each step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,9 +7,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use gantry_leader::admission::Decision;
 use gantry_leader::admission::volume_deletion::{self, Step};
+use gantry_leader::retention::{self, Expendable};
 use gantry_model::object::VolumeRecord;
 use gantry_model::{ApiError, NodeId, Timestamp};
-use gantry_state::{State, Transaction};
+use gantry_state::{EVENT_WARNING, NewEvent, State, Transaction};
 
 use crate::context::Context;
 use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
@@ -17,6 +18,9 @@ use crate::term_state::TermHandle;
 
 /// Interval between checks for deleted volumes. A check reads one index entry unless there are any.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval between searches for expendable copies, each of which reads the copies of all nodes.
+const PURGE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Additional wait after a node has failed to remove a volume.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -36,7 +40,46 @@ pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
             }
         }
     };
-    term.ended.run_until_cancelled(work).await;
+    let both = futures::future::join(work, purge_copies(context));
+    term.ended.run_until_cancelled(both).await;
+}
+
+/// Never returns. Each removal is decided on a current state.
+async fn purge_copies(context: &Context) {
+    loop {
+        tokio::time::sleep(PURGE_INTERVAL).await;
+        let due = retention::expendable(&context.raft.state(), context.env.now());
+        for copy in due {
+            if let Err(problem) = purge(context, &copy).await {
+                tracing::warn!(%problem, copy = copy.name, "failed to remove the copy of a volume; retrying");
+            }
+        }
+    }
+}
+
+async fn purge(context: &Context, copy: &Expendable) -> Result<(), ApiError> {
+    let state = context.raft.linearizable().await?;
+    let is_due = retention::expendable(&state, context.env.now()).contains(copy);
+    let Some(node) = state.node(copy.node).filter(|_| is_due).cloned() else {
+        return Ok(());
+    };
+    // The node with the newer copy may have failed within its lease.
+    let successor = state.node(copy.successor).cloned();
+    drop(state);
+    if let Some(successor) = successor {
+        node_volumes::list(context, &successor).await?;
+    }
+    node_volumes::purge(context, &node, copy.name.clone()).await?;
+    if copy.is_early {
+        let message = format!(
+            "removed {} before the end of its retention period, because of disk pressure",
+            copy.name
+        );
+        let event = NewEvent::new(format!("node {}", node.name), EVENT_WARNING, message);
+        let ops = Vec::from_iter(gantry_leader::record_once(&context.raft.state(), event));
+        context.raft.propose(Transaction::new(context.env.now(), ops)).await?;
+    }
+    Ok(())
 }
 
 fn due(state: &State) -> BTreeMap<NodeId, Vec<VolumeRecord>> {
@@ -78,12 +121,12 @@ async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiErro
         (Step::Finish, _) | (Step::Remove, None) => commit(context, record, volume_deletion::finish).await,
         (Step::Remove, Some(node)) => {
             let mut volumes = node_volumes::list(context, &node).await?;
-            volumes.retain(|volume| volume_deletion::covers(record, volume));
+            volumes.retain(|volume| record.covers(&volume.name));
             if volumes.iter().any(volume_deletion::has_container) {
                 return commit(context, record, volume_deletion::cancel).await;
             }
             for volume in volumes {
-                node_volumes::remove(context, &node, volume.name).await?;
+                node_volumes::delete(context, &node, volume.name).await?;
             }
             commit(context, record, volume_deletion::finish).await
         }

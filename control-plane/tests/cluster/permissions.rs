@@ -442,7 +442,7 @@ fn administration(table: &mut Table) {
         CLUSTER_VIEWERS,
         message!(api::GetVolumeMoveRequest { id: MISSING }),
     );
-    let methods = "MoveVolume CancelVolumeMove RestoreVolume PromoteVolume UpdateNode RemoveNode RevokeTokens \
+    let methods = "MoveVolume AdoptVolume CancelVolumeMove RestoreVolume PromoteVolume UpdateNode RemoveNode RevokeTokens \
         RevokeRegistryToken RevokeIdentity";
     table.add(methods, CLUSTER_ADMINS, message!(api::VolumeRequest { name: MISSING }));
 }
@@ -511,7 +511,7 @@ fn nodes(table: &mut Table) {
     table.service = "gantry.api.v1.Engine";
     let methods = "CreateContainer StartContainer StopContainer RestartContainer KillContainer PauseContainer UnpauseContainer \
         WaitContainer RemoveContainer RenameContainer ConnectNetwork DisconnectNetwork UpdateContainer ListContainers \
-        InspectContainer PruneContainers WatchEvents ListVolumes CreateVolume InspectVolume RemoveVolume PruneVolumes \
+        InspectContainer PruneContainers WatchEvents ListVolumes CreateVolume InspectVolume RemoveVolume UndeleteVolume PruneVolumes \
         TopContainer StatsContainers DiffContainer CopyFrom CopyTo ExportContainer CommitContainer Attach PushImage ListImages \
         InspectImage ImageHistory TagImage PruneImages DiskUsage IngressReport VerifyImages PruneBuildCache Logs Exec";
     table.add_empty(methods, CLUSTER_ADMINS);

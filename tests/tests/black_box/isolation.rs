@@ -109,7 +109,7 @@ fn a_very_deep_tree_does_not_stop_the_agent() {
         result.out.clear();
         assert_refused(&result, "longer than 4095 bytes");
     }
-    for command in ["system df", "rm deep", "volume rm deep"] {
+    for command in ["system df", "rm deep", "volume rm --now deep"] {
         let _ = gantry(&cluster, command, &[]).ok();
     }
     assert_refused(&build(&cluster, "", &format!("RUN {NEST}")), "path too long");

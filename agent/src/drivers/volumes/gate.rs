@@ -1,4 +1,4 @@
-//! Keeps containers and users away from volumes that are sealed, still arriving, or left behind by a move. Cancels the backup of a
+//! Keeps containers and users away from volumes that are sealed, still arriving, or retired. Cancels the backup of a
 //! volume that is sealed or removed.
 
 use std::collections::BTreeMap;
@@ -7,14 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use gantry_lifecycle::Failure;
 use gantry_model::MoveId;
+use gantry_model::volume_copy::RetiredName;
 use gantry_model::volume_move::Transfer;
 use tokio::sync::watch;
-
-/// First part of the name of an old copy, `moved.MOVE.NAME`.
-const OLD_COPY: &str = "moved.";
-
-/// Longest name of a directory (`NAME_MAX`, linux/limits.h).
-const NAME_BYTES_MAX: usize = 255;
 
 /// The volume names that moves have reserved on this node. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -56,9 +51,9 @@ impl MoveGate {
 
     /// Fails if the volume must not be created, mounted or changed.
     pub(crate) fn check(&self, name: &str) -> Result<(), Failure> {
-        if let Some(original) = original_name(name) {
+        if let Some(RetiredName { kind, volume, .. }) = RetiredName::parse(name) {
             return Err(Failure {
-                reason: format!("{name} is an old copy of volume {original}, which was moved or restored"),
+                reason: format!("{name} is the {kind} of volume {volume}: recover it with `gantry volume undelete`"),
                 retryable: false,
             });
         }
@@ -67,7 +62,9 @@ impl MoveGate {
 
     /// Fails if a move has reserved the name.
     pub(crate) fn check_unreserved(&self, name: &str) -> Result<(), Failure> {
-        match self.reserved.borrow().values().any(|transfer| transfer.includes(name)) {
+        let reserves =
+            |transfer: &Transfer| transfer.includes(name) || transfer.adopted.values().any(|copy| copy == name);
+        match self.reserved.borrow().values().any(reserves) {
             true => Err(Failure {
                 reason: format!("volume {name} is moving between nodes: wait for the move, or cancel it"),
                 retryable: true,
@@ -97,19 +94,4 @@ fn cancel(activities: &[Weak<Activity>], is_selected: impl Fn(&str) -> bool) -> 
         has_any = true;
     }
     has_any
-}
-
-/// Returns the name under which the source keeps its copy of a volume that has moved.
-pub(crate) fn old_copy_name(id: MoveId, volume: &str) -> String {
-    let mut name = format!("{OLD_COPY}{id}.{volume}");
-    while name.len() > NAME_BYTES_MAX {
-        name.pop();
-    }
-    name
-}
-
-/// Returns the volume that `name` is an old copy of, if it is one.
-pub(crate) fn original_name(name: &str) -> Option<&str> {
-    let (id, original) = name.strip_prefix(OLD_COPY)?.split_once('.')?;
-    id.parse::<MoveId>().is_ok().then_some(original)
 }

@@ -1,48 +1,117 @@
-//! The files next to a volume's data directory that move with it, and those that describe an old copy.
+//! The files next to a volume's data directory that move with it.
 
 use std::collections::BTreeMap;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
+use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use gantry_env::{Env, System, WriteOptions, write_atomic};
-use gantry_model::{DurationMs, Timestamp};
+use gantry_model::Uid;
+use gantry_model::volume_copy::{ANCESTORS_MAX, Lineage};
 use gantry_proto::internal::MovedVolume;
 
-use super::{DEVICE, LABELS, TARGET, USED, shipped, timestamp};
+use super::{DEVICE, LABELS, TARGET, USED, shipped};
 
 /// The files that move. [`DEVICE`] is not among them, because it would let the source mount any path of the target.
-const MOVED_FILES: [&str; 4] = [LABELS, TARGET, IDENTITY, shipped::ORIGINAL];
+const MOVED_FILES: [&str; 5] = [LABELS, TARGET, LINEAGE, USED, shipped::ORIGINAL];
 
-/// The file with a random text that distinguishes a volume from a later one of the same name. Moves and restores keep it.
-pub(crate) const IDENTITY: &str = "identity";
+/// The file with the [`Lineage`].
+const LINEAGE: &str = "lineage.json";
 
-/// How long the source keeps its copy of a volume that has moved.
-const OLD_COPY_RETENTION: DurationMs = DurationMs::secs(24 * 3600);
+/// Longest name of a user that is reported: a namespace and a service.
+const USER_BYTES_MAX: usize = 2 * gantry_model::LONG_NAME_LENGTH_MAX + 1;
+
+/// Held while a lineage is written.
+static WRITING: Mutex<()> = Mutex::new(());
 
 /// Returns whether the volume in `dir` has driver options.
 pub(crate) fn has_device(dir: &Path) -> bool {
     dir.join(DEVICE).exists()
 }
 
-/// Returns the identity of the volume in `dir`, if it has one.
-pub(crate) fn identity(dir: &Path) -> io::Result<Option<String>> {
-    match fs::read_to_string(dir.join(IDENTITY)) {
+/// Returns the service that last mounted the volume in `dir`, as `NAMESPACE/NAME`; empty if none has.
+pub(super) fn user(dir: &Path) -> String {
+    let text = fs::read(dir.join(USED)).ok();
+    let user: Option<String> = text.and_then(|text| serde_json::from_slice(&text).ok());
+    user.filter(|user| user.len() <= USER_BYTES_MAX).unwrap_or_default()
+}
+
+fn parse_lineage(text: &[u8]) -> Option<Lineage> {
+    let lineage: Lineage = serde_json::from_slice(text).ok()?;
+    (lineage.ancestors.len() <= ANCESTORS_MAX).then_some(lineage)
+}
+
+fn stored_lineage(dir: &Path) -> io::Result<Option<Lineage>> {
+    match fs::read(dir.join(LINEAGE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        text => text.map(Some),
+        text => Ok(parse_lineage(&text?)),
     }
 }
 
-/// Returns the identity of the volume in `dir`, which gets one before its first backup or standby copy.
-pub(crate) fn ensure_identity(dir: &Path) -> io::Result<String> {
-    static CREATING: Mutex<()> = Mutex::new(());
-    let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(identity) = identity(dir)? {
-        return Ok(identity);
+/// Returns the lineage of the copy in `dir`. Until one is stored, which a full disk may prevent, it derives from the directory.
+pub(crate) fn lineage(dir: &Path) -> io::Result<Lineage> {
+    if let Some(lineage) = stored_lineage(dir)? {
+        return Ok(lineage);
     }
-    let identity = format!("{:016x}", System.random_u64());
-    write_atomic(&dir.join(IDENTITY), identity.as_bytes(), WriteOptions::PRIVATE)?;
-    fs::File::open(dir)?.sync_all().map(|()| identity)
+    let status = fs::metadata(dir)?;
+    let created = status.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+    // Inode numbers are reused, so they alone do not distinguish a volume from its successor.
+    let nanoseconds = created.map_or_else(
+        || System.random_u64(),
+        |at| at.as_secs() << 30 | u64::from(at.subsec_nanos()),
+    );
+    Ok(Lineage::new(Uid(nanoseconds ^ status.ino().reverse_bits())))
+}
+
+/// Like [`lineage`], and stores it if there is room.
+pub(crate) fn ensure_lineage(dir: &Path) -> io::Result<Lineage> {
+    if let Some(lineage) = stored_lineage(dir)? {
+        return Ok(lineage);
+    }
+    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let lineage = lineage(dir)?;
+    // Not flushed, because the same lineage is derived again.
+    if let Err(error) = fs::write(dir.join(LINEAGE), serde_json::to_vec(&lineage)?) {
+        tracing::debug!(%error, dir = %dir.display(), "failed to store the lineage of a volume");
+    }
+    Ok(lineage)
+}
+
+/// Durably changes the lineage of the copy in `dir`.
+pub(crate) fn update_lineage(dir: &Path, change: impl FnOnce(&Lineage) -> Lineage) -> io::Result<()> {
+    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let (path, content) = (dir.join(LINEAGE), serde_json::to_vec(&change(&lineage(dir)?))?);
+    match write_atomic(&path, &content, WriteOptions::PRIVATE) {
+        // The longest lineage fits into the block that the file already has.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            let mut file = fs::File::options().write(true).open(path).map_err(|_| error)?;
+            file.write_all(&content)?;
+            file.set_len(content.len() as u64)?;
+            file.sync_all()
+        }
+        written => written,
+    }
+}
+
+/// Returns the uid of the volume in `dir`, if that exists.
+pub(crate) fn identity(dir: &Path) -> io::Result<Option<String>> {
+    match ensure_identity(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        uid => uid.map(Some),
+    }
+}
+
+/// Returns the uid of the volume in `dir`.
+pub(crate) fn ensure_identity(dir: &Path) -> io::Result<String> {
+    Ok(ensure_lineage(dir)?.uid.to_string())
+}
+
+/// Returns the uid of a volume that a source offers.
+pub(crate) fn offered_identity(volume: &MovedVolume) -> Option<String> {
+    Some(parse_lineage(volume.files.get(LINEAGE)?)?.uid.to_string())
 }
 
 /// Reads the metadata of the volume in `dir`.
@@ -54,6 +123,7 @@ pub(crate) fn read(dir: &Path, name: String) -> io::Result<MovedVolume> {
             content => drop(files.insert(file.to_string(), content?.into())),
         }
     }
+    files.insert(LINEAGE.to_string(), serde_json::to_vec(&ensure_lineage(dir)?)?.into());
     Ok(MovedVolume {
         purpose: shipped::purpose(dir)?,
         name,
@@ -72,7 +142,9 @@ pub(crate) fn write(dir: &Path, volume: &MovedVolume) -> io::Result<()> {
             None => {}
         }
     }
-    fs::write(dir.join(USED), "null")?;
+    if !volume.files.contains_key(USED) {
+        fs::write(dir.join(USED), "null")?;
+    }
     shipped::adopt(dir, &volume.name, &volume.purpose)
 }
 
@@ -86,23 +158,15 @@ pub(crate) fn labels(dir: &Path) -> io::Result<BTreeMap<String, String>> {
 
 /// Like [`write`], for a volume that is restored from a backup.
 pub(crate) fn write_restored(dir: &Path, labels: &BTreeMap<String, String>, identity: Option<&str>) -> io::Result<()> {
-    identity.map_or(Ok(()), |identity| fs::write(dir.join(IDENTITY), identity))?;
+    let random = Uid(System.random_u64());
+    // A snapshot does not tell its step, so it supersedes only what the leader names.
+    let lineage = Lineage {
+        uid: identity.and_then(|uid| uid.parse().ok()).unwrap_or(random),
+        ..Lineage::new(random)
+    };
+    fs::write(dir.join(LINEAGE), serde_json::to_vec(&lineage)?)?;
     if !labels.is_empty() {
         fs::write(dir.join(LABELS), serde_json::to_vec(labels)?)?;
     }
     fs::write(dir.join(USED), "null")
-}
-
-/// Returns when the old copy in `dir` is removed.
-pub(super) fn expiry(dir: &Path) -> Option<Timestamp> {
-    let retired_at = fs::metadata(dir).and_then(|found| found.modified()).ok()?;
-    Some(timestamp(retired_at).after(OLD_COPY_RETENTION))
-}
-
-/// Returns the labels of the old copy in `dir`.
-pub(super) fn old_copy_labels(dir: &Path, original: &str) -> BTreeMap<String, String> {
-    let time = |at: Timestamp| jiff::Timestamp::from_second(i64::try_from(at.millis() / 1000).ok()?).ok();
-    let expires = expiry(dir).and_then(time).map(|at| ("gantry.expires", at.to_string()));
-    let labels = [("gantry.moved-from", original.to_string())].into_iter().chain(expires);
-    labels.map(|(key, value)| (key.to_string(), value)).collect()
 }

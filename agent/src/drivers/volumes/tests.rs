@@ -23,6 +23,7 @@ fn volume(name: Option<&str>, subpath: Option<&str>) -> Mount {
 
 fn owner() -> VolumeOwner {
     VolumeOwner {
+        service: "shop/db".to_string(),
         id: ReplicaId(1),
         namespace: Some("shop".parse().expect("a name")),
         slot: None,
@@ -176,6 +177,7 @@ fn reserved_volumes_and_old_copies_cannot_be_mounted() {
         origin: gantry_model::volume_move::Origin::Source,
         names: ["db".to_string()].into(),
         prefixes: BTreeSet::new(),
+        adopted: BTreeMap::new(),
     };
     let mount = |name: &str| volumes.for_standalone().ensure_named(&owner(), name, None).map(drop);
     volumes.gate().set_reserved(&transfer, true);
@@ -184,12 +186,36 @@ fn reserved_volumes_and_old_copies_cannot_be_mounted() {
     volumes.gate().set_reserved(&transfer, false);
     mount("db").expect("released");
 
-    let (old, all) = (gate::old_copy_name(transfer.id, "db"), dir.path().join("volumes"));
+    let (old, all) = (CopyKind::Old.copy_name(transfer.id, "db"), dir.path().join("volumes"));
     fs::rename(all.join("db"), all.join(&old)).expect("renamed");
     assert!(mount(&old).is_err() && volumes.last_used().is_empty());
-    assert!(volumes.expired_copies(volumes.list(false)[0].created_at).is_empty());
-    assert_eq!(volumes.expired_copies(Timestamp(u64::MAX)), std::slice::from_ref(&old));
-    volumes.delete_named(&old).expect("removed");
+    assert!(volumes.delete_named(&old).is_err());
+    volumes.purge_copy(&old).expect("removed");
+    assert_eq!(fs::read_dir(all).expect("listed").count(), 0);
+}
+
+#[test]
+fn a_deleted_volume_is_recovered_with_its_lineage_and_its_whole_name() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let (volumes, all) = (LocalVolumes::new(dir.path().to_path_buf()), dir.path().join("volumes"));
+    for name in ["db".to_string(), "a".repeat(255)] {
+        let (data, _) = volumes.ensure_named(&owner(), &name, None).expect("created");
+        fs::write(data.join("row"), "kept").expect("written");
+        let before = copies::all(&all)[&name].lineage.clone();
+        assert!(volumes.purge_copy(&name).is_err(), "only a retired copy is purged");
+        let copy = volumes.delete_named(&name).expect("deleted").expect("it existed");
+        assert_eq!(copies::deleted(&all)[0].1, copy);
+
+        volumes.ensure_named(&owner(), &name, None).expect("created again");
+        assert!(!copies::all(&all)[&name].lineage.includes(&before));
+        assert!(volumes.undelete_copy(&copy).is_err(), "the name is taken");
+        let successor = volumes.delete_named(&name).expect("deleted").expect("it existed");
+        volumes.purge_copy(&successor).expect("removed");
+
+        assert_eq!(volumes.undelete_copy(&copy).expect("recovered"), name);
+        assert_eq!(fs::read_to_string(data.join("row")).expect("read"), "kept");
+        assert_eq!(copies::all(&all)[&name].lineage, before);
+    }
 }
 
 #[test]

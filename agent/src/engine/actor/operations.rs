@@ -327,6 +327,10 @@ async fn remove(
         for volume in shared.filter(|volume| !context.is_mounted(volume, id)) {
             context.volumes.delete(volume).await?;
         }
+        // The anonymous volumes of a container that removes itself are scratch space.
+        if !record.spec.auto_remove {
+            context.volumes.delete_anonymous(id).await?;
+        }
         context.volumes.remove(id).await?;
     } else {
         context.volumes.retain_anonymous(id).await?;

@@ -227,6 +227,10 @@ impl Engine for NodeService {
         respond(volumes::remove(self, &authorized(request)?).await)
     }
 
+    async fn undelete_volume(&self, request: Request<VolumeRequest>) -> Result<Response<api::LocalVolume>, Status> {
+        respond(volumes::undelete(self, &authorized(request)?.name).await)
+    }
+
     async fn prune_volumes(
         &self,
         request: Request<PruneVolumesRequest>,

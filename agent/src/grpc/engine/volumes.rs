@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::container::Volume;
 use gantry_model::spec::{Mount, MountKind, VolumeDevice, anonymous_prefix, is_anonymous_volume};
+use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, ReplicaId, Subject};
 use gantry_proto::Convert;
 use gantry_proto::api::{
@@ -132,7 +133,7 @@ pub(super) async fn list(service: &NodeService, request: &ListVolumesRequest) ->
     Ok(ListVolumesReply {
         items: volumes
             .iter()
-            .filter(|volume| wanted(volume))
+            .filter(|volume| wanted(volume) && (request.deleted || CopyKind::of(&volume.name) != CopyKind::Deleted))
             .map(Convert::to_proto)
             .collect(),
     })
@@ -175,6 +176,18 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
         Err(problem) if request.force && problem.code == ErrorCode::NotFound => return Ok(Empty {}),
         found => found?,
     };
+    if let Some(copy) = RetiredName::parse(&volume.name) {
+        if !request.now {
+            let reason = format!(
+                "is the {} of volume {}, which is kept for recovery",
+                copy.kind, copy.volume
+            );
+            let problem = ApiError::new(ErrorCode::Conflict, volume.name.clone(), reason);
+            return Err(problem.hint("to remove its data for good, add --now"));
+        }
+        service.engine.context().volumes.purge(volume.name).await?;
+        return Ok(Empty {});
+    }
     if let Some(users) = users(&service.shared, &service.engine, &[&volume.name], false)?.remove(&volume.name) {
         let reason = format!("is mounted by {}", users.join(", "));
         // Only replicas have a namespace, and users cannot remove them directly.
@@ -184,7 +197,10 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
         };
         return Err(ApiError::new(ErrorCode::Conflict, format!("volume {}", volume.name), reason).hint(hint));
     }
-    delete(service, volume.name.clone()).await?;
+    let copy = delete(service, volume.name.clone()).await?;
+    if let Some(copy) = copy.filter(|_| request.now) {
+        service.engine.context().volumes.purge(copy).await?;
+    }
     // Only now, because deleting must work on a full disk. The leader tracks named volumes itself.
     if is_anonymous_volume(&volume.name)
         && !volume.users.is_empty()
@@ -195,26 +211,55 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
     Ok(Empty {})
 }
 
-async fn delete(service: &NodeService, name: String) -> Result<(), ApiError> {
+pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalVolume, ApiError> {
+    let (context, copy) = (service.engine.context(), find(service, name, false).await?);
+    if CopyKind::of(name) == CopyKind::Current {
+        return Err(ApiError::new(
+            ErrorCode::Conflict,
+            format!("volume {name}"),
+            "is not deleted",
+        ));
+    }
+    let name = context.volumes.undelete(copy.name).await?;
+    context
+        .journal
+        .emit(Subject::Volume, &name, "create", Attributes::new());
+    let volume = find(service, &name, false).await?;
+    let _ = service.shared.disk.take_deletion_mark(volume.path.as_ref());
+    if !volume.anonymous {
+        let report = |dynamic_info: &mut NodeDynamicInfo| {
+            dynamic_info.volumes.insert(name, volume.created_at);
+        };
+        service.shared.dynamic_info.send_modify(report);
+    }
+    Ok(volume.to_proto())
+}
+
+/// Returns the name of the deleted copy.
+async fn delete(service: &NodeService, name: String) -> Result<Option<String>, ApiError> {
     let context = service.engine.context();
-    context.volumes.delete(name.clone()).await?;
+    let copy = context.volumes.delete(name.clone()).await?;
     let forget = |dynamic_info: &mut NodeDynamicInfo| dynamic_info.volumes.remove(&name).is_some();
     service.shared.dynamic_info.send_if_modified(forget);
     context
         .journal
         .emit(Subject::Volume, &name, "destroy", Attributes::new());
-    Ok(())
+    Ok(copy)
 }
 
 pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) -> Result<PruneVolumesReply, ApiError> {
     let wanted = filter(&request.filters)?;
     let mut reply = PruneVolumesReply::default();
-    for volume in all(service, true).await? {
+    let volumes = all(service, true).await?.into_iter();
+    for volume in volumes.filter(|volume| CopyKind::of(&volume.name) == CopyKind::Current) {
         let is_moving = service.shared.volume_gate.check_unreserved(&volume.name).is_err();
         if !is_moving && volume.users.is_empty() && (request.all || volume.anonymous) && wanted(&volume) {
-            delete(service, volume.name.clone()).await?;
+            let copy = delete(service, volume.name.clone()).await?;
+            if let Some(copy) = copy.filter(|_| request.now) {
+                service.engine.context().volumes.purge(copy).await?;
+                reply.freed_bytes += volume.size.unwrap_or_default().0;
+            }
             reply.removed.push(volume.name);
-            reply.freed_bytes += volume.size.unwrap_or_default().0;
         }
     }
     Ok(reply)

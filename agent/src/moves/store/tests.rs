@@ -12,6 +12,7 @@ fn transfer() -> Transfer {
         origin: Origin::Source,
         names: ["a".to_string(), "b".to_string()].into(),
         prefixes: Default::default(),
+        adopted: BTreeMap::new(),
     }
 }
 
@@ -29,16 +30,16 @@ fn activation_never_replaces_a_volume_and_resumes() {
     store.save(&transfer, CopyState::Activating).unwrap();
     fs::create_dir(store.volume("b")).unwrap();
     assert_eq!(
-        store.activate(&transfer).unwrap_err().kind(),
+        store.activate(&transfer, &[]).unwrap_err().kind(),
         io::ErrorKind::AlreadyExists
     );
     assert_eq!(states(&store), [CopyState::Activating]);
     fs::remove_dir(store.volume("b")).unwrap();
-    store.activate(&transfer).unwrap();
+    store.activate(&transfer, &[]).unwrap();
     assert_eq!(states(&store), [CopyState::Activated]);
     store.forget(&transfer).unwrap();
     assert_eq!(states(&store), []);
-    assert_eq!(store.current().unwrap(), ["a", "b"]);
+    assert_eq!(store.names().unwrap(), ["a", "b"]);
     assert_eq!(fs::read_to_string(store.volume("b").join("file")).unwrap(), "moved");
 }
 
@@ -55,8 +56,8 @@ fn retiring_keeps_the_data_under_another_name() {
     store.retire(&transfer).unwrap();
     store.retire(&transfer).unwrap();
     assert_eq!(states(&store), []);
-    assert_eq!(store.current().unwrap(), ["other"]);
-    assert!(store.volume(&old_copy_name(transfer.id, "a")).is_dir());
+    assert_eq!(store.names().unwrap()[1..], ["other"]);
+    assert!(store.volume(&CopyKind::Old.copy_name(transfer.id, "a")).is_dir());
 }
 
 fn standby() -> Transfer {
@@ -117,7 +118,7 @@ fn a_standby_copy_is_replaced_only_as_a_whole() {
     assert_eq!(loaded(&store), (CopyState::Staged, Some(2)));
     store.save(&transfer, CopyState::Copying).unwrap();
     assert_eq!(loaded(&store), (CopyState::Synced, Some(2)));
-    store.activate(&transfer).unwrap();
+    store.activate(&transfer, &[]).unwrap();
     store.remove_copies(&transfer).unwrap();
     assert_eq!(names_in(&store.dir(transfer.id)).unwrap(), ["activated.json"]);
     assert_eq!(["a", "b"].map(|name| content(&store.volume(name))), ["second"; 2]);
@@ -160,11 +161,14 @@ fn activation_in_place_resumes_after_any_step() {
             store.keep_as_old_copy(&transfer, "a", &staged).unwrap();
         }
         if steps > 2 {
-            store.activate(&transfer).unwrap();
+            store.activate(&transfer, &[]).unwrap();
         }
-        store.activate(&transfer).unwrap();
+        store.activate(&transfer, &[]).unwrap();
         store.forget(&transfer).unwrap();
         assert_eq!(["a", "b"].map(|name| content(&store.volume(name))), ["restored"; 2]);
-        assert_eq!(content(&store.volume(&old_copy_name(transfer.id, "a"))), "former");
+        assert_eq!(
+            content(&store.volume(&CopyKind::Old.copy_name(transfer.id, "a"))),
+            "former"
+        );
     }
 }

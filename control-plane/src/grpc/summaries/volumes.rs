@@ -60,6 +60,8 @@ fn status<'a>(state: &State, record: &'a VolumeRecord) -> Status<'a> {
     let current = state.move_of(&record.key).filter(|one| !one.phase.has_outcome());
     if record.deleted_at.is_some() {
         Status::new(Progressing, "deleting", "its node has yet to remove the data")
+    } else if let Some(reason) = gantry_reconcile::copies::dispute(state, record).filter(|_| current.is_none()) {
+        Status::new(Failed, "disputed", reason)
     } else if let Some(reason) = &record.lost {
         Status::new(Failed, "lost", reason.as_str())
     } else if let Some(current) = current.filter(|one| one.transfer.origin != Origin::Source) {

@@ -1,4 +1,4 @@
-//! Checks the backups and the standby copies of volumes.
+//! Checks the copies, the backups and the standby copies of volumes.
 
 use gantry_model::{DurationMs, Timestamp, plural};
 use gantry_proto::api::{VolumeDiagnosis, VolumeProtection};
@@ -67,6 +67,14 @@ pub fn volumes(survey: &Survey) -> Check {
     let now = report.map_or(survey.now, |report| Timestamp(report.finished_at_ms));
     let count = plural(best.reply.volumes.len(), "volume");
     let mut check = Check::new("volumes", Some(format!("{count} with backups or a standby copy")));
+    for finding in &best.reply.volume_findings {
+        let status = if finding.is_blocking {
+            Status::Error
+        } else {
+            Status::Warning
+        };
+        check.add(status, &finding.object, finding.reason.clone(), &finding.remedy);
+    }
     for volume in &best.reply.volumes {
         add_findings(&mut check, volume, now);
     }

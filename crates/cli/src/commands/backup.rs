@@ -9,6 +9,7 @@ use gantry_client::{Client, Config, Context, stream_problem};
 use gantry_control_plane::SERVER_PORT;
 use gantry_control_plane::backup::{Backup, Encryption, Recipient, decrypt, encrypt, is_encrypted};
 use gantry_env::{Env, System, WriteOptions, write_atomic};
+use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, plural};
 use gantry_pki::{CaDigest, certificate_der};
 use gantry_proto::api::backups_client::BackupsClient;
@@ -27,6 +28,9 @@ use crate::output::{self, age};
 
 /// Interval between checks of a paused cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Number of polls that wait for the comparison of the volumes. A copy that no service mounts remains unverified.
+const REPORT_POLLS_MAX: usize = 12;
 
 // Arguments of `gantry cluster backup`.
 #[derive(Debug, Args)]
@@ -300,7 +304,7 @@ pub async fn resume(global: &Global) -> Outcome {
         let hold = client.status().await?.recovery_hold;
         if hold.is_empty() {
             output::emit("The cluster is scheduling.\n")?;
-            return Ok(());
+            return report_disputes(&client).await;
         }
         if hold != shown {
             output::note(&hold);
@@ -308,6 +312,29 @@ pub async fn resume(global: &Global) -> Outcome {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Names the volumes whose replicas wait for a choice, once the leader has compared the copies.
+async fn report_disputes(client: &Client) -> Outcome {
+    for _ in 0..REPORT_POLLS_MAX {
+        let nodes = client.nodes().await?;
+        let is_awaited = |node: &Node| node.status == NodeStatus::Ready && node.facts.is_outdated;
+        let is_unverified = |node: &Node| !node.facts.unverified_copies.is_empty();
+        if !nodes.iter().any(|node| is_awaited(node) || is_unverified(node)) {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    for volume in client.volume_summaries("").await? {
+        if let Some(status) = volume.status.filter(|status| status.label == "disputed") {
+            let name = format!("{}/{}", volume.namespace, volume.name);
+            output::note(&format!(
+                "warning: no replica starts on volume {name}: {}\n`gantry volume adopt {name}` lists the copies",
+                status.reason
+            ));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -91,6 +91,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         let request = PruneVolumesRequest {
             filters: filters.cloned().collect(),
             all: false,
+            now: false,
         };
         let response = client.prune_volumes(engine.request(request)).await;
         let volumes = response.map_err(|status| stream_problem(&status))?.into_inner();

@@ -2,6 +2,7 @@
 
 mod backups;
 mod list;
+mod recover;
 mod relocate;
 
 use std::collections::BTreeMap;
@@ -48,9 +49,13 @@ pub enum Command {
     Restore(backups::RestoreArgs),
     /// Replace the volume of a lost node with its standby copy
     Promote(backups::ReplaceArgs),
-    /// Remove one or more volumes and their data
+    /// List the copies of a volume, or choose the one that its replicas continue with
+    Adopt(recover::AdoptArgs),
+    /// Delete one or more volumes; they can be recovered for 24 hours
     Rm(RemoveArgs),
-    /// Remove unused volumes
+    /// Recover one or more deleted volumes
+    Undelete(recover::UndeleteArgs),
+    /// Delete unused volumes; they can be recovered for 24 hours
     Prune(PruneArgs),
 }
 
@@ -100,6 +105,9 @@ pub struct RemoveArgs {
     /// Do not fail if the volume does not exist
     #[arg(short, long)]
     force: bool,
+    /// Remove the data at once and for good; required for a deleted, old or standby copy
+    #[arg(long)]
+    now: bool,
     /// Volume names
     #[arg(required = true)]
     volumes: Vec<String>,
@@ -116,6 +124,9 @@ pub struct PruneArgs {
     /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
+    /// Remove the data at once and for good
+    #[arg(long)]
+    now: bool,
     /// Provide filter values: label=KEY[=VALUE]
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
@@ -132,6 +143,8 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         Command::Snapshots(args) => backups::list(global, args).await,
         Command::Restore(args) => backups::restore(global, args).await,
         Command::Promote(args) => backups::promote(global, args).await,
+        Command::Adopt(args) => recover::adopt(global, args).await,
+        Command::Undelete(args) => recover::undelete(global, args).await,
         Command::Rm(args) => remove(global, args).await,
         Command::Prune(args) => prune(global, args).await,
     }
@@ -207,8 +220,11 @@ pub async fn fetch_details(global: &Global, node: Option<&str>, name: &str) -> R
 async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
     let call = |name| {
-        let force = args.force;
-        let request = engine.request(RemoveVolumeRequest { name, force });
+        let request = engine.request(RemoveVolumeRequest {
+            name,
+            force: args.force,
+            now: args.now,
+        });
         let mut client = engine.client();
         async move { client.remove_volume(request).await }
     };
@@ -266,12 +282,16 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     let request = PruneVolumesRequest {
         filters: args.filter.clone(),
         all: args.all,
+        now: args.now,
     };
     let response = engine.client().prune_volumes(engine.request(request)).await;
     let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
     for removed in &reply.removed {
         output::emit(&format!("{removed}\n"))?;
     }
-    output::note(&format!("{} freed", ByteSize(reply.freed_bytes)));
+    output::note(&match args.now || reply.removed.is_empty() {
+        true => format!("{} freed", ByteSize(reply.freed_bytes)),
+        false => "`gantry volume undelete NAME` recovers them for 24 hours; then their space is freed".to_string(),
+    });
     Ok(())
 }

@@ -41,7 +41,8 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueBackup> {
             scheduled_after(state, volume, at).map_or(latest, |next| next.min(latest))
         });
         // The name of a moving volume may be missing on its node.
-        let is_held = state.move_of(&volume.key).is_some_and(|one| state.holds_users(one));
+        let is_held = state.move_of(&volume.key).is_some_and(|one| state.holds_users(one))
+            || gantry_reconcile::copies::dispute(state, volume).is_some();
         (now >= due_at.max(retry_at.unwrap_or_default()) && !is_held).then(|| DueBackup {
             key: volume.key.clone(),
             due_at,

@@ -10,6 +10,7 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 use crate::declared::{self, record_once};
 use crate::duplicate::is_unconfirmed_move;
+use crate::moves::adoption::compare_report;
 use crate::static_addresses;
 
 /// Maximum length of a node or identity name in bytes, as for a DNS name (RFC 1035).
@@ -142,6 +143,7 @@ impl<'a> Registration<'a> {
         let mut node = rejoined(known, node_info, self.transaction.at);
         let mut warnings = declared::validate(self.state, &mut node, self.transaction.at);
         static_addresses::grant(self.state, &mut node, &mut self.transaction);
+        self.transaction.ops.extend(compare_report(self.state, &mut node));
         if node_info.name != known.name {
             warnings.push(format!(
                 "ignored the agent's new name {:.NAME_BYTES_MAX$}: to rename a node, remove it and join it again",
@@ -208,6 +210,7 @@ impl<'a> Registration<'a> {
         };
         declared::validate(self.state, &mut node, at);
         static_addresses::grant(self.state, &mut node, &mut self.transaction);
+        self.transaction.ops.extend(compare_report(self.state, &mut node));
         self.transaction.ops.push(Op::put(node));
         Ok(())
     }

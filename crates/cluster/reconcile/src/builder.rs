@@ -7,18 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::explain::Explanation;
-use gantry_model::object::{NodeStatus, Replica, Service, Slot, StopCause, StopReason};
+use gantry_model::object::{NodeStatus, Replica, Rollout, Service, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::volume_move::VolumeMove;
-use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{Request, eligible};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
 use crate::budget::{self, Budget};
 use crate::by_slot::ReplicasBySlot;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
-use crate::{depends, exclusive, strategy, volumes};
+use crate::{copies, depends, exclusive, strategy, volumes};
+
+/// Interval between checks of a disputed volume. A report of any node may end the dispute.
+const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
 
 /// Whether a retired replica's record is retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +66,15 @@ impl<'a> PlanBuilder<'a> {
         ids: &'a mut dyn FnMut() -> ReplicaId,
     ) -> Self {
         let rejected = rejected(by_slot);
-        let gate = depends::gate(view.state, service).map(Arc::new);
+        // A rollout would stop replicas whose successors cannot start.
+        let is_rolling = view.state.recovery().is_some() && service.rollout.as_deref().is_some_and(Rollout::is_running);
+        let mut running = by_slot
+            .all()
+            .iter()
+            .filter(|one| is_rolling && one.is_active() && one.node.is_some());
+        let dispute = running.find_map(|one| copies::hold(view.state, one));
+        let wake_at = dispute.as_ref().map(|_| view.now.after(DISPUTE_POLL_INTERVAL));
+        let gate = depends::gate(view.state, service).or(dispute).map(Arc::new);
         Self {
             view,
             service,
@@ -82,7 +93,10 @@ impl<'a> PlanBuilder<'a> {
                 .collect(),
             current_spec: stored_spec(view, service, service.revision),
             ids,
-            plan: ServicePlan::default(),
+            plan: ServicePlan {
+                wake_at,
+                ..ServicePlan::default()
+            },
         }
     }
 
@@ -313,6 +327,17 @@ impl<'a> PlanBuilder<'a> {
     /// Requests placement of an unscheduled replica.
     pub(crate) fn place(&mut self, replica: &Replica) {
         if self.holding_move(replica).is_some() {
+            return;
+        }
+        if let Some(explanation) = copies::hold(self.view.state, replica).map(Arc::new) {
+            self.requeue_at(self.view.now.after(DISPUTE_POLL_INTERVAL));
+            // A replica that this plan creates is explained by the next.
+            if replica.explanation.as_ref() != Some(&explanation) && self.view.state.replica(replica.id).is_some() {
+                self.push(Op::Explain {
+                    replica: replica.id,
+                    explanation: Some(explanation),
+                });
+            }
             return;
         }
         let request = self.request(replica);

@@ -29,6 +29,7 @@ mod by_slot;
 mod calendar;
 pub mod claims;
 mod convergence;
+pub mod copies;
 mod cron;
 mod deadlines;
 mod delete;

@@ -9,7 +9,7 @@ use gantry_model::{ByteSize, NodeId, ServiceId};
 use gantry_scheduler::eligible;
 use gantry_state::State;
 
-use crate::volumes;
+use crate::{copies, volumes};
 
 /// Maximum number of unfinished moves to one node. It leaves room among the node's reports for outgoing and ended moves.
 const INCOMING_MAX: usize = MOVE_REPORTS_MAX / 8;
@@ -38,10 +38,23 @@ impl MoveGroup {
     /// Why the data cannot move.
     pub fn of(state: &State, record: &VolumeRecord) -> Result<Self, String> {
         let standby = state.standby_of(&record.key);
-        match record.lost.is_some() || standby.is_some_and(|one| state.has_lost_volume(one)) {
-            true => Err(format!("the data of {} is lost", record.kind.describe(&record.name))),
-            false => Self::collect(state, record, &|key| state.volume_node(key), |_| true),
+        if record.lost.is_some() || standby.is_some_and(|one| state.has_lost_volume(one)) {
+            return Err(format!("the data of {} is lost", record.kind.describe(&record.name)));
         }
+        let group = Self::collect(state, record, &|key| state.volume_node(key), |_| true)?;
+        group.check_undisputed(state).map(|()| group)
+    }
+
+    /// Checks that the names refer to the newest copies.
+    ///
+    /// # Errors
+    /// Why one may not.
+    pub fn check_undisputed(&self, state: &State) -> Result<(), String> {
+        let mut records = self.keys.iter().filter_map(|key| state.volume(key));
+        let dispute = records.find_map(|record| Some((record, copies::dispute(state, record)?)));
+        dispute.map_or(Ok(()), |(record, reason)| {
+            Err(format!("{} is disputed: {reason}", record.kind.describe(&record.name)))
+        })
     }
 
     /// Returns the group that a standby copy or backups replace. It includes lost data, and nothing that only one-off commands use.
@@ -53,13 +66,15 @@ impl MoveGroup {
         Self::collect(state, record, &locate, |user| !user.spec.is_one_off())
     }
 
-    /// Returns a group of one named volume, which is replaced on its own node.
+    /// Returns a group of one record, whose data is replaced by copies that its target has or restores.
     #[must_use]
     pub fn alone(record: &VolumeRecord) -> Self {
-        Self {
-            names: BTreeSet::from([record.name.clone()]),
-            ..Self::seed(record)
-        }
+        let mut group = Self::seed(record);
+        match record.kind == LocalKind::Anonymous {
+            true => group.prefixes.insert(record.key.clone()),
+            false => group.names.insert(record.name.clone()),
+        };
+        group
     }
 
     fn seed(record: &VolumeRecord) -> Self {

@@ -87,8 +87,11 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
     match (transfer.origin, phase) {
         (Origin::Source, _) => format!("move of {transfer} to node {target}: {phase}{detail}"),
         (Origin::Backup, _) => format!("restore of {transfer} on node {target}: {phase}{detail}"),
+        (Origin::Adopted, _) => format!("adoption of the copy of {transfer} on node {target}: {phase}{detail}"),
         (Origin::Standby, MovePhase::Standby) => format!("standby copy of {transfer} on node {target}{detail}"),
-        (Origin::Standby, MovePhase::Aborted) => format!("standby copy of {transfer} on node {target} deleted{detail}"),
+        (Origin::Standby, MovePhase::Aborted) => {
+            format!("standby copy of {transfer} on node {target} given up{detail}")
+        }
         (Origin::Standby, _) => {
             format!("promotion of the standby copy of {transfer} on node {target}: {phase}{detail}")
         }

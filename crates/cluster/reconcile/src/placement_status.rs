@@ -68,7 +68,7 @@ pub(crate) fn stop_for_moves(builder: &mut PlanBuilder<'_>) {
         {
             let reason = match record.transfer.origin {
                 Origin::Source => format!("move of {}", record.transfer),
-                Origin::Standby | Origin::Backup => format!("replacement of {}", record.transfer),
+                Origin::Standby | Origin::Backup | Origin::Adopted => format!("replacement of {}", record.transfer),
             };
             let reason = StopReason::new(StopCause::VolumeMoved, reason);
             builder.retire(replica, reason, Disposition::Stop);

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use gantry_model::limits::VOLUME_GROUP_MAX;
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot};
 use gantry_model::spec::{LocalKind, Mode, PortMode, ServiceAffinityRule, ServiceSpec, VOLUME_SLOT, VolumeRule};
+use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ServiceId};
 use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
-use crate::joins;
+use crate::{copies, joins};
 
 /// The opt-out that messages recommend.
 const OPT_OUT: &str = "set x-gantry.placement.volumes to prefer";
@@ -355,7 +356,10 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
     if node.status == NodeStatus::Down {
         let claims = state.claims_of(replica);
         let replace = claims.iter().find_map(|claim| {
-            let has_copy = state.standby_of(&claim.key).and_then(|one| state.standby_taken_at(one));
+            let is_standby = |one: &copies::Located<'_>| one.copy.kind == CopyKind::Standby;
+            let has_copy = copies::of(state, state.volume(&claim.key)?)
+                .into_iter()
+                .find(is_standby);
             let has_backup = || state.volume(&claim.key)?.backup.as_ref()?.succeeded_at;
             let command = has_copy
                 .map(|_| "promote")
@@ -526,8 +530,10 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
         let place = |claim: &VolumeClaim, node: &Node| format!("{} on node {}", describe([claim]), node.name);
         let mut hint = format!("to start on another node without the data, {OPT_OUT}");
         if claim.kind == LocalKind::Named {
-            let (volume, node) = (&claim.name, &node.name);
-            hint.push_str(&format!(", or run 'gantry volume rm {volume} --node {node}'"));
+            hint = format!(
+                "to take the data along, first run 'gantry volume move {} NODE'; {hint}",
+                claim.name
+            );
         }
         let here = place(claim, node);
         let reason = match located.find(|(_, other)| other.id != node.id) {

@@ -335,6 +335,7 @@ impl State {
         if let Object::Node(node) = &object {
             self.record_node_transition(node, at);
             self.record_node_conditions(node, at);
+            self.track_copies(node, at, changes);
             self.release_deleted_volumes(node, at, changes);
             self.track_modified_files(node, at, changes);
         }

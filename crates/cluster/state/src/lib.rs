@@ -35,6 +35,7 @@ mod state;
 mod tables;
 mod transaction;
 mod trie;
+mod volume_copies;
 mod volume_moves;
 mod volumes;
 

@@ -87,6 +87,8 @@ impl State {
                 deleted_at: None,
                 backup: None,
                 directory: None,
+                lineages: Default::default(),
+                is_missing: false,
             })
         });
         records.collect()

@@ -124,6 +124,10 @@ impl State {
             rate_limit: one.rate_limit,
             interval: one.interval,
             images: self.images_to_fetch(one, node),
+            replaced: match one.transfer.target == node {
+                true => one.replaced.clone(),
+                false => Vec::new(),
+            },
         };
         needed.map(assignment).collect()
     }

@@ -5,6 +5,7 @@
 //! **Invariant:** a placement that leaves recorded data behind records a `warning` event.
 //! Out of scope: where a replica may be placed (`reconcile`).
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -171,7 +172,8 @@ impl State {
 
     /// Returns the service recorded as the data's user. The runs of a cron job use the cron job's data, and a one-off command its
     /// service's.
-    fn data_user(&self, service: &Service) -> QualifiedName {
+    #[must_use]
+    pub fn data_user(&self, service: &Service) -> QualifiedName {
         let owner = service.owner.and_then(|id| self.service(id)).unwrap_or(service);
         QualifiedName {
             namespace: owner.namespace.clone(),
@@ -202,7 +204,7 @@ impl State {
             let (Some(node), Some(service)) = (node, self.service(replica.service)) else {
                 return;
             };
-            let record = VolumeRecord {
+            let mut record = VolumeRecord {
                 directory: self.project_directory(replica, &claim),
                 key: claim.key,
                 kind: claim.kind,
@@ -214,7 +216,10 @@ impl State {
                 lost: None,
                 deleted_at: None,
                 backup: None,
+                lineages: BTreeMap::new(),
+                is_missing: false,
             };
+            record.lineages = self.current_lineages(&record);
             // `delete --volumes` has released the project directory; a late report must not pin it again.
             if service.deleting && record.directory.is_some() && self.volume(&record.key).is_none() {
                 continue;
@@ -240,6 +245,14 @@ impl State {
             .chain(&superseded)
             .any(|old| old.used && old.lost.is_none());
         let kept = previous.filter(|old| old.lost.is_none());
+        // The copies on the node may be unverified, or missing.
+        if let Some(old) = kept
+            .as_ref()
+            .filter(|old| old.node == record.node && !old.lineages.is_empty())
+        {
+            record.lineages.clone_from(&old.lineages);
+            record.is_missing = old.is_missing;
+        }
         record.backup = kept.and_then(|old| old.backup);
         // Other services may still be pinned by a shared record.
         let is_needed = |old: &VolumeRecord| {
@@ -297,11 +310,11 @@ impl State {
         let before = self.node(node.id).into_iter().flat_map(|old| old.facts.volumes.keys());
         let deleted = before.filter(|name| !node.facts.volumes.contains_key(*name));
         let records = deleted.flat_map(|name| self.volumes(name).filter(move |record| record.name == *name));
-        let here = records.filter(|record| record.node == node.id && record.lost.is_none());
+        let here = records.filter(|record| record.node == node.id && record.lost.is_none() && !record.is_missing);
         for record in here.cloned().collect::<Vec<_>>() {
             let reason = format!("the volume was deleted from node {}", node.name);
             // After a recovery, the replica may have stopped and the volume moved in the lost history.
-            let is_recovered = self.cluster().is_some_and(|cluster| cluster.recovery.is_some());
+            let is_recovered = self.node(node.id).is_some_and(|old| old.facts.is_outdated);
             if self.is_mounted(&record) && !is_recovered {
                 let message = format!("{} lost its data: {reason}", record.kind.describe(&record.name));
                 let object = format!("service {}", record.user);

@@ -109,6 +109,10 @@ pub struct NodeAssignment {
     /// The volume moves that the node is the source or the target of, in order of id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume_moves: Vec<MoveAssignment>,
+    /// The time of the cluster's last recovery, once its volumes are reconciled. The node [forks](crate::volume_copy::Lineage::fork)
+    /// the copies that its replicas use after that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<crate::Timestamp>,
 }
 
 /// A replica assigned to this node.

@@ -39,6 +39,7 @@ mod tunnel;
 mod units;
 pub mod validate;
 pub mod version;
+pub mod volume_copy;
 pub mod volume_move;
 
 pub use api_error::{ApiError, ErrorCode};

@@ -35,6 +35,7 @@ fn node() -> Assignment {
         static_addresses: Default::default(),
         refused_addresses: Default::default(),
         volume_moves: Vec::new(),
+        recovery: None,
         internal: Default::default(),
     })
 }

@@ -303,6 +303,7 @@ mod tests {
             static_addresses: Default::default(),
             refused_addresses: Default::default(),
             volume_moves: Vec::new(),
+            recovery: None,
             internal: Default::default(),
         })
     }

@@ -128,7 +128,7 @@ fn hostile_symlinks_are_copied_and_never_followed() {
     assert_eq!(cluster.lab.exec("h3", &["sh", "-c", leaked]).ok(), "");
     let old = shop.old_copy("h2");
     until("the old copy is removed", || {
-        let removed = cluster.gantry_on("h2", &["volume", "rm", &old]);
+        let removed = cluster.gantry_on("h2", &["volume", "rm", "--now", &old]);
         (removed.code == 0).then_some(()).ok_or(removed.err)
     });
     for host in ["h2", "h3"] {

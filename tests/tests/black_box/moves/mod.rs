@@ -4,6 +4,7 @@ mod backups;
 mod contents;
 mod full_disks;
 mod postgres;
+mod recovery;
 mod standby;
 
 use std::cell::{Cell, RefCell};
@@ -98,7 +99,7 @@ impl Shop {
     /// Waits until the host has retired its copy, and returns the name of that.
     fn old_copy(&self, host: &str) -> String {
         until("the source has retired its copy", || {
-            let names = self.cluster.gantry_on(host, &["volume", "ls", "-q"]).ok();
+            let names = self.cluster.gantry_on(host, &["volume", "ls", "--deleted", "-q"]).ok();
             let mut copies = names.lines().filter(|name| name.ends_with("shop_data"));
             let old = copies.find(|name| name.starts_with("moved."));
             old.map(String::from).ok_or(names.clone())

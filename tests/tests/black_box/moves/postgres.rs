@@ -1,4 +1,5 @@
-//! PostgreSQL under `pgbench` is drained repeatedly, with a fault at a random step of each move.
+//! PostgreSQL under `pgbench` is drained repeatedly, with a fault at a random step of each move, and survives random sequences of
+//! operator commands and restores of the cluster.
 //!
 //! Not covered: loss of unflushed data. The kernel outlives the killed processes and keeps their writes.
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use gantry_tests::{Cluster, ClusterSpec, Stopwatch, postgres_rootfs, until, within};
 
+use super::recovery::{back_up, restore, run, switch_off, until_done};
 use super::{SHAPE, volumes_dir};
 
 const CLIENT: &str = "h1";
@@ -169,6 +171,61 @@ impl Bank {
         let _ = cluster.gantry(&["node", "activate", source]).ok();
         let _ = cluster.gantry_on(source, &["volume", "prune", "--all", "--force"]).ok();
     }
+
+    fn assert_no_row_is_lost(&self) {
+        let acknowledged = self.acknowledged();
+        let stored = self.run("psql", &["-XAtc", "select id from rows"]);
+        let stored: BTreeSet<&str> = stored.lines().collect();
+        let lost = acknowledged.iter().filter(|row| !stored.contains(row.as_str()));
+        assert_eq!(lost.collect::<Vec<_>>(), Vec::<&String>::new(), "lost rows");
+    }
+
+    /// Waits until the database accepts writes, and returns its host and the other one.
+    fn hosts(&self) -> [&'static str; 2] {
+        let before = self.acknowledged().len();
+        within(DRAIN_TIME_MAX, "rows are acknowledged", || {
+            (self.acknowledged().len() > before + 3)
+                .then_some(())
+                .ok_or_else(|| self.cluster.gantry(&["explain", "db"]).out + &self.cluster.gantry(&["events"]).out)
+        });
+        match self.cluster.host_of(&self.cluster.until_ready("db", 1)[0]).as_str() {
+            "h2" => ["h2", "h3"],
+            _ => ["h3", "h2"],
+        }
+    }
+
+    fn apply(&self) {
+        let path = self.cluster.dir().join("bank.yaml");
+        let _ = self.cluster.gantry(&["apply", "-f", &path.to_string_lossy()]).ok();
+    }
+
+    /// Performs one random operation after which no row may be missing. `backups` is the number of cluster backups so far.
+    fn operate(&self, backups: usize) {
+        let (cluster, [home, other]) = (&self.cluster, self.hosts());
+        let operation = random(6);
+        println!("operation {operation} with the database on {home}");
+        match operation {
+            0 | 1 => until_done(cluster, &format!("volume move bank_data {other}")),
+            2 => {
+                run(cluster, "delete bank/db --volumes");
+                run(cluster, &format!("volume prune -a -f --now --node {home}"));
+                run(cluster, "volume undelete bank_data");
+                self.apply();
+            }
+            _ => {
+                // The database's node is off during some restores, or the other one.
+                let off = [None, Some(home), Some(other)][operation - 3];
+                off.inspect(|host| switch_off(cluster, host));
+                let backup = random(backups);
+                println!("restoring backup {backup} of {backups}");
+                restore(cluster, &backup.to_string());
+                self.apply();
+                run(cluster, "cluster resume");
+                off.inspect(|host| cluster.start_agent(host));
+                cluster.until_nodes_ready(2);
+            }
+        }
+    }
 }
 
 fn random(below: usize) -> usize {
@@ -178,11 +235,7 @@ fn random(below: usize) -> usize {
 #[test]
 #[ignore = "takes several minutes; GANTRY_MOVE_ROUNDS sets the number of drains"]
 fn postgres_loses_no_row_in_drains_with_faults() {
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let Some(installation) = versions
-        .map(|one| one.path())
-        .find(|dir| dir.join("bin/pg_amcheck").exists())
-    else {
+    let Some(installation) = installation() else {
         return eprintln!("SKIP: PostgreSQL is not installed");
     };
     let bank = Bank::start(installation);
@@ -196,14 +249,30 @@ fn postgres_loses_no_row_in_drains_with_faults() {
     for _ in 0..rounds.unwrap_or(20) {
         bank.drain_with_fault(hosts[0], hosts[1]);
         hosts.reverse();
-        let acknowledged = bank.acknowledged();
-        let stored = bank.run("psql", &["-XAtc", "select id from rows"]);
-        let stored: BTreeSet<&str> = stored.lines().collect();
-        let lost: Vec<_> = acknowledged
-            .iter()
-            .filter(|row| !stored.contains(row.as_str()))
-            .collect();
-        assert!(lost.is_empty(), "lost rows: {lost:?}");
+        bank.assert_no_row_is_lost();
     }
     assert_eq!(bank.run("pg_amcheck", &["--install-missing", "--heapallindexed"]), "");
+}
+
+#[test]
+#[ignore = "takes several minutes"]
+fn postgres_loses_no_row_in_deletions_moves_and_restores_of_any_age() {
+    let Some(installation) = installation() else {
+        return eprintln!("SKIP: PostgreSQL is not installed");
+    };
+    let bank = Bank::start(installation);
+    for backups in 1..=12 {
+        back_up(&bank.cluster, &(backups - 1).to_string());
+        bank.operate(backups);
+        bank.hosts();
+        bank.assert_no_row_is_lost();
+    }
+    assert_eq!(bank.run("pg_amcheck", &["--install-missing", "--heapallindexed"]), "");
+}
+
+fn installation() -> Option<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    versions
+        .map(|one| one.path())
+        .find(|dir| dir.join("bin/pg_amcheck").exists())
 }

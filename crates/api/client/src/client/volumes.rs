@@ -19,6 +19,15 @@ impl Client {
         reply.await
     }
 
+    /// Lists the copies of a volume, and starts to adopt the one that the request chooses.
+    pub async fn adopt_volume(&self, request: &api::AdoptVolumeRequest) -> Result<api::AdoptVolumeReply, ApiError> {
+        let reply = self.call(Idempotency::NonIdempotent, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.adopt_volume(request).await }
+        });
+        reply.await
+    }
+
     /// Aborts the move of a volume.
     pub async fn cancel_volume_move(
         &self,

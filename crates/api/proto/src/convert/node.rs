@@ -18,7 +18,7 @@ message! { object::NodeFacts => api::NodeFacts {
     os, arch, kernel, version, cluster_versions, cpu as cpu_millis, memory as memory_bytes, generic, devices, labels,
     runs_server, instance, refused_networks, tunnel_key, second_tunnel_key, tunnel_renewed_in, attached,
     volumes as volumes_ms, conditions, ingress, listen_port, fences, refused_addresses,
-    volume_sizes as volume_sizes_bytes, volume_moves,
+    volume_sizes as volume_sizes_bytes, volume_moves, copies, reclaimed_copies, unverified_copies, is_outdated,
 } }
 
 message! { container::AttachedContainer => api::AttachedContainer { name, aliases, network, address, static_address } }

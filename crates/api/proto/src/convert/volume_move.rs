@@ -1,13 +1,24 @@
-//! Conversions for `volume_move.proto` and `volume_policy.proto`.
+//! Conversions for `volume_copy.proto`, `volume_move.proto` and `volume_policy.proto`.
 
 use gantry_model::spec::{BackupPolicy, Retention, StandbyPolicy, VolumePolicy};
-use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
+use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
+use gantry_model::volume_move::{
+    CopyState, MoveAssignment, MovePhase, MoveReport, Origin, ReplacedCopy, Transfer, VolumeMove,
+};
 
 use crate::{api, internal};
 
-message! { Transfer => api::Transfer { id, source, target, names, prefixes, origin } }
+message! { Lineage => api::Lineage { uid, generation, step, ancestors, recovery as recovery_ms } }
 
-enumeration! { Origin => api::MoveOrigin { Source, Standby, Backup } }
+enumeration! { CopyKind => api::CopyKind { Current, Deleted, Old, Standby } }
+
+message! { VolumeCopy => api::VolumeCopy { volume, kind, lineage, at as at_ms, user } }
+
+message! { ReplacedCopy => api::ReplacedCopy { volume, lineage } }
+
+message! { Transfer => api::Transfer { id, source, target, names, prefixes, origin, adopted } }
+
+enumeration! { Origin => api::MoveOrigin { Source, Standby, Backup, Adopted } }
 
 enumeration! { MovePhase => api::MovePhase {
     Copying, Stopping, Finalizing, Activating, Retiring, Done, Aborted, Recovering, Standby,
@@ -16,7 +27,7 @@ enumeration! { MovePhase => api::MovePhase {
 message! { VolumeMove => api::VolumeMove {
     transfer, keys, namespace, phase, started_at as started_at_ms, phase_since as phase_since_ms, is_drain,
     rate_limit as rate_limit_bytes, size as size_bytes, failure, interval as interval_ms, is_forced,
-    taken_at as taken_at_ms,
+    taken_at as taken_at_ms, replaced,
 } }
 
 enumeration! { CopyState => api::CopyState { Idle, Offered, Sealed, Copying, Synced, Staged, Activating, Activated } }
@@ -26,7 +37,7 @@ message! { MoveReport => api::MoveReport {
 } }
 
 message! { MoveAssignment => internal::MoveAssignment {
-    transfer, phase, rate_limit as rate_limit_bytes, interval as interval_ms, images,
+    transfer, phase, rate_limit as rate_limit_bytes, interval as interval_ms, images, replaced,
 } }
 
 message! { VolumePolicy => api::VolumePolicy { volume, size as size_bytes, backup, standby } }

@@ -14,11 +14,13 @@ use gantry_doctor::VolumeProblem;
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
 use gantry_model::object::{Node, NodeStatus};
+use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{ListVolumesRequest, VolumeProtection, VolumeSummary};
 use serde_json::{Value, json};
 
+use super::recover;
 use crate::args::Global;
 use crate::commands::container::NodeArgs;
 use crate::failure::Outcome;
@@ -29,9 +31,6 @@ const CONCURRENT_NODES_MAX: usize = 32;
 
 /// Time after which a node counts as unreachable, unless it has to scan its files.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The label of the copy that a move leaves on its source.
-const LABEL_MOVED_FROM: &str = "gantry.moved-from";
 
 // Arguments of `gantry volume ls`.
 #[derive(Debug, Args)]
@@ -45,9 +44,22 @@ pub struct ListArgs {
     /// Measure volume sizes (scans all files)
     #[arg(short, long)]
     size: bool,
+    /// List the deleted, old and standby copies that can be recovered
+    #[arg(long)]
+    deleted: bool,
     /// Only display the volume names of one node
     #[arg(short, long)]
     quiet: bool,
+}
+
+impl ListArgs {
+    fn request(&self) -> ListVolumesRequest {
+        ListVolumesRequest {
+            filters: self.filter.clone(),
+            sizes: self.size || self.deleted,
+            deleted: self.deleted,
+        }
+    }
 }
 
 /// A volume as its node lists it, as the cluster records it, or both.
@@ -58,8 +70,7 @@ enum Entry<'a> {
 
 /// Lists volumes.
 pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
-    let is_for_script = args.quiet || matches!(global.output, Format::Name | Format::Template(_));
-    if is_for_script || args.node.name().is_some() {
+    if is_for_script(global, args) || args.node.name().is_some() {
         return list_node(global, args).await;
     }
     let Ok(client) = Client::open(global).await else {
@@ -75,6 +86,44 @@ pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
     }
 }
 
+fn is_for_script(global: &Global, args: &ListArgs) -> bool {
+    args.quiet || matches!(global.output, Format::Name | Format::Template(_))
+}
+
+/// Lists the retired copies among `volumes`.
+fn list_deleted(global: &Global, mut volumes: Vec<Volume>) -> Outcome {
+    let mut table = Table::new(
+        ["VOLUME", "NODE", "STATUS", "SIZE", "EXPIRES", "COPY"]
+            .map(Column::new)
+            .into(),
+    );
+    let prefix = global
+        .namespace
+        .as_ref()
+        .map(|namespace| format!("{namespace}_"))
+        .unwrap_or_default();
+    volumes.sort_by_key(|copy| (recover::original(copy).map(str::to_string), recover::expiry(copy)));
+    for copy in &volumes {
+        let Some(volume) = recover::original(copy).filter(|volume| volume.starts_with(&prefix)) else {
+            continue;
+        };
+        let expiry = recover::expiry(copy).map(|at| Timestamp(at.as_millisecond().unsigned_abs()));
+        let status = CopyKind::of(&copy.name).to_string();
+        let mut json = json!(copy);
+        (json["volume"], json["status"], json["expires_at"]) = (json!(volume), json!(status), json!(expiry));
+        let cells = [
+            volume.to_string(),
+            copy.node.clone(),
+            status,
+            copy.size.map(|size| size.to_string()).unwrap_or_default(),
+            expiry.map(|at| age::until(System.now(), at)).unwrap_or_default(),
+            copy.name.clone(),
+        ];
+        table.push(&copy.name, cells, json);
+    }
+    Ok(output::list(global.output, &table, "no deleted volumes found")?)
+}
+
 async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
     // Ignoring it would make `volume rm $(volume ls -q -n NAME)` remove the volumes of other namespaces.
     if global.namespace.is_some() {
@@ -84,7 +133,13 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
             .hint("omit --node, -q, -o name and --format, and connect to a cluster")
             .into());
     }
-    let volumes = fetch(&Engine::open(global, args.node.name()).await?, args).await?;
+    let mut volumes = fetch(&Engine::open(global, args.node.name()).await?, &args.request()).await?;
+    if args.deleted || is_for_script(global, args) {
+        volumes.retain(|volume| recover::original(volume).is_some() == args.deleted);
+    }
+    if args.deleted && !is_for_script(global, args) {
+        return list_deleted(global, volumes);
+    }
     let entries = volumes.into_iter().map(|volume| Entry::Listed(Box::new(volume), None));
     let table = table(entries.collect(), args.size, false, System.now());
     if args.quiet {
@@ -98,11 +153,14 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
 }
 
 async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summaries: &[VolumeSummary]) -> Outcome {
+    if args.deleted {
+        return list_deleted(global, fetch_all(client, &args.request()).await?);
+    }
     // Nodes evaluate filters and measure sizes, so a caller without access to them gets their error.
     let needs_nodes = args.size || !args.filter.is_empty();
     let mut volumes = Vec::new();
     if needs_nodes || client.is_allowed(verb::CREATE, resource::NODES_PROXY).await? {
-        volumes = fetch_all(client, args).await?;
+        volumes = fetch_all(client, &args.request()).await?;
     }
     let mut entries = join(volumes, summaries);
     entries.retain(|entry| match entry {
@@ -113,26 +171,23 @@ async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summari
     Ok(output::list(global.output, &table, "no volumes found")?)
 }
 
-async fn fetch(engine: &Engine, args: &ListArgs) -> Result<Vec<Volume>, ApiError> {
-    let request = ListVolumesRequest {
-        filters: args.filter.clone(),
-        sizes: args.size,
-    };
-    let response = engine.client().list_volumes(engine.request(request)).await;
+/// Returns the volumes of one node.
+pub(super) async fn fetch(engine: &Engine, request: &ListVolumesRequest) -> Result<Vec<Volume>, ApiError> {
+    let response = engine.client().list_volumes(engine.request(request.clone())).await;
     let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
     Ok(Convert::from_proto(reply.items)?)
 }
 
 /// Returns the volumes of the nodes that respond, and prints a note for each of the others.
-async fn fetch_all(client: &Client, args: &ListArgs) -> Result<Vec<Volume>, ApiError> {
+pub(super) async fn fetch_all(client: &Client, request: &ListVolumesRequest) -> Result<Vec<Volume>, ApiError> {
     let (nodes, any) = (client.nodes().await?, Engine::relayed(client).await?);
-    let timeout = if args.size { Duration::MAX } else { NODE_TIMEOUT };
+    let timeout = if request.sizes { Duration::MAX } else { NODE_TIMEOUT };
     let ask = async |node: &Node| {
         let unavailable = |reason: &str| ApiError::new(ErrorCode::Unavailable, format!("node {}", node.name), reason);
         if node.status != NodeStatus::Ready {
             return Err(unavailable("is down"));
         }
-        let reply = tokio::time::timeout(timeout, fetch(&any.on(node.id), args)).await;
+        let reply = tokio::time::timeout(timeout, fetch(&any.on(node.id), request)).await;
         reply.unwrap_or_else(|_| Err(unavailable("did not respond")))
     };
     let replies = futures::stream::iter(nodes.iter().map(ask)).buffered(CONCURRENT_NODES_MAX);
@@ -203,11 +258,9 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
     let reported = summary.filter(|summary| recorded_name(summary) == name);
     let reported = reported.and_then(|summary| summary.size_bytes).map(ByteSize);
     let size = volume.and_then(|volume| volume.size).or(reported);
-    let is_old_copy = volume.is_some_and(|volume| volume.labels.contains_key(LABEL_MOVED_FROM));
+    let kind = RetiredName::parse(name).map(|copy| copy.kind.to_string());
     let status = summary.and_then(|summary| summary.status.as_ref());
-    let status = status
-        .map(|status| status.label.as_str())
-        .or(is_old_copy.then_some("old copy"));
+    let status = status.map(|status| status.label.as_str()).or(kind.as_deref());
     let mut json = volume.map_or_else(|| json!({ "name": name, "node": node }), |volume| json!(volume));
     if let Some(status) = status {
         json["status"] = json!(status);

@@ -85,6 +85,7 @@ pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<Volum
                 Origin::Source => format!("not moved from node {}: {failure}", reply.source),
                 Origin::Standby => format!("not promoted on node {}: {failure}", reply.target),
                 Origin::Backup => format!("not restored on node {}: {failure}", reply.target),
+                Origin::Adopted => format!("not adopted on node {}: {failure}", reply.target),
             };
             return Err(ApiError::new(ErrorCode::Conflict, current.transfer.to_string(), reason));
         }

@@ -22,6 +22,7 @@ mod single;
 pub mod suspend;
 mod update_cause;
 mod validate;
+pub mod volume_adoption;
 pub mod volume_deletion;
 pub mod volume_moves;
 mod volume_policies;

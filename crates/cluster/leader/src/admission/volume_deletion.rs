@@ -179,6 +179,8 @@ impl Selection {
             directory: None,
             deleted_at: None,
             backup: None,
+            lineages: BTreeMap::new(),
+            is_missing: false,
         }
     }
 }
@@ -241,16 +243,6 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
     match node.status == NodeStatus::Ready && !services.any(|service| is_leaving(state, service)) {
         true => Step::Remove,
         false => Step::Wait,
-    }
-}
-
-/// Returns whether a volume on the record's node is the record's data.
-#[must_use]
-pub fn covers(record: &VolumeRecord, volume: &Volume) -> bool {
-    match record.kind {
-        LocalKind::Anonymous => volume.name.starts_with(&record.key),
-        LocalKind::Named | LocalKind::Memory => volume.name == record.name,
-        LocalKind::Bind => false,
     }
 }
 

@@ -7,7 +7,7 @@ use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId, Timestamp};
 use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating, unfenced_user};
 use gantry_state::{State, Transaction};
 
-use super::Decision;
+use super::{Decision, volume_adoption};
 use crate::moves::{standby, writes};
 
 /// Maximum number of unfinished moves off one node. It leaves room among the node's reports for incoming and ended moves.
@@ -69,12 +69,19 @@ fn check_source(state: &State, id: NodeId) -> Result<(), String> {
     Err(format!("node {} {problem}", node.name))
 }
 
-/// Starts to replace a volume and its group with their standby copy. `is_forced` asserts that an unreachable source is off.
+/// Starts to replace a volume and its group with their standby copy. `is_forced` asserts that an unreachable source is off. A
+/// copy that no policy maintains is adopted, by a move with this id.
 ///
 /// # Errors
 /// Fails if there is no complete copy, the source is up and has the volumes, a user may still be running, or the copy's node cannot run
 /// the users.
-pub fn promote(state: &State, now: Timestamp, key: &str, is_forced: bool) -> Result<(MoveId, Decision), ApiError> {
+pub fn promote(
+    state: &State,
+    now: Timestamp,
+    id: MoveId,
+    key: &str,
+    is_forced: bool,
+) -> Result<(MoveId, Decision), ApiError> {
     let volume = find_volume(state, key)?;
     let refused = |reason: String| {
         ApiError::new(
@@ -86,13 +93,18 @@ pub fn promote(state: &State, now: Timestamp, key: &str, is_forced: bool) -> Res
     if let Some(current) = state.move_of(key).filter(|one| !one.phase.has_outcome()) {
         return match current.transfer.origin {
             Origin::Standby => Ok((current.id(), decision(Transaction::new(now, Vec::new())))),
-            Origin::Source | Origin::Backup => Err(refused(format!("it is part of the {}", describe(state, current)))),
+            Origin::Source | Origin::Backup | Origin::Adopted => {
+                Err(refused(format!("it is part of the {}", describe(state, current))))
+            }
         };
     }
     let complete = state
         .standby_of(key)
         .filter(|one| state.standby_taken_at(one).is_some());
     let Some((record, target)) = complete.and_then(|one| Some((one, state.node(one.transfer.target)?))) else {
+        if let Some(adoption) = volume_adoption::promote_unowned(state, now, id, volume, is_forced) {
+            return Ok((id, adoption?));
+        }
         return Err(refused("it has no complete standby copy".to_string())
             .hint("`gantry volume ls` shows the copies that x-gantry.standby requests"));
     };
@@ -212,7 +224,7 @@ fn check_backed_up(state: &State, group: &MoveGroup) -> Result<(), String> {
     })
 }
 
-fn check_fenced(state: &State, volume: &VolumeRecord, record: &VolumeMove) -> Result<(), ApiError> {
+pub(super) fn check_fenced(state: &State, volume: &VolumeRecord, record: &VolumeMove) -> Result<(), ApiError> {
     let source = record.transfer.source;
     let running = unfenced_user(state, source, &record.keys).filter(|_| !record.is_forced);
     running.zip(state.node(source)).map_or(Ok(()), |(replica, node)| {
@@ -226,7 +238,7 @@ fn check_fenced(state: &State, volume: &VolumeRecord, record: &VolumeMove) -> Re
     })
 }
 
-fn find_volume<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
+pub(super) fn find_volume<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
     state
         .volume(key)
         .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("volume {key}"), "not found"))
@@ -257,7 +269,7 @@ pub fn cancel(state: &State, now: Timestamp, id: MoveId) -> Result<Decision, Api
     Ok(decision(writes::fail(state, now, record, "it was cancelled")))
 }
 
-const fn decision(transaction: Transaction) -> Decision {
+pub(super) const fn decision(transaction: Transaction) -> Decision {
     Decision {
         transaction,
         changes: Vec::new(),

@@ -186,6 +186,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
             .collect(),
         refused_addresses: node.facts.refused_addresses.clone(),
         volume_moves: state.move_assignments(id),
+        recovery: state.recovery().filter(|one| one.is_reconciled).map(|one| one.at),
         labels,
         internal: user_defined()
             .filter(|(_, internal)| *internal)

@@ -289,7 +289,9 @@ impl Subscriptions {
                 fanout.services.extend(state.services().map(|service| service.id));
             }
             (Some(Object::Cluster(before)), Some(Object::Cluster(after)))
-                if before.config == after.config && before.tunnels.epoch == after.tunnels.epoch => {}
+                if before.config == after.config
+                    && before.tunnels.epoch == after.tunnels.epoch
+                    && before.recovery == after.recovery => {}
             (Some(Object::Cluster(_)), _) | (_, Some(Object::Cluster(_))) => {
                 fanout.all_nodes.insert(AssignmentKey::Node);
             }

@@ -4,6 +4,7 @@
 //! **Invariant:** every step is a function of the stored state, so a new leader continues where the last one stopped.
 //! Out of scope: stopping and placing the users of the volumes (`reconcile`).
 
+pub(crate) mod adoption;
 mod drain;
 mod phases;
 mod recovery;
@@ -21,7 +22,7 @@ use gantry_state::{Change, Key, Object, Op, State, Transaction};
 use crate::admission::unchanged;
 use crate::backups;
 use crate::controller::Clocks;
-pub use recovery::suspend_moves;
+pub use recovery::suspend_volumes;
 
 /// Minimum interval between searches for work that no report triggers: timeouts, drains and expired records.
 const SCAN_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -85,7 +86,7 @@ impl Mover {
                 _ => self.services.remove(&id),
             };
             self.has_policies |= is_affected;
-            self.is_scanned &= !is_affected;
+            self.is_scanned = false;
         }
         self.is_checked = false;
         self.is_scanned &= !matches!(change.key, Key::Node(_) | Key::Volume(_) | Key::VolumeMove(_));
@@ -115,12 +116,15 @@ impl Mover {
             .find_map(|node| recovery::adopt(state, now, node))
             .or_else(|| state.volume_moves().find_map(|one| phases::advance(view, one)));
         if step.is_none() && is_scan_due {
-            step = nodes()
-                .find_map(|node| drain::start(state, now, node, fresh_id))
+            step = adoption::reconcile(state, now, fresh_id)
+                .or_else(|| nodes().find_map(|node| drain::start(state, now, node, fresh_id)))
                 .or_else(|| self.follow_policies(state, now, fresh_id))
                 .or_else(|| expire(state, now));
             self.has_policies &= step.is_some() || !self.services.is_empty();
-            let is_used = self.has_policies || !self.nodes.is_empty() || state.volume_moves().next().is_some();
+            let is_used = self.has_policies
+                || !self.nodes.is_empty()
+                || state.volume_moves().next().is_some()
+                || state.recovery().is_some();
             if step.is_none() && is_used {
                 (self.is_scanned, self.scanned_at) = (true, Some(clocks.monotonic));
             }

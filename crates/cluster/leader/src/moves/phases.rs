@@ -83,7 +83,7 @@ fn before_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Option<Mov
     if !state.is_ready(target.id) {
         return Err(format!("node {} is down", target.name));
     }
-    if record.transfer.is_failover() && state.is_source_intact(record) {
+    if record.transfer.is_failover() && record.transfer.origin != Origin::Adopted && state.is_source_intact(record) {
         return Err("the node that has the volumes is up again".to_string());
     }
     let is_there = |key: &&String| {

@@ -5,25 +5,47 @@
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Origin, VolumeMove};
 use gantry_model::{ByteSize, Name, Timestamp};
-use gantry_state::{Object, Op, State, Transaction};
+use gantry_state::{EVENT_WARNING, NewEvent, Object, Op, State, Transaction};
 
 use super::phases::reported;
 use super::writes;
 
 const INTERRUPTED: &str = "it was interrupted by a recovery of the cluster";
 
-/// Returns the operations that a restore adds to its first transaction: the lost history may have decided the unfinished moves, and
-/// has outdated the nodes' reports.
+/// Returns the operations that a restore adds to its first transaction: the lost history may have decided the unfinished moves and
+/// deletions, and has outdated the nodes' reports.
 #[must_use]
-pub fn suspend_moves(state: &State, now: Timestamp) -> Vec<Op> {
-    let unfinished = state.volume_moves().filter(|one| !one.phase.has_outcome());
-    let suspended = unfinished.flat_map(|one| writes::enter(state, now, one, MovePhase::Recovering).ops);
-    let reporting = state.nodes().filter(|node| !node.facts.volume_moves.is_empty());
-    let cleared = reporting.cloned().map(|mut node| {
+pub fn suspend_volumes(state: &State, now: Timestamp) -> Vec<Op> {
+    let suspend = |record: &VolumeMove| match record.phase {
+        // The source may have the newest copy again. If it does not, the lineage shows that.
+        MovePhase::Retiring if record.transfer.is_failover() => {
+            Some(writes::enter(state, now, record, MovePhase::Done))
+        }
+        phase if phase.has_outcome() => None,
+        _ if record.transfer.origin == Origin::Adopted => Some(writes::abort(state, now, record, INTERRUPTED)),
+        _ => Some(writes::enter(state, now, record, MovePhase::Recovering)),
+    };
+    let mut ops: Vec<Op> = state
+        .volume_moves()
+        .filter_map(suspend)
+        .flat_map(|step| step.ops)
+        .collect();
+    // The lost history may have deleted such a volume and then created another of the same name.
+    for record in state.deleted_volumes() {
+        let message = format!("cancelled the pending deletion of {}", record.describe());
+        let kept = VolumeRecord {
+            deleted_at: None,
+            ..record.clone()
+        };
+        ops.push(Op::put(Object::Volume(Box::new(kept))));
+        ops.push(Op::Record(NewEvent::new("cluster", EVENT_WARNING, message)));
+    }
+    for mut node in state.nodes().cloned() {
         node.facts.volume_moves.clear();
-        Op::put(Object::from(node))
-    });
-    suspended.chain(cleared).collect()
+        node.facts.is_outdated = true;
+        ops.push(Op::put(node));
+    }
+    ops
 }
 
 /// Stores a move that began in the lost history, if the node holds something for it that only the leader can release.
@@ -57,6 +79,7 @@ pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transa
         interval: None,
         is_forced: false,
         taken_at: None,
+        replaced: Vec::new(),
     };
     Some(writes::create(state, record))
 }

@@ -32,6 +32,7 @@ pub(super) fn start(
         return None;
     }
     let group = MoveGroup::to_replace(state, volume).ok()?;
+    group.check_undisputed(state).ok()?;
     if group.current_move(state).is_some() || group.keys.iter().any(|key| state.standby_of(key).is_some()) {
         return None;
     }
@@ -133,7 +134,8 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
 
 /// Whether `other` has restored one of the volumes since the standby copy was started.
 fn supersedes(other: &VolumeMove, standby: &VolumeMove) -> bool {
-    other.transfer.origin == Origin::Backup
+    matches!(other.transfer.origin, Origin::Backup | Origin::Adopted)
+        && other.transfer.is_in_place()
         && matches!(other.phase, MovePhase::Retiring | MovePhase::Done)
         && other.started_at > standby.started_at
         && !other.keys.is_disjoint(&standby.keys)
@@ -189,7 +191,9 @@ pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) ->
         let group = MoveGroup::to_replace(state, volume)?;
         match group.keys.difference(&record.keys).next() {
             Some(key) => Err(format!("the copy lacks volume {key}")),
-            None => group.check_target(state, target),
+            None => group
+                .check_undisputed(state)
+                .and_then(|()| group.check_target(state, target)),
         }
     })
 }

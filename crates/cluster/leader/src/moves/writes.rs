@@ -3,10 +3,14 @@
 //! **Invariant:** each requires that the move and the volume records that it writes are unchanged. So of a cancellation and a change
 //! of owner, or of two moves of one volume, only one commits.
 
+use std::collections::BTreeMap;
+
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::VolumeRecord;
-use gantry_model::volume_move::{MovePhase, Origin, Transfer, VolumeMove};
+use gantry_model::volume_copy::CopyKind;
+use gantry_model::volume_move::{MovePhase, Origin, ReplacedCopy, Transfer, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
+use gantry_reconcile::copies;
 use gantry_reconcile::moves::{MoveGroup, describe};
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
 
@@ -32,6 +36,7 @@ pub(crate) fn new_move(
             origin: Origin::Source,
             names: group.names,
             prefixes: group.prefixes,
+            adopted: BTreeMap::new(),
         },
         keys: group.keys,
         namespace: volume.user.namespace.clone(),
@@ -44,6 +49,7 @@ pub(crate) fn new_move(
         interval: None,
         is_forced: false,
         taken_at: None,
+        replaced: Vec::new(),
     }
 }
 
@@ -73,7 +79,26 @@ pub(crate) fn update(state: &State, now: Timestamp, record: VolumeMove) -> Trans
 /// Gives the volumes to the target.
 pub(crate) fn switch(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> Transaction {
     let transaction = rebind(state, now, record, record.transfer.target);
-    store(state, in_phase(state, now, record, phase), transaction)
+    let mut switched = in_phase(state, now, record, phase);
+    if record.transfer.origin != Origin::Source {
+        let volumes = record.keys.iter().filter_map(|key| state.volume(key));
+        switched
+            .replaced
+            .extend(volumes.flat_map(|volume| replaced_copies(state, volume)));
+    }
+    store(state, switched, transaction)
+}
+
+/// Returns the bound copies of a record, and what remains of a lost history whose newest copy no node has reported.
+fn replaced_copies(state: &State, record: &VolumeRecord) -> Vec<ReplacedCopy> {
+    let bound = record.lineages.iter().map(|(volume, lineage)| ReplacedCopy {
+        volume: volume.clone(),
+        lineage: lineage.clone(),
+    });
+    let others = copies::of(state, record).into_iter();
+    let others =
+        others.filter(|one| one.is_bound(record) || (one.is_unverified() && one.copy.kind != CopyKind::Current));
+    bound.chain(others.map(|one| one.replaced_in(record))).collect()
 }
 
 /// Ends a move, and leaves the volumes where they are bound.
@@ -98,7 +123,7 @@ pub(crate) fn revert(state: &State, now: Timestamp, record: &VolumeMove, reason:
 
 fn failed(state: &State, now: Timestamp, record: &VolumeMove, reason: &str) -> VolumeMove {
     match record.transfer.origin {
-        Origin::Source | Origin::Backup => aborted(state, now, record, reason),
+        Origin::Source | Origin::Backup | Origin::Adopted => aborted(state, now, record, reason),
         Origin::Standby => VolumeMove {
             failure: Some(message(&format!("not promoted: {reason}"))),
             is_forced: false,
@@ -164,7 +189,7 @@ fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Tra
         MovePhase::Aborted if record.transfer.origin == Origin::Standby => Some(EVENT_MOVE),
         MovePhase::Aborted => Some(EVENT_WARNING),
         // Writes after the copy was taken are gone.
-        MovePhase::Retiring if record.taken_at.is_some() => Some(EVENT_WARNING),
+        MovePhase::Retiring if record.transfer.origin != Origin::Source => Some(EVENT_WARNING),
         MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating | MovePhase::Retiring => None,
     };
     if let Some(kind) = kind {
@@ -173,16 +198,25 @@ fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Tra
         let message = match record.taken_at.filter(|_| record.phase == MovePhase::Retiring) {
             Some(taken_at) => {
                 let age = DurationMs::secs(record.phase_since.since(taken_at).0 / 1000);
-                let copy = if record.transfer.origin == Origin::Standby {
-                    "standby copy"
-                } else {
-                    "backup"
+                let copy = match record.transfer.origin {
+                    Origin::Standby => "standby copy",
+                    Origin::Backup => "backup",
+                    Origin::Source | Origin::Adopted => "copy",
                 };
                 let node = state.node(record.transfer.target).map_or("", |node| &node.name);
                 format!(
                     "{} replaced on node {node} by a {copy} that is {age} old",
                     record.transfer
                 )
+            }
+            None if record.phase == MovePhase::Retiring => {
+                let name = |id| state.node(id).map_or("", |node| node.name.as_str());
+                let (source, target) = (name(record.transfer.source), name(record.transfer.target));
+                let other = match record.transfer.is_in_place() || source.is_empty() {
+                    true => String::new(),
+                    false => format!("; what node {source} has becomes an old copy"),
+                };
+                format!("{} continues with the copy on node {target}{other}", record.transfer)
             }
             None => describe(state, &record),
         };

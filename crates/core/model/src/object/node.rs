@@ -12,6 +12,7 @@ use crate::net::Ipv4Net;
 use crate::resource::RecordMeta;
 use crate::spec::{GenericResource, Taint, TaintEffect};
 use crate::version::VersionRange;
+use crate::volume_copy::VolumeCopy;
 use crate::volume_move::MoveReport;
 use crate::{BoxedOrDefault, ByteSize, MilliCpu, MoveId, NodeId, Timestamp, TunnelKey};
 
@@ -122,6 +123,18 @@ pub struct NodeFacts {
     /// The volume moves that the node has a record of, in order of id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume_moves: Vec<MoveReport>,
+    /// The copies of volumes on the node's disk, by their names there. Excludes volumes with driver options.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub copies: BTreeMap<String, VolumeCopy>,
+    /// The latest copies that the agent has removed early because of disk pressure.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reclaimed_copies: Vec<String>,
+    /// The copies that have changed in the history that a recovery has lost, until they are reconciled. Set by the leader.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unverified_copies: BTreeSet<String>,
+    /// Whether these facts are from before a recovery of the cluster. Set by the leader.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
 }
 
 /// The availability of a node, set by the operator.

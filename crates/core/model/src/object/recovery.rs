@@ -14,6 +14,9 @@ pub struct Recovery {
     pub former_servers: Vec<(ServerId, String)>,
     /// Set until the nodes have been compared with the state. Meanwhile no session opens and nothing is scheduled.
     pub hold: Option<RecoveryHold>,
+    /// Whether the volumes have been reconciled with the nodes that responded. Replicas may have written to them since.
+    #[serde(default)]
+    pub is_reconciled: bool,
 }
 
 /// The pause after a recovery.

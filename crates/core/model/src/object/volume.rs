@@ -1,8 +1,11 @@
 //! Records which node holds each piece of node-local data.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::spec::{LocalKind, ProjectMount};
+use crate::volume_copy::Lineage;
 use crate::{NodeId, QualifiedName, Timestamp};
 
 /// Binds node-local data to a node. It is created when the first replica that uses the data is placed, and outlives replicas and,
@@ -37,6 +40,12 @@ pub struct VolumeRecord {
     /// The outcome of its backups, once it has had a backup policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<Box<BackupStatus>>,
+    /// The copy that each volume name refers to, once its node has reported it. Only anonymous volumes have several names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lineages: BTreeMap<String, Lineage>,
+    /// Whether the node lacked such a copy after a recovery of the cluster. Its users wait until it is found or given up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_missing: bool,
 }
 
 /// The outcome of a volume's backups.
@@ -56,6 +65,16 @@ pub struct BackupStatus {
 }
 
 impl VolumeRecord {
+    /// Returns whether the volume with this name on a node is the record's data.
+    #[must_use]
+    pub fn covers(&self, volume: &str) -> bool {
+        match self.kind {
+            LocalKind::Anonymous => volume.starts_with(&self.key),
+            LocalKind::Named | LocalKind::Memory => volume == self.name,
+            LocalKind::Bind => false,
+        }
+    }
+
     /// For messages: `volume shop_data (shop/db)`.
     #[must_use]
     pub fn describe(&self) -> String {

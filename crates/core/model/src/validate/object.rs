@@ -9,6 +9,7 @@ use crate::limits::{
     LABELS_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
 };
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
+use crate::volume_copy::{ANCESTORS_MAX, CopyKind, VolumeCopy};
 use crate::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MoveReport};
 use crate::{Digest, DurationMs};
 
@@ -79,17 +80,37 @@ impl NodeFacts {
             root.key("ingress").count(self.ingress.len(), RULES_MAX);
             root.key("volume_moves")
                 .list(&self.volume_moves, MOVE_REPORTS_MAX, check_move_report);
+            check_copies(root.key("copies"), self);
+            root.key("reclaimed_copies")
+                .count(self.reclaimed_copies.len(), RULES_MAX);
             root.encoded(self, NODE_FACTS_BYTES_MAX);
         })
     }
+}
+
+/// The leader passes the names and the lineages on to other nodes.
+fn check_copies(at: Field<'_>, facts: &NodeFacts) {
+    let is_invalid = |(name, copy): (&String, &VolumeCopy)| {
+        is_invalid_volume_name(name)
+            || is_invalid_volume_name(&copy.volume)
+            || CopyKind::of(name) != copy.kind
+            || (copy.kind == CopyKind::Current && *name != copy.volume)
+            || copy.lineage.ancestors.len() > ANCESTORS_MAX
+    };
+    if facts.copies.iter().any(is_invalid) {
+        at.reject("invalid copy of a volume");
+    }
+}
+
+fn is_invalid_volume_name(name: &str) -> bool {
+    name.is_empty() || name.contains('/') || name.starts_with('.')
 }
 
 /// The leader may pass the transfer on to another node, where the names are those of directories.
 fn check_move_report(at: Field<'_>, report: &MoveReport) {
     let (names, prefixes) = (&report.transfer.names, &report.transfer.prefixes);
     at.key("names").count(names.len() + prefixes.len(), MOVE_VOLUMES_MAX);
-    let is_invalid = |name: &String| name.is_empty() || name.contains('/') || name.starts_with('.');
-    if names.iter().chain(prefixes).any(is_invalid) {
+    if names.iter().chain(prefixes).any(|name| is_invalid_volume_name(name)) {
         at.key("names").reject("invalid volume name");
     }
     at.key("total").size(report.total);

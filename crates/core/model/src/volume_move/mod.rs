@@ -14,6 +14,7 @@ pub use node::{MoveAction, MoveRole, next_action};
 
 use crate::object::VolumeRecord;
 use crate::spec::LocalKind;
+use crate::volume_copy::Lineage;
 use crate::{ByteSize, DurationMs, MoveId, Name, NodeId, Timestamp};
 
 /// Minimum time between two reports that differ only in their byte counts, since each is a log entry.
@@ -35,6 +36,8 @@ pub enum Origin {
     Standby,
     /// From backups. The source is the target itself, or else takes no part until it retires its volumes.
     Backup,
+    /// From copies that the target already has. The source is as for `Backup`.
+    Adopted,
 }
 
 /// Which volumes go where. It never changes during a move.
@@ -53,6 +56,9 @@ pub struct Transfer {
     pub names: BTreeSet<String>,
     /// The [prefixes](crate::spec::anonymous_prefix) of slots whose anonymous volumes move. The source expands them.
     pub prefixes: BTreeSet<String>,
+    /// For [`Origin::Adopted`]: each volume, with the name of the target's copy that it becomes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub adopted: BTreeMap<String, String>,
 }
 
 impl Transfer {
@@ -219,6 +225,28 @@ pub struct VolumeMove {
     pub is_forced: bool,
     /// When the standby copy or the oldest backup that replaces the volumes was taken.
     pub taken_at: Option<Timestamp>,
+    /// The copies that the target's [supersede](Lineage::advance), besides the one that each was taken from.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<ReplacedCopy>,
+}
+
+/// A copy whose writes a move gives up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplacedCopy {
+    /// The volume of the move that replaces it.
+    pub volume: String,
+    /// Its lineage.
+    pub lineage: Lineage,
+}
+
+impl ReplacedCopy {
+    /// Returns the lineages of the copies that `volume` replaces.
+    #[must_use]
+    pub fn lineages(all: &[Self], volume: &str) -> Vec<Lineage> {
+        let own = all.iter().filter(|copy| copy.volume == volume);
+        own.map(|copy| copy.lineage.clone()).collect()
+    }
 }
 
 impl VolumeMove {
@@ -243,6 +271,9 @@ pub struct MoveAssignment {
     pub interval: Option<DurationMs>,
     /// The references of the users' images by digest, which the target fetches before the users stop.
     pub images: BTreeMap<String, String>,
+    /// For the target: [`VolumeMove::replaced`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<ReplacedCopy>,
 }
 
 /// What a node has done for a move. The states that are marked as durable survive a loss of power.

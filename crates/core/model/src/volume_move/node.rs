@@ -1,7 +1,7 @@
 //! A node's side of a move, as a function that the agent and the tests of the leader share.
 //!
-//! **Invariant:** a seal and a complete copy are given up only when the leader assigns that, never because an assignment is missing. Only a
-//! copy that is not from a sealed source is deleted without one.
+//! **Invariant:** a seal and a complete copy are given up only when the leader assigns that, never because an assignment is missing.
+//! **Invariant:** no action removes a volume or a complete copy of one. They are only [retired](crate::volume_copy::CopyKind).
 
 use super::{CopyState, MovePhase, Origin};
 
@@ -21,21 +21,22 @@ pub enum MoveAction {
     Offer,
     /// Durably forbids new mounts of the volumes. Fails if anything mounts them.
     Seal,
-    /// Allows mounts again.
+    /// [Forks](crate::volume_copy::Lineage::fork) the volumes, since a removed target may have activated its copies, and allows mounts again.
     Unseal,
     /// Takes the names from the sealed copies, which are kept for a while.
     Retire,
     /// Reserves the names, checks the free space, and copies until the remainder is small, or restores the backups. The state is
-    /// `Copying` meanwhile.
+    /// `Copying` meanwhile. An adoption only checks that its copies exist.
     Copy,
     /// Makes a consistent standby copy at every interval, and reports `Synced` after each. It runs until it is cancelled.
     Replicate,
     /// Copies the rest, which the source serves only while it is `Sealed`, then verifies and syncs it. With another origin, only
     /// reserves the names; in place, that fails if anything mounts the volumes.
     Finalize,
-    /// Durably records `Activating`, then gives the copies their names. In place, the volumes become old copies.
+    /// Durably records `Activating`, then [advances](crate::volume_copy::Lineage::advance) the lineages of the copies and gives them
+    /// their names. In a restore in place or an adoption, the volumes that have these names become old copies.
     Activate,
-    /// Deletes the copies and releases the names.
+    /// Releases the names. Complete copies of the source are kept as standby copies, as by every action that ends the record.
     Discard,
     /// Only reports that the node holds nothing.
     Acknowledge,
@@ -71,9 +72,9 @@ pub const fn next_action(
     match (origin, role) {
         (Origin::Source, MoveRole::Source) => of_source(phase, state),
         (Origin::Source, MoveRole::Target) => of_target(phase, state),
-        (Origin::Standby | Origin::Backup, MoveRole::Source) => of_replaced_source(phase, state),
+        (Origin::Standby | Origin::Backup | Origin::Adopted, MoveRole::Source) => of_replaced_source(phase, state),
         (Origin::Standby, MoveRole::Target) => of_standby(phase, state),
-        (Origin::Backup, MoveRole::Target) => of_restore(phase, state),
+        (Origin::Backup | Origin::Adopted, MoveRole::Target) => of_restore(phase, state),
     }
 }
 
@@ -214,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_node_comes_to_rest_under_every_assignment() {
-        let origins = [Origin::Source, Origin::Standby, Origin::Backup];
+        let origins = [Origin::Source, Origin::Standby, Origin::Backup, Origin::Adopted];
         for role in origins
             .into_iter()
             .flat_map(|origin| [(origin, MoveRole::Source), (origin, MoveRole::Target)])

@@ -98,6 +98,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         static_addresses: Default::default(),
         refused_addresses: Default::default(),
         volume_moves: Vec::new(),
+        recovery: None,
         internal: Default::default(),
     });
     for number in 1..=nodes {

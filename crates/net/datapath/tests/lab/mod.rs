@@ -382,6 +382,7 @@ impl Node {
             static_addresses: Default::default(),
             refused_addresses: Default::default(),
             volume_moves: Vec::new(),
+            recovery: None,
             internal: Default::default(),
         };
         let mut network = NodeNetwork::new(&node);

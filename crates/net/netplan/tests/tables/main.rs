@@ -40,6 +40,7 @@ fn network() -> NodeNetwork {
         static_addresses: Default::default(),
         refused_addresses: Default::default(),
         volume_moves: Vec::new(),
+        recovery: None,
         internal: Default::default(),
     })
 }

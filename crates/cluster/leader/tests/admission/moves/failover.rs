@@ -62,7 +62,7 @@ fn lose_home(world: &mut World) -> usize {
 }
 
 fn promote(world: &mut World, is_forced: bool) -> Result<(), ApiError> {
-    let (_, decision) = volume_moves::promote(world.state(), world.now, DATA, is_forced)?;
+    let (_, decision) = volume_moves::promote(world.state(), world.now, MoveId(4), DATA, is_forced)?;
     world.commit(&decision.transaction);
     Ok(())
 }

@@ -47,7 +47,7 @@ impl Machine {
         let is_free = |state| matches!(state, CopyState::Idle | CopyState::Offered | CopyState::Activated);
         let reserves = |report: &MoveReport| match report.transfer.origin {
             Origin::Source => !is_free(report.state),
-            Origin::Standby | Origin::Backup => {
+            Origin::Standby | Origin::Backup | Origin::Adopted => {
                 matches!(
                     report.state,
                     CopyState::Sealed | CopyState::Staged | CopyState::Activating

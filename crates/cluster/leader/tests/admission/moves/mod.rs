@@ -198,6 +198,7 @@ fn a_node_cannot_take_a_volume_by_reporting_a_move() {
         origin: Origin::Source,
         names: ["shop_data".to_string()].into(),
         prefixes: BTreeSet::new(),
+        adopted: Default::default(),
     };
     let forged = MoveReport::new(transfer, CopyState::Activated);
     world.machines[other].reports.insert(MoveId(7), forged);

@@ -169,8 +169,9 @@ impl World {
             at: self.now,
             former_servers: Vec::new(),
             hold: None,
+            is_reconciled: false,
         });
-        let suspended = gantry_leader::suspend_moves(self.state(), self.now);
+        let suspended = gantry_leader::suspend_volumes(self.state(), self.now);
         self.write([suspended, vec![Op::put(cluster)]].concat());
         for node in 0..NODES {
             let (state, machine) = (&self.cluster.state, &mut self.machines[node]);
@@ -326,7 +327,7 @@ impl World {
         };
         let source = transfer.source.0 as usize - 1;
         let served = match transfer.origin {
-            Origin::Backup => Some(self.backup.clone()),
+            Origin::Backup | Origin::Adopted => Some(self.backup.clone()),
             _ if self.is_disconnected(source) || self.is_disconnected(node) => None,
             Origin::Source | Origin::Standby => self.machines[source].serve(transfer.id, *action),
         };

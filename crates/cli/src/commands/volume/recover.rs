@@ -1,0 +1,230 @@
+//! `gantry volume adopt` and `undelete`: make a copy the volume again.
+
+use clap::Args;
+use clap_complete::engine::ArgValueCompleter;
+use gantry_client::{Client, Engine, stream_problem};
+use gantry_env::{Env, System};
+use gantry_model::container::Volume;
+use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
+use gantry_model::volume_move::VolumeMove;
+use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::api::{AdoptVolumeReply, AdoptVolumeRequest, ListVolumesRequest, VolumeRequest};
+use serde_json::json;
+
+use super::list;
+use super::relocate::{follow, has_moved};
+use crate::args::Global;
+use crate::commands::container::NodeArgs;
+use crate::commands::names;
+use crate::complete;
+use crate::failure::Outcome;
+use crate::output::{self, Column, Table, age};
+
+// Arguments of `gantry volume adopt`.
+#[derive(Debug, Args)]
+pub struct AdoptArgs {
+    /// Volume name as in `gantry volume ls`, or as in the manifest
+    volume: String,
+    /// Choose the copy on this node
+    #[arg(long, add = ArgValueCompleter::new(complete::nodes))]
+    node: Option<String>,
+    /// Choose a deleted, old or standby copy, by its name or the ID in that
+    #[arg(long, value_name = "NAME")]
+    copy: Option<String>,
+    /// Choose no copy, and let the replicas start on a new volume
+    #[arg(long, conflicts_with_all = ["node", "copy", "force", "detach"])]
+    empty: bool,
+    /// Assert that the volume's unreachable node is off; if it is not, two replicas write to different copies
+    #[arg(long)]
+    force: bool,
+    /// Return once it has started
+    #[arg(short, long)]
+    detach: bool,
+}
+
+// Arguments of `gantry volume undelete`.
+#[derive(Debug, Args)]
+#[command(mut_arg("node", |node| node.help("Node that has the copy [default: any]")))]
+pub struct UndeleteArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Volume names, for their latest deleted copies, or names from `gantry volume ls --deleted`
+    #[arg(required = true)]
+    volumes: Vec<String>,
+}
+
+/// Lists the copies of a volume, or adopts one.
+pub async fn adopt(global: &Global, args: &AdoptArgs) -> Outcome {
+    let (namespace, volume) = names::volume(global, &args.volume)?;
+    let request = AdoptVolumeRequest {
+        namespace,
+        volume,
+        node: args.node.clone().unwrap_or_default(),
+        copy: args.copy.clone().unwrap_or_default(),
+        empty: args.empty,
+        force: args.force,
+    };
+    let client = Client::open(global).await?;
+    let reply = client.adopt_volume(&request).await?;
+    if args.empty {
+        let text = || format!("volume {}: its replicas start on a new, empty volume\n", args.volume);
+        return Ok(output::object(
+            global.output,
+            &args.volume,
+            &json!({ "name": args.volume }),
+            text,
+        )?);
+    }
+    let Some(mut started) = reply.started.clone() else {
+        return list_copies(global, &args.volume, &reply);
+    };
+    if !args.detach {
+        started = follow(&client, started).await?;
+    }
+    let current = VolumeMove::from_proto(started.volume_move)?;
+    let text = || match has_moved(current.phase) {
+        true => format!(
+            "{}: adopted the copy on node {}\nthe copies that it replaces are kept for at least 24 hours\n",
+            current.transfer, started.target
+        ),
+        false => format!("{}: adopting the copy on node {}\n", current.transfer, started.target),
+    };
+    Ok(output::object(
+        global.output,
+        &current.id().to_string(),
+        &json!(current),
+        text,
+    )?)
+}
+
+fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outcome {
+    let titles = ["COPY", "NODE", "STATUS", "UID", "GENERATION", "LAST USED", "SIZE"];
+    let (mut table, now) = (Table::new(titles.map(Column::new).into()), System.now());
+    for summary in &reply.copies {
+        let copy = VolumeCopy::from_proto(summary.copy.clone())?;
+        let status = match (copy.kind, summary.is_bound) {
+            (CopyKind::Current, true) => "bound".to_string(),
+            (CopyKind::Current, false) => "unbound".to_string(),
+            (kind, _) => kind.to_string(),
+        };
+        let json = json!({
+            "name": summary.name, "node": summary.node, "status": status, "lineage": copy.lineage,
+            "used_at": summary.used_at_ms, "size_bytes": summary.size_bytes, "unreachable": summary.is_unreachable,
+        });
+        let cells = [
+            summary.name.clone(),
+            format!(
+                "{}{}",
+                summary.node,
+                if summary.is_unreachable { " (down)" } else { "" }
+            ),
+            status,
+            copy.lineage.uid.to_string(),
+            copy.lineage.generation.to_string(),
+            age::ago(now, Timestamp(summary.used_at_ms)),
+            summary
+                .size_bytes
+                .map(|size| ByteSize(size).to_string())
+                .unwrap_or_default(),
+        ];
+        table.push(&summary.name, cells, json);
+    }
+    output::list(global.output, &table, "no node has reported a copy")?;
+    if let Some(reason) = reply.dispute.split(';').next().filter(|reason| !reason.is_empty()) {
+        output::note(&format!("no replica starts on the volume: {reason}"));
+    }
+    let is_current = |name: &str| CopyKind::of(name) == CopyKind::Current;
+    let may_be_empty = !reply.dispute.is_empty() && !reply.copies.iter().any(|one| is_current(&one.name));
+    output::note(&format!(
+        "nothing was changed; to continue with a copy, run `gantry volume adopt {volume} --node NODE [--copy COPY]`{}",
+        if may_be_empty {
+            ", or pass --empty to continue without the data"
+        } else {
+            ""
+        }
+    ));
+    Ok(())
+}
+
+/// Recovers deleted volumes. Nothing is changed unless each name selects a copy that can be recovered.
+pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
+    let request = ListVolumesRequest {
+        deleted: true,
+        ..ListVolumesRequest::default()
+    };
+    let client = Client::open(global).await.ok();
+    let listed = match &client {
+        Some(client) => list::fetch_all(client, &request).await.ok(),
+        None => None,
+    };
+    let is_cluster = listed.is_some();
+    let all = match listed {
+        Some(all) => all,
+        None => list::fetch(&Engine::open(global, args.node.name()).await?, &request).await?,
+    };
+    let node = match args.node.name().filter(|_| is_cluster) {
+        Some(node) => list::fetch(&Engine::open(global, Some(node)).await?, &request).await?,
+        None => all.clone(),
+    };
+    let chosen = args.volumes.iter().map(|name| choose(global, name, &node, &all));
+    for copy in chosen.collect::<Result<Vec<_>, _>>()? {
+        let node = if is_cluster {
+            Some(copy.node.as_str())
+        } else {
+            args.node.name()
+        };
+        let engine = Engine::open(global, node).await?;
+        let request = engine.request(VolumeRequest {
+            name: copy.name.clone(),
+        });
+        let response = engine.client().undelete_volume(request).await;
+        let volume = response.map_err(|status| stream_problem(&status))?.into_inner();
+        output::emit(&format!("volume {}: recovered on node {}\n", volume.name, volume.node))?;
+    }
+    Ok(())
+}
+
+/// Returns the copy among `candidates` that a name selects. A name from the manifest denotes a volume of the current project.
+fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volume]) -> Result<&'a Volume, ApiError> {
+    let (namespace, short) = names::volume(global, name).unwrap_or_default();
+    let latest = |wanted: &str| {
+        let is_deleted =
+            |copy: &&Volume| CopyKind::of(&copy.name) == CopyKind::Deleted && original(copy) == Some(wanted);
+        candidates.iter().filter(is_deleted).max_by_key(|copy| expiry(copy))
+    };
+    let exact = candidates
+        .iter()
+        .find(|copy| copy.name == name && original(copy).is_some());
+    let found = exact.or_else(|| latest(name)).or_else(|| latest(&short));
+    let copy = found
+        .or_else(|| latest(&format!("{namespace}_{short}")))
+        .ok_or_else(|| {
+            ApiError::new(ErrorCode::NotFound, format!("volume {name}"), "has no deleted copy")
+                .hint("`gantry volume ls --deleted` lists the copies that can be recovered")
+        })?;
+    // Each node may have its own volume of a name, if these were deleted together.
+    let is_alone = !all
+        .iter()
+        .any(|other| other.node != copy.node && original(other) == original(copy) && expiry(other) == expiry(copy));
+    let is_successor =
+        |other: &&Volume| Some(other.name.as_str()) == original(copy) && (is_alone || other.node == copy.node);
+    all.iter().find(is_successor).map_or(Ok(copy), |current| {
+        let reason = format!("exists again, on node {}", current.node);
+        Err(ApiError::new(ErrorCode::Conflict, format!("volume {}", current.name), reason).hint(format!(
+            "to replace it and restart its replicas, run `gantry volume adopt {} --copy {}`; if no service mounts it, delete it first",
+            current.name, copy.name
+        )))
+    })
+}
+
+/// Returns the name of the volume that this is a deleted, old or standby copy of.
+pub(super) fn original(copy: &Volume) -> Option<&str> {
+    let short = RetiredName::parse(&copy.name)?.volume;
+    Some(copy.labels.get("gantry.copy-of").map_or(short, String::as_str))
+}
+
+/// Returns when the retention period of a copy ends.
+pub(super) fn expiry(copy: &Volume) -> Option<jiff::Timestamp> {
+    copy.labels.get("gantry.expires")?.parse().ok()
+}

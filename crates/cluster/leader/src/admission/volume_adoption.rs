@@ -1,0 +1,166 @@
+//! An operator's choice among the copies of a volume.
+
+use gantry_model::object::VolumeRecord;
+use gantry_model::volume_copy::{CopyKind, RetiredName};
+use gantry_model::volume_move::VolumeMove;
+use gantry_model::{ApiError, ErrorCode, MoveId, NodeId, Timestamp};
+use gantry_reconcile::copies::{self, Located};
+use gantry_reconcile::moves::{MoveGroup, describe};
+use gantry_state::{Op, State};
+
+use super::Decision;
+use super::volume_moves::{check_fenced, decision, find_volume};
+use crate::moves::{adoption, writes};
+
+/// A request to make a copy the volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AdoptRequest {
+    /// The key of the volume's record.
+    pub key: String,
+    /// The node that has the copy; any if absent.
+    pub node: Option<NodeId>,
+    /// The name of the copy, or the id in that name; a current copy if absent.
+    pub copy: Option<String>,
+    /// Asserts that the volume's unreachable node is off.
+    pub is_forced: bool,
+}
+
+/// Starts an adoption with this id. The copies that it replaces become old copies.
+///
+/// # Errors
+/// Fails if the request does not select one copy of each volume on one node, that node is down, the volume is moving or deleted, or a
+/// user may still be running.
+pub fn adopt(state: &State, now: Timestamp, id: MoveId, request: &AdoptRequest) -> Result<Decision, ApiError> {
+    let record = find_volume(state, &request.key)?;
+    let is_selected = |one: &Located<'_>| {
+        let is_named = match (&request.copy, RetiredName::parse(one.name)) {
+            (None, retired) => retired.is_none(),
+            (Some(copy), retired) => copy == one.name || retired.is_some_and(|name| name.id.to_string() == *copy),
+        };
+        is_named && request.node.is_none_or(|node| node == one.node.id)
+    };
+    let mut chosen = copies::of(state, record);
+    chosen.retain(is_selected);
+    let started = new_adoption(state, now, id, record, &chosen)?;
+    start(state, record, started, request.is_forced)
+}
+
+/// Starts to adopt the latest standby copy that no policy maintains, with the other volumes of the same replicas. `None` if there is none.
+pub(super) fn promote_unowned(
+    state: &State,
+    now: Timestamp,
+    id: MoveId,
+    record: &VolumeRecord,
+    is_forced: bool,
+) -> Option<Result<Decision, ApiError>> {
+    let is_standby = |one: &Located<'_>| one.copy.kind == CopyKind::Standby && !one.is_in_move(state);
+    let latest = copies::of(state, record).into_iter().find(is_standby)?;
+    let batch = |one: &Located<'_>| (one.node.id, RetiredName::parse(one.name).map(|name| name.id));
+    let adopt = |record: &VolumeRecord| {
+        let mut chosen = copies::of(state, record);
+        let is_newer = |one: &Located<'_>| {
+            one.copy.kind == CopyKind::Current && state.is_ready(one.node.id) && latest.is_covered_by(&one.copy.lineage)
+        };
+        if let Some(newer) = chosen.iter().find(|one| is_newer(one)) {
+            return Err(refused(record, &format!("{newer} is newer than the standby copy")));
+        }
+        chosen.retain(|one| batch(one) == batch(&latest));
+        new_adoption(state, now, id, record, &chosen)
+    };
+    let promote = || {
+        let mut promotion = adopt(record)?;
+        let group = MoveGroup::to_replace(state, record).map_err(|reason| refused(record, &reason))?;
+        for other in group.keys.iter().filter(|key| **key != record.key) {
+            let part = adopt(find_volume(state, other)?)?;
+            promotion.keys.extend(part.keys);
+            promotion.replaced.extend(part.replaced);
+            promotion.transfer.names.extend(part.transfer.names);
+            promotion.transfer.prefixes.extend(part.transfer.prefixes);
+            promotion.transfer.adopted.extend(part.transfer.adopted);
+        }
+        start(state, record, promotion, is_forced)
+    };
+    Some(promote())
+}
+
+fn new_adoption(
+    state: &State,
+    now: Timestamp,
+    id: MoveId,
+    record: &VolumeRecord,
+    chosen: &[Located<'_>],
+) -> Result<VolumeMove, ApiError> {
+    check_idle(state, record)?;
+    let Some(first) = chosen.first() else {
+        return Err(refused(record, "it has no such copy"));
+    };
+    if chosen.iter().any(|one| one.is_in_move(state)) {
+        return Err(refused(record, "that standby copy is in use").hint("run `gantry volume promote`"));
+    }
+    adoption::check_target(state, record, first.node).map_err(|reason| refused(record, &reason))?;
+    let mut started = adoption::new_adoption(state, now, id, record, chosen);
+    if started.transfer.adopted.len() != chosen.len() || chosen.iter().any(|one| one.node.id != first.node.id) {
+        return Err(refused(
+            record,
+            &format!("several copies match: {}", copies::list(chosen)),
+        ));
+    }
+    let retired = chosen.iter().filter(|one| one.copy.kind != CopyKind::Current);
+    started.taken_at = retired.map(Located::used_at).min();
+    Ok(started)
+}
+
+fn start(state: &State, record: &VolumeRecord, mut started: VolumeMove, is_forced: bool) -> Result<Decision, ApiError> {
+    started.is_forced = is_forced;
+    check_fenced(state, record, &started)?;
+    Ok(decision(writes::create(state, started)))
+}
+
+/// Ends a dispute without a copy, so that the next replica creates the volume. The known copies are kept.
+///
+/// # Errors
+/// Fails if the volume is not disputed, is moving, or exists on a node.
+pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision, ApiError> {
+    let record = find_volume(state, key)?;
+    check_idle(state, record)?;
+    let mut current = copies::of(state, record);
+    current.retain(|one| one.copy.kind == CopyKind::Current);
+    if !current.is_empty() {
+        return Err(refused(record, &format!("it exists: {}", copies::list(&current))));
+    }
+    if copies::dispute(state, record).is_none() {
+        return Err(refused(record, "no replica waits for a choice"));
+    }
+    let mut emptied = record.clone();
+    emptied.lost = Some("an operator has chosen to continue without it".to_string());
+    emptied.lineages.clear();
+    let mut transaction = adoption::settle(state, now, emptied);
+    let event = adoption::warning(record, "continues empty, as an operator has chosen");
+    transaction.ops.push(Op::Record(event));
+    Ok(decision(transaction))
+}
+
+fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
+    if record.deleted_at.is_some() {
+        return Err(refused(record, "it is being deleted"));
+    }
+    if state.recovery_hold().is_some() {
+        return Err(refused(record, "the cluster is paused").hint("see `gantry cluster status`"));
+    }
+    match state.move_of(&record.key).filter(|one| !one.phase.has_outcome()) {
+        Some(current) => Err(refused(
+            record,
+            &format!("it is part of the {}", describe(state, current)),
+        )),
+        None => Ok(()),
+    }
+}
+
+fn refused(record: &VolumeRecord, reason: &str) -> ApiError {
+    ApiError::new(
+        ErrorCode::Conflict,
+        record.describe(),
+        format!("cannot adopt a copy: {reason}"),
+    )
+    .hint(format!("`{}` lists the copies", copies::list_command(record)))
+}

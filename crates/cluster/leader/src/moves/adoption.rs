@@ -1,0 +1,279 @@
+//! Reconciles the volumes with the copies that nodes report after a recovery, and makes a chosen copy the volume.
+//!
+//! **Invariant:** a node's report changes a binding only if it is the node's first since a recovery, and its lineage proves the copy newest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
+use gantry_model::object::{Node, VolumeRecord};
+use gantry_model::phase::{Desired, Phase};
+use gantry_model::spec::LocalKind;
+use gantry_model::volume_copy::{CopyKind, VolumeCopy};
+use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
+use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
+use gantry_reconcile::copies::{self, Located, Verdict};
+use gantry_reconcile::moves::MoveGroup;
+use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
+
+use super::writes;
+use crate::admission::unchanged;
+use crate::record_once;
+
+/// Delay before an automatic adoption is repeated.
+const RETRY_DELAY: DurationMs = DurationMs::secs(30);
+
+/// Sets the leader's fields in the facts that a node has just reported. Returns the operations that stop its replicas which would
+/// otherwise start on data that has left the node.
+pub(crate) fn compare_report(state: &State, node: &mut Node) -> Vec<Op> {
+    let before = state.node(node.id).map(|known| &known.facts);
+    let is_first = state.recovery().is_some() && before.is_none_or(|facts| facts.is_outdated);
+    let facts = &node.facts;
+    let has_changed = |name: &String, copy: &VolumeCopy| {
+        let is_known = before.is_some_and(|before| {
+            before.copies.get(name).map(|known| &known.lineage) == Some(&copy.lineage)
+                && before.volumes.get(name) == facts.volumes.get(name)
+        });
+        let bound = state
+            .record_of(&copy.volume)
+            .and_then(|record| record.lineages.get(&copy.volume));
+        !is_known && !bound.is_some_and(|bound| bound.includes(&copy.lineage))
+    };
+    let is_unverified = |(name, copy): &(&String, &VolumeCopy)| {
+        before.is_some_and(|before| before.unverified_copies.contains(*name)) || (is_first && has_changed(name, copy))
+    };
+    let unverified = facts.copies.iter().filter(is_unverified);
+    node.facts.unverified_copies = unverified.map(|(name, _)| name.clone()).collect();
+    node.facts.is_outdated = false;
+    if !is_first {
+        return Vec::new();
+    }
+    let has_left = |record: &VolumeRecord| {
+        let is_here =
+            |volume: &String| node.facts.copies.contains_key(volume) || node.facts.volumes.contains_key(volume);
+        !record.lineages.keys().all(is_here)
+    };
+    let active = state.replicas_on(node.id).filter(|replica| replica.is_active());
+    let at_risk = active.filter(|replica| {
+        let has_not_started = replica.observed.phase < Phase::Running;
+        let mut records = copies::records_of(state, replica).into_iter();
+        records.any(|record| record.kind != LocalKind::Bind && (has_not_started || has_left(&record)))
+    });
+    let stops = at_risk.map(|replica| Op::SetDesiredState {
+        replica: replica.id,
+        desired: Desired::Stop,
+        reason: "its volumes may have left its node before the recovery".into(),
+    });
+    stops.collect()
+}
+
+/// Returns the next step that reconciles the volumes after a recovery.
+pub(super) fn reconcile(
+    state: &State,
+    now: Timestamp,
+    fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
+) -> Option<Transaction> {
+    state.recovery()?;
+    let has_unverified = copies::unverified(state).next().is_some();
+    let services = state
+        .services()
+        .filter(|service| has_unverified && service.spec.is_pinned());
+    let replicas = services.flat_map(|service| state.replicas_of(service.id));
+    let mut pending = replicas.filter(|replica| replica.node.is_none() && replica.is_active());
+    let recorded = pending.find_map(|replica| {
+        let mut records = copies::records_of(state, replica).into_iter();
+        records.find_map(|record| create_record(state, now, record))
+    });
+    recorded
+        .or_else(|| {
+            state
+                .volumes("")
+                .find_map(|record| resolve(state, now, record, fresh_id))
+        })
+        .or_else(|| finish(state, now))
+        .or_else(|| retire_superseded(state, now, fresh_id))
+}
+
+/// Stores the record of a volume that is newer than the recovered state, or that a pinned service has begun to use.
+fn create_record(state: &State, now: Timestamp, mut record: VolumeRecord) -> Option<Transaction> {
+    let stored = state.volume(&record.key);
+    if stored.is_some_and(|stored| stored.pinned) {
+        return None;
+    }
+    copies::dispute(state, &record)?;
+    if stored.is_none() {
+        let node = match copies::verdict(state, &record) {
+            Verdict::Newest(winners) => winners.first()?.node,
+            Verdict::Unchanged | Verdict::Disputed(_) => copies::of(state, &record).first()?.node,
+        };
+        record.node = node.id;
+    }
+    let unchanged = unchanged(state, Key::Volume(record.key.clone()));
+    Some(Transaction::new(now, vec![Op::put(Object::Volume(Box::new(record)))]).requiring(unchanged))
+}
+
+fn resolve(
+    state: &State,
+    now: Timestamp,
+    record: &VolumeRecord,
+    fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
+) -> Option<Transaction> {
+    let verdict = copies::verdict(state, record);
+    if matches!(verdict, Verdict::Unchanged) {
+        return None;
+    }
+    let last = state.move_of(&record.key);
+    if last.is_some_and(|one| !one.phase.has_outcome()) {
+        return None;
+    }
+    match verdict {
+        Verdict::Unchanged => None,
+        Verdict::Newest(winners) if winners.iter().all(|one| one.is_bound(record)) => {
+            let mut verified = record.clone();
+            let lineages = winners
+                .iter()
+                .map(|one| (one.name.to_string(), one.copy.lineage.clone()));
+            verified.lineages.extend(lineages);
+            verified.lost.take_if(|_| !winners.is_empty());
+            Some(settle(state, now, verified))
+        }
+        Verdict::Newest(winners) => {
+            let has_failed = |one: &VolumeMove| {
+                (one.transfer.origin, one.phase) == (Origin::Adopted, MovePhase::Aborted)
+                    && now.since(one.phase_since) < RETRY_DELAY
+            };
+            if last.is_some_and(has_failed) || check_target(state, record, winners.first()?.node).is_err() {
+                return None;
+            }
+            let mut adoption = new_adoption(state, now, fresh_id(record.node), record, &winners);
+            // The lost history has already stopped or given up the replicas on the former node.
+            adoption.is_forced = true;
+            Some(writes::create(state, adoption))
+        }
+        Verdict::Disputed(reason) => {
+            let message = format!(
+                "no replica starts on it, because {reason}: `{}` lists the copies",
+                copies::list_command(record)
+            );
+            let event = record_once(state, warning(record, &message))?;
+            Some(Transaction::new(now, vec![event]))
+        }
+    }
+}
+
+/// Stores a record whose data is no longer in doubt, and marks all its copies as verified.
+pub(crate) fn settle(state: &State, now: Timestamp, record: VolumeRecord) -> Transaction {
+    let mut nodes: BTreeMap<NodeId, Node> = BTreeMap::new();
+    for located in copies::of(state, &record).iter().filter(|one| one.is_unverified()) {
+        let node = nodes.entry(located.node.id).or_insert_with(|| located.node.clone());
+        node.facts.unverified_copies.remove(located.name);
+    }
+    let record = VolumeRecord {
+        is_missing: false,
+        ..record
+    };
+    let objects = nodes.into_values().map(Object::from);
+    let mut transaction = Transaction::new(now, Vec::new());
+    for object in objects.chain([Object::Volume(Box::new(record))]) {
+        transaction.require.push(unchanged(state, object.key()));
+        transaction.ops.push(Op::put(object));
+    }
+    transaction
+}
+
+/// Creates a warning about a volume.
+pub(crate) fn warning(record: &VolumeRecord, message: &str) -> NewEvent {
+    let object = format!("volume {}/{}", record.user.namespace, record.key.trim_end_matches('.'));
+    NewEvent::new(object, EVENT_WARNING, truncate(message, MESSAGE_BYTES_MAX))
+}
+
+/// Checks that a node can make one of its copies the volume now.
+pub(crate) fn check_target(state: &State, record: &VolumeRecord, node: &Node) -> Result<(), String> {
+    if !state.is_ready(node.id) || node.facts.is_outdated {
+        return Err(format!("node {} is down", node.name));
+    }
+    let mut retiring = state.volume_moves().filter(|one| one.phase == MovePhase::Retiring);
+    match retiring.any(|one| one.transfer.source == node.id && one.keys.contains(&record.key)) {
+        true => Err(format!("node {} is retiring its copy from the last move", node.name)),
+        false => Ok(()),
+    }
+}
+
+/// Returns a move that makes `chosen`, which are on one node, the record's volumes.
+pub(crate) fn new_adoption(
+    state: &State,
+    now: Timestamp,
+    id: MoveId,
+    record: &VolumeRecord,
+    chosen: &[Located<'_>],
+) -> VolumeMove {
+    let target = chosen.first().map_or(record.node, |one| one.node.id);
+    let mut adoption = writes::new_move(state, now, id, (record, MoveGroup::alone(record)), target);
+    adoption.transfer.origin = Origin::Adopted;
+    let names = chosen.iter().map(|one| (one.volume_in(record), one.name.to_string()));
+    adoption.transfer.adopted = names.collect();
+    // An unrelated volume of the same name on another node is not replaced, unless it was a candidate.
+    let is_replaced = |one: &Located<'_>| {
+        let mut known = record
+            .lineages
+            .values()
+            .chain(chosen.iter().map(|own| &own.copy.lineage));
+        one.is_unverified()
+            || (one.node.id == target && one.copy.kind == CopyKind::Current)
+            || known.any(|lineage| lineage.uid == one.copy.lineage.uid)
+    };
+    let replaced = copies::of(state, record).into_iter().filter(is_replaced);
+    adoption.replaced = replaced.map(|one| one.replaced_in(record)).collect();
+    adoption
+}
+
+/// Records that replicas may continue on the bound copies, once those of the adopted volumes have stopped.
+fn finish(state: &State, now: Timestamp) -> Option<Transaction> {
+    let is_stopping = |one: &VolumeMove| {
+        one.phase == MovePhase::Recovering && is_reported(state, one)
+            || (one.transfer.origin == Origin::Adopted && matches!(one.phase, MovePhase::Copying | MovePhase::Stopping))
+    };
+    if state.recovery()?.is_reconciled || state.volume_moves().any(is_stopping) {
+        return None;
+    }
+    let mut cluster = state.cluster()?.clone();
+    cluster.recovery.as_mut()?.is_reconciled = true;
+    Some(Transaction::new(now, vec![Op::put(cluster)]).requiring(unchanged(state, Key::Cluster)))
+}
+
+fn is_reported(state: &State, record: &VolumeMove) -> bool {
+    state.is_ready(record.transfer.source) && state.is_ready(record.transfer.target)
+}
+
+/// Has a node retire a volume that the bound copy on another node supersedes.
+fn retire_superseded(state: &State, now: Timestamp, fresh_id: &mut dyn FnMut(NodeId) -> MoveId) -> Option<Transaction> {
+    let is_heard = |node: &Node| state.is_ready(node.id) && !node.facts.is_outdated;
+    let all = state.nodes().filter(|node| is_heard(node)).flat_map(Located::on);
+    let mut current = all.filter(|one| one.copy.kind == CopyKind::Current);
+    current.find_map(|stale| {
+        let record = state
+            .record_of(stale.name)
+            .filter(|record| record.node != stale.node.id)?;
+        let bound = state
+            .node(record.node)
+            .filter(|node| is_heard(node))?
+            .facts
+            .copies
+            .get(stale.name)?;
+        let is_busy = |one: &VolumeMove| {
+            one.phase.is_running() && one.keys.contains(&record.key) && one.transfer.role_of(stale.node.id).is_some()
+        };
+        if !bound.lineage.supersedes(&stale.copy.lineage)
+            || state.volume_moves().any(is_busy)
+            || !matches!(copies::verdict(state, record), Verdict::Unchanged)
+        {
+            return None;
+        }
+        let mut retirement = new_adoption(state, now, fresh_id(stale.node.id), record, &[]);
+        retirement.transfer.source = stale.node.id;
+        retirement.transfer.names = BTreeSet::from([stale.name.to_string()]);
+        retirement.transfer.prefixes.clear();
+        retirement.replaced.clear();
+        retirement.phase = MovePhase::Retiring;
+        Some(writes::create(state, retirement))
+    })
+}

@@ -1,0 +1,162 @@
+//! Decides when old and standby copies leave their disks, and finds the volumes that need an operator.
+//!
+//! **Invariant:** a copy that no user has deleted is removed only while a node that is up has a copy that includes it.
+//! Out of scope: deleted copies, which their nodes remove.
+
+use std::collections::BTreeMap;
+
+use gantry_model::object::{NodeCondition, VolumeRecord};
+use gantry_model::spec::LocalKind;
+use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
+use gantry_model::{NodeId, Timestamp};
+use gantry_reconcile::copies::{self, Located};
+use gantry_state::State;
+
+/// A copy that its node must remove.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Expendable {
+    /// The node that has it.
+    pub node: NodeId,
+    /// Its name there.
+    pub name: String,
+    /// A node whose copy includes it.
+    pub successor: NodeId,
+    /// Whether disk pressure ends its retention period early.
+    pub is_early: bool,
+}
+
+/// The current and the deleted copies of all nodes, by the last component of their volume's name. An adoption may change the rest.
+struct Successors<'a>(BTreeMap<&'a str, Vec<Located<'a>>>);
+
+impl<'a> Successors<'a> {
+    fn new(state: &'a State) -> Self {
+        let mut by_name: BTreeMap<&str, Vec<Located<'_>>> = BTreeMap::new();
+        for located in state.nodes().flat_map(Located::on).filter(|one| !is_leftover(one)) {
+            by_name.entry(last_component(&located)).or_default().push(located);
+        }
+        Self(by_name)
+    }
+
+    fn of(&self, leftover: Located<'a>) -> impl Iterator<Item = &Located<'a>> {
+        let candidates = self.0.get(last_component(&leftover)).into_iter().flatten();
+        candidates.filter(move |one| leftover.is_covered_by(&one.copy.lineage))
+    }
+}
+
+fn last_component<'a>(located: &Located<'a>) -> &'a str {
+    let volume = located.copy.volume.as_str();
+    match gantry_model::spec::is_anonymous_volume(volume) {
+        true => volume.rsplit('.').next().unwrap_or(volume),
+        false => volume,
+    }
+}
+
+fn is_leftover(located: &Located<'_>) -> bool {
+    matches!(located.copy.kind, CopyKind::Old | CopyKind::Standby)
+}
+
+/// Returns the copies to remove now, oldest first. Reads the copies of every node.
+#[must_use]
+pub fn expendable(state: &State, now: Timestamp) -> Vec<Expendable> {
+    let successors = std::cell::LazyCell::new(|| Successors::new(state));
+    let is_heard = |one: &Located<'_>| state.is_ready(one.node.id) && !one.node.facts.is_outdated;
+    let is_early = |one: &Located<'_>| one.copy.kind == CopyKind::Old && now.since(one.copy.at) < COPY_RETENTION;
+    let is_due = |one: &Located<'_>| {
+        let is_disputed = || {
+            let record = state.record_of(&one.copy.volume);
+            record.is_some_and(|record| copies::dispute(state, record).is_some())
+        };
+        is_leftover(one)
+            && is_heard(one)
+            && (!is_early(one) || one.node.facts.conditions.contains(&NodeCondition::DiskPressure))
+            && !one.is_in_move(state)
+            && !is_disputed()
+    };
+    let mut due: Vec<Located<'_>> = state.nodes().flat_map(Located::on).filter(is_due).collect();
+    due.sort_by_key(|one| one.copy.at);
+    let expendable = due.iter().filter_map(|one| {
+        Some(Expendable {
+            node: one.node.id,
+            name: one.name.to_string(),
+            successor: successors.of(*one).find(|newer| is_heard(newer))?.node.id,
+            is_early: is_early(one),
+        })
+    });
+    expendable.collect()
+}
+
+/// A volume or a copy that needs an operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// Such as `volume shop/shop_data`.
+    pub object: String,
+    /// What is wrong.
+    pub reason: String,
+    /// What to do. Its commands change nothing.
+    pub remedy: String,
+    /// Whether replicas wait because of it.
+    pub is_blocking: bool,
+}
+
+/// Returns the disputed, lost, duplicate and unowned volumes.
+#[must_use]
+pub fn findings(state: &State) -> Vec<Finding> {
+    let successors = Successors::new(state);
+    let of_records = state
+        .volumes("")
+        .filter_map(|record| check_record(state, &successors, record));
+    let is_unowned = |one: &Located<'_>| match one.copy.kind {
+        CopyKind::Deleted => false,
+        CopyKind::Current => one.is_unverified() && !one.copy.user.is_empty() && !has_owner(state, one),
+        CopyKind::Old | CopyKind::Standby => !one.is_in_move(state) && successors.of(*one).next().is_none(),
+    };
+    let unowned = state.nodes().flat_map(Located::on).filter(is_unowned);
+    let of_copies = unowned.map(|one| Finding {
+        object: format!("node {}", one.node.name),
+        reason: format!("{one} belongs to no service, and no other copy has its data"),
+        remedy: format!(
+            "it is kept until you remove it; `gantry volume inspect {} --node {}` shows its directory",
+            one.name, one.node.name
+        ),
+        is_blocking: false,
+    });
+    of_records.chain(of_copies).collect()
+}
+
+fn has_owner(state: &State, located: &Located<'_>) -> bool {
+    state.record_of(located.name).is_some() || state.volumes(located.name).any(|record| located.is_bound(record))
+}
+
+fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecord) -> Option<Finding> {
+    let is_moving = state
+        .move_of(&record.key)
+        .is_some_and(|one| !one.phase.has_outcome() || (one.phase.is_running() && state.is_ready(one.transfer.source)));
+    if record.kind == LocalKind::Bind || !record.pinned || record.deleted_at.is_some() || is_moving {
+        return None;
+    }
+    let dispute = copies::dispute(state, record);
+    let is_blocking = dispute.is_some();
+    let lost = || {
+        let reason = record.lost.as_ref().filter(|_| state.has_users(record))?;
+        Some(format!(
+            "is lost, so its next replica starts on an empty volume: {reason}"
+        ))
+    };
+    let duplicate = || {
+        let named = successors.0.get(record.key.as_str())?;
+        let is_other = |one: &Located<'_>| one.copy.kind == CopyKind::Current && !one.is_bound(record);
+        let mut others = named.iter().any(is_other).then(|| copies::of(state, record))?;
+        others.retain(is_other);
+        (!others.is_empty()).then(|| format!("has a duplicate that no service uses: {}", copies::list(&others)))
+    };
+    let reason = dispute.map(|reason| format!("no replica starts on it: {reason}"));
+    Some(Finding {
+        reason: reason.or_else(lost).or_else(duplicate)?,
+        object: format!("volume {}/{}", record.user.namespace, record.key.trim_end_matches('.')),
+        remedy: format!(
+            "`{}` lists its copies, and how to choose one",
+            copies::list_command(record)
+        ),
+        is_blocking,
+    })
+}

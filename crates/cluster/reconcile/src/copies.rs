@@ -1,0 +1,329 @@
+//! Decides from the lineages of a volume's copies which of them is the volume, after a recovery has lost a part of the history.
+//!
+//! **Invariant:** a pinned replica is placed only if the bound copy includes every copy that has changed in the lost history, apart from
+//! those that a user has deleted. Otherwise the newest copy is adopted, or the replica waits for an operator.
+//! Out of scope: the steps of an adoption (`leader`).
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use gantry_model::explain::Explanation;
+use gantry_model::object::{Node, Replica, VolumeRecord};
+use gantry_model::spec::{LocalKind, is_anonymous_volume};
+use gantry_model::volume_copy::{CopyKind, Lineage, RetiredName, VolumeCopy};
+use gantry_model::volume_move::{MovePhase, ReplacedCopy};
+use gantry_model::{ByteSize, NodeId, Timestamp};
+use gantry_state::State;
+
+/// Maximum number of copies that a message names.
+const NAMED_MAX: usize = 5;
+
+/// A copy with its node.
+#[derive(Debug, Clone, Copy)]
+pub struct Located<'a> {
+    /// The node that has reported it.
+    pub node: &'a Node,
+    /// Its name there.
+    pub name: &'a str,
+    /// The copy.
+    pub copy: &'a VolumeCopy,
+}
+
+impl<'a> Located<'a> {
+    /// Iterates over the copies on a node.
+    pub fn on(node: &'a Node) -> impl Iterator<Item = Self> {
+        let copies = node.facts.copies.iter();
+        copies.map(move |(name, copy)| Self { node, name, copy })
+    }
+
+    /// Whether it has changed in a lost history, and is not yet reconciled.
+    #[must_use]
+    pub fn is_unverified(&self) -> bool {
+        self.node.facts.unverified_copies.contains(self.name)
+    }
+
+    /// Whether the record's name refers to it.
+    #[must_use]
+    pub fn is_bound(&self, record: &VolumeRecord) -> bool {
+        self.node.id == record.node && self.copy.kind == CopyKind::Current && record.covers(self.name)
+    }
+
+    /// Whether a standby policy or a move still uses it.
+    #[must_use]
+    pub fn is_in_move(&self, state: &State) -> bool {
+        let retired = RetiredName::parse(self.name).filter(|name| name.kind == CopyKind::Standby);
+        retired.is_some_and(|name| {
+            state.volume_move(name.id).is_some_and(|one| !one.phase.has_ended())
+                || self.node.move_report(name.id).is_some()
+        })
+    }
+
+    /// When a replica last started on a current copy, or when another kind received its last write.
+    #[must_use]
+    pub fn used_at(&self) -> Timestamp {
+        let retired = RetiredName::parse(self.name);
+        let taken_at = retired.and_then(|name| self.node.move_report(name.id)?.taken_at);
+        let started_at = self.node.facts.volumes.get(self.name).copied();
+        self.copy.at.max(taken_at.or(started_at).unwrap_or_default())
+    }
+
+    /// Its approximate size, once the node has measured it.
+    #[must_use]
+    pub fn size(&self) -> Option<ByteSize> {
+        self.node.facts.volume_sizes.get(self.name).copied()
+    }
+
+    /// Whether `lineage` has all writes of this copy. An old copy was replaced, so only a later step does.
+    #[must_use]
+    pub fn is_covered_by(&self, lineage: &Lineage) -> bool {
+        match self.copy.kind {
+            CopyKind::Old => lineage.supersedes(&self.copy.lineage),
+            CopyKind::Current | CopyKind::Deleted | CopyKind::Standby => lineage.includes(&self.copy.lineage),
+        }
+    }
+
+    /// The record's volume that it is a copy of. The anonymous volumes of a service that was created again have another prefix.
+    #[must_use]
+    pub fn volume_in(&self, record: &VolumeRecord) -> String {
+        match self.copy.volume.rsplit_once('.') {
+            Some((_, hash)) if record.kind == LocalKind::Anonymous => format!("{}{hash}", record.key),
+            _ => self.copy.volume.clone(),
+        }
+    }
+
+    /// Returns it as a copy that a move of the record's volumes replaces.
+    #[must_use]
+    pub fn replaced_in(&self, record: &VolumeRecord) -> ReplacedCopy {
+        ReplacedCopy {
+            volume: self.volume_in(record),
+            lineage: self.copy.lineage.clone(),
+        }
+    }
+}
+
+impl fmt::Display for Located<'_> {
+    /// Writes `volume shop_data on node alpha (generation 2, 1GiB, last used 2026-01-31 12:00 UTC)`.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, generation) = (self.copy.kind, self.copy.lineage.generation);
+        write!(
+            formatter,
+            "{kind} {} on node {} (generation {generation}",
+            self.name, self.node.name
+        )?;
+        if let Some(size) = self.size() {
+            write!(formatter, ", {size}")?;
+        }
+        let used_at = i64::try_from(self.used_at().0).ok().filter(|at| *at > 0);
+        if let Some(at) = used_at.and_then(|at| jiff::Timestamp::from_millisecond(at).ok()) {
+            write!(formatter, ", last used {}", at.strftime("%Y-%m-%d %H:%M UTC"))?;
+        }
+        formatter.write_str(")")
+    }
+}
+
+/// Lists copies in one line.
+#[must_use]
+pub fn list(copies: &[Located<'_>]) -> String {
+    let mut named: Vec<String> = copies.iter().take(NAMED_MAX).map(Located::to_string).collect();
+    if copies.len() > NAMED_MAX {
+        named.push(format!("{} more", copies.len() - NAMED_MAX));
+    }
+    named.join("; ")
+}
+
+/// Returns all copies of the record's volumes, the most recently used first. Reads the copies of every node.
+#[must_use]
+pub fn of<'a>(state: &'a State, record: &VolumeRecord) -> Vec<Located<'a>> {
+    let all = state.nodes().flat_map(Located::on);
+    let mut copies: Vec<Located<'_>> = all.filter(|one| belongs_to(state, one, record)).collect();
+    copies.sort_by_key(|one| std::cmp::Reverse(one.used_at()));
+    copies
+}
+
+fn belongs_to(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bool {
+    let volume = located.copy.volume.as_str();
+    if record.kind != LocalKind::Anonymous {
+        // A global service, or one that ignores volumes, has a volume of the same name on each node.
+        let is_own = |other: &VolumeRecord| other.key != record.key && located.is_bound(other);
+        return record.covers(volume) && (located.is_bound(record) || !state.volumes(volume).any(is_own));
+    }
+    let is_of_predecessor = || {
+        located.is_unverified()
+            && is_anonymous_volume(volume)
+            && volume.split('.').nth(2) == record.key.split('.').nth(2)
+            && located.copy.user == record.user.to_string()
+    };
+    record.covers(volume) || is_of_predecessor()
+}
+
+/// What the copies of a record prove.
+#[derive(Debug)]
+pub enum Verdict<'a> {
+    /// No copy has changed in a lost history.
+    Unchanged,
+    /// These current copies, all on one node, include every other.
+    Newest(Vec<Located<'a>>),
+    /// An operator must choose, for this reason.
+    Disputed(&'static str),
+}
+
+/// Compares the copies of a record.
+#[must_use]
+pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
+    if !is_in_doubt(state, record) {
+        return Verdict::Unchanged;
+    }
+    let mut by_volume: BTreeMap<String, Vec<Located<'_>>> = BTreeMap::new();
+    let bound = record.lineages.keys().filter(|_| record.lost.is_none());
+    by_volume.extend(bound.map(|volume| (volume.clone(), Vec::new())));
+    for located in of(state, record) {
+        by_volume.entry(located.volume_in(record)).or_default().push(located);
+    }
+    let mut winners = Vec::new();
+    for (volume, copies) in &by_volume {
+        match newest(record, volume, copies) {
+            Ok(winner) => winners.extend(winner),
+            Err(reason) => return Verdict::Disputed(reason),
+        }
+    }
+    if winners.iter().any(|winner| winner.node.id != winners[0].node.id) {
+        return Verdict::Disputed("its newest copies are on different nodes");
+    }
+    // The bound copy may have been written a moment ago, before its node has forked it.
+    let is_reconciled = state.recovery().is_some_and(|recovery| recovery.is_reconciled);
+    let is_in_use = |one: &Located<'_>| {
+        let is_winner = winners
+            .iter()
+            .any(|winner| (winner.node.id, winner.name) == (one.node.id, one.name));
+        one.is_bound(record) && !one.node.facts.is_outdated && !is_winner
+    };
+    match is_reconciled && by_volume.values().flatten().any(is_in_use) {
+        true => Verdict::Disputed("a newer copy has appeared since the cluster resumed on an older one"),
+        false => Verdict::Newest(winners),
+    }
+}
+
+fn is_in_doubt(state: &State, record: &VolumeRecord) -> bool {
+    let is_single =
+        record.kind == LocalKind::Anonymous || (record.kind == LocalKind::Named && record.key == record.name);
+    let is_checked = state.recovery().is_some() && is_single && record.pinned && record.deleted_at.is_none();
+    is_checked && (record.is_missing || unverified(state).any(|one| belongs_to(state, &one, record)))
+}
+
+/// Iterates over the unverified copies of all nodes.
+pub fn unverified(state: &State) -> impl Iterator<Item = Located<'_>> {
+    state.nodes().flat_map(|node| {
+        node.facts.unverified_copies.iter().filter_map(move |name| {
+            let copy = node.facts.copies.get(name)?;
+            Some(Located { node, name, copy })
+        })
+    })
+}
+
+/// Returns the current copy of one volume that includes the others; `None` if nothing of the volume needs to be kept.
+fn newest<'a>(
+    record: &VolumeRecord,
+    volume: &str,
+    copies: &[Located<'a>],
+) -> Result<Option<Located<'a>>, &'static str> {
+    let deleted = || copies.iter().filter(|one| one.copy.kind == CopyKind::Deleted);
+    let is_deleted = |lineage: &Lineage| deleted().any(|one| one.copy.lineage.includes(lineage));
+    let is_relevant =
+        |one: &&Located<'_>| (one.is_unverified() || one.is_bound(record)) && !is_deleted(&one.copy.lineage);
+    let relevant: Vec<&Located<'_>> = copies.iter().filter(is_relevant).collect();
+    let recorded = record.lineages.get(volume).filter(|_| record.lost.is_none());
+    let includes_all = |candidate: &&Located<'_>| {
+        let lineage = &candidate.copy.lineage;
+        relevant.iter().all(|other| other.is_covered_by(lineage))
+            && recorded.is_none_or(|recorded| lineage.includes(recorded) || is_deleted(recorded))
+    };
+    let current = || {
+        relevant
+            .iter()
+            .copied()
+            .filter(|one| one.copy.kind == CopyKind::Current)
+    };
+    let winners: Vec<&Located<'_>> = current().filter(includes_all).collect();
+    match (&winners[..], current().count()) {
+        ([winner], _) => Ok(Some(**winner)),
+        (_, 0) if relevant.is_empty() && recorded.is_none() => Ok(None),
+        (_, 0) if relevant.is_empty() && recorded.is_some_and(is_deleted) => {
+            Err("it was deleted after the cluster's backup")
+        }
+        (_, 0 | 1) => Err("no node has reported its newest copy"),
+        _ => Err("several copies have writes that the others lack"),
+    }
+}
+
+/// Returns the records that a pending replica depends on. Data that has none yet gets one on `NodeId(0)`, which no node is.
+#[must_use]
+pub fn records_of(state: &State, replica: &Replica) -> Vec<VolumeRecord> {
+    let Some(service) = state.service(replica.service).filter(|_| state.recovery().is_some()) else {
+        return Vec::new();
+    };
+    let claims = state.claims_of(replica).into_iter().filter(|claim| claim.pinned);
+    let records = claims.map(|claim| match state.volume(&claim.key) {
+        Some(record) => VolumeRecord {
+            pinned: true,
+            ..record.clone()
+        },
+        None => VolumeRecord {
+            key: claim.key,
+            kind: claim.kind,
+            name: claim.name,
+            node: NodeId(0),
+            user: state.data_user(service),
+            pinned: true,
+            used: true,
+            lost: None,
+            directory: None,
+            deleted_at: None,
+            backup: None,
+            lineages: BTreeMap::new(),
+            is_missing: false,
+        },
+    });
+    records.collect()
+}
+
+/// Returns why the record's data must not be mounted, moved or copied until a copy is adopted.
+#[must_use]
+pub fn dispute(state: &State, record: &VolumeRecord) -> Option<String> {
+    let reason = match verdict(state, record) {
+        Verdict::Unchanged => return None,
+        Verdict::Newest(winners) if winners.iter().all(|one| one.is_bound(record)) => return None,
+        Verdict::Newest(winners) => return Some(format!("adopting the newest copy: {}", list(&winners))),
+        Verdict::Disputed(reason) => reason,
+    };
+    let copies = of(state, record);
+    Some(match copies.is_empty() {
+        true => format!("{reason}, and no other copy is known"),
+        false => format!("{reason}; the copies are {}", list(&copies)),
+    })
+}
+
+/// Returns the command that lists the copies of a record, and changes nothing.
+#[must_use]
+pub fn list_command(record: &VolumeRecord) -> String {
+    let name = record.key.trim_end_matches('.');
+    format!("gantry volume adopt {}/{name}", record.user.namespace)
+}
+
+/// Explains why a replica must not start, if one of its volumes is disputed.
+pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
+    records_of(state, replica).iter().find_map(|record| {
+        let reason = dispute(state, record)?;
+        let is_adopting = state
+            .move_of(&record.key)
+            .is_some_and(|one| one.phase.is_running() && one.phase != MovePhase::Retiring);
+        let hint = format!(
+            "start any node that is missing, or choose a copy: '{}' lists them",
+            list_command(record)
+        );
+        Some(Explanation {
+            summary: format!("waiting for {}: {reason}", record.kind.describe(&record.name)),
+            hint: if is_adopting { String::new() } else { hint },
+            rejections: Vec::new(),
+        })
+    })
+}

@@ -1,0 +1,247 @@
+//! Deleted volumes can be recovered, and a restore of the cluster continues with the newest copy of each volume.
+
+use gantry_tests::{Cluster, ClusterSpec, until};
+
+use super::{SHAPE, volumes_dir};
+
+const MANIFEST: &str = r#"
+name: shop
+services:
+  db:
+    image: busybox:v1
+    command: [sleep, "100000"]
+    stop_grace_period: 0s
+    deploy: { update_config: { monitor: 0s } }
+    volumes: [MOUNTS]
+volumes: { data: POLICY }
+"#;
+
+const NAMED: &str = "'data:/data'";
+const STANDBY: &str = "{ x-gantry: { standby: { every: 5s } } }";
+
+/// Runs a command whose arguments have no spaces.
+pub(super) fn run(cluster: &Cluster, command: &str) -> String {
+    cluster.gantry(&command.split(' ').collect::<Vec<_>>()).ok()
+}
+
+/// Kills the agent and the containers of a host.
+pub(super) fn switch_off(cluster: &Cluster, host: &str) {
+    cluster.process("agent", host).kill();
+    for pid in cluster.containers(host).values() {
+        let _ = cluster.lab.exec(host, &["kill", "-KILL", &pid.to_string()]);
+    }
+}
+
+pub(super) fn back_up(cluster: &Cluster, name: &str) {
+    run(cluster, &format!("cluster backup /srv/{name}"));
+}
+
+/// Replaces the server by one that is restored from a backup.
+pub(super) fn restore(cluster: &Cluster, name: &str) {
+    cluster.process("server", "h1").kill();
+    let _ = cluster.lab.exec("h1", &["rm", "-r", "/var/lib/gantry/server"]).ok();
+    run(
+        cluster,
+        &format!("cluster restore /srv/{name} --advertise 10.77.0.1:7600"),
+    );
+    cluster.start_server("h1");
+    until_output(cluster, "cluster status", "10.77.0.1");
+}
+
+/// Repeats a command until it prints `text`, and returns all that it has printed.
+pub(super) fn until_output(cluster: &Cluster, command: &str, text: &str) -> String {
+    until(&format!("`{command}` prints {text:?}"), || {
+        let output = cluster.gantry(&command.split(' ').collect::<Vec<_>>());
+        let all = output.out + &output.err;
+        match all.contains(text) {
+            true => Ok(all),
+            false => Err(format!("{all}\n{}", cluster.gantry(&["events"]).out)),
+        }
+    })
+}
+
+/// Repeats a command until it succeeds.
+pub(super) fn until_done(cluster: &Cluster, command: &str) {
+    until(&format!("`{command}` succeeds"), || {
+        let output = cluster.gantry(&command.split(' ').collect::<Vec<_>>());
+        (output.code == 0).then_some(()).ok_or(output.err)
+    });
+}
+
+/// Starts a cluster whose first volume goes to `h2`.
+fn start() -> Cluster {
+    let cluster = Cluster::start(ClusterSpec { lease_s: 5, ..SHAPE });
+    cluster.import_busybox(&["busybox:v1"]);
+    run(&cluster, "node pause h3");
+    cluster
+}
+
+fn apply(cluster: &Cluster, mounts: &str, policy: &str) {
+    let path = cluster.manifest(
+        "shop.yaml",
+        &MANIFEST.replace("MOUNTS", mounts).replace("POLICY", policy),
+    );
+    let _ = cluster.gantry(&["apply", "-f", &path]).ok();
+}
+
+fn write(cluster: &Cluster, path: &str, row: &str) {
+    until("a row is written", || {
+        let output = cluster.gantry(&["exec", "db.1", "--", "sh", "-c", &format!("echo {row} >>{path}")]);
+        (output.code == 0).then_some(()).ok_or(output.err)
+    });
+}
+
+/// Waits for a replica on `host`, which must have exactly these rows.
+fn assert_rows(cluster: &Cluster, host: &str, path: &str, rows: &str) {
+    let found = until(&format!("db runs on {host}"), || {
+        let replicas = cluster.replicas("db")?;
+        let is_there = |one: &serde_json::Value| one["observed"]["ready"] == true && cluster.host_of(one) == host;
+        let output = cluster.gantry(&["exec", "db.1", "--", "sh", "-c", &format!("cat {path}; true")]);
+        match replicas.iter().any(is_there) && output.code == 0 {
+            true => Ok(output.out),
+            false => Err(cluster.gantry(&["explain", "db"]).out + &cluster.gantry(&["events"]).out),
+        }
+    });
+    assert_eq!(found.split_whitespace().collect::<Vec<_>>().join(" "), rows);
+}
+
+fn until_standby_has(cluster: &Cluster, row: &str) {
+    until("the standby copy has the row", || {
+        let moves = std::fs::read_dir(volumes_dir(cluster, "h3").join(".moves"));
+        let mut copies = moves.map_err(|error| error.to_string())?.flatten();
+        let has_row = |dir: std::fs::DirEntry| {
+            let rows = std::fs::read_to_string(dir.path().join("complete/volumes/shop_data/_data/rows"));
+            rows.is_ok_and(|rows| rows.contains(row))
+        };
+        copies.any(has_row).then_some(()).ok_or_else(String::new)
+    });
+}
+
+/// Backs the cluster up while `h2` has the row `first`, and then promotes the copy on `h3`, which gets the row `promoted`.
+fn fail_over_after_a_backup() -> Cluster {
+    let cluster = start();
+    apply(&cluster, NAMED, STANDBY);
+    write(&cluster, "/data/rows", "first");
+    run(&cluster, "node activate h3");
+    until_standby_has(&cluster, "first");
+    back_up(&cluster, "old");
+    switch_off(&cluster, "h2");
+    until_done(&cluster, "volume promote shop_data --force");
+    assert_rows(&cluster, "h3", "/data/rows", "first");
+    write(&cluster, "/data/rows", "promoted");
+    cluster
+}
+
+#[test]
+fn a_deleted_volume_is_recovered_also_after_its_service_has_started_empty() {
+    let cluster = start();
+    apply(&cluster, NAMED, "{}");
+    write(&cluster, "/data/rows", "first");
+    run(&cluster, "delete shop/db --volumes");
+    assert!(!run(&cluster, "volume ls").contains("shop_data"));
+    run(&cluster, "volume prune -a -f --now --node h2");
+    let listed = run(&cluster, "volume ls --deleted");
+    assert!(
+        listed.contains("shop_data") && listed.contains("deleted copy"),
+        "{listed}"
+    );
+    run(&cluster, "volume undelete shop_data");
+    run(&cluster, "node activate h3");
+    apply(&cluster, NAMED, "{}");
+    assert_rows(&cluster, "h2", "/data/rows", "first");
+
+    run(&cluster, "delete shop/db --volumes");
+    run(&cluster, "node pause h2");
+    apply(&cluster, NAMED, "{}");
+    assert_rows(&cluster, "h3", "/data/rows", "");
+    write(&cluster, "/data/rows", "second");
+    run(&cluster, "node activate h2");
+    let refusal = cluster.gantry(&["volume", "undelete", "shop_data"]).err;
+    let remedy = refusal.split('`').find_map(|part| part.strip_prefix("gantry "));
+    run(&cluster, remedy.expect("the refusal has a remedy"));
+    assert_rows(&cluster, "h2", "/data/rows", "first");
+
+    until_output(&cluster, "volume ls --deleted", "old copy");
+    let old = run(&cluster, "volume ls --deleted -q --node h3");
+    let refusal = cluster.gantry(&["volume", "rm", old.trim(), "--node", "h3"]);
+    assert!(refusal.code != 0 && refusal.err.contains("--now"), "{refusal:?}");
+    run(&cluster, &format!("volume rm {} --now --node h3", old.trim()));
+    assert!(!volumes_dir(&cluster, "h3").join(old.trim()).exists());
+}
+
+#[test]
+fn a_restore_continues_with_the_promoted_copy() {
+    let cluster = fail_over_after_a_backup();
+    restore(&cluster, "old");
+    run(&cluster, "cluster resume");
+    assert_rows(&cluster, "h3", "/data/rows", "first promoted");
+    cluster.start_agent("h2");
+    until_output(&cluster, "volume ls --deleted --node h2", "old copy");
+    assert_rows(&cluster, "h3", "/data/rows", "first promoted");
+}
+
+#[test]
+fn copies_that_have_diverged_wait_for_a_choice() {
+    let cluster = fail_over_after_a_backup();
+    switch_off(&cluster, "h3");
+    restore(&cluster, "old");
+    cluster.start_agent("h2");
+    run(&cluster, "cluster resume");
+    assert_rows(&cluster, "h2", "/data/rows", "first");
+    write(&cluster, "/data/rows", "resumed");
+
+    cluster.start_agent("h3");
+    let report = until_output(&cluster, "doctor", "no replica starts on it");
+    assert_rows(&cluster, "h2", "/data/rows", "first resumed");
+    let mut remedies = report.split('`').filter_map(|part| part.strip_prefix("gantry "));
+    let remedy = remedies.find(|command| command.starts_with("volume adopt"));
+    let copies = run(&cluster, remedy.expect("doctor has a remedy"));
+    assert!(copies.contains("h2") && copies.contains("unbound"), "{copies}");
+    let refusal = cluster.gantry(&["volume", "move", "shop_data", "h3"]);
+    assert!(refusal.err.contains("disputed"), "{refusal:?}");
+
+    run(&cluster, "volume adopt shop_data --node h3");
+    assert_rows(&cluster, "h3", "/data/rows", "first promoted");
+    until_output(&cluster, "volume ls --deleted --node h2", "old copy");
+}
+
+#[test]
+fn a_standby_copy_that_is_newer_than_the_backup_is_kept_and_promoted() {
+    let cluster = start();
+    back_up(&cluster, "empty");
+    apply(&cluster, NAMED, STANDBY);
+    write(&cluster, "/data/rows", "first");
+    run(&cluster, "node activate h3");
+    until_standby_has(&cluster, "first");
+    switch_off(&cluster, "h2");
+    restore(&cluster, "empty");
+    run(&cluster, "node activate h3");
+    apply(&cluster, NAMED, STANDBY);
+    run(&cluster, "cluster resume");
+    until_output(&cluster, "explain db", "standby copy");
+    assert!(cluster.containers("h3").is_empty());
+    until_done(&cluster, "volume promote shop_data --force");
+    assert_rows(&cluster, "h3", "/data/rows", "first");
+}
+
+#[test]
+fn named_and_anonymous_volumes_are_found_after_moves_and_a_deployment_that_the_backup_lacks() {
+    let (cluster, mounts) = (start(), "'data:/data', /private");
+    back_up(&cluster, "empty");
+    apply(&cluster, mounts, "{}");
+    write(&cluster, "/private/rows", "first");
+    run(&cluster, "node activate h3");
+    until_output(&cluster, "volume adopt shop_data", "bound");
+    back_up(&cluster, "old");
+    for host in ["h3", "h2", "h3"] {
+        until_done(&cluster, &format!("volume move shop_data {host}"));
+    }
+    write(&cluster, "/private/rows", "moved");
+    for backup in ["old", "empty"] {
+        restore(&cluster, backup);
+        run(&cluster, "node activate h3");
+        apply(&cluster, mounts, "{}");
+        run(&cluster, "cluster resume");
+        assert_rows(&cluster, "h3", "/private/rows", "first moved");
+    }
+}

@@ -20,6 +20,7 @@ use crate::backup::Backup;
 use crate::config::{ServerConfig, host_of};
 use crate::identities::add_revocation;
 use crate::init::{ADMIN_LIFETIME, identity_dir};
+use crate::recovery::liveness;
 
 /// Added to the revision, so that watches, preconditions and revocation lists never mistake a new revision for one of the lost
 /// history. etcd recommends the same figure.
@@ -241,8 +242,13 @@ fn takeover(
 
 fn apply(mut state: State, term: u64, transaction: &Transaction) -> Result<State, ApiError> {
     let index = state.revision() + REVISION_GAP;
+    let expected = state.nodes().filter(|node| liveness::is_expected(&state, node));
+    let expected = expected.map(|node| node.id).collect();
     match state.apply_or_reject(index, term, transaction).0 {
-        Outcome::Committed { .. } => Ok(state),
+        Outcome::Committed { .. } => {
+            liveness::reset(&mut state, term, &expected);
+            Ok(state)
+        }
         Outcome::Rejected(reason) => Err(ApiError::new(ErrorCode::Internal, "recovery", reason.to_string())),
     }
 }

@@ -10,14 +10,14 @@ use std::time::Duration;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::fence::replacement_delay;
 use gantry_model::limits::truncate;
-use gantry_model::object::{NodeStatus, RecoveryHold};
+use gantry_model::object::RecoveryHold;
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::LocalKind;
 use gantry_model::{ApiError, DurationMs, NodeId, plural};
 use gantry_proto::internal::AnnounceRecoveryReply;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
 
-use super::announce;
+use super::{announce, liveness};
 use crate::context::Context;
 use crate::term_state::TermHandle;
 
@@ -94,6 +94,9 @@ async fn compare(context: &Context, since: &mut DurationMs) -> Result<Option<Vec
     };
     let nodes = state.nodes().map(|node| node.id).collect();
     let replies = announce::to_nodes(context, &state, nodes, is_confirmed).await;
+    if let Err(problem) = liveness::publish(context, &replies).await {
+        tracing::warn!(%problem, "failed to store what the nodes have reported");
+    }
     let findings = Findings::of(&state, &replies);
     if !findings.attached.is_empty() {
         *since = context.env.monotonic();
@@ -166,7 +169,7 @@ struct Findings {
 
 impl Findings {
     fn of(state: &State, replies: &[(NodeId, AnnounceRecoveryReply)]) -> Self {
-        let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
+        let ready = state.nodes().filter(|node| liveness::is_expected(state, node));
         let mut findings = Self {
             silent: ready.map(|node| node.name.clone()).collect(),
             has_data: state.revisions().any(|one| {

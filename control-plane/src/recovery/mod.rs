@@ -1,11 +1,12 @@
 //! The leader's work after a restore or a forced new cluster. See `docs/operations/backup.md`.
 //!
 //! It contacts the nodes and the former servers (`announce`), and schedules nothing until it has compared the nodes with its state
-//! (`hold`). A former server stops for good (`fence`).
+//! (`hold`). Meanwhile it shows only what the nodes confirm (`liveness`). A former server stops for good (`fence`).
 
 mod announce;
 mod fence;
 mod hold;
+pub(crate) mod liveness;
 
 pub(crate) use self::announce::{announce_to_absent, is_recent};
 pub(crate) use self::fence::Fence;

@@ -49,7 +49,11 @@ pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overvi
     }
     let subjects = nodes.iter().map(|&(node, condition)| (Subject::Node(node), condition));
     let subjects = subjects.chain(services().map(|(id, condition)| (Subject::Service(id), condition)));
-    let (problems, problems_total) = problems(state, subjects);
+    let (mut problems, mut problems_total) = problems(state, subjects);
+    if let Some(pause) = pause_problem(state) {
+        problems.insert(0, pause);
+        problems_total += 1;
+    }
     Ok(Overview {
         nodes: Some(tally(nodes.iter().map(|(_, condition)| *condition))),
         applications: Some(tally(applications.iter().map(|(_, one)| one.worst.1))),
@@ -74,6 +78,20 @@ fn problems<'a>(state: &State, subjects: impl Iterator<Item = (Subject<'a>, Summ
         Subject::Service(id) => Some(service_problem(state, state.service(*id)?)),
     });
     (first.collect(), count(all.len()))
+}
+
+/// The reason for the pause names replicas of all namespaces, so it is left to the cluster's status.
+fn pause_problem(state: &State) -> Option<Problem> {
+    let recovery = state.recovery().filter(|one| one.hold.is_some())?;
+    let reason = "nothing is scheduled after the recovery, and only nodes that have responded count as ready";
+    Some(Problem {
+        kind: Kind::Unspecified.into(),
+        namespace: String::new(),
+        name: "Cluster".to_string(),
+        status: Some(Status::new(SummaryCondition::Degraded, "paused", reason).message()),
+        since_ms: recovery.at.millis(),
+        hint: "`gantry cluster status` shows what it waits for".to_string(),
+    })
 }
 
 fn node_problem(state: &State, node: &Node) -> Problem {

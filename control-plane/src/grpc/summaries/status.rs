@@ -40,6 +40,13 @@ impl<'a> Status<'a> {
     }
 
     pub fn of_node(state: &State, node: &Node) -> Self {
+        if crate::recovery::liveness::is_silent(state, node) {
+            return Self::new(
+                Failed,
+                "down",
+                "the cluster is paused after a recovery, and has not heard from it",
+            );
+        }
         if node.status == NodeStatus::Down {
             return Self::new(Failed, "down", "its agent has stopped sending heartbeats");
         }

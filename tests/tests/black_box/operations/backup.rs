@@ -160,6 +160,38 @@ fn a_backup_is_restored_at_a_new_address_under_nodes_that_are_ahead() {
 }
 
 #[test]
+fn a_paused_cluster_shows_only_what_it_has_heard_from_as_ready() {
+    let cluster = start(4, 1, 2);
+    apply(&cluster, &[DATABASE]);
+    let home = cluster.host_of(&cluster.until_ready("db", 1)[0]);
+    shell(&cluster, "h1", "gantry cluster backup plain").expect("the backup is taken");
+    cluster.process("server", "h1").kill();
+    cluster.process("agent", &home).kill();
+    let restore = blocks::<3>("backup.md")[1].replace("--key-file backup.key", "");
+    shell(&cluster, "h4", &restore.replace("cluster.backup", "plain")).expect("the backup is restored");
+    let _server = start_server(&cluster, "h4", &[]);
+    until_hold(&cluster, |hold| hold.contains(&home));
+
+    let status = cluster.json(&["cluster", "status"]).expect("the status");
+    assert_eq!([&status["nodes_ready"], &status["nodes_down"]], [1, 1], "{status}");
+    for (command, name, shown) in [
+        ("node ls", home.as_str(), "down"),
+        ("service ls", "db", "0/1"),
+        ("ps", "db.1", "unknown"),
+    ] {
+        let table = cluster.gantry(&Vec::from_iter(command.split(' '))).ok();
+        let row = table
+            .lines()
+            .find(|row| row.split_whitespace().any(|cell| cell.ends_with(name)));
+        assert!(row.is_some_and(|row| row.contains(shown)), "{table}");
+    }
+
+    cluster.start_agent(&home);
+    until_hold(&cluster, str::is_empty);
+    until_starts(&cluster, "db", 1);
+}
+
+#[test]
 fn a_survivor_becomes_a_cluster_of_one_and_fences_a_returning_majority() {
     let cluster = start(4, 3, 1);
     let [inspect] = blocks("lost-quorum.md");

@@ -56,9 +56,13 @@ function Item({ problem: { kind, namespace, name, status, sinceMs, hint } }: { p
       <Icon aria-hidden />
       <div className="grow problem">
         <div className="row wrap">
-          <Link href={kind === Kind.NODE ? paths.node(name) : paths.service(namespace, name)}>
-            <strong>{kind === Kind.NODE ? `Node ${name}` : `${namespace}/${name}`}</strong>
-          </Link>
+          {kind === Kind.UNSPECIFIED ? (
+            <strong>{name}</strong>
+          ) : (
+            <Link href={kind === Kind.NODE ? paths.node(name) : paths.service(namespace, name)}>
+              <strong>{kind === Kind.NODE ? `Node ${name}` : `${namespace}/${name}`}</strong>
+            </Link>
+          )}
           <StatusBadge status={status} />
           {sinceMs > 0 && (
             <span className="muted push">

@@ -125,6 +125,8 @@ impl DryRun {
         }
         let impact = |impact: gantry_scheduler::NodeRemovalImpact| {
             let service = self.state.service(impact.service);
+            let waits = || gantry_reconcile::drain_blocker(&self.state, service?, nodes);
+            let reason = impact.why.map(|why| why.to_string());
             NodeRemovalImpact {
                 namespace: service.map(|one| one.namespace.to_string()).unwrap_or_default(),
                 service: service.map_or_else(|| impact.service.to_string(), |one| one.name.to_string()),
@@ -134,7 +136,9 @@ impl DryRun {
                 moved_with_volumes: following
                     .get(&impact.service)
                     .map_or(0, |count| impact.unschedulable.min(*count)),
-                reason: impact.why.map(|why| why.to_string()).unwrap_or_default(),
+                reason: reason
+                    .or_else(|| Some(format!("a drain waits: {}", waits()?)))
+                    .unwrap_or_default(),
             }
         };
         let impacts = self.fleet.simulate_node_removal(&self.state, nodes, self.now);

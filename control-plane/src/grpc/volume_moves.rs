@@ -156,6 +156,7 @@ pub fn preview(state: &State, nodes: &[NodeId]) -> (Vec<api::PlannedVolumeMove>,
             seen.extend(group.keys.iter().cloned());
             let target = group.choose_target(state)?;
             moved.extend(group.keys.iter().cloned());
+            entry.reason = moves::users_blocker(state, record.node, &group.keys).unwrap_or_default();
             Ok(target)
         });
         match target {

@@ -108,7 +108,7 @@ fn request(args: &PlanArgs) -> PlanRequest {
 }
 
 /// Returns a warning for each service whose replicas would lose their volume data if these nodes were drained, and
-/// how much data the drain copies.
+/// how much data the drain copies and what it waits for.
 ///
 /// # Errors
 /// Fails if a node does not exist or the cluster does not respond.
@@ -124,7 +124,13 @@ pub(super) async fn drain_notes(
     let reply = client.plan(request).await?;
     let affected = reply.removal_impacts.iter().filter(|impact| impact.losing_volumes > 0);
     let copied = estimate(&reply.volume_moves).filter(|_| !keeps_volumes);
-    Ok(affected.map(volume_loss_text).chain(copied).collect())
+    let moved = reply
+        .volume_moves
+        .iter()
+        .filter(|one| !keeps_volumes && !one.target.is_empty());
+    let waiting = moved.filter(|one| !one.reason.is_empty());
+    let waiting = waiting.map(|one| format!("the move of {} will be {}", one.volumes.join(", "), one.reason));
+    Ok(affected.map(volume_loss_text).chain(copied).chain(waiting).collect())
 }
 
 /// Returns how much a drain copies and how long that takes; `None` if no volume moves.

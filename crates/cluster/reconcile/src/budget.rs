@@ -4,18 +4,28 @@
 //! first uses none of the budget; one that must stop the old replica first does.
 //!
 //! **Invariant:** a plan never takes a replica out of service in violation of the budget, unless the user requested it
-//! (scale-in, deletion) or it is unavoidable (the node is gone).
+//! (scale-in, deletion, an update that cannot start first) or it is unavoidable (the node is gone).
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use gantry_model::object::{NodeStatus, Replica, Service, Slot};
-use gantry_model::plural;
 use gantry_model::spec::UpdateOrder;
+use gantry_model::{NodeId, plural};
 use gantry_state::State;
 
 use crate::desired::wanted;
 use crate::plan::DesiredSlots;
 use crate::volumes;
+
+/// Why a replica would be taken out of service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disruption {
+    /// It is outdated.
+    Update,
+    /// It must leave its node, or its volumes are moved or restored.
+    Eviction,
+}
 
 /// The status of a service's disruption budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,20 +51,46 @@ impl Budget {
         let serving: BTreeSet<Slot> = own.map(|one| one.slot).collect();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let wanted = count(slots.len());
-        let exclusive = crate::is_exclusive(&service.spec) || volumes::has_single_writer(state, service);
         Some(Self {
             wanted,
-            // An exclusive replica cannot overlap its successor, so a budget of zero would block its replacement
-            // forever.
-            allowed: budget.of(wanted).max(u32::from(exclusive)),
+            allowed: budget.of(wanted),
             serving: count(serving.len()),
         })
+    }
+
+    /// Returns the budget that applies to an update. A budget of zero would block it forever if it [`stops_first`].
+    pub(crate) fn for_update(self, state: &State, service: &Service) -> Self {
+        let allowed = self.allowed.max(u32::from(stops_first(state, service)));
+        Self { allowed, ..self }
+    }
+
+    /// Describes the budget if it is exhausted.
+    pub(crate) fn exhausted(self) -> Option<String> {
+        (self.remaining() == 0).then(|| format!("its disruption budget {self}"))
     }
 
     /// Returns the number of further disruptions allowed.
     pub(crate) const fn remaining(self) -> u32 {
         self.serving.saturating_sub(self.wanted.saturating_sub(self.allowed))
     }
+}
+
+impl fmt::Display for Budget {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (allowed, wanted, serving) = (self.allowed, plural(self.wanted, "replica"), self.serving);
+        let verb = if serving == 1 { "is" } else { "are" };
+        write!(
+            formatter,
+            "allows {allowed} of {wanted} to be unavailable, and {serving} {verb} serving"
+        )
+    }
+}
+
+/// Whether an update must stop a replica before its successor starts. A Kubernetes workload without surge requests that.
+pub(crate) fn stops_first(state: &State, service: &Service) -> bool {
+    let spec = &service.spec;
+    let has_no_surge = spec.template.pod.is_some() && spec.update.limits.is_some_and(|limits| limits.surge(1) == 0);
+    has_no_surge || crate::is_exclusive(spec) || volumes::has_single_writer(state, service)
 }
 
 /// Forces start-first order if the budget is zero.
@@ -71,16 +107,13 @@ pub(crate) fn serves(state: &State, replica: &Replica) -> bool {
     replica.is_endpoint() && node.is_some_and(|node| node.status == NodeStatus::Ready)
 }
 
-/// Describes the budget if it is exhausted.
-pub(crate) fn exhausted(state: &State, service: &Service) -> Option<String> {
-    let budget = Budget::of(state, service).filter(|budget| budget.remaining() == 0)?;
-    let verb = if budget.serving == 1 { "is" } else { "are" };
-    Some(format!(
-        "its disruption budget allows {} of {} to be unavailable, and {} {verb} serving",
-        budget.allowed,
-        plural(budget.wanted, "replica"),
-        budget.serving
-    ))
+/// Describes the budget if a drain of the nodes would wait for it, because an exclusive replica on them cannot start elsewhere first.
+#[must_use]
+pub fn drain_blocker(state: &State, service: &Service, nodes: &[NodeId]) -> Option<String> {
+    let spec = &service.spec;
+    let is_drained = |one: &Replica| one.node.is_some_and(|node| nodes.contains(&node)) && serves(state, one);
+    let must_stop = crate::is_exclusive(spec) && !spec.is_pinned() && state.replicas_of(service.id).any(is_drained);
+    Budget::of(state, service).filter(|_| must_stop)?.exhausted()
 }
 
 /// Describes the disruption budget if it forbids stopping the replica now.
@@ -90,5 +123,5 @@ pub fn eviction_blocker(state: &State, replica: &Replica) -> Option<String> {
     if !serves(state, replica) || state.replicas_of(replica.service).any(is_other_serving) {
         return None;
     }
-    exhausted(state, state.service(replica.service)?)
+    Budget::of(state, state.service(replica.service)?)?.exhausted()
 }

@@ -15,7 +15,7 @@ use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{Request, eligible};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
-use crate::budget::{self, Budget};
+use crate::budget::{self, Budget, Disruption};
 use crate::by_slot::ReplicasBySlot;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::{copies, depends, exclusive, strategy, volumes};
@@ -43,8 +43,10 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) gates_all: bool,
     /// The modified service record, if any.
     changed: Option<Service>,
-    /// The status of the service's disruption budget, if it has one.
+    /// The status of the service's disruption budget for an update, if it has one.
     pub(crate) budget: Option<Budget>,
+    /// The same for all other disruptions.
+    eviction_budget: Option<Budget>,
     /// Disruptions that this plan has charged to the budget.
     disrupted: u32,
     /// By revision, the nodes that rejected replicas of the service, each with its latest rejected replica.
@@ -75,6 +77,7 @@ impl<'a> PlanBuilder<'a> {
         let dispute = running.find_map(|one| copies::hold(view.state, one));
         let wake_at = dispute.as_ref().map(|_| view.now.after(DISPUTE_POLL_INTERVAL));
         let gate = depends::gate(view.state, service).or(dispute).map(Arc::new);
+        let eviction_budget = Budget::of(view.state, service);
         Self {
             view,
             service,
@@ -82,7 +85,8 @@ impl<'a> PlanBuilder<'a> {
             gates_all: gate.is_some() && !depends::has_run(view.state, service.id),
             gate,
             changed: None,
-            budget: Budget::of(view.state, service),
+            budget: eviction_budget.map(|budget| budget.for_update(view.state, service)),
+            eviction_budget,
             disrupted: 0,
             rejected,
             retired: BTreeSet::new(),
@@ -177,7 +181,7 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Whether a replica may be taken out of service before its successor serves. If so, charges the budget.
-    pub(crate) fn may_disrupt(&mut self, replica: &Replica) -> bool {
+    pub(crate) fn may_disrupt(&mut self, replica: &Replica, disruption: Disruption) -> bool {
         let state = self.view.state;
         let is_other_serving =
             |one: &&&Replica| one.id != replica.id && budget::serves(state, one) && !self.is_retired(one);
@@ -185,7 +189,11 @@ impl<'a> PlanBuilder<'a> {
         if !budget::serves(state, replica) || self.is_retired(replica) || others.filter(is_other_serving).count() > 0 {
             return true;
         }
-        match self.budget_left() {
+        let budget = match disruption {
+            Disruption::Update => self.budget,
+            Disruption::Eviction => self.eviction_budget,
+        };
+        match budget.map(|budget| budget.remaining().saturating_sub(self.disrupted)) {
             None => true,
             Some(0) => false,
             Some(_) => {

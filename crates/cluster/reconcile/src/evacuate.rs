@@ -5,8 +5,9 @@ use gantry_model::phase::Desired;
 use gantry_model::{NodeId, ReplicaId, plural};
 use gantry_state::State;
 
+use crate::budget::Budget;
 use crate::names::{display_name, replica_name};
-use crate::{budget, global, moves, volumes};
+use crate::{global, moves, volumes};
 
 /// A replica that holds resources of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,7 +86,7 @@ fn waits_for(state: &State, replica: &Replica) -> (String, String) {
             String::new(),
         ),
         Some(next) if next.desired == Desired::Run => (successor(state, next), hint(next)),
-        Some(_) | None => match (budget::exhausted(state, service), replica.slot) {
+        Some(_) | None => match (Budget::of(state, service).and_then(Budget::exhausted), replica.slot) {
             (Some(budget), _) => (budget, hint(replica)),
             (None, Slot::Index(_)) => ("waiting for its successor".to_string(), hint(replica)),
             (None, Slot::Node(node)) if global::is_still_draining(state, node) => (

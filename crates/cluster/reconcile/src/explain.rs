@@ -103,11 +103,9 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             RolloutState::Completed | RolloutState::Superseded => {}
         }
     }
-    if is_changing(state, service)
-        && let Some(budget) = budget::exhausted(state, service)
-    {
-        diagnosis.reasons.push(budget);
-    }
+    diagnosis
+        .reasons
+        .extend(applied_budget(state, service).and_then(budget::Budget::exhausted));
     if let Some(stage) = strategy::awaiting_promotion(service) {
         diagnosis.reasons.push(stage);
         diagnosis.hint = format!(
@@ -246,13 +244,17 @@ fn volume_data_note(replica: &Replica) -> Option<&NodeRejection> {
         .find(|one| one.filter == FILTER_VOLUME_DATA)
 }
 
-/// Whether replicas are being replaced by a rollout or a node drain.
-fn is_changing(state: &State, service: &Service) -> bool {
+/// Returns the disruption budget while replicas are being replaced by a rollout or a node drain.
+fn applied_budget(state: &State, service: &Service) -> Option<budget::Budget> {
+    let budget = budget::Budget::of(state, service)?;
     let drains = |one: &Replica| {
         let node = one.node.and_then(|node| state.node(node));
         one.is_active() && node.is_some_and(|node| node.availability == Availability::Drain)
     };
-    service.rollout.as_deref().is_some_and(Rollout::is_running) || state.replicas_of(service.id).any(drains)
+    match service.rollout.as_deref().is_some_and(Rollout::is_running) {
+        true => Some(budget.for_update(state, service)),
+        false => state.replicas_of(service.id).any(drains).then_some(budget),
+    }
 }
 
 /// Describes the autoscaling bounds and the last scaling event.

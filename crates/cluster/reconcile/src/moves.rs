@@ -38,7 +38,13 @@ pub fn stop_blocker(state: &State, record: &VolumeMove) -> Option<String> {
     if record.transfer.is_failover() {
         return None;
     }
-    let users = users(state, record.transfer.source, &record.keys);
+    users_blocker(state, record.transfer.source, &record.keys)
+}
+
+/// Like [`stop_blocker`], for a move of these volumes that has not been started.
+#[must_use]
+pub fn users_blocker(state: &State, node: NodeId, keys: &BTreeSet<String>) -> Option<String> {
+    let users = users(state, node, keys);
     users.iter().find_map(|replica| {
         let service = state.service(replica.service)?;
         if service.spec.mode.is_job() {
@@ -47,8 +53,13 @@ pub fn stop_blocker(state: &State, record: &VolumeMove) -> Option<String> {
         let serving = users
             .iter()
             .filter(|one| one.service == service.id && budget::serves(state, one));
-        (serving.count() > Budget::of(state, service)?.remaining() as usize)
-            .then(|| format!("waiting for the disruption budget of {}", service.object()))
+        let budget = Budget::of(state, service)?;
+        (serving.count() > budget.remaining() as usize).then(|| {
+            format!(
+                "waiting for the disruption budget of {}, which {budget}",
+                service.object()
+            )
+        })
     })
 }
 

@@ -2,9 +2,10 @@
 
 use gantry_model::object::{Availability, NodeStatus, Replica, StopCause, StopReason};
 use gantry_model::spec::{Taint, TaintEffect};
-use gantry_model::volume_move::Origin;
+use gantry_model::volume_move::{Origin, VolumeMove};
 use gantry_scheduler::may_stay;
 
+use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::plan::View;
 use crate::volumes;
@@ -64,7 +65,7 @@ pub(crate) fn stop_for_moves(builder: &mut PlanBuilder<'_>) {
         let holding = builder.holding_move(replica);
         if let Some(record) = holding.filter(|one| replica.node == Some(one.transfer.source))
             && node_is_live(builder.view, replica)
-            && builder.may_disrupt(replica)
+            && builder.may_disrupt(replica, disruption_by(record))
         {
             let reason = match record.transfer.origin {
                 Origin::Source => format!("move of {}", record.transfer),
@@ -73,6 +74,14 @@ pub(crate) fn stop_for_moves(builder: &mut PlanBuilder<'_>) {
             let reason = StopReason::new(StopCause::VolumeMoved, reason);
             builder.retire(replica, reason, Disposition::Stop);
         }
+    }
+}
+
+/// A replica whose data is lost is outdated, so a budget of zero does not keep it running.
+fn disruption_by(record: &VolumeMove) -> Disruption {
+    match record.transfer.is_failover() {
+        true => Disruption::Update,
+        false => Disruption::Eviction,
     }
 }
 
@@ -93,7 +102,7 @@ pub(crate) fn evict_pinned_pods(builder: &mut PlanBuilder<'_>) {
         let is_tolerated = |taint: &Taint| spec.placement.tolerations.iter().any(|one| one.tolerates(taint));
         let evicts = |taint: &Taint| taint.effect == TaintEffect::NoExecute && !is_tolerated(taint);
         if let Some(taint) = node.taints().into_iter().find(evicts)
-            && builder.may_disrupt(replica)
+            && builder.may_disrupt(replica, Disruption::Eviction)
         {
             builder.retire(
                 replica,

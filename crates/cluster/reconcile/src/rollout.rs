@@ -368,7 +368,7 @@ fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &
         return;
     }
     let unfenced = next.iter().find_map(|slot| fence::unfenced(builder, *slot));
-    let why = unfenced.or_else(|| budget::exhausted(builder.view.state, builder.service));
+    let why = unfenced.or_else(|| builder.budget?.exhausted());
     rollout.message = why.unwrap_or_else(|| "its disruption budget allows no disruption".to_string());
     rollout.state = RolloutState::Paused;
     rollout.ended_at = Some(builder.view.now);

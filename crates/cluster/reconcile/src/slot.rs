@@ -6,6 +6,7 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::UpdateOrder;
 use gantry_scheduler::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE};
 
+use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
 use crate::placement_status::{PlacementStatus, node_is_live, node_placement_status, placement_status};
 use crate::plan::Goal;
@@ -27,6 +28,16 @@ struct Outgoing<'a> {
     replica: &'a Replica,
     reason: StopReason,
     stale: bool,
+}
+
+impl Outgoing<'_> {
+    const fn disruption(&self) -> Disruption {
+        if self.stale {
+            Disruption::Update
+        } else {
+            Disruption::Eviction
+        }
+    }
 }
 
 /// The active replicas of a slot, classified.
@@ -163,7 +174,7 @@ fn hand_over(builder: &mut PlanBuilder<'_>, survivor: &Replica, current: &[&Repl
         let free = taken_over || !(old_replica.replica.is_endpoint() || is_needed);
         let blocks = (blocks_successor && builder.would_free_node(old_replica.replica, survivor.revision))
             || (!side_by_side && old_replica.stale && needs_its_capacity(builder, old_replica.replica, survivor));
-        if free || (blocks && builder.may_disrupt(old_replica.replica)) {
+        if free || (blocks && builder.may_disrupt(old_replica.replica, old_replica.disruption())) {
             builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
         }
     }
@@ -250,7 +261,7 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
             // A replica of the goal revision that only has to move serves until its successor does.
             let goes_first =
                 old_replica.stale || !old_replica.replica.is_endpoint() || single_writer || builder.is_exclusive();
-            if goes_first && builder.may_disrupt(old_replica.replica) {
+            if goes_first && builder.may_disrupt(old_replica.replica, old_replica.disruption()) {
                 builder.retire(old_replica.replica, &old_replica.reason, Disposition::Stop);
             }
         }

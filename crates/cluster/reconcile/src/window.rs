@@ -188,7 +188,7 @@ fn release_capacity(builder: &mut PlanBuilder<'_>, states: &[SlotState], limits:
         let old = replicas.iter().find(|one| one.revision != to && one.is_endpoint());
         if let Some(old) = old.filter(|_| spare > 0 && replicas.iter().any(is_blocked))
             && builder.would_free_node(old, to)
-            && builder.may_disrupt(old)
+            && builder.may_disrupt(old, budget::Disruption::Update)
         {
             retire(builder, old);
             spare -= 1;

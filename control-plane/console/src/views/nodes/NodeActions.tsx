@@ -74,6 +74,7 @@ function VolumeMoves({ moves }: { moves: PlannedVolumeMove[] }) {
   return moves.map(({ volumes, sizeBytes, target, reason }) => (
     <p className="muted" key={volumes.join()}>
       {volumes.join(", ")} ({formatBytes(sizeBytes)}): {target ? `moves to ${target}` : `stays, ${reason}`}
+      {target && reason && `, after ${reason}`}
     </p>
   ));
 }

@@ -3,8 +3,8 @@
 use gantry_model::spec::Replacement;
 
 use super::Step;
+use crate::budget::stops_first;
 use crate::desired::wanted;
-use crate::volumes::has_single_writer;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let spec = &step.service.spec;
@@ -23,10 +23,8 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
         .filter(|_| !spec.mode.is_job() && !step.service.deleting && step.service.suspension.is_none())?;
     let slots = wanted(step.after, step.service).slots;
     let [before, after] = [step.before, step.after].map(|state| slots.difference(&step.serving(state)).count());
-    // An exclusive replica cannot overlap its successor, so one may always be unavailable.
-    let allowed = budget.of(u32::try_from(slots.len()).ok()?).max(u32::from(
-        crate::is_exclusive(spec) || has_single_writer(step.before, step.service),
-    ));
+    let least = u32::from(stops_first(step.before, step.service));
+    let allowed = budget.of(u32::try_from(slots.len()).ok()?).max(least);
     (after > before && after > allowed as usize).then(|| {
         format!(
             "{after} of {} slots of {} are unavailable, {allowed} allowed",

@@ -115,6 +115,27 @@ fn drain_of_exclusive_replicas_respects_budget() {
 }
 
 #[test]
+fn a_budget_of_zero_holds_up_the_drain_of_an_exclusive_replica_but_not_its_update() {
+    let (mut world, _) = World::with_nodes(2);
+    let mut spec = replicated(1);
+    spec.placement.max_unavailable = Some(Amount::Count(0));
+    spec.stateful = Some(Stateful {
+        start: StartOrder::Parallel,
+        exclusive: true,
+    });
+    let id = world.apply_spec("web", spec);
+    world.rounds(8);
+    let node = world.endpoints(id)[0].node.expect("it is placed");
+    world.edit_node(node, |node| node.availability = Availability::Drain);
+    assert_eq!(min_serving(&mut world, id, 20), 1);
+    let left = remaining(&world.state, node);
+    assert!(left[0].reason.contains("disruption budget allows 0"), "{left:?}");
+    update(&mut world, id);
+    world.rounds(30);
+    assert_eq!(Vec::from_iter(world.endpoints(id).iter().map(|one| one.revision)), [2]);
+}
+
+#[test]
 fn host_port_conflict_is_resolved_within_budget() {
     for (allowed, moves) in [(0, false), (1, true)] {
         let (mut world, nodes) = World::with_nodes(2);

@@ -23,9 +23,7 @@ pub(super) fn configure(state: &State, namespace: &str, spec: &mut ServiceSpec) 
     let allowed = own
         .map(|budget| replicas.saturating_sub(desired(budget, replicas)))
         .min();
-    // A native budget of 0 starts the successor first, which a workload without surge forbids.
-    let least = u32::from(spec.update.limits.is_some_and(|limits| limits.surge(1) == 0));
-    spec.placement.max_unavailable = allowed.map(|allowed| Amount::Count(allowed.max(least)));
+    spec.placement.max_unavailable = allowed.map(Amount::Count);
 }
 
 pub(super) fn status(state: &State, budget: &Value) -> Value {

@@ -121,8 +121,15 @@ fn carry_out(write: &mut Write<'_>, resource: &ResourceType, former: &Value) -> 
 
 /// Sets the autoscaling and the disruption budget in the spec of a workload.
 pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&str, &str), spec: &mut ServiceSpec) {
-    if SCALED_KINDS.contains(&kind) && matches!(spec.mode, Mode::Replicated { .. }) {
+    if !matches!(spec.mode, Mode::Replicated { .. }) {
+        return;
+    }
+    let is_scaled = SCALED_KINDS.contains(&kind);
+    if is_scaled {
         autoscaler::configure(write, namespace, (kind, name), spec);
+    }
+    // A drain stops a submitted pod in order to move its claims.
+    if is_scaled || spec.has_local_data() {
         budget::configure(write.state(), namespace, spec);
     }
 }

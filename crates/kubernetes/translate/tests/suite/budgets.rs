@@ -102,3 +102,29 @@ fn a_budget_that_is_deleted_with_its_owner_no_longer_limits_native_drains() {
     cluster.delete("ConfigMap/owner");
     assert_eq!((cluster.find(BUDGET), is_limited(&cluster)), (None, false));
 }
+
+#[test]
+fn a_budget_of_zero_holds_up_the_move_of_a_claim_but_no_update() {
+    let mount = "{containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}],
+        volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]}";
+    let template = format!("spec: {{template: {{spec: {mount}}}}}");
+    let pod = format!("spec: {mount}");
+    for (workload, yaml) in [("StatefulSet/web", &template), (WEB, &template), ("Pod/web", &pod)] {
+        let mut cluster = Cluster::new();
+        cluster.apply("PersistentVolumeClaim/data", "{}");
+        cluster.apply(workload, yaml);
+        cluster.apply(BUDGET, "spec: {minAvailable: 1}");
+        let blocker = |cluster: &Cluster| {
+            let record = cluster.state().volumes("").next().expect("the claim is bound");
+            gantry_reconcile::moves::users_blocker(cluster.state(), record.node, &[record.key.clone()].into())
+        };
+        let why = blocker(&cluster).unwrap_or_default();
+        assert!(why.contains("allows 0 of 1 replica"), "{workload}: {why}");
+        if workload != "Pod/web" {
+            cluster.set_image(workload, "v2");
+            assert_eq!(cluster.pods(), "1 v2 Ready", "{workload}");
+        }
+        cluster.apply(BUDGET, "spec: {minAvailable: 0}");
+        assert_eq!(blocker(&cluster), None, "{workload}");
+    }
+}

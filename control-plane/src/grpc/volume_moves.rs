@@ -190,7 +190,11 @@ pub(super) fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> 
     let within = state
         .volumes("")
         .filter(|record| find::is_within(&record.user.namespace, namespace));
-    let found: Vec<&VolumeRecord> = within.filter(is_named).collect();
+    let mut found: Vec<&VolumeRecord> = within.filter(is_named).collect();
+    // The volume of a deleted claim shares its name with that of the claim's successor.
+    if found.iter().any(|record| !record.is_released()) {
+        found.retain(|record| !record.is_released());
+    }
     let object = match namespace {
         "" => format!("volume {name}"),
         _ => format!("volume {namespace}/{name}"),

@@ -24,7 +24,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Takes the next steps of the deletions in progress whenever resources or services change, until the term ends.
 pub async fn complete_deletions(context: Arc<Context>, term: Arc<TermHandle>) {
     let resources = Kind::ALL.into_iter().map(Topic::Resources);
-    let topics: Vec<Topic> = resources.chain([Topic::Table(Table::Service)]).collect();
+    // A status changes when a replica exits, which may free a claim.
+    let tables = [Table::Service, Table::Status].map(Topic::Table);
+    let topics: Vec<Topic> = resources.chain(tables).collect();
     let mut changed = context.raft.resource_history().subscribe(&topics);
     let work = async {
         loop {

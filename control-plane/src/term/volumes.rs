@@ -8,7 +8,7 @@ use futures::StreamExt;
 use gantry_leader::admission::Decision;
 use gantry_leader::admission::volume_deletion::{self, Step};
 use gantry_leader::retention::{self, Expendable};
-use gantry_model::object::VolumeRecord;
+use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::{ApiError, NodeId, Timestamp};
 use gantry_state::{EVENT_WARNING, NewEvent, State, Transaction};
 
@@ -24,6 +24,9 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Additional wait after a node has failed to remove a volume.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Number of poll intervals for which a node's report of a removal is awaited.
+const REPORT_POLLS_MAX: usize = 50;
 
 /// Carries out deletions until the term ends.
 pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
@@ -128,8 +131,22 @@ async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiErro
             for volume in volumes {
                 node_volumes::delete(context, &node, volume.name).await?;
             }
+            if record.is_released() {
+                await_report(context, record).await;
+            }
             commit(context, record, volume_deletion::finish).await
         }
+    }
+}
+
+/// Waits until the node no longer reports the volume. Until then, a new claim of the same name would be bound to that node.
+async fn await_report(context: &Context, record: &VolumeRecord) {
+    for _ in 0..REPORT_POLLS_MAX {
+        let is_reported = |node: &Node| node.facts.volumes.contains_key(&record.name);
+        if !context.raft.state().node(record.node).is_some_and(is_reported) {
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -14,6 +14,8 @@ use gantry_model::{NodeId, ServiceId, Timestamp};
 use gantry_scheduler::Backlog;
 use gantry_state::{Change, Key, Object, State};
 
+use crate::admission::volume_deletion;
+
 /// The services to reconcile, now or later.
 #[derive(Debug, Default)]
 pub struct Work {
@@ -150,14 +152,23 @@ impl Work {
     /// Pods wait for their PersistentVolumeClaims.
     fn note_claim(&mut self, state: &State, change: &Change) {
         if let gantry_state::Key::Resource(key) = &change.key
-            && let Some(volume) = gantry_reconcile::pod_claims::volume_of_resource(key)
+            && let Some(volume) = gantry_model::claim_volumes::volume_of_resource(key)
         {
-            self.dirty.extend(state.volume_users(&volume).map(|one| one.id));
+            self.note_users(state, &volume);
         }
+    }
+
+    /// Queues the services that mount a volume, also as that of one slot.
+    fn note_users(&mut self, state: &State, volume: &str) {
+        self.dirty
+            .extend(volume_deletion::users(state, volume).iter().map(|one| one.id));
     }
 
     /// Data that moves or is released affects the replicas that wait for it and those that must follow it.
     fn note_volume(&mut self, state: &State, volume: &VolumeRecord, change: &Change) {
+        if volume.is_released() {
+            self.note_users(state, &volume.name);
+        }
         if change.before.is_some() && state.volume_node(&volume.key) != Some(volume.node) {
             self.dirty.extend(std::mem::take(&mut self.unschedulable));
             self.dirty.extend(state.replicas_on(volume.node).map(|one| one.service));

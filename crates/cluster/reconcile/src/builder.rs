@@ -18,10 +18,13 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 use crate::budget::{self, Budget, Disruption};
 use crate::by_slot::ReplicasBySlot;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
-use crate::{copies, depends, exclusive, strategy, volumes};
+use crate::{copies, depends, exclusive, pod_claims, strategy, volumes};
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
 const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
+
+/// Interval at which a pod that waits for a claim is checked again. Not every change of a node queues its service.
+const CLAIM_RECHECK_INTERVAL: DurationMs = DurationMs::secs(5);
 
 /// Whether a retired replica's record is retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,6 +142,16 @@ impl<'a> PlanBuilder<'a> {
             .filter(|_| self.gates_all || revision == self.service.revision)
     }
 
+    /// Like [`Self::gate_of`], including what blocks only this slot.
+    pub(crate) fn gate_of_slot(&mut self, slot: Slot, revision: u32) -> Option<Arc<Explanation>> {
+        if let Some(gate) = self.gate_of(revision) {
+            return Some(gate);
+        }
+        let gate = pod_claims::slot_gate(self.view.state, (self.service, self.spec_of(revision)), slot)?;
+        self.requeue_at(self.view.now.after(CLAIM_RECHECK_INTERVAL));
+        Some(Arc::new(gate))
+    }
+
     /// Creates a replica of `revision` in `slot`, to be placed immediately unless dependencies block it.
     pub(crate) fn create(&mut self, slot: Slot, revision: u32) {
         if self.slot(slot).iter().any(|one| !one.observed.phase.is_terminal()) {
@@ -161,7 +174,7 @@ impl<'a> PlanBuilder<'a> {
                 at: self.view.now,
                 ..Observed::default()
             },
-            explanation: self.gate_of(revision),
+            explanation: self.gate_of_slot(slot, revision),
             created_at,
             assigned_at: Default::default(),
             desired_since: Default::default(),
@@ -347,6 +360,10 @@ impl<'a> PlanBuilder<'a> {
                 });
             }
             return;
+        }
+        let spec = self.spec_of(replica.revision);
+        for condition in pod_claims::preconditions(self.view.state, (self.service, spec), replica.slot) {
+            self.require(condition);
         }
         let request = self.request(replica);
         self.plan.place.push(request);

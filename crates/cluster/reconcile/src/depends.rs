@@ -100,8 +100,8 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     if service.spec.image_pull.pending {
         return pull_gate(service);
     }
-    if let Some(claim) = crate::pod_claims::missing(state, service) {
-        return Some(claim_gate(&claim));
+    if let Some(gate) = crate::pod_claims::service_gate(state, service) {
+        return Some(gate);
     }
     if predecessor::has_identity(service)
         && !has_run(state, service.id)
@@ -156,21 +156,6 @@ fn explain_unmet(check: &Check<'_>) -> Option<Explanation> {
             count: 0,
         }],
     })
-}
-
-/// Explains that pods wait for a claim, in the words of the Kubernetes scheduler.
-fn claim_gate(claim: &str) -> Explanation {
-    let summary = format!("persistentvolumeclaim {claim:?} not found");
-    Explanation {
-        hint: "create the claim; the pods then start".to_string(),
-        rejections: vec![NodeRejection {
-            filter: Blocker::Pending.filter().to_string(),
-            reason: summary.clone(),
-            nodes: Vec::new(),
-            count: 0,
-        }],
-        summary,
-    }
 }
 
 /// Explains that a revision waits for its images.

@@ -7,7 +7,7 @@
 //!
 //! 1. Types: `plan`, `blocker`, `by_slot`.
 //! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `pod_claims`,
-//!    `depends`.
+//!    `depends`, `released`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
 //!    `stage`, `slot`. For a service: `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
@@ -56,10 +56,11 @@ mod names;
 mod overlap;
 mod placement_status;
 mod plan;
-pub mod pod_claims;
+mod pod_claims;
 mod predecessor;
 mod progress;
 mod reap;
+mod released;
 mod relocate;
 mod replicated;
 mod resource_quotas;

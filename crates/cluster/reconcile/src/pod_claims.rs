@@ -1,93 +1,108 @@
-//! Maps the PersistentVolumeClaims of Kubernetes to node-local volumes, and holds back the pods whose claims do not exist.
+//! Holds back the pods whose PersistentVolumeClaims cannot be used, and keeps a new claim away from the data of an earlier one.
 //!
-//! **Invariant:** the name of a claim alone decides its volume. Such a name has no `_` and no capitals, so no two claims share a volume.
+//! **Invariant:** a pod is placed only while its claims exist and are not being deleted, and never on a node that has a released volume
+//! of the same name.
 
-use gantry_model::object::Service;
-use gantry_model::resource::{GenericType, Kind, ResourceKey};
-use gantry_model::spec::VOLUME_SLOT;
-use gantry_state::State;
+use gantry_model::claim_volumes::{claim_of, resource_of};
+use gantry_model::explain::{Explanation, NodeRejection};
+use gantry_model::object::{Node, Service, Slot, VolumeRecord};
+use gantry_model::spec::ServiceSpec;
+use gantry_state::{Key, Precondition, State, VolumeClaim};
 
-const PLURAL: &str = "persistentvolumeclaims";
+use crate::blocker::Blocker;
+use crate::{released, volumes};
 
-/// Returns the volume of a claim. That of `BASE-ORDINAL` is the one that a slot gets from [`slot_volumes`].
-#[must_use]
-pub fn volume_of(namespace: &str, claim: &str) -> String {
-    match numbered(claim, '-').and_then(|(base, ordinal)| Some((base, ordinal.checked_add(1)?))) {
-        Some((base, slot)) => format!("{namespace}_STS.{base}.{slot}"),
-        None => format!("{namespace}_PVC.{claim}"),
-    }
-}
-
-/// Returns the template of the volumes of the claims `BASE-0`, `BASE-1` and so on.
-#[must_use]
-pub fn slot_volumes(namespace: &str, base: &str) -> String {
-    format!("{namespace}_STS.{base}.{VOLUME_SLOT}")
-}
-
-/// The inverse of [`volume_of`]: returns the namespace and the claim; `None` for any other volume, and for a template.
-#[must_use]
-pub fn claim_of(volume: &str) -> Option<(&str, String)> {
-    let (namespace, key) = volume.rsplit_once('_')?;
-    let claim = match key.split_once('.')? {
-        ("PVC", claim) => claim.to_string(),
-        ("STS", rest) => {
-            numbered(rest, '.').and_then(|(base, slot)| Some(format!("{base}-{}", slot.checked_sub(1)?)))?
-        }
-        _ => return None,
-    };
-    (volume_of(namespace, &claim) == volume).then_some((namespace, claim))
-}
-
-/// Returns the volume of a resource if that is a claim.
-#[must_use]
-pub fn volume_of_resource(key: &ResourceKey) -> Option<String> {
-    let generic = key.generic_type.as_ref()?;
-    (generic.group.is_empty() && generic.kind.as_str() == PLURAL).then(|| volume_of(&key.namespace, &key.name))
-}
-
-/// Returns a claim that the pods of a service name and that does not exist.
-pub(crate) fn missing(state: &State, service: &Service) -> Option<String> {
+/// Explains that a claim that all pods of a service name does not exist.
+pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanation> {
     service.spec.template.pod.as_ref()?;
-    service.spec.local_volumes(&service.namespace).find_map(|volume| {
-        let (namespace, claim) = claim_of(&volume)?;
-        let generic = GenericType {
-            group: "".into(),
-            kind: PLURAL.into(),
-        };
-        let key = ResourceKey::new(Kind::Generic, namespace, &claim).with_type(Some(generic));
-        state.resource(&key).is_none().then_some(claim)
+    let mut claims = service.spec.local_volumes(&service.namespace);
+    claims.find_map(|volume| {
+        let key = resource_of(&volume)?;
+        state.resource(&key).is_none().then(|| not_found(&key.name))
     })
 }
 
-/// Splits off a number without leading zeros.
-fn numbered(text: &str, separator: char) -> Option<(&str, u32)> {
-    let (base, digits) = text.rsplit_once(separator)?;
-    let number: u32 = digits.parse().ok()?;
-    (number.to_string() == digits).then_some((base, number))
+/// Explains why the claims of a slot allow no new pod.
+pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot) -> Option<Explanation> {
+    volumes_of(state, pod, slot).iter().find_map(|volume| {
+        let key = resource_of(&volume.name)?;
+        let name: &str = &key.name;
+        match state.resource(&key) {
+            None => Some(not_found(name)),
+            Some(claim) if claim.metadata.deleted_at.is_some() => Some(waiting(
+                format!("persistentvolumeclaim {name:?} is being deleted"),
+                "it is deleted when all pods that mount it have exited".to_string(),
+            )),
+            Some(_) => earlier_volume_gate(state, pod, slot, volume),
+        }
+    })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Returns the conditions under which no claim of the slot is deleted between the decision to place a pod and its commit.
+pub(crate) fn preconditions(state: &State, pod: (&Service, &ServiceSpec), slot: Slot) -> Vec<Precondition> {
+    let unchanged = |volume: &VolumeClaim| {
+        let key = Key::Resource(resource_of(&volume.name)?);
+        let modified = state.get(&key)?.modified;
+        Some(Precondition::Unchanged { key, modified })
+    };
+    volumes_of(state, pod, slot).iter().filter_map(unchanged).collect()
+}
 
-    #[test]
-    fn each_claim_has_its_own_volume_and_no_other_volume_has_a_claim() {
-        for claim in ["data", "data-0", "data.1", "data-00", "data-db-12", "data-4294967295"] {
-            assert_eq!(
-                claim_of(&volume_of("shop_eu", claim)),
-                Some(("shop_eu", claim.to_string()))
-            );
+fn volumes_of(state: &State, (service, spec): (&Service, &ServiceSpec), slot: Slot) -> Vec<VolumeClaim> {
+    match spec.template.pod.is_some() && spec.has_local_data() {
+        true => state.volume_claims(service, spec, slot),
+        false => Vec::new(),
+    }
+}
+
+/// A pod waits for a removal that is under way, so that it can return to its node. Otherwise it waits only if no other node is left.
+fn earlier_volume_gate(
+    state: &State,
+    pod: (&Service, &ServiceSpec),
+    slot: Slot,
+    volume: &VolumeClaim,
+) -> Option<Explanation> {
+    let has_other_node = || {
+        let nodes = volumes::demand(state, pod, slot, None).1.nodes.unwrap_or_default();
+        nodes.iter().any(|id| state.node(*id).is_some_and(Node::is_schedulable))
+    };
+    let blocks = |record: &VolumeRecord| match slot {
+        Slot::Node(node) => record.node == node,
+        Slot::Index(_) => {
+            let is_removal_due = record.deleted_at.is_some() && state.is_ready(record.node);
+            released::is_new(state, volume) && (is_removal_due || !has_other_node())
         }
-        let template = slot_volumes("shop", "data-db");
-        assert_eq!(template.replace(VOLUME_SLOT, "1"), volume_of("shop", "data-db-0"));
-        for other in [
-            "shop_data",
-            "shop_data.1",
-            "shop_PVC.data-0",
-            "shop_STS.data.0",
-            &template,
-        ] {
-            assert_eq!(claim_of(other), None, "{other}");
-        }
+    };
+    let record = released::records(state, &volume.name).into_iter().find(blocks)?;
+    let (node, (_, claim)) = (&state.node(record.node)?.name, claim_of(&volume.name)?);
+    Some(match record.deleted_at {
+        Some(_) => waiting(
+            format!("waiting for node {node} to remove the volume of an earlier claim {claim:?}"),
+            String::new(),
+        ),
+        None => waiting(
+            format!("node {node} has the retained volume of an earlier claim {claim:?}, and no other node is suitable"),
+            "`kubectl get pv` shows it as Released: name it in spec.volumeName of the claim to use its data, or add a node"
+                .to_string(),
+        ),
+    })
+}
+
+/// Uses the words of the Kubernetes scheduler.
+fn not_found(claim: &str) -> Explanation {
+    let hint = "create the claim; the pods then start".to_string();
+    waiting(format!("persistentvolumeclaim {claim:?} not found"), hint)
+}
+
+fn waiting(summary: String, hint: String) -> Explanation {
+    Explanation {
+        hint,
+        rejections: vec![NodeRejection {
+            filter: Blocker::Pending.filter().to_string(),
+            reason: summary.clone(),
+            nodes: Vec::new(),
+            count: 0,
+        }],
+        summary,
     }
 }

@@ -80,7 +80,7 @@ fn place_pending(builder: &mut PlanBuilder<'_>) {
         {
             continue;
         }
-        let explanation = builder.gate_of(replica.revision);
+        let explanation = builder.gate_of_slot(replica.slot, replica.revision);
         if explanation.is_none() {
             builder.place(replica);
         } else if replica.explanation != explanation {

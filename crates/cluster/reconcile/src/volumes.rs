@@ -13,7 +13,7 @@ use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ServiceId};
 use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
-use crate::{copies, joins};
+use crate::{copies, joins, released};
 
 /// The opt-out that messages recommend.
 const OPT_OUT: &str = "set x-gantry.placement.volumes to prefer";
@@ -85,8 +85,13 @@ impl<'a> Group<'a> {
     /// one created with `gantry volume create`.
     fn locate(&self, claim: &VolumeClaim) -> Option<NodeId> {
         self.state.volume_node(&claim.key).or_else(|| {
+            let occupied = released::occupied_nodes(self.state, &claim.name);
             let rank = |node: &Node| {
-                let last_used = node.facts.volumes.get(&claim.name)?;
+                let last_used = node
+                    .facts
+                    .volumes
+                    .get(&claim.name)
+                    .filter(|_| !occupied.contains(&node.id))?;
                 let is_allowed = self.specs().all(|spec| meets_constraints(node, spec).is_ok());
                 Some((is_allowed, *last_used, node.id))
             };
@@ -284,6 +289,7 @@ pub(crate) fn demand(
     }
     let group = Group::of(state, service, spec);
     let (own, claims) = (slot_claims(state, service, spec, slot), group.claims(slot));
+    let predecessor = predecessor.filter(|_| !own.iter().any(|claim| released::is_new(state, claim)));
     let inherited = predecessor.map(|one| state.claims_of(one)).unwrap_or_default();
     let locate = |claim: &VolumeClaim| {
         // No record was written while the rule was `ignore`.
@@ -310,7 +316,7 @@ pub(crate) fn demand(
     };
     let preferred = fixed.or(located.first()).map(|(_, node)| *node);
     let demand = VolumeDemand {
-        nodes,
+        nodes: released::without_occupied(state, &claims, nodes),
         keys: claims.iter().map(|claim| claim.key.clone()).collect(),
         reserved: group.reserved(),
         is_successor: fixed.is_some_and(|(_, node)| predecessor.is_some_and(|one| one.node == Some(*node))),

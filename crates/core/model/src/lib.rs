@@ -12,6 +12,7 @@ pub mod audit;
 mod boxed_or_default;
 pub mod build;
 mod bytes64;
+pub mod claim_volumes;
 pub mod cluster_network;
 pub mod container;
 mod engine_event;

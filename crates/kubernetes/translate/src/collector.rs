@@ -1,5 +1,5 @@
 //! Completes the deletions that wait for other objects: of namespaces, of CustomResourceDefinitions, of claims, and in the foreground.
-//! It also creates the claims of StatefulSets, which can be scaled without a write through this API.
+//! It also creates and deletes the claims of StatefulSets, which can be scaled without a write through this API.
 //!
 //! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes, unless they have native settings.
 
@@ -71,7 +71,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
     for key in ownerless_settings(state) {
         batch.add(|write| delete(write, key));
     }
-    storage::create_claims(state, &mut batch);
+    storage::manage_claims(state, &mut batch);
     batch.write.finish().0
 }
 
@@ -144,7 +144,8 @@ fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Option
     let mut released = write.state().resource(&deleted.key())?.clone();
     released.metadata.finalizers.retain(|one| one != finalizer);
     let admitted = resources::update(write.state(), write.env, &released, 0).ok()?;
-    write.add(admitted.transaction).ok()
+    write.add(admitted.transaction).ok()?;
+    storage::release_volumes(write, deleted).ok()
 }
 
 /// Starts the deletion of an object; `None` if it has started already or is not possible now.

@@ -149,6 +149,7 @@ impl Handler for Namespaces {
         let services = DeleteScope::Named(services.map(|service| service.name.clone()).collect());
         let decision = admission::delete(write.state(), write.env, &namespace, &services);
         write.add_decision(decision.map_err(|error| status_of(resource, name, &error))?)?;
+        crate::storage::warn_of_namespace(write, name);
         document::add_finalizer(write, &key(name), FINALIZER)?;
         document::delete(write, resource, old, &DeleteOptions::default())
     }

@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 
 use gantry_model::ApiError;
+use gantry_model::claim_volumes::claim_of;
 use gantry_model::explain::Explanation;
 use gantry_model::object::{Replica, Service, StopCause};
 use gantry_model::phase::Phase;
-use gantry_reconcile::pod_claims::claim_of;
 
 /// Native phrases and their replacements.
 const TERMS: [(&str, &str); 14] = [

@@ -68,23 +68,29 @@ spec:
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 "#;
 
-const BACKUP: &str = r#"
-apiVersion: v1
-kind: Pod
-metadata: {name: backup}
-spec:
-  terminationGracePeriodSeconds: 1
-  containers:
-    - {name: main, image: "busybox:1", command: [sleep, "600"], volumeMounts: [{name: data, mountPath: /data}]}
-  volumes: [{name: data, persistentVolumeClaim: {claimName: data-db-1}}]
-"#;
-
-const CLAIM: &str = "
+/// A hook that fails unless its claim is empty.
+const HOOK: &str = r#"
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata: {name: data-db-1}
+metadata:
+  name: scratch
+  annotations: {helm.sh/hook: "pre-install,pre-upgrade", helm.sh/hook-weight: "-1"}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
-";
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: export
+  annotations: {helm.sh/hook: "pre-install,pre-upgrade"}
+spec:
+  backoffLimit: 0
+  template:
+    spec:
+      restartPolicy: Never
+      containers:
+        - {name: main, image: "busybox:1", command: [mkdir, /scratch/out], volumeMounts: [{name: scratch, mountPath: /scratch}]}
+      volumes: [{name: scratch, persistentVolumeClaim: {claimName: scratch}}]
+"#;
 
 fn kubectl(cluster: &Kubernetes, line: &str) -> String {
     cluster.kubectl(&Vec::from_iter(line.split(' '))).ok()
@@ -110,19 +116,69 @@ fn pod_gets_its_configuration_and_a_volume_follows_its_config_map() {
     assert_eq!(shell(&cluster, "reader", script), "twoone");
 }
 
+/// Returns the node of a pod once it is ready.
+fn node_of(cluster: &Kubernetes, pod: &str) -> String {
+    kubectl(cluster, &format!("wait --for=condition=Ready pod/{pod}"));
+    kubectl(cluster, &format!("get pod/{pod} -o jsonpath={{.spec.nodeName}}"))
+}
+
+/// Deletes the claim and the pod of `db-1`, and checks that it returns without its data.
+fn rebuild_member(cluster: &Kubernetes) {
+    shell(cluster, "db-1", "touch /data/old");
+    let warning = cluster.kubectl(&["delete", "pvc", "data-db-1", "--wait=false"]).err;
+    assert!(warning.contains("gantry volume undelete"), "{warning}");
+    assert_eq!(shell(cluster, "db-1", "ls /data"), "log\nold\n");
+    kubectl(cluster, "delete pod db-1");
+    cluster.until_get("the pod is replaced", &["pod/db-1"], |pod| {
+        pod["metadata"]["deletionTimestamp"].is_null()
+    });
+    assert_eq!(shell(cluster, "db-1", "ls /data"), "log\n");
+}
+
 #[test]
-fn data_outlives_its_claim_until_the_volume_is_deleted() {
+fn a_claim_keeps_its_data_until_it_is_deleted_and_a_new_one_is_empty() {
     let Some(cluster) = Kubernetes::start(2) else { return };
     let _ = cluster.apply(STATEFUL).ok();
     cluster.until_rolled_out("statefulset/db");
-    let claim = cluster.until_get("the claim is bound", &["pvc/data-db-1"], |claim| {
-        claim["status"]["phase"] == "Bound"
-    });
-    let volume = format!("pv/{}", claim["spec"]["volumeName"].as_str().expect("a name"));
+    rebuild_member(&cluster);
+    let node = node_of(&cluster, "db-1");
+    kubectl(&cluster, &format!("cordon {node}"));
+    rebuild_member(&cluster);
+    assert_ne!(node_of(&cluster, "db-1"), node);
+    kubectl(&cluster, &format!("uncordon {node}"));
 
+    kubectl(&cluster, "delete statefulset db --cascade=foreground");
+    for node in cluster.agents() {
+        let _ = cluster.gantry(&["volume", "prune", "-a", "-f", "--node", &node]).ok();
+    }
+    let _ = cluster.apply(STATEFUL).ok();
+    cluster.until_rolled_out("statefulset/db");
+    assert_eq!(shell(&cluster, "db-1", "cat /data/log"), "db-1\ndb-1\n");
+    let events = cluster.gantry(&["events"]).ok();
+    assert!(
+        !events.contains("lost its data") && !events.contains("without the previous"),
+        "{events}"
+    );
+
+    let in_shop = STATEFUL.replace("{name: db}", "{name: db, namespace: shop}");
+    for _ in 0..2 {
+        kubectl(&cluster, "create namespace shop");
+        let _ = cluster.apply(&in_shop).ok();
+        kubectl(&cluster, "rollout status -n shop statefulset/db");
+        assert_eq!(kubectl(&cluster, "exec -n shop db-0 -- cat /data/log"), "db-0\n");
+        let warning = cluster.kubectl(&["delete", "namespace", "shop"]).err;
+        assert!(warning.contains("the data of 2 claims is deleted"), "{warning}");
+    }
+}
+
+#[test]
+fn a_budget_holds_up_the_eviction_and_the_drain_of_a_pod_with_a_claim() {
+    let Some(cluster) = Kubernetes::start(2) else { return };
+    let _ = cluster.apply(&STATEFUL.replace("replicas: 2", "replicas: 1")).ok();
+    cluster.until_rolled_out("statefulset/db");
     kubectl(
         &cluster,
-        "create poddisruptionbudget db --selector app=db --min-available 2",
+        "create poddisruptionbudget db --selector app=db --min-available 1",
     );
     let eviction = r#"{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "db-0"}}"#;
     let request = [
@@ -135,25 +191,44 @@ fn data_outlives_its_claim_until_the_volume_is_deleted() {
     let refusal = cluster.run("kubectl", &request, eviction).fails_with(1);
     assert!(refusal.contains("disruption budget"), "{refusal}");
 
-    kubectl(&cluster, "delete pvc -l app=db --wait=false");
-    assert_eq!(shell(&cluster, "db-1", "cat /data/log").trim(), "db-1");
-    kubectl(&cluster, "get pvc data-db-1");
-    kubectl(&cluster, "delete statefulset db");
-    cluster.until_get("the volume is released", &[&volume], |volume| {
-        volume["status"]["phase"] == "Released"
-    });
+    let (node, budget) = (node_of(&cluster, "db-0"), "disruption budget of service default/db");
+    let plan = cluster.gantry(&["plan", "--without", &node]).ok();
+    assert!(plan.contains(budget), "{plan}");
+    let drain = cluster
+        .gantry(&["node", "drain", &node, "--timeout", "8s"])
+        .fails_with(1);
+    assert!(drain.contains(&format!("copying: waiting for the {budget}")), "{drain}");
+    assert_eq!(shell(&cluster, "db-0", "cat /data/log"), "db-0\n");
 
-    let _ = cluster.apply(BACKUP).ok();
-    cluster.until_get("the pod names its missing claim", &["pod/backup"], |pod| {
-        pod["status"]["conditions"][0]["message"]
-            .as_str()
-            .is_some_and(|why| why.contains(r#""data-db-1" not found"#))
-    });
-    let _ = cluster.apply(CLAIM).ok();
-    assert_eq!(shell(&cluster, "backup", "cat /data/log").trim(), "db-1");
+    kubectl(&cluster, "delete poddisruptionbudget db");
+    let _ = cluster.gantry(&["node", "drain", &node, "--wait"]).ok();
+    assert_ne!(node_of(&cluster, "db-0"), node);
+    assert_eq!(shell(&cluster, "db-0", "cat /data/log"), "db-0\ndb-0\n");
+}
 
-    kubectl(&cluster, "delete pod/backup pvc/data-db-1");
-    kubectl(&cluster, &format!("delete {volume}"));
-    let _ = cluster.apply(&format!("{CLAIM}---{BACKUP}")).ok();
-    assert_eq!(shell(&cluster, "backup", "ls /data"), "");
+#[test]
+fn a_hook_gets_an_empty_claim_each_time_also_if_the_last_volume_is_retained() {
+    let Some(cluster) = Kubernetes::start(2) else { return };
+    let chart = cluster.dir().join("chart");
+    std::fs::create_dir_all(chart.join("templates")).expect("the directory is created");
+    let description = "{apiVersion: v2, name: hook, version: 0.1.0}";
+    for (name, text) in [("Chart.yaml", description), ("templates/hook.yaml", HOOK)] {
+        std::fs::write(chart.join(name), text).expect("the file is written");
+    }
+    let upgrade = || {
+        cluster
+            .helm(&["upgrade", "--install", "hook", &chart.to_string_lossy()])
+            .ok()
+    };
+    for _ in 0..3 {
+        upgrade();
+    }
+    let volume = kubectl(&cluster, "get pvc scratch -o jsonpath={.spec.volumeName}");
+    let retain = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+    kubectl(&cluster, &format!("patch pv {volume} -p {retain}"));
+    upgrade();
+    let phase = kubectl(&cluster, &format!("get pv {volume} -o jsonpath={{.status.phase}}"));
+    assert_eq!(phase, "Released");
+    kubectl(&cluster, &format!("delete pv {volume}"));
+    assert_eq!(kubectl(&cluster, "get pv -o name").lines().count(), 1);
 }

@@ -1,6 +1,7 @@
 //! Deletion of volumes. A deletion is a time on a [`VolumeRecord`], which remains until its node has removed the data.
 //!
-//! **Invariant:** data is removed only while no remaining service mounts it. A service that starts to mount it cancels the deletion.
+//! **Invariant:** data is removed only while no remaining service mounts it. A service that starts to mount it cancels the deletion,
+//! unless it is the volume of a deleted Kubernetes claim, on which no replica starts.
 //! Out of scope: calling the nodes (`control-plane`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -204,6 +205,7 @@ pub(super) fn delete_one(
     }
     let is_anonymous = record.kind == LocalKind::Anonymous || is_anonymous_volume(&record.name);
     if record.deleted_at.is_none()
+        && !record.is_released()
         && (is_anonymous || state.is_mounted(record) || !users(state, &record.name).is_empty())
     {
         return Err(error(ErrorCode::Conflict, "is in use").hint("delete the services that mount it first"));
@@ -212,6 +214,27 @@ pub(super) fn delete_one(
     mark(state, record.clone(), &mut transaction);
     resource.metadata.deleted_at.get_or_insert(now);
     Ok((resource, transaction))
+}
+
+/// Replaces the record of a deleted claim's volume by one under `key`, a [released key](gantry_model::claim_volumes::released_key).
+/// With `is_deleted`, its data is then removed.
+#[must_use]
+pub fn release(state: &State, now: Timestamp, record: &VolumeRecord, key: String, is_deleted: bool) -> Transaction {
+    let namespace = &record.user.namespace;
+    let released = VolumeRecord {
+        key,
+        user: QualifiedName {
+            namespace: namespace.clone(),
+            name: namespace.clone(),
+        },
+        deleted_at: record.deleted_at.or(is_deleted.then_some(now)),
+        ..record.clone()
+    };
+    let ops = vec![
+        Op::Delete(Key::Volume(record.key.clone())),
+        Op::put(Object::Volume(Box::new(released))),
+    ];
+    replace(state, now, record, ops)
 }
 
 fn mark(state: &State, mut record: VolumeRecord, transaction: &mut Transaction) {
@@ -227,12 +250,19 @@ fn mark(state: &State, mut record: VolumeRecord, transaction: &mut Transaction) 
 /// Returns the next step for a record of [`State::deleted_volumes`].
 #[must_use]
 pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
-    if !users(state, name_or_prefix(record)).is_empty() {
+    if !record.is_released() && !users(state, name_or_prefix(record)).is_empty() {
         return Step::Cancel;
     }
     let Some(node) = state.node(record.node).filter(|_| record.lost.is_none()) else {
         return Step::Finish;
     };
+    if record.is_released() {
+        // A pod outlives its claim if a user removes the claim's finalizer.
+        let mut running = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
+        if running.any(|replica| state.claims_of(replica).iter().any(|claim| claim.name == record.name)) {
+            return Step::Wait;
+        }
+    }
     // A replica that has not stopped yet could create the volume again.
     let own = state
         .replicas_on(node.id)
@@ -294,7 +324,7 @@ fn name_or_prefix(record: &VolumeRecord) -> &str {
 }
 
 /// Returns the remaining services of all namespaces that mount a volume: as itself, as the volume of one slot, or through a join.
-fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
+pub(crate) fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
     let template = volume.rsplit_once('.').map(|(base, _)| format!("{base}.{VOLUME_SLOT}"));
     let of_slots = template.filter(|template| matches_pattern(volume, template));
     let mut users: Vec<&Service> = state.volume_users(volume).collect();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::claim_volumes::released_key;
 use crate::spec::{LocalKind, ProjectMount};
 use crate::volume_copy::Lineage;
 use crate::{NodeId, QualifiedName, Timestamp};
@@ -73,6 +74,12 @@ impl VolumeRecord {
             LocalKind::Named | LocalKind::Memory => volume == self.name,
             LocalKind::Bind => false,
         }
+    }
+
+    /// Whether it is the volume of a Kubernetes claim that was deleted. No replica starts on it.
+    #[must_use]
+    pub fn is_released(&self) -> bool {
+        self.key != self.name && self.key.starts_with(&released_key(&self.name, ""))
     }
 
     /// For messages: `volume shop_data (shop/db)`.

@@ -2,8 +2,8 @@
 
 use gantry_kube_objects::Json;
 use gantry_model::Name;
+use gantry_model::claim_volumes::{slot_volumes, volume_of};
 use gantry_model::spec::MountKind;
-use gantry_reconcile::pod_claims::{slot_volumes, volume_of};
 
 use super::Input;
 

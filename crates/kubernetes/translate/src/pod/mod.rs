@@ -71,10 +71,6 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
     if !translation.errors.is_empty() {
         return Err(Status::invalid(input.resource, input.name, &translation.errors));
     }
-    for volume in translation.spec.local_volumes(input.namespace) {
-        crate::storage::check_not_deleted(write.state(), &volume)
-            .map_err(|why| Status::forbidden(input.resource, input.name, why))?;
-    }
     for warning in translation.warnings {
         write.warn(warning);
     }

@@ -1,12 +1,15 @@
 //! Claims, their volumes and the built-in class. See `docs/kubernetes/storage.md`.
 //!
-//! **Invariant:** only the deletion of a PersistentVolume removes data. Out of scope: placement, which follows the native volume.
+//! **Invariant:** a new claim gets the data of an earlier one only if it names its volume. Out of scope: placement, which follows the native volume.
 
 mod claims;
 mod policies;
+mod reclaim;
 mod settings;
+mod stateful_sets;
 mod volumes;
 
+use gantry_kube_objects::strategy::STORAGE_CLASS;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::object::VolumeRecord;
 use gantry_state::{Key, State};
@@ -14,8 +17,10 @@ use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
 
-pub(crate) use claims::{Claims, FINALIZER, check_not_deleted, check_templates, create_claims, is_in_use};
+pub(crate) use claims::{Claims, FINALIZER, check_templates, is_in_use};
 pub(crate) use policies::{authorize, configure};
+pub(crate) use reclaim::{release_volumes, warn_of_namespace};
+pub(crate) use stateful_sets::{apply_retention_policy, manage_claims};
 pub(crate) use volumes::Volumes;
 
 /// The name of the built-in class.
@@ -45,7 +50,7 @@ impl Handler for Classes {
         let metadata = json!({"name": CLASS, "uid": uid::of_view(0, "StorageClass"), "annotations": annotations});
         let mut object = Object::constant(state, resource, metadata);
         object.value.set("provisioner", PROVISIONER);
-        object.value.set("reclaimPolicy", "Retain");
+        object.value.set("reclaimPolicy", reclaim::DELETE);
         object.value.set("allowVolumeExpansion", true);
         object.value.set("volumeBindingMode", "WaitForFirstConsumer");
         Some(object)
@@ -88,12 +93,15 @@ fn entry(resource: &ResourceType, key: ObjectKey) -> Entry {
     Entry { key, source }
 }
 
-/// Iterates over the records of a volume: one, or one per node if a DaemonSet mounts it.
+/// Iterates over the records of the volume of a claim: one, or one per node if a DaemonSet mounts it.
 fn records<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = &'a VolumeRecord> {
-    state.volumes(volume).filter(move |record| record.name == volume)
+    let named = state.volumes(volume).filter(move |record| record.name == volume);
+    named.filter(|record| !record.is_released())
 }
 
-/// Returns the name of the PersistentVolume of a [`VolumeRecord::key`].
-fn volume_name(key: &str) -> String {
-    format!("pvc-{}", uid::of_view(0, key))
+/// Returns the submitted class of a claim, or null.
+fn class_of(state: &State, claim: &Value) -> Value {
+    let annotated = claim.at("metadata.annotations")[STORAGE_CLASS].as_str();
+    let class = annotated.unwrap_or_else(|| claim.text("spec.storageClassName"));
+    document::read(state, "StorageClass", "", class).unwrap_or_default()
 }

@@ -7,13 +7,12 @@ use std::collections::BTreeSet;
 
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_kube_objects::json::from_string_map;
-use gantry_kube_objects::strategy::STORAGE_CLASS;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission;
+use gantry_model::claim_volumes::{claim_of, slot_volumes, volume_of};
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{DataKind, MountKind, ServiceSpec, VOLUME_SLOT, VolumePolicy};
 use gantry_model::{ByteSize, Name};
-use gantry_reconcile::pod_claims::{claim_of, slot_volumes, volume_of};
 use gantry_state::{Key, State};
 use serde_json::Value;
 
@@ -24,9 +23,7 @@ const ANNOTATIONS: &str = "metadata.annotations";
 
 /// Returns the settings of a claim that is about to be created: its own, and those of its class.
 fn initial_settings(state: &State, claim: &Value) -> Settings {
-    let annotated = claim.at(ANNOTATIONS)[STORAGE_CLASS].as_str();
-    let class = annotated.unwrap_or_else(|| claim.text("spec.storageClassName"));
-    let class = document::read(state, "StorageClass", "", class).unwrap_or_default();
+    let class = super::class_of(state, claim);
     Settings::at(claim, ANNOTATIONS).or(Settings::at(&class, "parameters"))
 }
 

@@ -3,14 +3,20 @@
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission::resources;
+use gantry_model::claim_volumes::{claim_of, volume_of_resource};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::Kind;
-use gantry_reconcile::pod_claims::{claim_of, volume_of_resource};
-use gantry_state::{Change, Key, Object as Record, State, Table};
+use gantry_state::{Change, Key, State, Table};
 use serde_json::{Value, json};
 
-use super::{CLASS, PROVISIONER, records, volume_name};
+use super::reclaim::{self, DELETE, RETAIN, volume_name};
+use super::{CLASS, PROVISIONER, records};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, status_of, uid};
+
+/// Unlike that of a provisioner, the name of a driver must be a DNS name.
+const DRIVER: &str = "local.gantry.io";
+
+const POLICY: &str = "spec.persistentVolumeReclaimPolicy";
 
 pub(crate) struct Volumes;
 
@@ -24,32 +30,39 @@ impl Handler for Volumes {
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        document::find(state, resource, key).or_else(|| record_named(state, &key.name).and_then(entry))
+        document::find(state, resource, key)
+            .or_else(|| record_named(state, &key.name).and_then(|record| entry(state, record)))
     }
 
     fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
         let mut entries = document::list(state, resource, None);
-        entries.extend(state.volumes("").filter_map(entry));
+        entries.extend(state.volumes("").filter_map(|record| entry(state, record)));
         entries
     }
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         match &entry.source {
-            Key::Volume(key) => view(state, resource, state.volume(key)?),
+            Key::Volume(key) => view(state, resource, state.volume(key)?)
+                .filter(|one| one.value.text("metadata.name") == entry.key.name),
             _ => document::render(state, resource, entry),
         }
     }
 
-    fn affected(&self, _: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
-        if let Key::Resource(key) = &change.key
-            && let Some(volume) = volume_of_resource(key)
-        {
-            return records(after, &volume).filter_map(entry).collect();
+    fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        let volume = match &change.key {
+            Key::Resource(key) => volume_of_resource(key),
+            _ => None,
+        };
+        let mut entries = Vec::from_iter(document::entry_of(resource, &change.key));
+        for state in [before, after] {
+            let mut changed: Vec<&VolumeRecord> = volume.iter().flat_map(|volume| records(state, volume)).collect();
+            if let Key::Volume(key) = &change.key {
+                changed.extend(state.volume(key));
+            }
+            entries.extend(changed.into_iter().filter_map(|record| entry(state, record)));
         }
-        match change.after.as_deref().or(change.before.as_deref()) {
-            Some(Record::Volume(record)) => entry(record).into_iter().collect(),
-            _ => document::entry_of(resource, &change.key).into_iter().collect(),
-        }
+        entries.dedup();
+        entries
     }
 
     fn put(
@@ -57,17 +70,39 @@ impl Handler for Volumes {
         write: &mut Write<'_>,
         resource: &ResourceType,
         _: &str,
-        _: Option<&Value>,
+        old: Option<&Value>,
         new: &Value,
     ) -> Result<(), Status> {
         let name = new.text("metadata.name");
-        match record_named(write.state(), name) {
-            Some(_) => Err(Status::forbidden(
-                resource,
-                name,
-                "a provisioned volume can only be deleted",
-            )),
-            None => document::put(write, resource, new),
+        let Some((record, old)) = record_named(write.state(), name).cloned().zip(old) else {
+            write.warn("no claim is bound to a submitted volume: use hostPath or nfs in the pod");
+            return document::put(write, resource, new);
+        };
+        let policy = new.text(POLICY);
+        if fixed_fields(old) != fixed_fields(new) || ![DELETE, RETAIN].contains(&policy) {
+            let why = "only the reclaim policy of a provisioned volume can be changed, to Delete or Retain";
+            return Err(Status::forbidden(resource, name, why));
+        }
+        if old.at("spec.claimRef") != new.at("spec.claimRef") {
+            let claim = old.text("spec.claimRef.name");
+            write.warn(format!(
+                "spec.claimRef is unchanged: to bind a released volume, name it in spec.volumeName of a claim {claim:?}"
+            ));
+        }
+        match reclaim::claim_of_record(write.state(), &record) {
+            _ if policy == old.text(POLICY) => Ok(()),
+            Some(mut claim) => {
+                claim.set(reclaim::POLICY, policy);
+                document::put(write, ResourceType::named("PersistentVolumeClaim"), &claim)
+            }
+            None if policy == DELETE => self.delete(write, resource, old, &DeleteOptions::default()),
+            None => {
+                let why = format!(
+                    "it is being deleted: `gantry volume undelete {}` recovers it afterwards",
+                    record.name
+                );
+                Err(Status::forbidden(resource, name, why))
+            }
         }
     }
 
@@ -100,14 +135,22 @@ impl Handler for Volumes {
     }
 }
 
-fn record_named<'a>(state: &'a State, name: &str) -> Option<&'a VolumeRecord> {
-    let mut all = state.volumes("");
-    all.find(|record| claim_of(&record.name).is_some() && volume_name(&record.key) == name)
+/// Returns what a client cannot change in a provisioned volume.
+fn fixed_fields(volume: &Value) -> [Value; 4] {
+    let mut volume = volume.clone();
+    volume.remove_at(POLICY);
+    volume.remove_at("spec.claimRef");
+    ["spec", "metadata.labels", "metadata.annotations", "metadata.finalizers"].map(|path| volume.at(path).clone())
 }
 
-fn entry(record: &VolumeRecord) -> Option<Entry> {
+fn record_named<'a>(state: &'a State, name: &str) -> Option<&'a VolumeRecord> {
+    let mut all = state.volumes("");
+    all.find(|record| claim_of(&record.name).is_some() && volume_name(state, record) == name)
+}
+
+fn entry(state: &State, record: &VolumeRecord) -> Option<Entry> {
     claim_of(&record.name).map(|_| Entry {
-        key: ObjectKey::new("", volume_name(&record.key)),
+        key: ObjectKey::new("", volume_name(state, record)),
         source: Key::Volume(record.key.clone()),
     })
 }
@@ -115,13 +158,21 @@ fn entry(record: &VolumeRecord) -> Option<Entry> {
 fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option<Object> {
     let (namespace, name) = claim_of(&record.name)?;
     let annotations = json!({"pv.kubernetes.io/provisioned-by": PROVISIONER});
-    let metadata = json!({"name": volume_name(&record.key), "uid": uid::of_view(record.node.0, &record.key), "annotations": annotations});
+    let (own_name, claim) = (volume_name(state, record), reclaim::claim_of_record(state, record));
+    let policy = match &claim {
+        Some(claim) => reclaim::policy(state, claim),
+        None if record.deleted_at.is_some() => DELETE,
+        None => RETAIN,
+    };
+    let metadata = json!({"name": own_name, "uid": uid::of_view(0, &own_name), "annotations": annotations});
     let mut value = Object::constant(state, resource, metadata).value;
     let spec = json!({
-        "csi": {"driver": PROVISIONER, "volumeHandle": record.name},
+        "csi": {"driver": DRIVER, "volumeHandle": record.name},
+        // The request of a deleted claim is not known.
+        "capacity": {"storage": state.volume_size(record).map_or(1, |size| size.0.max(1)).to_string()},
         "accessModes": ["ReadWriteOnce"],
         "claimRef": {"kind": "PersistentVolumeClaim", "namespace": namespace, "name": name, "apiVersion": "v1"},
-        "persistentVolumeReclaimPolicy": "Retain",
+        "persistentVolumeReclaimPolicy": policy,
         "storageClassName": CLASS,
         "volumeMode": "Filesystem",
     });
@@ -137,14 +188,16 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
         ResourceType::named("PersistentVolumeClaim"),
         ObjectKey::new(namespace, name),
     );
-    let claim = document::stored(state, claims, &key).map(|stored| document::value_of(claims, stored));
     if let Some(claim) = &claim {
         value.set("spec.claimRef.uid", claim.text("metadata.uid"));
         value.set("spec.capacity.storage", claim.text("spec.resources.requests.storage"));
+        value.set_or_omit("spec.storageClassName", claim.text("spec.storageClassName"));
     }
     let status = match &record.lost {
         Some(why) => json!({"phase": "Failed", "message": why}),
-        None => json!({"phase": if claim.is_some() { "Bound" } else { "Released" }}),
+        None if claim.is_some() => json!({"phase": "Bound"}),
+        None if record.is_released() => json!({"phase": "Released"}),
+        None => json!({"phase": "Available"}),
     };
     value.set("status", status);
     value.set_or_omit(

@@ -48,6 +48,9 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     };
     let mut spec = workload.translate(write)?;
     crate::storage::configure(write, object.items("spec.volumeClaimTemplates"), &mut spec);
+    if resource.kind == "StatefulSet" {
+        crate::storage::apply_retention_policy(write, object, spec.mode.slots().unwrap_or(0))?;
+    }
     let application = admission::application_of(write.state(), namespace, &name, &spec);
     let owner = document::as_owner(stored);
     let decision = admission::apply_workload(write.state(), write.env, &application, &owner, write.server_ports);

@@ -15,7 +15,6 @@ spec:
 const SET: &str = "
 spec:
   replicas: 2
-  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}
   template: {spec: {containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}]}}
   volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]";
 
@@ -47,26 +46,157 @@ fn a_claim_is_bound_by_its_first_pod_and_later_pods_run_on_that_node() {
     );
 }
 
+fn node_of(cluster: &Cluster, pod: &str) -> String {
+    cluster.get(&format!("Pod/{pod}")).text("spec.nodeName").to_string()
+}
+
+fn volume_of(cluster: &Cluster, claim: &str) -> String {
+    let claim = cluster.get(&format!("PersistentVolumeClaim/{claim}"));
+    format!("PersistentVolume/{}", claim.text("spec.volumeName"))
+}
+
+#[track_caller]
+fn assert_pending(cluster: &Cluster, pod: &str, reason: &str) {
+    let pod = cluster.get(&format!("Pod/{pod}"));
+    assert!(pod["status"]["conditions"][0].text("message").contains(reason), "{pod}");
+}
+
 #[test]
-fn a_deleted_claim_remains_until_its_pod_has_exited_and_its_volume_is_retained() {
+fn a_deleted_claim_serves_no_new_pod_and_takes_its_volume_along_when_its_pod_has_exited() {
     let mut cluster = Cluster::new();
     cluster.apply(CLAIM, "{}");
     cluster.apply("Pod/a", MOUNT);
-    let volume = format!("PersistentVolume/{}", cluster.names("PersistentVolume")[0]);
+    let volume = volume_of(&cluster, "data");
     assert_refused(
         cluster.try_delete(&volume, DeleteOptions::default()),
         403,
         "it is bound",
     );
     cluster.delete(CLAIM);
+    cluster.assert_warned("gantry volume undelete default_PVC.data");
+    cluster.apply("Pod/b", MOUNT);
+    assert_pending(&cluster, "b", "is being deleted");
     cluster.delay_stops(true);
     cluster.delete("Pod/a");
     assert!(cluster.get(CLAIM).has("metadata.deletionTimestamp"));
     cluster.delay_stops(false);
-    assert_eq!(cluster.find(CLAIM), None);
-    assert_eq!(phases(&cluster, "PersistentVolume"), ["Released"]);
+    assert_eq!((cluster.find(CLAIM), cluster.find(&volume)), (None, None));
     cluster.apply(CLAIM, "{}");
-    cluster.assert_warned("retained data of an earlier claim");
+    assert_eq!(cluster.named_pods(), "b v1 Ready");
+    assert_ne!(volume_of(&cluster, "data"), volume);
+}
+
+#[test]
+fn a_member_of_a_stateful_set_gets_a_new_claim_also_if_its_node_is_cordoned() {
+    for is_cordoned in [false, true] {
+        let mut cluster = Cluster::with_nodes(2);
+        cluster.apply("StatefulSet/db", SET);
+        let (node, volume) = (node_of(&cluster, "db-1"), volume_of(&cluster, "data-db-1"));
+        cluster.apply(
+            &format!("Node/{node}"),
+            &format!("spec: {{unschedulable: {is_cordoned}}}"),
+        );
+        cluster.delete("PersistentVolumeClaim/data-db-1");
+        cluster.delete("Pod/db-1");
+        assert_eq!(cluster.named_pods(), "db-0 v1 Ready, db-1 v1 Ready");
+        assert_eq!(node_of(&cluster, "db-1") != node, is_cordoned);
+        assert_eq!(cluster.find(&volume), None);
+        assert_eq!(phases(&cluster, "PersistentVolume"), ["Bound", "Bound"]);
+    }
+}
+
+#[test]
+fn a_new_claim_neither_waits_for_nor_cancels_a_deletion_on_a_node_that_is_down() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply(CLAIM, "{}");
+    cluster.apply("Pod/a", MOUNT);
+    let (node, volume) = (node_of(&cluster, "a"), volume_of(&cluster, "data"));
+    cluster.delete("Pod/a");
+    cluster.disconnect(&node);
+    cluster.delete(CLAIM);
+    cluster.apply(CLAIM, "{}");
+    cluster.apply("Pod/a", MOUNT);
+    assert_eq!(cluster.named_pods(), "a v1 Ready");
+    assert!(cluster.get(&volume).has("metadata.deletionTimestamp"));
+    cluster.reconnect(&node);
+    assert_eq!(phases(&cluster, "PersistentVolume"), ["Bound"]);
+    assert_eq!(cluster.find(&volume), None);
+}
+
+#[test]
+fn the_data_of_a_claim_whose_finalizer_is_removed_stays_until_its_pod_has_exited() {
+    let mut cluster = Cluster::new();
+    cluster.apply("StatefulSet/db", SET);
+    let volume = volume_of(&cluster, "data-db-1");
+    cluster.delete("PersistentVolumeClaim/data-db-1");
+    cluster.apply("PersistentVolumeClaim/data-db-1", "metadata: {finalizers: null}");
+    assert_eq!(cluster.get(&volume).text("status.phase"), "Released");
+    cluster.delete("Pod/db-1");
+    assert_eq!(cluster.find(&volume), None);
+    assert_eq!(phases(&cluster, "PersistentVolumeClaim"), ["Bound", "Bound"]);
+}
+
+#[test]
+fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        "StorageClass/kept",
+        "{provisioner: gantry.io/local, reclaimPolicy: Retain}",
+    );
+    cluster.apply(CLAIM, "spec: {storageClassName: kept}");
+    cluster.apply("Pod/a", MOUNT);
+    let volume = volume_of(&cluster, "data");
+    for object in ["StorageClass/kept", "Pod/a", CLAIM] {
+        cluster.delete(object);
+    }
+    cluster.assert_warned("is retained");
+    cluster.apply(CLAIM, "{}");
+    cluster.apply("Pod/a", MOUNT);
+    assert_pending(&cluster, "a", "retained volume of an earlier claim");
+    assert_eq!(cluster.get(&volume).text("status.phase"), "Released");
+    let name = volume.trim_start_matches("PersistentVolume/");
+    cluster.apply(CLAIM, &format!("spec: {{volumeName: {name}}}"));
+    assert_eq!(cluster.named_pods(), "a v1 Ready");
+    assert_eq!(volume_of(&cluster, "data"), volume);
+    assert_eq!(
+        cluster.get(&volume).text("spec.persistentVolumeReclaimPolicy"),
+        "Retain"
+    );
+}
+
+#[test]
+fn the_reclaim_policy_of_a_volume_can_be_changed() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("StatefulSet/db", SET);
+    let (node, volume) = (node_of(&cluster, "db-1"), volume_of(&cluster, "data-db-1"));
+    cluster.apply(&volume, "spec: {persistentVolumeReclaimPolicy: Retain}");
+    cluster.apply("PersistentVolumeClaim/data-db-1", "metadata: {labels: {a: b}}");
+    cluster.delete("PersistentVolumeClaim/data-db-1");
+    cluster.delete("Pod/db-1");
+    assert_eq!(cluster.named_pods(), "db-0 v1 Ready, db-1 v1 Ready");
+    assert_ne!(node_of(&cluster, "db-1"), node);
+    assert_eq!(cluster.get(&volume).text("status.phase"), "Released");
+    cluster.apply(&volume, "spec: {persistentVolumeReclaimPolicy: Delete}");
+    assert_eq!(phases(&cluster, "PersistentVolume"), ["Bound", "Bound"]);
+}
+
+#[test]
+fn a_retention_policy_deletes_only_the_claims_that_had_a_pod_under_it() {
+    let policy = |text: &str| format!("spec: {{persistentVolumeClaimRetentionPolicy: {{{text}}}}}");
+    let (mut cluster, set) = (Cluster::new(), "StatefulSet/db");
+    cluster.apply(set, &SET.replace("replicas: 2", "replicas: 3"));
+    cluster.scale(set, 2);
+    cluster.apply(set, &policy("whenScaled: Delete, whenDeleted: Delete"));
+    cluster.scale(set, 1);
+    assert_eq!(cluster.names("PersistentVolumeClaim"), ["data-db-0", "data-db-2"]);
+    cluster.apply(set, &policy("whenDeleted: Retain"));
+    cluster.delete(set);
+    assert_eq!(cluster.names("PersistentVolumeClaim"), ["data-db-0", "data-db-2"]);
+    cluster.apply(set, SET);
+    cluster.apply(set, &policy("whenDeleted: Delete"));
+    cluster.delete(set);
+    assert_eq!(cluster.names("PersistentVolumeClaim"), ["data-db-2"]);
+    assert_eq!(phases(&cluster, "PersistentVolume"), ["Bound"]);
 }
 
 #[test]
@@ -77,23 +207,15 @@ fn a_pod_waits_for_the_deleted_pod_that_still_has_its_volume() {
     cluster.delay_stops(true);
     cluster.delete("Pod/a");
     cluster.apply("Pod/b", MOUNT);
-    let pod = cluster.get("Pod/b");
-    assert!(
-        pod["status"]["conditions"][0]
-            .text("message")
-            .contains("deleted service a to exit"),
-        "{pod}"
-    );
+    assert_pending(&cluster, "b", "deleted service a to exit");
     cluster.delay_stops(false);
     assert_eq!(cluster.named_pods(), "b v1 Ready");
 }
 
-/// Differs: Kubernetes deletes the claim of the pod that was scaled in.
 #[test]
-fn the_claims_of_a_stateful_set_outlive_its_pods_whatever_the_retention_policy() {
+fn by_default_the_claims_of_a_stateful_set_outlive_its_pods() {
     let mut cluster = Cluster::with_nodes(2);
     cluster.apply("StatefulSet/db", SET);
-    cluster.assert_warned("whenScaled");
     let (claims, node) = (
         cluster.list("PersistentVolumeClaim"),
         cluster.get("Pod/db-1")["spec"]["nodeName"].take(),

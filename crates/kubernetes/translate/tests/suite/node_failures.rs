@@ -3,7 +3,7 @@
 use gantry_kube_objects::Json;
 use gantry_kube_translate::DeleteOptions;
 
-use crate::cluster::{Cluster, assert_refused, condition};
+use crate::cluster::{Cluster, condition};
 
 const LEASED: &str =
     "tolerations: [{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}]";
@@ -134,20 +134,4 @@ fn a_no_execute_taint_evicts_a_pod_with_a_claim_until_it_is_removed() {
             assert_eq!(cluster.pods(), pods, "{object}: {taints}");
         }
     }
-}
-
-/// Differs: in Kubernetes, a new claim gets another volume.
-#[test]
-fn a_volume_that_waits_for_its_removal_gets_no_new_user() {
-    let pod = format!("spec: {{{MOUNT}, {VOLUME}}}");
-    let (mut cluster, node) = with_pod("Pod/a", &pod);
-    cluster.delete("Pod/a");
-    cluster.delete(CLAIM);
-    cluster.disconnect(&node);
-    cluster.delete(&format!("PersistentVolume/{}", cluster.names("PersistentVolume")[0]));
-    let set = format!("spec: {{{TEMPLATES}, template: {{spec: {{{MOUNT}}}}}}}");
-    for (object, yaml) in [(CLAIM, "{}"), ("Pod/a", &pod), ("StatefulSet/a", &set)] {
-        assert_refused(cluster.try_apply(object, yaml), 403, "is being deleted");
-    }
-    cluster.apply("StatefulSet/b", &set);
 }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_auth::Principal;
 use gantry_env::{Env, FreshIds, Seeded};
 use gantry_kube_translate::workloads::pods::{name_of, replica_named};
+use gantry_leader::admission::volume_deletion::{self, Step};
 use gantry_leader::admission::{self, owners, policy};
 use gantry_leader::{Clocks, Controller, MetricSample, NodeInfo, Report, VolatileState, register, report};
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts, Replica, RootCertificate, TagRecord};
@@ -199,7 +200,8 @@ impl Cluster {
 
     fn settle(&mut self) {
         let mut steps = 0..STEPS_MAX;
-        let is_settled = steps.any(|_| !(self.reconcile() || self.run_agents() || self.collect()));
+        let is_settled =
+            steps.any(|_| !(self.reconcile() || self.run_agents() || self.collect() || self.remove_volume()));
         assert!(is_settled, "the cluster keeps changing: {}", self.pods());
     }
 
@@ -276,6 +278,18 @@ impl Cluster {
             self.commit(&transaction);
         }
         !transaction.ops.is_empty()
+    }
+
+    /// Completes the deletion of one volume, if any is due.
+    fn remove_volume(&mut self) -> bool {
+        let mut deleted = self.state.deleted_volumes();
+        let due = deleted.find_map(|record| match volume_deletion::next_step(&self.state, record) {
+            Step::Wait => None,
+            Step::Cancel => Some(volume_deletion::cancel(&self.state, self.env.now(), record)),
+            Step::Remove | Step::Finish => Some(volume_deletion::finish(&self.state, self.env.now(), record)),
+        });
+        drop(deleted);
+        due.map(|transaction| self.commit(&transaction)).is_some()
     }
 
     fn commit(&mut self, transaction: &Transaction) -> Outcome {

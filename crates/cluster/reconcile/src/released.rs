@@ -1,0 +1,47 @@
+//! The volumes of deleted Kubernetes claims. Each occupies its name on its node until its data is removed.
+
+use gantry_model::NodeId;
+use gantry_model::claim_volumes::{claim_of, released_key};
+use gantry_model::object::VolumeRecord;
+use gantry_state::{State, VolumeClaim};
+
+/// Whether the volume is that of a claim that has no data yet.
+pub(crate) fn is_new(state: &State, volume: &VolumeClaim) -> bool {
+    state.volume(&volume.key).is_none() && claim_of(&volume.name).is_some()
+}
+
+/// Returns the nodes that have, or are about to get, the volume of an earlier claim under this name.
+pub(crate) fn occupied_nodes(state: &State, volume: &str) -> Vec<NodeId> {
+    let nodes_of = |record: &VolumeRecord| {
+        let moving = state.move_of(&record.key).filter(|one| one.phase.is_running());
+        let nodes = moving.map(|one| [one.transfer.source, one.transfer.target]);
+        nodes.unwrap_or([record.node; 2])
+    };
+    records(state, volume).iter().flat_map(nodes_of).collect()
+}
+
+/// Returns the released volumes of this name whose data exists.
+pub(crate) fn records(state: &State, volume: &str) -> Vec<VolumeRecord> {
+    if claim_of(volume).is_none() {
+        return Vec::new();
+    }
+    let prefix = released_key(volume, "");
+    let records = state.volumes(&prefix).filter(|record| record.lost.is_none());
+    records.cloned().collect()
+}
+
+/// Removes the nodes on which the name of one of the volumes is taken. `None` stands for all nodes.
+pub(crate) fn without_occupied(
+    state: &State,
+    claims: &[VolumeClaim],
+    nodes: Option<Vec<NodeId>>,
+) -> Option<Vec<NodeId>> {
+    let occupied = claims.iter().flat_map(|claim| occupied_nodes(state, &claim.name));
+    let occupied: Vec<NodeId> = occupied.collect();
+    if occupied.is_empty() {
+        return nodes;
+    }
+    let mut nodes = nodes.unwrap_or_else(|| state.nodes().map(|node| node.id).collect());
+    nodes.retain(|node| !occupied.contains(node));
+    Some(nodes)
+}

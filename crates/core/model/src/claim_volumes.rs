@@ -1,0 +1,95 @@
+//! The names of the volumes of Kubernetes' PersistentVolumeClaims.
+//!
+//! **Invariant:** the name of a claim alone decides that of its volume. It has no `_` and no capitals, so no two claims share a volume.
+//! The record of a deleted claim's volume gets a [`released_key`], so that a later claim of that name does not find it.
+
+use crate::resource::{GenericType, Kind, ResourceKey};
+use crate::spec::VOLUME_SLOT;
+
+const PLURAL: &str = "persistentvolumeclaims";
+
+/// Returns the volume of a claim. That of `BASE-ORDINAL` is the one that a slot gets from [`slot_volumes`].
+#[must_use]
+pub fn volume_of(namespace: &str, claim: &str) -> String {
+    match numbered(claim, '-').and_then(|(base, ordinal)| Some((base, ordinal.checked_add(1)?))) {
+        Some((base, slot)) => format!("{namespace}_STS.{base}.{slot}"),
+        None => format!("{namespace}_PVC.{claim}"),
+    }
+}
+
+/// Returns the template of the volumes of the claims `BASE-0`, `BASE-1` and so on.
+#[must_use]
+pub fn slot_volumes(namespace: &str, base: &str) -> String {
+    format!("{namespace}_STS.{base}.{VOLUME_SLOT}")
+}
+
+/// The inverse of [`volume_of`]: returns the namespace and the claim; `None` for any other volume, and for a template.
+#[must_use]
+pub fn claim_of(volume: &str) -> Option<(&str, String)> {
+    let (namespace, key) = volume.rsplit_once('_')?;
+    let claim = match key.split_once('.')? {
+        ("PVC", claim) => claim.to_string(),
+        ("STS", rest) => {
+            numbered(rest, '.').and_then(|(base, slot)| Some(format!("{base}-{}", slot.checked_sub(1)?)))?
+        }
+        _ => return None,
+    };
+    (volume_of(namespace, &claim) == volume).then_some((namespace, claim))
+}
+
+/// Returns the volume of a resource if that is a claim.
+#[must_use]
+pub fn volume_of_resource(key: &ResourceKey) -> Option<String> {
+    let generic = key.generic_type.as_ref()?;
+    (generic.group.is_empty() && generic.kind.as_str() == PLURAL).then(|| volume_of(&key.namespace, &key.name))
+}
+
+/// The inverse of [`volume_of_resource`].
+#[must_use]
+pub fn resource_of(volume: &str) -> Option<ResourceKey> {
+    let (namespace, claim) = claim_of(volume)?;
+    let generic = GenericType {
+        group: "".into(),
+        kind: PLURAL.into(),
+    };
+    Some(ResourceKey::new(Kind::Generic, namespace, &claim).with_type(Some(generic)))
+}
+
+/// Returns the key of a volume's record once its claim is gone. `id` distinguishes the successive volumes of one name.
+#[must_use]
+pub fn released_key(volume: &str, id: &str) -> String {
+    format!("{volume}@released-{id}")
+}
+
+/// Splits off a number without leading zeros.
+fn numbered(text: &str, separator: char) -> Option<(&str, u32)> {
+    let (base, digits) = text.rsplit_once(separator)?;
+    let number: u32 = digits.parse().ok()?;
+    (number.to_string() == digits).then_some((base, number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_claim_has_its_own_volume_and_no_other_volume_has_a_claim() {
+        for claim in ["data", "data-0", "data.1", "data-00", "data-db-12", "data-4294967295"] {
+            assert_eq!(
+                claim_of(&volume_of("shop_eu", claim)),
+                Some(("shop_eu", claim.to_string()))
+            );
+        }
+        let template = slot_volumes("shop", "data-db");
+        assert_eq!(template.replace(VOLUME_SLOT, "1"), volume_of("shop", "data-db-0"));
+        for other in [
+            "shop_data",
+            "shop_data.1",
+            "shop_PVC.data-0",
+            "shop_STS.data.0",
+            &template,
+        ] {
+            assert_eq!(claim_of(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The claims of a StatefulSet: their creation from its templates, and its `persistentVolumeClaimRetentionPolicy`.
+//!
+//! **Invariant:** as in Kubernetes, a policy deletes only claims that have had a pod while it applied.
+
+use gantry_kube_objects::json::from_string_map;
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::object::Service;
+use gantry_state::{Key, State};
+use serde_json::{Value, json};
+
+use super::is_in_use;
+use super::reclaim::DELETE;
+use crate::collector::Batch;
+use crate::{DeleteOptions, ObjectKey, Write, document, operations, uid};
+
+const CLAIM: &str = "PersistentVolumeClaim";
+const OWNERS: &str = "metadata.ownerReferences";
+const WHEN_DELETED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenDeleted";
+const WHEN_SCALED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenScaled";
+
+/// The field of a claim's document with the uid of the set whose scale-in deletes it.
+const SCALED_WITH: &str = "status.scaledWith";
+
+/// A stored claim that is named after a template of a set.
+struct Member {
+    claim: Value,
+    /// Whether the set wants its pod, or that is still running.
+    has_pod: bool,
+}
+
+/// Fills the batch with the claims that the pods of StatefulSets lack, and with what their retention policies require.
+pub(crate) fn manage_claims(state: &State, batch: &mut Batch<'_>) {
+    let sets = state
+        .services()
+        .filter(|one| one.spec.stateful.is_some() && !one.deleting && one.spec.has_local_data());
+    for service in sets {
+        let (namespace, owner) = (service.namespace.as_str(), service.kubernetes_owner());
+        let Some(set) = owner.and_then(|owner| document::read(state, "StatefulSet", namespace, owner.name.as_str()))
+        else {
+            continue;
+        };
+        let replicas = service.spec.mode.slots().unwrap_or(0);
+        create_missing(state, &set, replicas, batch);
+        if [WHEN_DELETED, WHEN_SCALED].iter().any(|path| set.text(path) == DELETE) {
+            for member in members(state, &set, replicas) {
+                member.advance(service, &set, batch);
+            }
+        }
+    }
+}
+
+/// Updates the claims of a set in the write that stores it, so that a deletion right after a change of the policy follows the new one.
+pub(crate) fn apply_retention_policy(write: &mut Write<'_>, set: &Value, replicas: u32) -> Result<(), Status> {
+    for member in members(write.state(), set, replicas) {
+        if let Some(updated) = member.updated(set) {
+            document::put(write, ResourceType::named(CLAIM), &updated)?;
+        }
+    }
+    Ok(())
+}
+
+impl Member {
+    /// Deletes the claim if its pod was scaled in, or else updates it.
+    fn advance(&self, service: &Service, set: &Value, batch: &mut Batch<'_>) {
+        let resource = ResourceType::named(CLAIM);
+        let is_marked = set.text(WHEN_SCALED) == DELETE && self.claim.at(SCALED_WITH) == set.at("metadata.uid");
+        let updated = self.updated(set);
+        if updated.is_none() && (self.has_pod || !is_marked) {
+            return;
+        }
+        batch.add(|write| {
+            write.depend_on(Key::Service(service.id));
+            let set_key = document::key_of(ResourceType::named("StatefulSet"), &ObjectKey::of(set));
+            write.depend_on(Key::Resource(set_key));
+            match &updated {
+                Some(updated) => document::put(write, resource, updated).ok(),
+                None => document::delete(write, resource, &self.claim, &DeleteOptions::default()).ok(),
+            }
+        });
+    }
+
+    /// Returns the claim with the owner and the mark that the set's policy requires; `None` if it has them.
+    fn updated(&self, set: &Value) -> Option<Value> {
+        let (mut claim, uid) = (self.claim.clone(), set.text("metadata.uid"));
+        let mut owners = claim.items(OWNERS).to_vec();
+        let is_controlled = |owner: &Value| owner.is_true("controller") || owner.text("uid") == uid;
+        if set.text(WHEN_DELETED) != DELETE {
+            owners.retain(|owner| owner.text("uid") != uid || !owner.is_true("controller"));
+        } else if self.has_pod && !owners.iter().any(is_controlled) {
+            owners.push(document::owner_reference("StatefulSet", set.text("metadata.name"), uid));
+        }
+        claim.set_or_omit(OWNERS, owners);
+        if set.text(WHEN_SCALED) != DELETE {
+            claim.remove_at(SCALED_WITH);
+        } else if self.has_pod {
+            claim.set(SCALED_WITH, uid);
+        }
+        let differs = [OWNERS, SCALED_WITH]
+            .iter()
+            .any(|path| claim.at(path) != self.claim.at(path));
+        differs.then_some(claim)
+    }
+}
+
+/// Returns what precedes the ordinal in the names of a template's claims.
+fn prefix(set: &Value, template: &Value) -> String {
+    format!("{}-{}-", template.text("metadata.name"), set.text("metadata.name"))
+}
+
+fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
+    let (resource, mut members) = (ResourceType::named(CLAIM), Vec::new());
+    for template in set.items("spec.volumeClaimTemplates") {
+        let prefix = prefix(set, template);
+        let first = document::key_of(
+            resource,
+            &ObjectKey::new(set.text("metadata.namespace"), prefix.as_str()),
+        );
+        let named = state.resources_from(first.clone()).take_while(|(key, _)| {
+            (key.kind, &key.namespace, &key.generic_type) == (first.kind, &first.namespace, &first.generic_type)
+                && key.name.starts_with(prefix.as_str())
+        });
+        let named = named.filter_map(|(key, _)| Some((key, state.resource(key)?)));
+        for (key, stored) in named.filter(|(_, stored)| stored.metadata.deleted_at.is_none()) {
+            let digits = &key.name.as_str()[prefix.len()..];
+            let ordinal = digits.parse::<u32>().ok().filter(|one| one.to_string() == digits);
+            members.extend(ordinal.map(|ordinal| Member {
+                claim: document::value_of(resource, stored),
+                has_pod: ordinal < replicas || is_in_use(state, stored),
+            }));
+        }
+    }
+    members
+}
+
+fn create_missing(state: &State, set: &Value, replicas: u32, batch: &mut Batch<'_>) {
+    let (resource, namespace) = (ResourceType::named(CLAIM), set.text("metadata.namespace"));
+    for template in set.items("spec.volumeClaimTemplates") {
+        let prefix = prefix(set, template);
+        let keys = (0..replicas).map(|ordinal| ObjectKey::new(namespace, format!("{prefix}{ordinal}")));
+        for key in keys.filter(|key| document::stored(state, resource, key).is_none()) {
+            let is_added = batch.add(|write| {
+                let claim = from_template(set, template, &key, &uid::generate(write.env));
+                operations::put(write, resource, "", None, &claim).ok().map(drop)
+            });
+            // Its other claims would fail for the same reason.
+            if !is_added {
+                break;
+            }
+        }
+    }
+}
+
+fn from_template(set: &Value, template: &Value, key: &ObjectKey, uid: &str) -> Value {
+    let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": uid});
+    let mut claim =
+        json!({"kind": "PersistentVolumeClaim", "apiVersion": "v1", "metadata": metadata, "spec": template.at("spec")});
+    let mut labels = template.string_map("metadata.labels");
+    labels.extend(set.string_map("spec.selector.matchLabels"));
+    claim.set_or_omit("metadata.labels", from_string_map(&labels));
+    claim.set_or_omit("metadata.annotations", template.at("metadata.annotations").clone());
+    if set.text(WHEN_DELETED) == DELETE {
+        let owner = document::owner_reference("StatefulSet", set.text("metadata.name"), set.text("metadata.uid"));
+        claim.set(OWNERS, vec![owner]);
+    }
+    claim
+}

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use gantry_model::claim_volumes::claim_of;
 use gantry_model::container::Volume;
 use gantry_model::spec::{Mount, MountKind, VolumeDevice, anonymous_prefix, is_anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, RetiredName};
@@ -252,6 +253,10 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
     let mut reply = PruneVolumesReply::default();
     let volumes = all(service, true).await?.into_iter();
     for volume in volumes.filter(|volume| CopyKind::of(&volume.name) == CopyKind::Current) {
+        // A claim keeps its volume without any pod, and its reclaim policy decides what happens afterwards.
+        if claim_of(&volume.name).is_some() {
+            continue;
+        }
         let is_moving = service.shared.volume_gate.check_unreserved(&volume.name).is_err();
         if !is_moving && volume.users.is_empty() && (request.all || volume.anonymous) && wanted(&volume) {
             let copy = delete(service, volume.name.clone()).await?;

@@ -2,7 +2,6 @@
 
 mod directory;
 mod s3;
-mod signature;
 
 use std::fmt;
 use std::ops::Range;
@@ -79,9 +78,6 @@ pub fn connect(location: &Location, credentials: &Credentials) -> Result<Box<dyn
             endpoint,
             bucket,
             prefix,
-        } => {
-            let signer = signature::Signer::new(location, credentials)?;
-            Box::new(s3::Bucket::new(location, [endpoint, bucket, prefix], signer))
-        }
+        } => Box::new(s3::Bucket::new(location, [endpoint, bucket, prefix], credentials)?),
     })
 }

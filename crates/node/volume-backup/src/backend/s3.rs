@@ -5,15 +5,22 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use data_encoding::BASE64;
 use gantry_env::{Backoff, System};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use instant_xml::FromXml;
+use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
+use rusty_s3::{S3Action, UrlStyle};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, http};
 
-use super::signature::{DEFAULT_REGION, Message, Signer};
 use super::{Backend, FILE_BYTES_MAX, Name, Section};
 use crate::id::Id;
-use crate::{Error, Location, Result, store};
+use crate::{Credentials, Error, Location, Result, store};
+
+const DEFAULT_REGION: &str = "us-east-1";
+
+/// How long a signed URL is valid. It is the clock skew that S3 allows, and each attempt gets a new one.
+const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
 
 const ATTEMPTS_MAX: u32 = 6;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,33 +32,63 @@ const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 /// Ends a listing that a faulty server continues forever. A page has up to 1,000 files.
 const PAGES_MAX: usize = 10_000;
 
-const ESCAPED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED_IN_QUERY.remove(b'/');
-
 pub struct Bucket {
     agent: Agent,
-    signer: Signer,
+    api: rusty_s3::Bucket,
+    credentials: rusty_s3::Credentials,
     location: String,
-    endpoint: String,
-    name: String,
     /// Empty, or ends with a slash.
     prefix: String,
 }
 
 #[derive(Default)]
 struct Request<'a> {
-    method: http::Method,
     /// `None` for the bucket itself.
     file: Option<Name>,
-    query: &'a str,
     range: Option<Range<u64>>,
     body: &'a [u8],
     /// The statuses that are not errors, besides 2xx.
     accepted: &'a [u16],
 }
 
+/// The body of an error response.
+#[derive(FromXml)]
+#[xml(rename = "Error", rename_all = "PascalCase")]
+struct Rejection {
+    code: Option<String>,
+    message: Option<String>,
+}
+
 impl Bucket {
-    pub fn new(location: &Location, [endpoint, name, prefix]: [&str; 3], signer: Signer) -> Self {
+    pub fn new(location: &Location, [endpoint, name, prefix]: [&str; 3], credentials: &Credentials) -> Result<Self> {
+        let present = |value: &Option<String>| value.clone().filter(|value| !value.is_empty());
+        let missing = |name| Error::MissingCredential {
+            location: location.to_string(),
+            name,
+        };
+        let key = present(&credentials.access_key_id).ok_or_else(|| missing("access key ID"))?;
+        let secret = present(&credentials.secret_access_key).ok_or_else(|| missing("secret access key"))?;
+        let region = present(&credentials.region).unwrap_or_else(|| DEFAULT_REGION.into());
+        let url = endpoint.parse().ok();
+        let api = url.and_then(|url| rusty_s3::Bucket::new(url, UrlStyle::Path, name.to_string(), region).ok());
+        Ok(Self {
+            agent: Self::agent(endpoint),
+            api: api.ok_or_else(|| Error::Invalid {
+                what: "S3 endpoint",
+                value: endpoint.into(),
+                expected: "a host name or address, and an optional port",
+            })?,
+            credentials: rusty_s3::Credentials::new(key, secret),
+            location: location.to_string(),
+            prefix: if prefix.is_empty() {
+                String::new()
+            } else {
+                format!("{prefix}/")
+            },
+        })
+    }
+
+    fn agent(endpoint: &str) -> Agent {
         let roots = if endpoint.starts_with("https:") {
             rustls_native_certs::load_native_certs().certs
         } else {
@@ -66,26 +103,25 @@ impl Bucket {
             .http_status_as_error(false)
             .max_redirects(0)
             .timeout_connect(Some(CONNECT_TIMEOUT));
-        Self {
-            agent: config.build().new_agent(),
-            signer,
-            location: location.to_string(),
-            endpoint: endpoint.into(),
-            name: name.into(),
-            prefix: if prefix.is_empty() {
-                String::new()
-            } else {
-                format!("{prefix}/")
-            },
-        }
+        config.build().new_agent()
+    }
+
+    fn key(&self, name: Name) -> String {
+        format!("{}{name}", self.prefix)
     }
 
     /// Returns the status and the body of the response.
-    fn send(&self, request: &Request<'_>) -> Result<(u16, Vec<u8>)> {
+    fn send<'a, A: S3Action<'a>>(&self, mut action: A, request: &Request<'_>) -> Result<(u16, Vec<u8>)> {
+        let headers = action.headers_mut().clone();
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
         loop {
             let last = backoff.failures() + 1 >= ATTEMPTS_MAX;
-            match self.attempt(request) {
+            let url = action.sign_with_time(SIGNATURE_LIFETIME, &store::now());
+            let mut builder = http::Request::builder().method(A::METHOD.to_str()).uri(url.as_str());
+            for (name, value) in headers.iter() {
+                builder = builder.header(name, value);
+            }
+            match self.attempt(builder, request) {
                 Ok((status, body)) if status / 100 == 2 || request.accepted.contains(&status) => {
                     return Ok((status, body));
                 }
@@ -103,30 +139,12 @@ impl Bucket {
         }
     }
 
-    fn attempt(&self, request: &Request<'_>) -> std::result::Result<(u16, Vec<u8>), ureq::Error> {
-        let key = request
-            .file
-            .map(|file| format!("/{}{file}", self.prefix))
-            .unwrap_or_default();
-        let path = format!("/{}{}", self.name, utf8_percent_encode(&key, ESCAPED_IN_PATH));
-        let host = self.endpoint.rsplit('/').next().unwrap_or_default();
-        let (query, body) = (request.query, request.body);
-        let uri = format!(
-            "{}{path}{}{query}",
-            self.endpoint,
-            if query.is_empty() { "" } else { "?" }
-        );
-        let mut builder = http::Request::builder().method(&request.method).uri(uri);
-        let message = Message {
-            method: request.method.as_str(),
-            host,
-            path: &path,
-            query,
-            body,
-        };
-        for (name, value) in self.signer.headers(&message, store::now()) {
-            builder = builder.header(name, value);
-        }
+    fn attempt(
+        &self,
+        mut builder: http::request::Builder,
+        request: &Request<'_>,
+    ) -> std::result::Result<(u16, Vec<u8>), ureq::Error> {
+        let body = request.body;
         if let Some(range) = &request.range {
             builder = builder.header(
                 "range",
@@ -135,10 +153,9 @@ impl Bucket {
         }
         let range_bytes = request.range.as_ref().map_or(0, |range| range.end - range.start);
         let timeout = REQUEST_TIMEOUT + Duration::from_secs((range_bytes + body.len() as u64) / BYTES_PER_SECOND_MIN);
-        let response = match (request.method == http::Method::PUT, request.file) {
-            (true, Some(Name::Config)) => self.run(builder.header("if-none-match", "*").body(body)?, timeout),
-            (true, _) => self.run(builder.body(body)?, timeout),
-            (false, _) => self.run(builder.body(())?, timeout),
+        let response = match builder.method_ref() == Some(&http::Method::PUT) {
+            true => self.run(builder.body(body)?, timeout),
+            false => self.run(builder.body(())?, timeout),
         }?;
         let (status, mut content) = (response.status().as_u16(), Vec::new());
         response
@@ -163,14 +180,11 @@ impl Bucket {
     }
 
     fn rejection(&self, file: Option<Name>, status: u16, body: &[u8]) -> Error {
-        let body = String::from_utf8_lossy(body);
+        let rejection = instant_xml::from_str::<Rejection>(&String::from_utf8_lossy(body));
         let mut reason = format!("status {status}");
-        for text in ["Code", "Message"]
-            .into_iter()
-            .filter_map(|tag| elements(&body, tag).next())
-        {
+        for text in rejection.into_iter().flat_map(|one| [one.code, one.message]).flatten() {
             reason.push_str(": ");
-            reason.extend(unescape(text).chars().filter(|c| !c.is_control()).take(200));
+            reason.extend(text.chars().filter(|c| !c.is_control()).take(200));
         }
         match status {
             401 | 403 => Error::Denied {
@@ -194,36 +208,32 @@ impl Bucket {
 impl Backend for Bucket {
     fn prepare(&self) -> Result<()> {
         let probe = Request {
-            method: http::Method::HEAD,
             accepted: &[403, 404],
             ..Request::default()
         };
-        if self.send(&probe)?.0 != 404 {
+        if self.send(self.api.head_bucket(Some(&self.credentials)), &probe)?.0 != 404 {
             return Ok(());
         }
-        let body = match self.signer.region.as_str() {
-            DEFAULT_REGION => String::new(),
-            region => format!(
-                "<CreateBucketConfiguration><LocationConstraint>{region}</LocationConstraint></CreateBucketConfiguration>"
-            ),
-        };
+        let action = self.api.create_bucket(&self.credentials);
+        let body = action.body();
         let create = Request {
-            method: http::Method::PUT,
             body: body.as_bytes(),
             accepted: &[409],
             ..Request::default()
         };
-        self.send(&create).map(drop)
+        self.send(action, &create).map(drop)
     }
 
     fn read(&self, name: Name, range: Option<Range<u64>>) -> Result<Option<Vec<u8>>> {
+        let key = self.key(name);
         let request = Request {
             file: Some(name),
             range,
             accepted: &[404, 416],
             ..Request::default()
         };
-        Ok(match self.send(&request)? {
+        let action = self.api.get_object(Some(&self.credentials), &key);
+        Ok(match self.send(action, &request)? {
             (404, _) => None,
             (416, _) => Some(Vec::new()),
             (_, content) => Some(content),
@@ -231,83 +241,68 @@ impl Backend for Bucket {
     }
 
     fn write(&self, name: Name, body: &[u8]) -> Result<()> {
-        let accepted: &[u16] = if name == Name::Config { &[412] } else { &[] };
-        self.send(&Request {
-            method: http::Method::PUT,
+        let key = self.key(name);
+        let mut action = self.api.put_object(Some(&self.credentials), &key);
+        // A signed URL does not cover the body, so the server gets its checksum separately.
+        let checksum = BASE64.encode(&Id::of(body).0);
+        action.headers_mut().insert("x-amz-checksum-sha256", checksum);
+        if name == Name::Config {
+            action.headers_mut().insert("if-none-match", "*");
+        }
+        let request = Request {
             file: Some(name),
             body,
-            accepted,
-            ..Request::default()
-        })
-        .map(drop)
+            accepted: if name == Name::Config { &[412] } else { &[] },
+            range: None,
+        };
+        self.send(action, &request).map(drop)
     }
 
     fn delete(&self, name: Name) -> Result<()> {
-        self.send(&Request {
-            method: http::Method::DELETE,
+        let key = self.key(name);
+        let request = Request {
             file: Some(name),
             accepted: &[404],
             ..Request::default()
-        })
-        .map(drop)
+        };
+        let action = self.api.delete_object(Some(&self.credentials), &key);
+        self.send(action, &request).map(drop)
     }
 
     fn list(&self, section: Section) -> Result<Vec<(Id, u64)>> {
         let prefix = format!("{}{}/", self.prefix, section.directory());
         // Deeper keys belong to another repository whose prefix extends this one.
         let depth = prefix.matches('/').count() + usize::from(section == Section::Packs);
-        let first = format!("list-type=2&prefix={}", utf8_percent_encode(&prefix, ESCAPED_IN_QUERY));
-        let (mut query, mut files) = (first.clone(), Vec::new());
+        let (mut token, mut files) = (None::<String>, Vec::new());
         for _ in 0..PAGES_MAX {
-            let (_, page) = self.send(&Request {
-                query: &query,
-                ..Request::default()
-            })?;
-            let page = String::from_utf8_lossy(&page);
-            files.extend(elements(&page, "Contents").filter_map(|entry| {
-                let key = elements(entry, "Key")
-                    .next()
-                    .filter(|key| key.matches('/').count() == depth)?;
-                let size = elements(entry, "Size").next().and_then(|size| size.parse().ok());
-                Some((Id::parse(key.rsplit('/').next()?)?, size.unwrap_or(0)))
-            }));
-            let token = elements(&page, "NextContinuationToken").next().map(unescape);
-            match (elements(&page, "IsTruncated").next(), token) {
-                (Some("false"), _) if page.contains("</ListBucketResult>") => return Ok(files),
-                (Some("true"), Some(token)) => {
-                    query = format!(
-                        "continuation-token={}&{first}",
-                        utf8_percent_encode(&token, ESCAPED_IN_QUERY)
-                    );
-                }
-                _ => break,
+            let mut action = self.api.list_objects_v2(Some(&self.credentials));
+            action.with_prefix(prefix.as_str());
+            if let Some(token) = token {
+                action.with_continuation_token(token);
+            }
+            let (_, page) = self.send(action, &Request::default())?;
+            let page = parse_page(&page).map_err(|reason| self.failure(None, format!("listing {prefix}: {reason}")))?;
+            let own = page
+                .contents
+                .iter()
+                .filter(|entry| entry.key.matches('/').count() == depth);
+            files.extend(
+                own.filter_map(|entry| Some((Id::parse(entry.key.rsplit('/').next()?)?, entry.size.unwrap_or(0)))),
+            );
+            token = page.next_continuation_token;
+            if token.is_none() {
+                return Ok(files);
             }
         }
         Err(self.failure(None, format!("the listing of {prefix} is incomplete")))
     }
 }
 
-/// Returns the content of each element with this tag. The elements that are read have no attributes and do not nest.
-fn elements<'a>(xml: &'a str, tag: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    let (open, close, mut rest) = (format!("<{tag}>"), format!("</{tag}>"), xml);
-    std::iter::from_fn(move || {
-        let (content, after) = rest.split_once(&open)?.1.split_once(&close)?;
-        rest = after;
-        Some(content)
-    })
-}
-
-fn unescape(text: &str) -> String {
-    let entities = [
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-        ("&quot;", "\""),
-        ("&#34;", "\""),
-        ("&apos;", "'"),
-        ("&#39;", "'"),
-        ("&amp;", "&"),
-    ];
-    entities
-        .iter()
-        .fold(text.into(), |text, (entity, character)| text.replace(entity, character))
+/// Pruning deletes the data of a snapshot that is not listed, so a page that was cut off must not pass for a short one.
+fn parse_page(page: &[u8]) -> std::result::Result<ListObjectsV2Response, String> {
+    let page = String::from_utf8_lossy(page);
+    if !page.trim_end().ends_with("</ListBucketResult>") {
+        return Err("the response is incomplete".into());
+    }
+    ListObjectsV2::parse_response(&page).map_err(|error| error.to_string())
 }

@@ -47,6 +47,8 @@ pub struct NodeDynamicInfo {
     /// Named volumes, each with the time a replica last started using it or its creation time. This lets a recreated
     /// service find its data.
     pub volumes: BTreeMap<String, Timestamp>,
+    /// When each running backup started, by the name of its volume.
+    pub volume_backups: BTreeMap<String, Timestamp>,
     /// The approximate sizes of the volumes.
     pub volume_sizes: BTreeMap<String, ByteSize>,
     /// The copies of volumes, by their names.
@@ -95,6 +97,7 @@ impl NodeDynamicInfo {
             tunnel_renewed_in: self.tunnels.rotated_in,
             attached: self.attached.values().cloned().collect(),
             volumes: self.volumes.clone(),
+            volume_backups: self.volume_backups.clone(),
             volume_sizes: self.volume_sizes.clone(),
             copies: self.copies.clone(),
             reclaimed_copies: self.reclaimed_copies.clone(),

@@ -30,9 +30,10 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
-    BackUpVolumeReply, BackUpVolumeRequest, DescribeMoveReply, DescribeMoveRequest, FreezeVolumesRequest,
-    GetBlobRequest, PinImageRequest, PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RetainBlobRequest,
-    SnapshotList, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
+    BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, DescribeMoveReply,
+    DescribeMoveRequest, FreezeVolumesRequest, GetBlobRequest, PinImageRequest, PrepareRestoreRequest,
+    PullVolumeRequest, PutManifestRequest, RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest,
+    UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::from_error;
@@ -319,6 +320,19 @@ impl NodeAgent for NodeService {
     ) -> Result<Response<BackUpVolumeReply>, Status> {
         authorize(&request, &[Role::Server])?;
         respond(self.moves.back_up(request.into_inner()).await)
+    }
+
+    async fn check_backups(
+        &self,
+        request: Request<CheckBackupsRequest>,
+    ) -> Result<Response<BackUpVolumeReply>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.moves.check_backups(request.into_inner()).await)
+    }
+
+    async fn cancel_backup(&self, request: Request<CancelBackupRequest>) -> Result<Response<Empty>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.moves.cancel_backup(&request.get_ref().volume).map(|()| Empty {}))
     }
 
     async fn list_snapshots(&self, request: Request<VolumeRepository>) -> Result<Response<SnapshotList>, Status> {

@@ -1,6 +1,7 @@
 //! Backs volumes up on the request of a server: hooks, the freeze of the last pass, and retention.
 //!
 //! **Invariant:** a volume's removal or seal cancels its backup before it changes anything, and the backup then saves no snapshot.
+//! **Invariant:** retention removes only snapshots with the identity of the volume that has just been backed up.
 
 use std::fs::File;
 use std::io;
@@ -9,11 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_proto::api::BackupObstacle;
 use gantry_proto::internal::{BackUpVolumeReply, BackUpVolumeRequest, VolumeRepository};
 use gantry_rpc::task;
 use gantry_volume_backup::{BackupRequest, Error, Freeze, Keep, Repository, Snapshot};
 use gantry_volume_sync::Control;
 use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
 use super::Moves;
 use super::repository::{
@@ -24,7 +27,7 @@ use crate::drivers::freezer::{Frozen, Scope};
 use crate::drivers::volumes::gate::Activity;
 use crate::drivers::volumes::metadata;
 
-/// Number of backups that run on a node at a time.
+/// Number of backups and checks that run on a node at a time.
 pub(super) const BACKUPS_MAX: usize = 2;
 
 /// Timeout of a hook.
@@ -35,12 +38,56 @@ const HOOK_OUTPUT_BYTES_MAX: usize = 512;
 
 const DISTURBED: &str = "the volume was moved, restored or removed during the backup";
 
-/// Keeps other backups of a volume waiting until it is dropped.
-struct Turn(Moves, String);
+/// Keeps other backups and checks of a volume waiting until it is dropped.
+pub(super) struct Turn {
+    moves: Moves,
+    volume: String,
+    /// Cancelled by a user, or when the agent stops.
+    pub(super) cancel: CancellationToken,
+}
+
+impl Turn {
+    /// Runs `work` in one of the node's slots. A failure after a user's cancellation is reported as that.
+    pub(super) async fn run(
+        &self,
+        work: impl Future<Output = Result<BackUpVolumeReply, ApiError>>,
+    ) -> Result<BackUpVolumeReply, ApiError> {
+        let result = match self.cancel.run_until_cancelled(self.moves.backup_slots.acquire()).await {
+            Some(_slot) => work.await,
+            None => Err(volume_problem(ErrorCode::Conflict, &self.volume, "it was cancelled")),
+        };
+        match result {
+            Err(_) if self.moves.shutdown.is_cancelled() => Err(volume_problem(
+                ErrorCode::Unavailable,
+                &self.volume,
+                "the agent has stopped",
+            )),
+            Err(_) if self.cancel.is_cancelled() => Ok(BackUpVolumeReply {
+                is_cancelled: true,
+                ..BackUpVolumeReply::default()
+            }),
+            result => result,
+        }
+    }
+
+    /// Shows the backup in the node's facts until the turn ends.
+    fn report_start(&self) {
+        let (shared, volume) = (&self.moves.shared, self.volume.clone());
+        let now = shared.clock.now();
+        shared.dynamic_info.send_modify(|info| {
+            info.volume_backups.insert(volume, now);
+        });
+    }
+}
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.0.backing_up.send_if_modified(|names| names.remove(&self.1));
+        let (moves, volume) = (&self.moves, &self.volume);
+        let info = &moves.shared.dynamic_info;
+        info.send_if_modified(|info| info.volume_backups.remove(volume).is_some());
+        moves
+            .backing_up
+            .send_if_modified(|turns| turns.remove(volume).is_some());
     }
 }
 
@@ -49,18 +96,12 @@ impl Moves {
     pub(crate) async fn back_up(&self, mut request: BackUpVolumeRequest) -> Result<BackUpVolumeReply, ApiError> {
         let target = request.repository.take().unwrap_or_default();
         let name = target.volume.clone();
-        check_name(&name)?;
-        let mut changes = self.backing_up.subscribe();
-        while !self.backing_up.send_if_modified(|names| names.insert(name.clone())) {
-            drop(changes.changed().await);
-        }
-        let turn = Turn(self.clone(), name.clone());
+        let turn = self.take_turn(&name).await?;
         let task = task::spawn(async move {
-            let own = &turn.0;
-            let _slot = own.backup_slots.acquire().await;
-            let outcome = own.run_backup(&target, &request).await;
+            let outcome = turn.run(turn.moves.run_backup(&turn, &target, &request)).await;
             match &outcome {
-                Ok(reply) => tracing::info!(volume = turn.1, warnings = ?reply.warnings, "backed up a volume"),
+                Ok(reply) if reply.snapshot.is_none() => {}
+                Ok(reply) => tracing::info!(volume = turn.volume, warnings = ?reply.warnings, "backed up a volume"),
                 Err(problem) => tracing::warn!(%problem, "failed to back up a volume"),
             }
             outcome
@@ -69,78 +110,93 @@ impl Moves {
         task.await.unwrap_or_else(crashed)
     }
 
+    /// Serves `NodeAgent.CancelBackup`.
+    pub(crate) fn cancel_backup(&self, name: &str) -> Result<(), ApiError> {
+        let cancelled = self.backing_up.borrow().get(name).map(CancellationToken::cancel);
+        cancelled.ok_or_else(|| volume_problem(ErrorCode::Conflict, name, "has no running backup"))
+    }
+
+    pub(super) async fn take_turn(&self, name: &str) -> Result<Turn, ApiError> {
+        check_name(name)?;
+        let (mut changes, cancel) = (self.backing_up.subscribe(), self.shutdown.child_token());
+        while !self.backing_up.send_if_modified(|turns| {
+            !turns.contains_key(name) && turns.insert(name.to_string(), cancel.clone()).is_none()
+        }) {
+            drop(changes.changed().await);
+        }
+        Ok(Turn {
+            moves: self.clone(),
+            volume: name.to_string(),
+            cancel,
+        })
+    }
+
     async fn run_backup(
         &self,
+        turn: &Turn,
         target: &VolumeRepository,
         request: &BackUpVolumeRequest,
     ) -> Result<BackUpVolumeReply, ApiError> {
-        let name = &target.volume;
+        let (name, mut reply) = (&target.volume, BackUpVolumeReply::default());
         let activity = self.begin_backup(name)?;
-        let repository = Arc::new(self.open_repository(target, Repository::open_or_create).await?);
-        let reply = |snapshot: &Snapshot, warnings| BackUpVolumeReply {
-            snapshot: Some(to_proto(snapshot)),
-            warnings,
+        turn.report_start();
+        let history = match self.history(target, Repository::open_or_create).await? {
+            Ok(history) => history,
+            Err(obstacle) => return Ok(blocked(reply, obstacle)),
         };
-        let (latest, is_replaced) = self.latest_snapshot(&repository, name).await?;
-        if is_replaced && request.due_at_ms.is_some() {
-            let reason = format!(
-                "the volume was created after its latest snapshot: run `gantry volume restore {name}`, \
-                 or `gantry volume backup {name}` to accept the new data"
-            );
-            return Err(volume_problem(ErrorCode::Conflict, name, reason));
+        let repository = history.repository;
+        reply.repository_id = repository.id().to_string();
+        if history.is_new_volume && !request.new_volume {
+            return Ok(blocked(reply, BackupObstacle::NewVolume));
         }
         let now = self.shared.clock.now().0;
-        let is_recent = |one: &&Snapshot| {
+        let is_recent = |one: &Snapshot| {
             request
                 .due_at_ms
                 .is_some_and(|due_at| (due_at..=now).contains(&one.time))
         };
-        if let Some(snapshot) = latest.as_ref().filter(is_recent) {
-            return Ok(reply(snapshot, Vec::new()));
+        let recent = history.latest.clone().filter(is_recent);
+        let is_joined = recent.is_some();
+        let snapshot = match recent {
+            Some(snapshot) => snapshot,
+            None => {
+                let save = self.save_snapshot(&repository, turn, Arc::clone(&activity));
+                self.between_hooks(name, request, save, &mut reply.warnings).await?
+            }
+        };
+        if request.verify {
+            reply.verification = Some(self.verify(&repository, &snapshot, turn, activity).await?);
         }
+        if let Some(Snapshot { id, .. }) = history.latest.filter(|latest| latest.time > snapshot.time) {
+            let warning = format!("snapshot {id} has a later time and counts as the latest, so none was removed");
+            reply.warnings.push(warning);
+        } else if !is_joined && let Err(problem) = apply_retention(repository, &snapshot, request).await {
+            reply
+                .warnings
+                .push(format!("failed to remove old snapshots: {}", problem.reason));
+        }
+        reply.snapshot = Some(to_proto(&snapshot));
+        Ok(reply)
+    }
+
+    /// Runs `save` unless the `before` command fails, and then the `after` command, whose failure is a warning.
+    async fn between_hooks(
+        &self,
+        name: &str,
+        request: &BackUpVolumeRequest,
+        save: impl Future<Output = Result<Snapshot, ApiError>>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Snapshot, ApiError> {
         let saved = match self.run_hook(name, &request.services, "before", &request.before).await {
-            Ok(()) => self.save_snapshot(&repository, name, activity).await,
+            Ok(()) => save.await,
             Err(problem) => Err(problem),
         };
         let after = self.run_hook(name, &request.services, "after", &request.after).await;
-        let mut warnings: Vec<String> = after.err().map(|problem| problem.reason).into_iter().collect();
-        let snapshot = saved.map_err(|mut problem| {
+        warnings.extend(after.err().map(|problem| problem.reason));
+        saved.map_err(|mut problem| {
             problem.reason.extend(warnings.iter().map(|other| format!("; {other}")));
             problem
-        })?;
-        if let Some(Snapshot { id, .. }) = latest.filter(|latest| latest.time > snapshot.time) {
-            warnings.push(format!(
-                "snapshot {id} has a later time and counts as the latest, so none was removed"
-            ));
-        } else if is_replaced {
-            warnings.push("the older snapshots are of a former volume; the next backup applies `keep` to them".into());
-        } else if let Err(problem) = apply_retention(repository, name, request).await {
-            warnings.push(format!("failed to remove old snapshots: {}", problem.reason));
-        }
-        Ok(reply(&snapshot, warnings))
-    }
-
-    /// Returns the latest snapshot, and whether it is of a former volume with this name, whose data may exist nowhere else.
-    async fn latest_snapshot(
-        &self,
-        repository: &Arc<Repository>,
-        name: &str,
-    ) -> Result<(Option<Snapshot>, bool), ApiError> {
-        let (repository, series, dir) = (Arc::clone(repository), name.to_string(), self.store.volume(name));
-        let read = move || {
-            let own = metadata::identity(&dir).map_err(|cause| Error::Io {
-                action: "read the identity of",
-                path: dir,
-                cause,
-            })?;
-            let latest = repository.snapshots(Some(&series))?.pop();
-            let is_replaced = latest
-                .as_ref()
-                .and_then(identity_of)
-                .is_some_and(|other| Some(other) != own.as_deref());
-            Ok((latest, is_replaced))
-        };
-        in_repository(name, read).await
+        })
     }
 
     /// Registers the backup before it checks the volume, so that a seal or a removal is either found or cancels it.
@@ -159,9 +215,10 @@ impl Moves {
     async fn save_snapshot(
         &self,
         repository: &Arc<Repository>,
-        name: &str,
+        turn: &Turn,
         activity: Arc<Activity>,
     ) -> Result<Snapshot, ApiError> {
+        let name = turn.volume.as_str();
         let writers = Writers {
             moves: self.clone(),
             runtime: Handle::current(),
@@ -172,11 +229,8 @@ impl Moves {
         };
         let (repository, series) = (Arc::clone(repository), name.to_string());
         let work = in_repository(name, move || writers.back_up(&repository, &series));
-        let saved = with_flag(&self.shutdown, &activity.is_cancelled, work).await;
+        let saved = with_flag(&turn.cancel, &activity.is_cancelled, work).await;
         saved.map_err(|problem| match activity.is_cancelled.load(Ordering::SeqCst) {
-            true if self.shutdown.is_cancelled() => {
-                volume_problem(ErrorCode::Unavailable, name, "the agent has stopped")
-            }
             true => volume_problem(ErrorCode::Conflict, name, DISTURBED),
             false => problem,
         })
@@ -204,6 +258,11 @@ impl Moves {
     }
 }
 
+pub(super) fn blocked(mut reply: BackUpVolumeReply, obstacle: BackupObstacle) -> BackUpVolumeReply {
+    reply.set_obstacle(obstacle);
+    reply
+}
+
 fn scope_of(name: &str) -> Scope {
     Scope {
         names: vec![name.to_string()],
@@ -218,10 +277,11 @@ fn end_of(output: &str) -> &str {
 
 async fn apply_retention(
     repository: Arc<Repository>,
-    name: &str,
+    saved: &Snapshot,
     request: &BackUpVolumeRequest,
 ) -> Result<(), ApiError> {
-    let (counts, series) = (request.keep.unwrap_or_default(), name.to_string());
+    let (counts, series) = (request.keep.unwrap_or_default(), saved.series.clone());
+    let tag = format!("{TAG_IDENTITY}{}", identity_of(saved).unwrap_or_default());
     let keep = Keep {
         last: counts.last,
         hourly: counts.hourly,
@@ -233,7 +293,7 @@ async fn apply_retention(
     if keep == Keep::default() {
         return Ok(());
     }
-    in_repository(name, move || repository.forget(&series, &keep).map(drop)).await
+    in_repository(&saved.series, move || repository.forget(&series, &tag, &keep).map(drop)).await
 }
 
 /// The users of a volume, as the thread of its backup sees them.
@@ -262,11 +322,12 @@ impl Writers {
         let usage = gantry_volume_sync::measure(&data, &Control::default()).ok();
         let allocated = usage.map(|usage| format!("{TAG_ALLOCATED}{}", usage.bytes));
         let identity = metadata::ensure_identity(&dir).map_err(|cause| failed("write the identity of", cause))?;
-        let scratch = store.create_scratch(name);
+        // A full disk has no room for a directory. The backup then keeps its temporary data in memory.
+        let scratch = store.create_scratch(name).unwrap_or_else(|_| dir.clone());
         let request = BackupRequest {
             series: name,
             root: root.as_fd(),
-            scratch: &scratch.map_err(|cause| failed("create a scratch directory for", cause))?,
+            scratch: &scratch,
             tags: &labels
                 .chain(allocated)
                 .chain([format!("{TAG_IDENTITY}{identity}")])

@@ -15,6 +15,7 @@ mod store;
 mod stream;
 mod target;
 mod users;
+mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -62,8 +63,8 @@ pub(crate) struct Moves {
     /// Until when the users of each standby copy are not frozen again.
     freeze_pauses: watch::Sender<BTreeMap<MoveId, Timestamp>>,
     restores: Arc<Mutex<BTreeMap<MoveId, PreparedRestore>>>,
-    /// The volumes whose backup is running or waits for a slot.
-    backing_up: watch::Sender<BTreeSet<String>>,
+    /// The volumes whose backup or check is running or waits for a slot, each with the token that cancels it.
+    backing_up: watch::Sender<BTreeMap<String, CancellationToken>>,
     backup_slots: Arc<Semaphore>,
     /// Limits the repositories that are being opened.
     opening: Arc<Semaphore>,

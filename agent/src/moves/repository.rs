@@ -3,16 +3,18 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::api::VolumeSnapshot;
+use gantry_proto::api::{BackupObstacle, VolumeSnapshot};
 use gantry_proto::internal::{SnapshotList, VolumeRepository};
 use gantry_volume_backup::{Credentials, Error, Location, Repository, Snapshot};
 use tokio_util::sync::CancellationToken;
 
 use super::Moves;
 use crate::drivers::on_own_thread;
+use crate::drivers::volumes::metadata;
 
 /// Number of repositories that are opened at a time. Deriving a key takes 32 MiB.
 pub(super) const OPENING_MAX: usize = 1;
@@ -34,17 +36,62 @@ pub(super) fn identity_of(snapshot: &Snapshot) -> Option<&str> {
 /// [`Repository::open`] or [`Repository::open_or_create`].
 type Open = fn(&Location, &Credentials) -> Result<Repository, Error>;
 
+/// A repository with the snapshots that have a volume's name.
+pub(super) struct History {
+    pub(super) repository: Arc<Repository>,
+    /// The latest snapshot of this very volume.
+    pub(super) latest: Option<Snapshot>,
+    /// Whether there are only snapshots of earlier volumes, whose data may exist nowhere else.
+    pub(super) is_new_volume: bool,
+}
+
 impl Moves {
     /// Serves `NodeAgent.ListSnapshots`. A repository that does not exist yet has none.
     pub(crate) async fn list_snapshots(&self, request: VolumeRepository) -> Result<SnapshotList, ApiError> {
         let repository = match self.open_repository(&request, Repository::open).await {
-            Err(problem) if problem.code == ErrorCode::NotFound => return Ok(SnapshotList::default()),
+            Err(problem) if problem.code == ErrorCode::NotFound && request.id.is_empty() => {
+                return Ok(SnapshotList::default());
+            }
             opened => opened?,
         };
         let series = request.volume.clone();
         let found = in_repository(&request.volume, move || repository.snapshots(Some(&series))).await?;
         let snapshots = found.iter().map(to_proto).collect();
         Ok(SnapshotList { snapshots })
+    }
+
+    /// Opens the repository that the server expects, and compares its snapshots with the volume. `open` applies if none is expected.
+    pub(super) async fn history(
+        &self,
+        request: &VolumeRepository,
+        open: Open,
+    ) -> Result<Result<History, BackupObstacle>, ApiError> {
+        let is_known = !request.id.is_empty();
+        let open: Open = if is_known { Repository::open } else { open };
+        let repository = match self.open_repository(request, open).await {
+            Err(problem) if problem.code == ErrorCode::NotFound => return Ok(Err(BackupObstacle::MissingRepository)),
+            Ok(other) if is_known && other.id() != request.id => return Ok(Err(BackupObstacle::OtherRepository)),
+            opened => opened?,
+        };
+        let (series, dir) = (request.volume.clone(), self.store.volume(&request.volume));
+        let read = move || {
+            let own = metadata::identity(&dir).map_err(|cause| Error::Io {
+                action: "read the identity of",
+                path: dir,
+                cause,
+            })?;
+            let mut snapshots = repository.snapshots(Some(&series))?;
+            snapshots.retain(|snapshot| identity_of(snapshot).is_some());
+            let latest = snapshots
+                .iter()
+                .rfind(|snapshot| identity_of(snapshot) == own.as_deref());
+            Ok(History {
+                repository: Arc::new(repository),
+                latest: latest.cloned(),
+                is_new_volume: latest.is_none() && !snapshots.is_empty(),
+            })
+        };
+        in_repository(&request.volume, read).await.map(Ok)
     }
 
     pub(super) async fn open_repository(&self, request: &VolumeRepository, open: Open) -> Result<Repository, ApiError> {
@@ -149,6 +196,7 @@ pub(super) fn to_proto(snapshot: &Snapshot) -> VolumeSnapshot {
         files: snapshot.files,
         size_bytes: snapshot.bytes,
         added_bytes: snapshot.added_bytes,
+        volume_uid: identity_of(snapshot).unwrap_or_default().to_string(),
     }
 }
 

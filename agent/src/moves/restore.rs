@@ -142,7 +142,7 @@ fn tags<'a>(snapshot: &'a Snapshot, prefix: &'a str) -> impl Iterator<Item = &'a
     snapshot.tags.iter().filter_map(move |tag| tag.strip_prefix(prefix))
 }
 
-fn usage(snapshot: &Snapshot) -> Usage {
+pub(super) fn usage(snapshot: &Snapshot) -> Usage {
     let allocated = tags(snapshot, TAG_ALLOCATED).find_map(|bytes| bytes.parse().ok());
     Usage {
         bytes: allocated.unwrap_or(snapshot.bytes),

@@ -153,6 +153,7 @@ fn cluster(name: &str) -> Option<Method> {
         "AdoptVolume" => write(volumes::adopt_volume),
         "GetVolumeMove" => unary(Rule::Fixed(GET, Kind::Volume.plural(), Scope::Cluster), Audit::Read),
         "BackUpVolume" => stream(Rule::ByRequest(volumes::back_up_volume), Audit::Before),
+        "CancelVolumeBackup" => write(volumes::back_up_volume),
         "ListVolumeSnapshots" => read(volumes::list_volume_snapshots),
         "RestoreVolume" => write(volumes::restore_volume),
         "PromoteVolume" => write(volumes::promote_volume),

@@ -375,6 +375,10 @@ impl Cluster for ClusterService {
         wire::respond(volume_backups::back_up(&self.context, request.get_ref()).await)
     }
 
+    async fn cancel_volume_backup(&self, request: Request<api::VolumeBackupRequest>) -> RpcResult<api::Empty> {
+        wire::respond(volume_backups::cancel(&self.context, request.get_ref()).await)
+    }
+
     async fn list_volume_snapshots(
         &self,
         request: Request<api::VolumeBackupRequest>,

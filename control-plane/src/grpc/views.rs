@@ -223,6 +223,7 @@ impl View {
 /// Removes what a node reveals about the namespaces that use it.
 pub fn redact(node: &mut api::Node) {
     if let Some(facts) = &mut node.facts {
+        facts.volume_backups_ms.clear();
         facts.volumes_ms.clear();
         facts.volume_sizes_bytes.clear();
         facts.volume_moves.clear();

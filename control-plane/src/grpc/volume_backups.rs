@@ -4,17 +4,18 @@
 use std::sync::Arc;
 
 use gantry_leader::admission::volume_moves::{self as admission, RestorePlan, RestoreRequest};
-use gantry_model::object::Node;
+use gantry_model::object::{BackupSeries, Node, VolumeRecord};
 use gantry_model::volume_move::MovePhase;
 use gantry_model::{ApiError, ErrorCode, MoveId, Timestamp};
 use gantry_proto::api;
-use gantry_proto::internal::RestoredVolume;
+use gantry_proto::internal::{RestoredVolume, VolumeRepository};
 use gantry_reconcile::moves::MoveGroup;
 use gantry_rpc::task;
 use gantry_state::State;
 
 use super::volume_moves::{self, find_volume};
 use crate::context::Context;
+use crate::volume_backups::BackupOptions;
 use crate::{find, volume_backups};
 
 /// Selects the newest snapshot.
@@ -35,8 +36,14 @@ pub async fn back_up(
     }
     let (context, key, object) = (context.clone(), record.key.clone(), record.describe());
     drop(state);
+    let options = BackupOptions {
+        due_at: None,
+        new_volume: request.new_volume,
+        new_repository: request.new_repository,
+        verify: request.verify,
+    };
     // The outcome is recorded even if the caller disconnects.
-    let task = task::spawn(async move { volume_backups::back_up(&context, &key, None).await });
+    let task = task::spawn(async move { volume_backups::back_up(&context, &key, options).await });
     let interrupted = |_| {
         ApiError::new(
             ErrorCode::Unavailable,
@@ -48,32 +55,71 @@ pub async fn back_up(
     Ok(api::VolumeBackupReply {
         snapshot: reply.snapshot,
         warnings: reply.warnings,
+        verification: reply.verification,
     })
+}
+
+/// Serves `Cluster.CancelVolumeBackup`.
+pub async fn cancel(context: &Context, request: &api::VolumeBackupRequest) -> Result<api::Empty, ApiError> {
+    let state = context.raft.linearizable().await?;
+    let record = find_volume(&state, &request.namespace, &request.volume)?;
+    let (node, name) = (
+        volume_backups::ready_node(&state, record.node)?.clone(),
+        record.name.clone(),
+    );
+    drop(state);
+    volume_backups::cancel(context, &node, name).await?;
+    Ok(api::Empty {})
 }
 
 /// Serves `Cluster.ListVolumeSnapshots`.
 pub async fn list(context: &Context, request: &api::VolumeBackupRequest) -> Result<api::VolumeSnapshots, ApiError> {
     let state = context.raft.linearizable().await?;
-    let record = find_volume(&state, &request.namespace, &request.volume)?;
-    let repository = volume_backups::repository(&state, record)?;
-    // Only a node that may run the replicas gets their credentials.
-    let group = MoveGroup::to_replace(&state, record).ok();
-    let is_eligible = |node: &&Node| {
-        group
-            .as_ref()
-            .is_some_and(|one| one.check_eligible(&state, node).is_ok())
+    let record = find_volume(&state, &request.namespace, &request.volume);
+    let has_policy = record
+        .as_ref()
+        .is_ok_and(|record| state.backup_policy(record).is_some());
+    let is_ambiguous = record
+        .as_ref()
+        .is_err_and(|problem| problem.code != ErrorCode::NotFound);
+    let former = former_series(&state, &request.namespace, &request.volume).filter(|_| !has_policy && !is_ambiguous);
+    let (node, repository) = match former {
+        Some(series) => (
+            volume_backups::ready_node(&state, series.node)?.clone(),
+            volume_backups::repository_of(&state, series)?,
+        ),
+        None => reader(&state, record?)?,
     };
-    let any = |problem| {
-        state
-            .nodes()
-            .filter(|node| state.is_ready(node.id))
-            .find(is_eligible)
-            .ok_or(problem)
-    };
-    let node = volume_backups::ready_node(&state, record.node).or_else(any)?.clone();
     drop(state);
     let snapshots = volume_backups::list(context, &node, repository).await?;
     Ok(api::VolumeSnapshots { snapshots })
+}
+
+/// Returns where the snapshots of a volume with this name were last, even if it has been deleted.
+fn former_series<'a>(state: &'a State, namespace: &str, name: &str) -> Option<&'a BackupSeries> {
+    let (namespace, name) = find::qualify(namespace, name);
+    let full_name = format!("{namespace}_{name}");
+    state.find_backup_series(|series: &BackupSeries| {
+        find::is_within(&series.namespace, namespace) && (series.volume == name || series.volume == full_name)
+    })
+}
+
+/// Returns a node that can list the snapshots of a volume, and their repository.
+fn reader(state: &State, record: &VolumeRecord) -> Result<(Node, VolumeRepository), ApiError> {
+    let repository = volume_backups::repository(state, record)?;
+    // Only a node that may run the replicas gets their credentials.
+    let group = MoveGroup::to_replace(state, record).ok();
+    let is_eligible = |node: &&Node| {
+        group
+            .as_ref()
+            .is_some_and(|one| one.check_eligible(state, node).is_ok())
+    };
+    let any = |problem| {
+        let mut ready = state.nodes().filter(|node| state.is_ready(node.id));
+        ready.find(is_eligible).ok_or(problem)
+    };
+    let node = volume_backups::ready_node(state, record.node).or_else(any)?;
+    Ok((node.clone(), repository))
 }
 
 /// Serves `Cluster.RestoreVolume`.
@@ -82,7 +128,13 @@ pub async fn restore(
     request: &api::RestoreVolumeRequest,
 ) -> Result<api::RestoreVolumeReply, ApiError> {
     let state = context.raft.linearizable().await?;
-    let record = find_volume(&state, &request.namespace, &request.volume)?;
+    let record = find_volume(&state, &request.namespace, &request.volume).map_err(|problem| {
+        let has_snapshots = former_series(&state, &request.namespace, &request.volume).is_some();
+        match problem.code == ErrorCode::NotFound && has_snapshots {
+            true => problem.hint("its snapshots remain: apply the manifest to create the volume, and restore it then"),
+            false => problem,
+        }
+    })?;
     let target = (!request.node.is_empty()).then(|| find::node(&state, &request.node));
     let restore = RestoreRequest {
         key: record.key.clone(),

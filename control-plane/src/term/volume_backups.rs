@@ -1,4 +1,4 @@
-//! Runs the scheduled backups of volumes. A backup outlives the term, and the next leader joins it.
+//! Runs the scheduled backups of volumes, and the checks of their snapshots. A backup outlives the term, and the next leader joins it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use gantry_leader::backups::{self, DueBackup};
-use gantry_model::NodeId;
+use gantry_leader::backups;
+use gantry_model::{NodeId, Timestamp};
 use gantry_state::State;
 use tokio::time::MissedTickBehavior;
 
 use crate::context::Context;
 use crate::term_state::TermHandle;
-use crate::volume_backups;
+use crate::volume_backups::{self, BackupOptions};
 
 /// Interval between checks for backups that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum number of scheduled backups that run at once in the cluster.
+/// Maximum number of scheduled backups and checks that run at once in the cluster.
 const RUNNING_MAX: usize = 64;
 
 /// The same for one node. The second keeps a large volume from delaying all others.
@@ -41,8 +41,11 @@ pub async fn back_up_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
                 }
                 _ = ticks.tick() => {
                     let state = context.raft.state();
-                    let due = backups::due(&state, context.env.now()).into_iter();
-                    calls.extend(due.filter(|due| admit(&state, &mut running, due)).map(|due| run(context, due)));
+                    let now = context.env.now();
+                    let due = backups::due(&state, now).into_iter().map(|due| (due.key, Some(due.due_at)));
+                    let checks = backups::due_checks(&state, now).into_iter().map(|key| (key, None));
+                    let admitted = due.chain(checks).filter(|(key, _)| admit(&state, &mut running, key));
+                    calls.extend(admitted.map(|(key, due_at)| run(context, key, due_at)));
                 }
             }
         }
@@ -51,22 +54,34 @@ pub async fn back_up_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
 }
 
 /// Adds a backup to the running ones, and returns whether the limits allowed that.
-fn admit(state: &State, running: &mut Running, due: &DueBackup) -> bool {
-    let Some(node) = state.volume(&due.key).map(|record| record.node) else {
+fn admit(state: &State, running: &mut Running, key: &str) -> bool {
+    let Some(node) = state.volume(key).map(|record| record.node) else {
         return false;
     };
     let may_start = running.len() < RUNNING_MAX
-        && !running.contains_key(&due.key)
+        && !running.contains_key(key)
         && running.values().filter(|other| **other == node).count() < RUNNING_PER_NODE_MAX;
     if may_start {
-        running.insert(due.key.clone(), node);
+        running.insert(key.to_string(), node);
     }
     may_start
 }
 
-async fn run(context: &Context, due: DueBackup) -> String {
-    if let Err(problem) = volume_backups::back_up(context, &due.key, Some(due.due_at)).await {
-        tracing::warn!(%problem, volume = due.key, "failed to back up a volume");
+/// Makes the backup that is due at `due_at`, or else a check.
+async fn run(context: &Context, key: String, due_at: Option<Timestamp>) -> String {
+    let options = BackupOptions {
+        due_at,
+        ..BackupOptions::default()
+    };
+    let (action, result) = match due_at {
+        Some(_) => (
+            "back up",
+            volume_backups::back_up(context, &key, options).await.map(drop),
+        ),
+        None => ("check the snapshots of", volume_backups::check(context, &key).await),
+    };
+    if let Err(problem) = result {
+        tracing::warn!(%problem, volume = key, "failed to {action} a volume");
     }
-    due.key
+    key
 }

@@ -1,4 +1,4 @@
-//! Calls agents to back volumes up and to find their snapshots, and describes how well a volume is protected.
+//! Calls agents to back volumes up and to find and check their snapshots, and describes how well a volume is protected.
 //!
 //! **Invariant:** a backup has no deadline. The keep-alive of its connection ends the call to a dead or hung agent.
 //! Out of scope: when a backup is due (`gantry_leader::backups`).
@@ -9,16 +9,17 @@ use std::error::Error;
 use std::time::Duration;
 
 use gantry_leader::admission::Decision;
-use gantry_leader::backups;
+use gantry_leader::backups::{self, Outcome};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::{Node, VolumeRecord};
+use gantry_model::object::{BackupObstacle, BackupSeries, Node, VolumeRecord};
 use gantry_model::spec::{BackupPolicy, DataKind};
 use gantry_model::{ApiError, ErrorCode, MoveId, Name, NodeId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{VolumeProtection, VolumeSnapshot};
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_proto::internal::{
-    BackUpVolumeReply, BackUpVolumeRequest, PrepareRestoreRequest, RestoredVolume, SnapshotList, VolumeRepository,
+    BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, PrepareRestoreRequest,
+    RestoredVolume, SnapshotList, VolumeRepository,
 };
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};
@@ -31,6 +32,9 @@ use crate::node_volumes;
 
 /// Time for opening a repository and reading its snapshot files.
 const LIST_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Timeout of the call that cancels a backup.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a backup is joined again after its connection broke. Connections are replaced when they or their certificates age.
 const RECONNECTS_MAX: u32 = 3;
@@ -49,67 +53,138 @@ pub fn policy<'a>(state: &'a State, record: &'a VolumeRecord) -> Result<(&'a Nam
     })
 }
 
+/// How a backup is made.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BackupOptions {
+    /// Set for a scheduled backup. One that has started since then is joined instead.
+    pub due_at: Option<Timestamp>,
+    /// As in `VolumeBackupRequest`, like the following.
+    pub new_volume: bool,
+    pub new_repository: bool,
+    pub verify: bool,
+}
+
 /// Returns where a volume's backups are, with the credentials.
 pub fn repository(state: &State, record: &VolumeRecord) -> Result<VolumeRepository, ApiError> {
+    repository_of(state, &series(state, record)?)
+}
+
+/// Returns the series that a volume's policy selects. Its repository is empty if none is known.
+fn series(state: &State, record: &VolumeRecord) -> Result<BackupSeries, ApiError> {
     let (namespace, policy) = policy(state, record)?;
-    let problem = |code, reason: String| {
-        ApiError::new(code, format!("secret {namespace}/{}", policy.secret), reason).hint(
-            "backups need RESTIC_PASSWORD and, for S3, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as its keys or as KEY='value' lines",
-        )
-    };
-    let secret = state.data_named(DataKind::Secret, namespace, &policy.secret);
-    let secret = secret.ok_or_else(|| problem(ErrorCode::NotFound, "not found".to_string()))?;
-    let credentials = credentials::read(&secret.data, policy.directory().is_none());
-    Ok(VolumeRepository {
+    let location = policy.location();
+    Ok(BackupSeries {
+        repository: state.repository_id(&location).unwrap_or_default().to_string(),
+        location,
         volume: record.name.clone(),
-        location: policy.to.clone(),
-        credentials: Some(credentials.map_err(|error| problem(ErrorCode::Invalid, error.to_string()))?),
+        namespace: namespace.clone(),
+        secret: policy.secret.clone(),
+        node: record.node,
     })
 }
 
-/// Backs a volume up and records the outcome. With `due_at`, a backup that has started since then is joined instead.
-pub async fn back_up(context: &Context, key: &str, due_at: Option<Timestamp>) -> Result<BackUpVolumeReply, ApiError> {
+/// Returns where a series is, with the credentials.
+pub fn repository_of(state: &State, series: &BackupSeries) -> Result<VolumeRepository, ApiError> {
+    let problem = |code, reason: String| {
+        ApiError::new(code, format!("secret {}/{}", series.namespace, series.secret), reason).hint(
+            "backups need RESTIC_PASSWORD and, for S3, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as its keys or as KEY='value' lines",
+        )
+    };
+    let secret = state.data_named(DataKind::Secret, &series.namespace, &series.secret);
+    let secret = secret.ok_or_else(|| problem(ErrorCode::NotFound, "not found".to_string()))?;
+    let credentials = credentials::read(&secret.data, !series.location.starts_with('/'));
+    Ok(VolumeRepository {
+        volume: series.volume.clone(),
+        location: series.location.clone(),
+        credentials: Some(credentials.map_err(|error| problem(ErrorCode::Invalid, error.to_string()))?),
+        id: series.repository.clone(),
+    })
+}
+
+/// Backs a volume up and records the outcome.
+pub async fn back_up(context: &Context, key: &str, options: BackupOptions) -> Result<BackUpVolumeReply, ApiError> {
     // A deposed leader must not send outdated credentials or apply an outdated retention.
     let state = context.raft.linearizable().await?;
-    let missing = || ApiError::new(ErrorCode::NotFound, format!("volume {key}"), "not found");
-    let call = backup_call(&state, state.volume(key).ok_or_else(missing)?, due_at);
+    let record = find(&state, key)?;
+    let (series, call) = (series(&state, record)?, backup_call(&state, record, options));
     drop(state);
-    let mut result = match call {
+    let result = match call {
         Ok((node, request)) => until_saved(context, &node, request).await,
         Err(problem) => Err(problem),
     };
-    let decide = |state: &State| {
-        Ok(Decision {
-            transaction: outcome(state, context.env.now(), key, &result),
-            changes: Vec::new(),
-        })
-    };
-    if let Err(problem) = context.commit_unchecked(decide).await {
-        tracing::warn!(%problem, volume = key, "failed to record the outcome of a backup");
-        if let Ok(reply) = &mut result {
-            reply
-                .warnings
-                .push(format!("the time of the backup was not recorded: {problem}"));
-        }
+    let recorded = store_result(context, &series, &result, Some(options)).await;
+    let mut reply = result?;
+    if let Ok(obstacle) = BackupObstacle::from_proto(reply.obstacle) {
+        let state = context.raft.state();
+        return Err(backups::refusal(&state, find(&state, key)?, obstacle));
     }
-    result
+    if reply.is_cancelled {
+        let reason = "the backup was cancelled";
+        return Err(ApiError::new(ErrorCode::Conflict, format!("volume {key}"), reason));
+    }
+    if let Err(problem) = recorded {
+        tracing::warn!(%problem, volume = key, "failed to record the outcome of a backup");
+        reply
+            .warnings
+            .push(format!("the time of the backup was not recorded: {problem}"));
+    }
+    Ok(reply)
+}
+
+/// Checks the snapshots of a volume, and records the outcome.
+pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
+    let state = context.raft.linearizable().await?;
+    let record = find(&state, key)?;
+    let (series, node) = (series(&state, record)?, ready_node(&state, record.node)?.clone());
+    let request = repository_of(&state, &series).map(|repository| CheckBackupsRequest {
+        repository: Some(repository),
+        is_complete: record.backup.as_ref().is_some_and(|status| status.is_damaged),
+    });
+    drop(state);
+    let result = match request {
+        Ok(request) => {
+            let reply = agent(context, &node).check_backups(request).await;
+            let failed = |status| to_error(&status, &format!("node {}", node.name));
+            reply.map(Response::into_inner).map_err(failed)
+        }
+        Err(problem) => Err(problem),
+    };
+    store_result(context, &series, &result, None).await
+}
+
+/// Cancels the backup of a volume on its node.
+pub async fn cancel(context: &Context, node: &Node, volume: String) -> Result<(), ApiError> {
+    let mut agent = agent(context, node);
+    let reply = agent.cancel_backup(CancelBackupRequest { volume });
+    node_volumes::call(node, CANCEL_TIMEOUT, reply).await.map(drop)
+}
+
+fn find<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
+    let missing = || ApiError::new(ErrorCode::NotFound, format!("volume {key}"), "not found");
+    state.volume(key).ok_or_else(missing)
 }
 
 fn backup_call(
     state: &State,
     record: &VolumeRecord,
-    due_at: Option<Timestamp>,
+    options: BackupOptions,
 ) -> Result<(Node, BackUpVolumeRequest), ApiError> {
     let (namespace, policy) = policy(state, record)?;
     let mut users = state.volume_policies(record);
     users.retain(|(service, own)| service.namespace == *namespace && own.backup.as_ref() == Some(policy));
+    let mut repository = repository(state, record)?;
+    if options.new_repository {
+        repository.id.clear();
+    }
     let request = BackUpVolumeRequest {
-        repository: Some(repository(state, record)?),
+        repository: Some(repository),
         keep: Some(policy.keep.to_proto()),
         before: policy.before.clone(),
         after: policy.after.clone(),
         services: users.iter().map(|(service, _)| service.id.0).collect(),
-        due_at_ms: due_at.map(|at| at.0),
+        due_at_ms: options.due_at.map(|at| at.0),
+        new_volume: options.new_volume,
+        verify: options.verify,
     };
     Ok((ready_node(state, record.node)?.clone(), request))
 }
@@ -136,25 +211,74 @@ async fn until_saved(
     }
 }
 
-/// Returns the writes for the result of a backup: its status, its event, and an event for each warning.
-fn outcome(state: &State, now: Timestamp, key: &str, result: &Result<BackUpVolumeReply, ApiError>) -> Transaction {
-    let taken_at = match result.as_ref().map(|reply| &reply.snapshot) {
-        Ok(Some(snapshot)) => Ok(Timestamp(snapshot.taken_at_ms)),
-        Ok(None) => Err("the node reported no snapshot".to_string()),
-        Err(problem) => Err(problem.to_string()),
-    };
-    let mut transaction =
-        backups::record(state, now, key, taken_at).unwrap_or_else(|| Transaction::new(now, Vec::new()));
-    if let (Ok(reply), Some(record)) = (result, state.volume(key)) {
-        for warning in reply.warnings.iter().take(WARNINGS_MAX) {
-            let warning = truncate(warning, MESSAGE_BYTES_MAX);
-            let object = format!("volume {}/{}", record.user.namespace, record.name);
-            transaction
-                .ops
-                .push(Op::Record(NewEvent::new(object, EVENT_WARNING, warning)));
+/// Stores the result of a backup with these options, or else of a check: its status, its events, and the repository's identity.
+async fn store_result(
+    context: &Context,
+    series: &BackupSeries,
+    result: &Result<BackUpVolumeReply, ApiError>,
+    backup: Option<BackupOptions>,
+) -> Result<(), ApiError> {
+    let decide = |state: &State| {
+        let now = context.env.now();
+        let has_same_location = |record: &&VolumeRecord| {
+            let policy = state.backup_policy(record);
+            policy.is_some_and(|(_, policy)| policy.location() == series.location)
+        };
+        let record = state.volume(&series.volume).filter(has_same_location);
+        let status = record.and_then(|record| match backup {
+            Some(_) => backups::record(state, now, record, outcome(result, backup)),
+            None => backups::record_check(state, now, record, outcome(result, backup)),
+        });
+        let mut transaction = status.unwrap_or_else(|| Transaction::new(now, Vec::new()));
+        if let Ok(reply) = result {
+            let may_replace = backup.is_some_and(|options| options.new_repository);
+            transaction.ops.extend(other_writes(state, series, reply, may_replace));
         }
+        Ok(Decision {
+            transaction,
+            changes: Vec::new(),
+        })
+    };
+    context.commit_unchecked(decide).await.map(drop)
+}
+
+fn outcome(result: &Result<BackUpVolumeReply, ApiError>, backup: Option<BackupOptions>) -> Outcome {
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(problem) if backup.is_some_and(|options| options.verify) => {
+            return Outcome::Unverified(problem.to_string());
+        }
+        Err(problem) => return Outcome::Failed(problem.to_string()),
+    };
+    match (BackupObstacle::from_proto(reply.obstacle), backup, &reply.snapshot) {
+        (Ok(obstacle), ..) => Outcome::Blocked(obstacle),
+        _ if reply.is_cancelled => Outcome::Cancelled,
+        (_, Some(options), Some(snapshot)) => Outcome::Saved {
+            taken_at: Timestamp(snapshot.taken_at_ms),
+            is_manual: options.due_at.is_none(),
+        },
+        (_, Some(_), None) => Outcome::Failed("the node reported no snapshot".to_string()),
+        (_, None, _) if reply.damage.is_empty() => Outcome::Intact,
+        (_, None, _) => Outcome::Damaged(reply.damage.clone()),
     }
-    transaction
+}
+
+/// Returns the record of the repository that a node has opened, and an event for each warning.
+fn other_writes(state: &State, series: &BackupSeries, reply: &BackUpVolumeReply, may_replace: bool) -> Vec<Op> {
+    let opened = (!reply.repository_id.is_empty()).then(|| BackupSeries {
+        repository: truncate(&reply.repository_id, MESSAGE_BYTES_MAX).to_string(),
+        ..series.clone()
+    });
+    let warnings = reply.warnings.iter().take(WARNINGS_MAX).map(|warning| {
+        let object = format!("volume {}/{}", series.namespace, series.volume);
+        Op::Record(NewEvent::new(
+            object,
+            EVENT_WARNING,
+            truncate(warning, MESSAGE_BYTES_MAX),
+        ))
+    });
+    let remembered = opened.and_then(|opened| backups::remember(state, opened, may_replace));
+    remembered.into_iter().chain(warnings).collect()
 }
 
 /// Lists the snapshots that a node sees in a repository, oldest first.
@@ -207,12 +331,22 @@ pub fn protection(state: &State, record: &VolumeRecord) -> Option<VolumeProtecti
     let status = record.backup.as_deref().filter(|_| has_backup_policy);
     let standby = state.standby_of(&record.key);
     let node = standby.and_then(|standby| state.node(standby.transfer.target));
+    let running = state.node(record.node).filter(|node| state.is_ready(node.id));
     Some(VolumeProtection {
         has_backup_policy,
         has_standby_policy: policy.is_some(),
         backed_up_at_ms: status.and_then(|status| status.succeeded_at).map(|at| at.0),
         backup_failed_at_ms: status.and_then(|status| status.failed_at).map(|at| at.0),
         is_backup_overdue: status.is_some_and(|status| status.is_overdue),
+        backup_obstacle: status
+            .and_then(|status| status.obstacle)
+            .map_or(0, |obstacle| obstacle.to_proto()),
+        backup_started_at_ms: running
+            .and_then(|node| node.facts.volume_backups.get(&record.name))
+            .map(|at| at.0),
+        checked_at_ms: status.and_then(|status| status.checked_at).map(|at| at.0),
+        has_check_failed: status.is_some_and(|status| status.check_failure.is_some()),
+        is_repository_damaged: status.is_some_and(|status| status.is_damaged),
         standby_node: node.map(|node| node.name.clone()).unwrap_or_default(),
         standby_taken_at_ms: standby
             .and_then(|standby| state.standby_taken_at(standby))

@@ -365,7 +365,7 @@ fn workloads(table: &mut Table) {
         table.add("FindReplicas", viewers, find);
         // The requests of these methods start with the same two fields.
         let methods = "ScaleService UpdateService RollbackService RestartService ControlRollout ControlCronJob \
-            BackUpVolume ListVolumeSnapshots";
+            BackUpVolume CancelVolumeBackup ListVolumeSnapshots";
         table.add(
             methods,
             editors,
@@ -525,7 +525,7 @@ fn nodes(table: &mut Table) {
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
-        BackUpVolume ListSnapshots PrepareRestore";
+        BackUpVolume CheckBackups CancelBackup ListSnapshots PrepareRestore";
     table.add_empty(methods, NONE);
 }
 

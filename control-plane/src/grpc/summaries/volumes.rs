@@ -92,6 +92,7 @@ fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<
     };
     let policies = state.volume_policies(record).into_iter();
     let limits = policies.filter_map(|(_, policy)| policy.size);
+    let check_failure = record.backup.as_ref().and_then(|backup| backup.check_failure.clone());
     let backup_failure = record.backup.as_ref().and_then(|backup| backup.failure.clone());
     let standby_failure = state
         .standby_of(&record.key)
@@ -105,6 +106,7 @@ fn summary(state: &State, record: &VolumeRecord, status: &Status<'_>) -> Option<
         size_bytes: state.volume_size(record).map(|size| size.0),
         size_limit_bytes: limits.max().map(|size| size.0),
         protection: volume_backups::protection(state, record),
+        check_failure: check_failure.unwrap_or_default(),
         backup_failure: backup_failure.unwrap_or_default(),
         standby_failure: standby_failure.unwrap_or_default(),
     })

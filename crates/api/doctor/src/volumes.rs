@@ -1,7 +1,7 @@
 //! Checks the copies, the backups and the standby copies of volumes.
 
 use gantry_model::{DurationMs, Timestamp, plural};
-use gantry_proto::api::{VolumeDiagnosis, VolumeProtection};
+use gantry_proto::api::{BackupObstacle, VolumeDiagnosis, VolumeProtection};
 
 use crate::age;
 use crate::findings::{Check, Status};
@@ -16,10 +16,14 @@ const STANDBY_GRACE: DurationMs = DurationMs::secs(60);
 /// A way in which a volume is less protected than its policy requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeProblem {
+    /// No backup is made until a user decides.
+    BackupBlocked,
     /// The last backup failed.
     BackupFailed,
     /// A scheduled backup has not succeeded in time.
     BackupOverdue,
+    /// The last check of the snapshots failed.
+    CheckFailed,
     /// No node has a complete standby copy.
     StandbyMissing,
     /// The standby copy has missed several updates.
@@ -28,9 +32,11 @@ pub enum VolumeProblem {
 
 impl VolumeProblem {
     /// All problems.
-    pub const ALL: [Self; 4] = [
+    pub const ALL: [Self; 6] = [
+        Self::BackupBlocked,
         Self::BackupFailed,
         Self::BackupOverdue,
+        Self::CheckFailed,
         Self::StandbyMissing,
         Self::StandbyStale,
     ];
@@ -40,6 +46,8 @@ impl VolumeProblem {
         let intervals_ms = volume.standby_every_ms.saturating_mul(STANDBY_INTERVALS_MAX);
         let is_stale = move |at| now.since(Timestamp(at)).0.saturating_sub(STANDBY_GRACE.0) > intervals_ms;
         Self::ALL.into_iter().filter(move |problem| match problem {
+            Self::BackupBlocked => volume.backup_obstacle() != BackupObstacle::Unspecified,
+            Self::CheckFailed => volume.has_check_failed,
             Self::BackupFailed => volume.backup_failed_at_ms.is_some(),
             Self::BackupOverdue => volume.is_backup_overdue,
             Self::StandbyMissing => volume.has_standby_policy && volume.standby_taken_at_ms.is_none(),
@@ -51,6 +59,8 @@ impl VolumeProblem {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
+            Self::BackupBlocked => "backup_blocked",
+            Self::CheckFailed => "check_failed",
             Self::BackupFailed => "backup_failed",
             Self::BackupOverdue => "backup_overdue",
             Self::StandbyMissing => "standby_missing",
@@ -82,34 +92,64 @@ pub fn volumes(survey: &Survey) -> Check {
 }
 
 fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
-    const BACKUP_REMEDY: &str = "`gantry events` has the reason; after fixing it, run `gantry volume backup NAME`";
     const STANDBY_REMEDY: &str =
         "check that a second node is ready, has space and may run the service; see `gantry events`";
     let Some(protection) = &volume.protection else { return };
     let ago = |at: Option<u64>| at.map_or_else(|| "never".to_string(), |at| age::ago(now, Timestamp(at)));
-    let (success, node) = (ago(protection.backed_up_at_ms), &protection.standby_node);
-    let (failure, taken) = (ago(protection.backup_failed_at_ms), ago(protection.standby_taken_at_ms));
+    let (name, node) = (&volume.name, &protection.standby_node);
+    let (success, failure) = (ago(protection.backed_up_at_ms), ago(protection.backup_failed_at_ms));
+    let retry = || format!("`gantry events` has the reason; after fixing it, run `gantry volume backup {name}`");
+    let standby = |reason: String| (reason, STANDBY_REMEDY.to_string());
+    let is_blocked = protection.backup_obstacle() != BackupObstacle::Unspecified;
     for problem in VolumeProblem::of(protection, now) {
         let (reason, remedy) = match problem {
-            VolumeProblem::BackupFailed => (
-                format!("a backup failed {failure}; last success: {success}"),
-                BACKUP_REMEDY,
+            VolumeProblem::BackupBlocked => describe_obstacle(protection.backup_obstacle(), name),
+            VolumeProblem::BackupFailed | VolumeProblem::BackupOverdue | VolumeProblem::CheckFailed if is_blocked => {
+                continue;
+            }
+            VolumeProblem::BackupFailed => (format!("a backup failed {failure}; last success: {success}"), retry()),
+            VolumeProblem::BackupOverdue => (format!("a backup is overdue; last success: {success}"), retry()),
+            VolumeProblem::CheckFailed if protection.is_repository_damaged => (
+                "its snapshots are damaged, and new ones may share the damaged data".to_string(),
+                "`gantry events` has the details; keep the repository, and set x-gantry.backup.to to a new location"
+                    .to_string(),
             ),
-            VolumeProblem::BackupOverdue => (format!("a backup is overdue; last success: {success}"), BACKUP_REMEDY),
-            VolumeProblem::StandbyMissing if node.is_empty() => ("has no standby copy".to_string(), STANDBY_REMEDY),
-            VolumeProblem::StandbyMissing if volume.has_standby_failure => (
-                format!("the first standby copy to node {node} is failing"),
-                STANDBY_REMEDY,
+            VolumeProblem::CheckFailed => (
+                "its snapshots could not be checked".to_string(),
+                "`gantry events` has the reason; the check is repeated every 5 minutes".to_string(),
             ),
+            VolumeProblem::StandbyMissing if node.is_empty() => standby("has no standby copy".to_string()),
+            VolumeProblem::StandbyMissing if volume.has_standby_failure => {
+                standby(format!("the first standby copy to node {node} is failing"))
+            }
             VolumeProblem::StandbyMissing => (
                 format!("the first standby copy to node {node} is not complete"),
-                "wait until `gantry volume ls` shows its age",
+                "wait until `gantry volume ls` shows its age".to_string(),
             ),
-            VolumeProblem::StandbyStale => (
-                format!("the standby copy on node {node} was taken {taken}"),
-                STANDBY_REMEDY,
-            ),
+            VolumeProblem::StandbyStale => {
+                let taken = ago(protection.standby_taken_at_ms);
+                standby(format!("the standby copy on node {node} was taken {taken}"))
+            }
         };
-        check.add(Status::Warning, &format!("volume {}", volume.name), reason, remedy);
+        check.add(Status::Warning, &format!("volume {name}"), reason, remedy);
     }
+}
+
+/// Returns the reason and the remedy. `--new-repository` is not offered, because it is wrong while a share is merely unmounted.
+fn describe_obstacle(obstacle: BackupObstacle, name: &str) -> (String, String) {
+    let remount = || format!("mount the share or put the repository back, then run `gantry volume backup {name}`");
+    let (reason, remedy) = match obstacle {
+        BackupObstacle::NewVolume => (
+            "is new and is not backed up: its snapshots are of an earlier volume with this name",
+            format!(
+                "run `gantry volume restore {name}` to get the earlier data back (the new data remains for 24 hours), \
+                 or `gantry volume backup {name} --new-volume` to continue with the new data (the snapshots remain)"
+            ),
+        ),
+        BackupObstacle::OtherRepository => ("is not backed up: its repository was replaced by another", remount()),
+        BackupObstacle::MissingRepository | BackupObstacle::Unspecified => {
+            ("is not backed up: its repository is missing", remount())
+        }
+    };
+    (reason.to_string(), remedy)
 }

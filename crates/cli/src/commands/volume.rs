@@ -42,7 +42,7 @@ pub enum Command {
     /// Move a volume and the replicas that use it to another node
     Move(relocate::MoveArgs),
     /// Back up a volume now, as its backup policy specifies
-    Backup(backups::VolumeArgs),
+    Backup(backups::BackupArgs),
     /// List the backups of a volume
     Snapshots(backups::VolumeArgs),
     /// Replace a volume with one of its backups, and restart its replicas

@@ -95,6 +95,7 @@ impl Work {
                     | Object::Status(_)
                     | Object::Identity(_)
                     | Object::Token(_)
+                    | Object::BackupSeries(_)
                     | Object::Registry(_) => {}
                 }
             }

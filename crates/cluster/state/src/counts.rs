@@ -79,6 +79,7 @@ impl ClusterCounts {
             | Object::Data(_)
             | Object::Volume(_)
             | Object::VolumeMove(_)
+            | Object::BackupSeries(_)
             | Object::Image(_)
             | Object::Tag(_)
             | Object::Status(_)

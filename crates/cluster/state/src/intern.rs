@@ -67,6 +67,7 @@ impl State {
             | Object::Data(_)
             | Object::Volume(_)
             | Object::VolumeMove(_)
+            | Object::BackupSeries(_)
             | Object::Image(_)
             | Object::Tag(_)
             | Object::Status(_)

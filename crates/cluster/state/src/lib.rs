@@ -13,6 +13,7 @@
 mod allocation_index;
 mod apply;
 mod audit;
+mod backups;
 mod change;
 mod counts;
 mod data;

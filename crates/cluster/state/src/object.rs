@@ -4,8 +4,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use gantry_model::object::{
-    ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, RegistryToken, Replica, RepositoryManifest,
-    RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UploadedBlob, VolumeRecord,
+    BackupSeries, ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, RegistryToken, Replica,
+    RepositoryManifest, RevisionRecord, Service, ServiceStatus, TagRecord, TokenRecord, UploadedBlob, VolumeRecord,
 };
 use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::volume_move::VolumeMove;
@@ -48,6 +48,8 @@ pub enum Object {
     Status(ServiceStatus),
     /// A move of volumes to another node.
     VolumeMove(Box<VolumeMove>),
+    /// Where the snapshots of a volume are.
+    BackupSeries(Box<BackupSeries>),
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
@@ -132,6 +134,8 @@ pub enum Key {
     Status(ServiceId),
     /// A move of volumes to another node.
     VolumeMove(MoveId),
+    /// Where the snapshots of a volume are, by [`BackupSeries::key_of`].
+    BackupSeries(String),
 }
 
 /// The key of a registry object.
@@ -178,6 +182,8 @@ pub enum Table {
     Status,
     /// Moves of volumes.
     VolumeMove,
+    /// Locations of the snapshots of volumes.
+    BackupSeries,
 }
 
 impl Table {
@@ -196,6 +202,7 @@ impl Table {
             Self::Data => Key::Data(DataId(0))..=Key::Data(DataId(ID_MAX)),
             Self::Volume => Key::Volume(String::new())..=Key::Volume(text_max()),
             Self::VolumeMove => Key::VolumeMove(MoveId(0))..=Key::VolumeMove(MoveId(ID_MAX)),
+            Self::BackupSeries => Key::BackupSeries(String::new())..=Key::BackupSeries(text_max()),
             Self::Image => Key::Image(String::new())..=Key::Image(text_max()),
             Self::Tag => Key::Tag(String::new())..=Key::Tag(text_max()),
             Self::Token => Key::Token(TokenId(0))..=Key::Token(TokenId(ID_MAX)),
@@ -226,6 +233,7 @@ impl Object {
             Self::Data(data) => Key::Data(data.id),
             Self::Volume(volume) => Key::Volume(volume.key.clone()),
             Self::VolumeMove(record) => Key::VolumeMove(record.id()),
+            Self::BackupSeries(series) => Key::BackupSeries(BackupSeries::key_of(&series.location, &series.volume)),
             Self::Image(image) => Key::Image(image.digest.clone()),
             Self::Tag(tag) => Key::Tag(tag.reference.clone()),
             Self::Token(token) => Key::Token(token.id),
@@ -272,6 +280,7 @@ impl Key {
             Self::Data(_) => Table::Data,
             Self::Volume(_) => Table::Volume,
             Self::VolumeMove(_) => Table::VolumeMove,
+            Self::BackupSeries(_) => Table::BackupSeries,
             Self::Image(_) => Table::Image,
             Self::Tag(_) => Table::Tag,
             Self::Token(_) => Table::Token,
@@ -294,6 +303,7 @@ impl fmt::Display for Key {
             Self::Data(id) => write!(formatter, "config or secret {id}"),
             Self::Volume(key) => write!(formatter, "volume {key}"),
             Self::VolumeMove(id) => write!(formatter, "volume move {id}"),
+            Self::BackupSeries(key) => write!(formatter, "backup series {key}"),
             Self::Image(digest) => write!(formatter, "image {digest}"),
             Self::Tag(reference) => write!(formatter, "tag {reference}"),
             Self::Token(id) => write!(formatter, "token {id}"),

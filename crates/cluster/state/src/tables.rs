@@ -40,6 +40,7 @@ macro_rules! other {
             | Key::Data(_)
             | Key::Volume(_)
             | Key::VolumeMove(_)
+            | Key::BackupSeries(_)
             | Key::Image(_)
             | Key::Tag(_)
             | Key::Token(_)
@@ -107,6 +108,7 @@ impl Tables {
             | Table::Data
             | Table::Volume
             | Table::VolumeMove
+            | Table::BackupSeries
             | Table::Image
             | Table::Tag
             | Table::Token

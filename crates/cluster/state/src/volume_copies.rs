@@ -84,6 +84,8 @@ impl State {
             // The record keeps describing the copy that it lacks.
             Some(false) if record.lost.is_some() || record.is_missing => return,
             Some(false) => {
+                // Its backups were those of the former volume.
+                record.backup = None;
                 let message = format!(
                     "{} lost its data: node {} now has another volume of that name",
                     record.kind.describe(&record.name),

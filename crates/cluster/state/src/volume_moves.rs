@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use gantry_model::object::{Service, VolumeRecord};
-use gantry_model::spec::{BackupPolicy, LocalKind, StandbyPolicy, VolumePolicy};
+use gantry_model::spec::{LocalKind, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
-use gantry_model::{ByteSize, MoveId, Name, NodeId, Timestamp};
+use gantry_model::{ByteSize, MoveId, NodeId, Timestamp};
 
 use crate::{Key, Object, State, Table};
 
@@ -90,13 +90,6 @@ impl State {
         users
             .filter_map(|one| Some((one, one.spec.volume_policy(&one.namespace, &record.name)?)))
             .collect()
-    }
-
-    /// The volume's backup policy, and the namespace of its secret.
-    #[must_use]
-    pub fn backup_policy(&self, record: &VolumeRecord) -> Option<(&Name, &BackupPolicy)> {
-        let mut policies = self.volume_policies(record).into_iter();
-        policies.find_map(|(service, policy)| Some((&service.namespace, policy.backup.as_ref()?)))
     }
 
     /// The volume's standby policy.

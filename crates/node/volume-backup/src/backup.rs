@@ -31,6 +31,9 @@ use crate::{BackupRequest, Error, Freeze, Result, Snapshot};
 const LIVE_PASS_MS_MAX: u64 = 10_000;
 const LIVE_PASSES_MAX: usize = 3;
 
+/// With less free space, clones are not attempted: if they failed, the last pass would have to read all large files.
+const CLONE_FREE_BYTES_MIN: u64 = 16 << 20;
+
 pub fn volume(store: &Store, request: &BackupRequest<'_>, writers: &mut dyn Freeze) -> Result<Snapshot> {
     snapshot::check_series(request.series)?;
     Lock::shared(store, request.cancel)?.hold(|lock| {
@@ -83,7 +86,8 @@ struct Backup<'a> {
     writer: Writer<'a>,
     root: File,
     drafts: Spool,
-    clones: TempDir,
+    /// `None` if files cannot be cloned.
+    clones: Option<TempDir>,
     /// The root in the parent snapshot, then in the latest pass.
     latest: Option<Draft>,
     /// The flush before `latest` was read.
@@ -100,7 +104,7 @@ impl<'a> Backup<'a> {
             writer: Writer::new(store, lock),
             root: scan::reopen(request.root)?,
             drafts: Spool::new(request.scratch)?,
-            clones: TempDir::new_in(request.scratch).context("create a directory in", request.scratch)?,
+            clones: clone_directory(request.scratch),
             latest: None,
             flush: None,
             time: store::now(),
@@ -127,11 +131,13 @@ impl<'a> Backup<'a> {
     /// Makes `latest` a state that the volume had at one moment.
     fn capture(&mut self, writers: &mut dyn Freeze) -> Result<()> {
         let unchanged = |changed: Option<PathBuf>| changed.map_or(Ok(()), |path| Err(Error::Changed { path }));
-        let clones = self.clones.path().to_owned();
-        let probe = tempfile::tempfile_in(&clones).context("create a temporary file in", &clones)?;
-        let can_clone = scan::clone(&probe, &clones.join("probe"));
+        let clones = self.clones.as_ref().map(|directory| directory.path().to_owned());
         if writers.has_writers() {
-            self.live_passes(if can_clone { LargeFiles::Skip } else { LargeFiles::Read })?;
+            self.live_passes(if clones.is_some() {
+                LargeFiles::Skip
+            } else {
+                LargeFiles::Read
+            })?;
         } else {
             let changed = self.live_pass(LargeFiles::Read)?;
             if !writers.has_writers() {
@@ -139,11 +145,7 @@ impl<'a> Backup<'a> {
             }
         }
         let spool = Spool::new(self.request.scratch)?;
-        let large_files = if can_clone {
-            LargeFiles::Clone(&clones)
-        } else {
-            LargeFiles::Read
-        };
+        let large_files = clones.as_deref().map_or(LargeFiles::Read, LargeFiles::Clone);
         unchanged(while_frozen(writers, || self.pass(large_files, Some(&spool)))?)?;
         self.writer.upload_spooled(spool, || check_cancel(self.request.cancel))
     }
@@ -190,9 +192,9 @@ impl<'a> Backup<'a> {
     fn commit(mut self) -> Result<SnapshotFile> {
         let root = self.latest.ok_or(Error::Changed { path: ".".into() })?;
         let (tree, summary) = self.writer.run(None, |queue| {
-            let (archiver, clones) = (&mut self.archiver, self.clones.path());
+            let clones = self.clones.as_ref().map_or(self.request.scratch, TempDir::path);
             let mut commit = Commit {
-                archiver,
+                archiver: &mut self.archiver,
                 queue,
                 drafts: &self.drafts,
                 clones,
@@ -206,6 +208,15 @@ impl<'a> Backup<'a> {
         (file.tags, file.gantry_flush) = (Some(self.request.tags.to_vec()), self.flush);
         Ok(file)
     }
+}
+
+/// Creates a directory for clones, if the file system supports them and has room for them.
+fn clone_directory(scratch: &Path) -> Option<TempDir> {
+    let status = rustix::fs::statvfs(scratch).ok()?;
+    let has_room = status.f_bavail.saturating_mul(status.f_frsize) >= CLONE_FREE_BYTES_MIN;
+    let directory = TempDir::new_in(scratch).ok().filter(|_| has_room)?;
+    let probe = tempfile::tempfile_in(directory.path()).ok()?;
+    scan::clone(&probe, &directory.path().join("probe")).then_some(directory)
 }
 
 /// Runs `work` between a freeze and a thaw. The writers are also thawed after a panic.

@@ -18,7 +18,7 @@ pub enum Error {
     },
     #[error("no {name} for repository {location}; add it to the credentials")]
     MissingCredential { location: String, name: &'static str },
-    #[error("no repository at {location}; check the location, or create the repository with a first backup")]
+    #[error("no repository at {location}; check the location, and that its file system is mounted")]
     NoRepository { location: String },
     #[error("wrong password for repository {location}; use the password that it was created with")]
     WrongPassword { location: String },
@@ -52,6 +52,8 @@ pub enum Error {
     },
     #[error("{path:?} changed during the last pass of the backup; stop other processes that write to the volume")]
     Changed { path: PathBuf },
+    #[error("the restored copy of {path:?} differs in its {what}; check the node's memory and disk")]
+    Differs { path: PathBuf, what: &'static str },
     #[error("{path:?} is not supported: {reason}")]
     Unsupported { path: PathBuf, reason: &'static str },
     #[error("cannot keep the writers of the volume frozen: {0}")]
@@ -74,6 +76,11 @@ impl Error {
             reason,
         }
     }
+}
+
+/// Returns whether a write has failed for lack of space or inodes.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Adds the action and its object to an I/O error.

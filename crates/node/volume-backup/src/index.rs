@@ -55,6 +55,8 @@ pub struct Index {
     pub files: Vec<Id>,
     /// The number of marked blobs.
     pub marked: u64,
+    /// The stored size of the blobs that have ever been marked.
+    pub marked_bytes: u64,
 }
 
 impl Index {
@@ -69,6 +71,7 @@ impl Index {
             packs,
             files: Vec::new(),
             marked: 0,
+            marked_bytes: 0,
         };
         for file in &files {
             for pack in read_file(store, *file)? {
@@ -129,6 +132,7 @@ impl Index {
         let [pack, offset, length, uncompressed, mark] = self.get(kind, id)?.ok_or_else(|| missing(id))?;
         if mark == 0 {
             self.marked += 1;
+            self.marked_bytes += u64::from(length);
             self.set(kind, id, [pack, offset, length, uncompressed, 1])?;
         }
         Ok(mark == 0)

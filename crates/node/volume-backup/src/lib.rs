@@ -14,7 +14,9 @@
 
 mod backend;
 mod backup;
+mod check;
 mod chunker;
+mod compare;
 mod content;
 mod crypto;
 mod error;
@@ -77,7 +79,7 @@ pub struct BackupRequest<'a> {
     pub series: &'a str,
     /// The volume's directory. `O_PATH` suffices.
     pub root: BorrowedFd<'a>,
-    /// An empty private directory outside the volume, on the same file system. It is empty again afterwards.
+    /// A private directory outside the volume, on the same file system. Nothing is left in it. If it is full, memory is used.
     pub scratch: &'a Path,
     /// Stored with the snapshot.
     pub tags: &'a [String],
@@ -126,6 +128,24 @@ pub struct Forgotten {
     pub freed_bytes: Option<u64>,
 }
 
+/// How much file content [`Repository::check`] reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Coverage {
+    /// Randomly chosen packs with about 2 % of it, but about 64 MiB at least.
+    Sample,
+    /// All of it.
+    All,
+}
+
+/// The regular files of a snapshot, as [`Repository::compare`] has found them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Comparison {
+    /// Those with the same content in the copy and in the volume.
+    pub identical_files: u64,
+    /// Those that differ, and may have been written or removed since the snapshot.
+    pub changed_files: u64,
+}
+
 impl Repository {
     /// Opens an existing repository. Deriving the key takes 32 MiB for a moment, or what restic chose for its own.
     ///
@@ -143,6 +163,12 @@ impl Repository {
     /// As for [`Repository::open`].
     pub fn open_or_create(location: &Location, credentials: &Credentials) -> Result<Self> {
         store::Store::open_or_create(location, credentials).map(|store| Self { store })
+    }
+
+    /// Returns the random ID that the repository got when it was created.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.store.id
     }
 
     /// Saves a crash-consistent snapshot of a volume. Waits up to 10 minutes for an exclusive lock to be released.
@@ -187,6 +213,28 @@ impl Repository {
         restore::volume(&self.store, snapshot, into, cancel)
     }
 
+    /// Compares a restored copy with the snapshot's metadata, and with the content of the volume, which may be in use.
+    ///
+    /// # Errors
+    /// [`Error::Differs`] if the metadata differs, or something that has provably not changed in the volume.
+    pub fn compare(
+        &self,
+        snapshot: &Snapshot,
+        restored: BorrowedFd<'_>,
+        volume: BorrowedFd<'_>,
+        cancel: &AtomicBool,
+    ) -> Result<Comparison> {
+        compare::run(&self.store, snapshot, [restored, volume], cancel)
+    }
+
+    /// Reads all directories in the snapshots of a series, checks that no content is missing, and reads a part of that.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`] for the first damage.
+    pub fn check(&self, series: &str, coverage: Coverage, cancel: &AtomicBool) -> Result<()> {
+        check::run(&self.store, series, coverage, cancel)
+    }
+
     /// Writes the file of a snapshot from [`Repository::backup_file`] to `output`.
     ///
     /// # Errors
@@ -195,13 +243,14 @@ impl Repository {
         restore::file(&self.store, snapshot, &mut output)
     }
 
-    /// Deletes the snapshots of a series that `keep` does not select, then the data that no snapshot uses.
+    /// Deletes the snapshots of a series that have `tag` and that `keep` does not select among those, then the data
+    /// that no snapshot uses.
     ///
     /// # Errors
     /// Fails, without deleting data, if any snapshot in the repository is incomplete. An interruption at any point
     /// leaves the remaining snapshots intact.
-    pub fn forget(&self, series: &str, keep: &Keep) -> Result<Forgotten> {
-        let removed = retention::forget(&self.store, series, keep)?;
+    pub fn forget(&self, series: &str, tag: &str, keep: &Keep) -> Result<Forgotten> {
+        let removed = retention::forget(&self.store, series, tag, keep)?;
         let freed_bytes = prune::run(&self.store)?;
         Ok(Forgotten { removed, freed_bytes })
     }

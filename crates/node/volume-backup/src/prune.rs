@@ -3,9 +3,12 @@
 //! **Invariant:** the order is new packs, new index files, deletion of the old index files, deletion of packs. After
 //! any step, every used blob is in an indexed pack.
 
+use std::sync::atomic::AtomicBool;
+
 use crate::backend::{Name, Section};
+use crate::id::Id;
 use crate::index::{self, BlobType, Index, PackEntry};
-use crate::lock::Lock;
+use crate::lock::{Lock, check_cancel};
 use crate::node::Node;
 use crate::pack::{Queue, Writer};
 use crate::reader::Reader;
@@ -90,7 +93,13 @@ fn mark(store: &Store, reader: &mut Reader<'_>) -> Result<()> {
         }
         pending.extend(file.map(|file| file.tree));
     }
+    mark_trees(reader, pending, &AtomicBool::new(false))
+}
+
+/// Marks the trees and all blobs below them. Fails if one is missing.
+pub fn mark_trees(reader: &mut Reader<'_>, mut pending: Vec<Id>, cancel: &AtomicBool) -> Result<()> {
     while let Some(tree) = pending.pop() {
+        check_cancel(cancel)?;
         if !reader.index.mark(BlobType::Tree, tree)? {
             continue;
         }

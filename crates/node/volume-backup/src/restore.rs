@@ -78,18 +78,17 @@ pub fn file(store: &Store, snapshot: &Snapshot, output: &mut dyn Write) -> Resul
     )
 }
 
-/// Calls `work` with the entry at the path of the series. A repository that is read-only or full is read without a
-/// lock: concurrent pruning can then fail the restore, but not falsify it.
-fn with_reader(
+/// Calls `work` with the entry at the path of the series.
+pub fn with_reader<T>(
     store: &Store,
     snapshot: &Snapshot,
     scratch: &Path,
     cancel: &AtomicBool,
-    work: impl FnOnce(Reader<'_>, Node) -> Result<()>,
-) -> Result<()> {
-    let run = || {
+    work: impl FnOnce(Reader<'_>, Node) -> Result<T>,
+) -> Result<T> {
+    while_reading(store, cancel, || {
         let mut node = Node {
-            subtree: Some(snapshot::tree(store, snapshot)?),
+            subtree: Some(snapshot::load(store, snapshot)?.tree),
             ..Node::default()
         };
         let mut reader = Reader::new(store, Index::load(store, scratch)?);
@@ -98,7 +97,12 @@ fn with_reader(
             node = child.ok_or_else(|| wrong_content(snapshot, "the path of its series"))?;
         }
         work(reader, node)
-    };
+    })
+}
+
+/// Runs `run` under a shared lock. A repository that is read-only or full is read without one: concurrent pruning can
+/// then fail the operation, but not falsify it.
+pub fn while_reading<T>(store: &Store, cancel: &AtomicBool, run: impl FnOnce() -> Result<T>) -> Result<T> {
     match Lock::shared(store, cancel) {
         Ok(lock) => lock.hold(|_| run()),
         Err(Error::Denied { .. } | Error::Io { .. } | Error::Request { .. } | Error::Damaged { .. }) => run(),

@@ -8,9 +8,10 @@ use crate::id::Id;
 use crate::store::Store;
 use crate::{Keep, Result, Snapshot, snapshot};
 
-/// Deletes the snapshots that `keep` does not select, and returns them.
-pub fn forget(store: &Store, series: &str, keep: &Keep) -> Result<Vec<Snapshot>> {
-    let listed = snapshot::list(store, Some(series))?;
+/// Deletes the snapshots with this tag that `keep` does not select, and returns them.
+pub fn forget(store: &Store, series: &str, tag: &str, keep: &Keep) -> Result<Vec<Snapshot>> {
+    let mut listed = snapshot::list(store, Some(series))?;
+    listed.retain(|(snapshot, _)| snapshot.tags.iter().any(|own| own == tag));
     let times: Vec<_> = listed.iter().map(|(snapshot, _)| snapshot.time).collect();
     let expired = listed.into_iter().zip(select(&times, keep)).filter(|(_, kept)| !kept);
     let removed: Vec<_> = expired.map(|((snapshot, _), _)| snapshot).collect();

@@ -138,14 +138,13 @@ pub fn select(mut snapshots: Vec<Snapshot>, series: &str, selector: &str) -> Res
     })
 }
 
-/// Returns the root tree of a snapshot.
-pub fn tree(store: &Store, snapshot: &Snapshot) -> Result<Id> {
+pub fn load(store: &Store, snapshot: &Snapshot) -> Result<SnapshotFile> {
     let file = Id::parse(&snapshot.id).map(|id| store.load::<SnapshotFile>(Section::Snapshots, id));
     let missing = || Error::NoSnapshot {
         series: snapshot.series.clone(),
         selector: snapshot.id.clone(),
     };
-    Ok(file.transpose()?.flatten().ok_or_else(missing)?.tree)
+    file.transpose()?.flatten().ok_or_else(missing)
 }
 
 /// Returns the entry of a tree that has `name`.

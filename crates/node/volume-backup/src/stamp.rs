@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use rustix::fs::{FsWord, fstatfs, syncfs};
 use serde::{Deserialize, Serialize};
 
-use crate::node::{Kind, Node};
+use crate::node::Node;
 use crate::store;
 
 /// The magic numbers of ext4, XFS and Btrfs (`statfs(2)`), whose write faults update the change time.
@@ -46,7 +46,7 @@ impl Flush {
 
     /// Returns whether the content of `old`, which was read after this flush, is still that of `new`.
     pub fn proves_unchanged(&self, old: &Node, new: &Node, status: &Metadata) -> bool {
-        old.kind == Kind::File
+        old.kind == new.kind
             && status.dev() == self.device
             && status.ctime() < self.settled_before
             && (old.device_id, old.inode, old.size) == (new.device_id, new.inode, new.size)

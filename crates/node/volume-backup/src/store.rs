@@ -25,6 +25,7 @@ const KEYS_MAX: usize = 20;
 pub struct Store {
     pub backend: Box<dyn Backend>,
     pub key: Key,
+    pub id: String,
     /// False for version 1 of the format.
     pub compresses: bool,
 }
@@ -90,6 +91,7 @@ impl Store {
         Ok(Self {
             backend,
             key,
+            id: config.id,
             compresses: config.version == 2,
         })
     }
@@ -208,6 +210,7 @@ pub mod tests {
             Store {
                 backend,
                 key: Key::generate(),
+                id: String::new(),
                 compresses: true,
             },
         )

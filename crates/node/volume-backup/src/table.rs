@@ -1,4 +1,5 @@
 //! A hash table of fixed-size records that moves to an unnamed file when it is large, so that memory use is bounded.
+//! On a full disk, it stays in memory.
 
 use std::fs::File;
 use std::io;
@@ -6,6 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use gantry_env::{Env, System};
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
+
+use crate::error::is_full;
 
 /// A blob's type, which is never 0, and its ID.
 pub type Key = [u8; KEY_BYTES];
@@ -78,12 +83,10 @@ impl Table {
 
     fn grow(&mut self) -> io::Result<()> {
         let (old_slots, slots) = (self.slots, self.slots * 2);
-        let storage = if slots <= SLOTS_IN_MEMORY_MAX {
-            Storage::Memory(vec![[0; SLOT_BYTES]; slots as usize])
-        } else {
-            let file = tempfile::tempfile_in(&self.directory)?;
-            file.set_len(slots * SLOT_BYTES as u64)?;
-            Storage::File(file)
+        let storage = match (slots > SLOTS_IN_MEMORY_MAX).then(|| self.allocate_file(slots)) {
+            Some(Ok(file)) => Storage::File(file),
+            Some(Err(error)) if !is_full(&error) => return Err(error),
+            Some(Err(_)) | None => Storage::Memory(vec![[0; SLOT_BYTES]; slots as usize]),
         };
         let old = std::mem::replace(&mut self.storage, storage);
         self.slots = slots;
@@ -95,6 +98,16 @@ impl Table {
             }
         }
         Ok(())
+    }
+
+    /// Reserves the space where the file system can, so that a full disk is noticed before the file is in use.
+    fn allocate_file(&self, slots: u64) -> io::Result<File> {
+        let (file, bytes) = (tempfile::tempfile_in(&self.directory)?, slots * SLOT_BYTES as u64);
+        match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+            Err(Errno::OPNOTSUPP) => file.set_len(bytes)?,
+            result => result?,
+        }
+        Ok(file)
     }
 }
 

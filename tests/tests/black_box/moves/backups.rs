@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, until, within};
 use serde_json::Value;
 
-use super::SHAPE;
+use super::{SHAPE, full_disks, mount_volumes};
 
 const PASSWORD: &str = "open $esame";
 
@@ -43,7 +43,10 @@ struct Site {
 
 impl Site {
     fn start(shape: ClusterSpec, manifest: &str) -> Self {
-        let cluster = Cluster::start(shape);
+        Self::start_in(Cluster::start(shape), manifest)
+    }
+
+    fn start_in(cluster: Cluster, manifest: &str) -> Self {
         cluster.import_busybox(&["busybox:v1"]);
         let repository = cluster.dir().join("repository");
         let secret = cluster.manifest(
@@ -100,6 +103,37 @@ impl Site {
             .json(&["volume", "ls", "-n", "shop"])
             .expect("the volumes are listed");
         volumes[0].clone()
+    }
+
+    /// Runs a command on the project, such as `down -v`.
+    fn compose(&self, command: &str) {
+        let path = self.cluster.dir().join("shop.yaml");
+        let path = path.to_string_lossy();
+        let arguments: Vec<&str> = ["compose", "-f", &path].into_iter().chain(command.split(' ')).collect();
+        let _ = self.cluster.gantry(&arguments).ok();
+    }
+
+    /// Waits until `gantry doctor` reports this about the volume, and returns the commands in its remedy.
+    fn remedies(&self, reason: &str) -> Vec<String> {
+        until(&format!("doctor reports '{reason}'"), || {
+            let report = self.cluster.gantry(&["doctor"]).out;
+            let finding = report.split_once(&format!("volume shop/shop_data: {reason}"));
+            let remedy = finding.and_then(|(_, rest)| rest.lines().find(|line| line.contains("remedy:")));
+            let quoted = remedy.ok_or_else(|| report.clone())?.split('`').skip(1).step_by(2);
+            Ok(quoted.map(String::from).collect())
+        })
+    }
+
+    fn run_remedy(&self, command: &str) -> CommandOutput {
+        let arguments: Vec<&str> = command.split(' ').skip(1).collect();
+        self.cluster.gantry(&arguments)
+    }
+
+    fn until_without_findings(&self) {
+        until("doctor reports nothing about the volume", || {
+            let report = self.cluster.gantry(&["doctor"]).out;
+            (!report.contains("volume shop/shop_data")).then_some(()).ok_or(report)
+        });
     }
 
     fn metrics(&self) -> String {
@@ -191,6 +225,13 @@ fn a_damaged_repository_overwrites_nothing_and_a_failed_backup_is_reported() {
     assert_eq!(cluster.containers("h2"), running);
     assert_eq!(site.run("cat /data/version"), "two\n");
 
+    let unverified = cluster.gantry(&["volume", "backup", "shop_data", "--verify"]);
+    assert!(
+        unverified.code != 0 && unverified.err.contains("damaged"),
+        "{unverified:?}"
+    );
+    site.remedies("its snapshots are damaged");
+
     fs::write(site.repository.join("config"), "damaged").unwrap();
     assert_ne!(cluster.gantry(&["volume", "backup", "shop_data"]).code, 0);
     let events = cluster.gantry(&["events", "-n", "shop"]).ok();
@@ -257,31 +298,109 @@ fn hooks_run_only_in_services_that_have_the_policy() {
 }
 
 #[test]
-#[ignore = "waits for a scheduled backup"]
-fn the_backup_of_a_new_volume_does_not_replace_the_snapshots_of_the_former() {
-    let manifest = MANIFEST.replace("keep: 2", "keep: 1\n        schedule: '* * * * *'");
-    let site = Site::start(SHAPE, &manifest);
+fn the_policy_outlives_the_services_and_the_snapshots_outlive_the_volume() {
+    let site = Site::start(SHAPE, &MANIFEST.replace("external: true", "file: ./backup.env"));
     let cluster = &site.cluster;
-    site.back_up();
-    let path = cluster.dir().join("shop.yaml");
-    let _ = cluster
-        .gantry(&["delete", "-f", &path.to_string_lossy(), "--volumes"])
-        .ok();
-    let _ = cluster.gantry(&["apply", "-f", &path.to_string_lossy(), "--wait"]).ok();
-    within(Duration::from_secs(100), "the scheduled backup is refused", || {
-        let failure = site.listed()["backup"]["failure"].to_string();
-        failure
-            .contains("created after its latest snapshot")
-            .then_some(())
-            .ok_or(failure)
-    });
+    site.compose("down");
+    let good = site.back_up();
     let _ = cluster.gantry(&["volume", "restore", "shop_data"]).ok();
+    site.compose("down -v");
+    assert_eq!(site.snapshots().unwrap(), [good.as_str()]);
+
+    site.compose("up -d --wait");
+    let remedies = site.remedies("is new");
+    let refused = cluster.gantry(&["volume", "backup", "shop_data"]);
+    assert!(
+        refused.code != 0 && refused.err.contains("volume restore"),
+        "{refused:?}"
+    );
+    let _ = site.run_remedy(&remedies[0]).ok();
     assert_eq!(site.run("cat /data/version"), "one\n");
+    site.until_without_findings();
+
+    site.compose("down -v");
+    site.compose("up -d --wait");
+    let _ = site.run_remedy(&site.remedies("is new")[1]).ok();
+    let kept = [good, site.back_up(), site.back_up()];
+    assert_eq!(site.snapshots().unwrap(), kept);
+    site.until_without_findings();
+}
+
+#[test]
+fn a_missing_repository_is_replaced_only_on_request() {
+    let site = Site::start(SHAPE, MANIFEST);
+    let (cluster, share) = (&site.cluster, site.cluster.dir().join("share"));
+    let fails_with = |reason: &str| {
+        let refused = cluster.gantry(&["volume", "backup", "shop_data"]);
+        assert!(refused.code != 0 && refused.err.contains(reason), "{refused:?}");
+    };
+    site.back_up();
+    fs::rename(&site.repository, &share).unwrap();
+    fails_with("no longer has a repository");
+    site.snapshots().unwrap_err();
+    let remedies = site.remedies("is not backed up: its repository is missing");
+    assert!(remedies.iter().all(|remedy| site.run_remedy(remedy).code != 0));
+    assert!(!site.repository.exists());
+    fs::rename(&share, &site.repository).unwrap();
+    let _ = site.run_remedy(&remedies[0]).ok();
+    site.until_without_findings();
+
+    fs::rename(&site.repository, &share).unwrap();
+    let _ = cluster
+        .gantry(&["volume", "backup", "shop_data", "--new-repository"])
+        .ok();
+    site.back_up();
+    fs::rename(&site.repository, cluster.dir().join("second")).unwrap();
+    fs::rename(&share, &site.repository).unwrap();
+    fails_with("another repository");
+}
+
+#[test]
+fn a_policy_is_added_without_a_restart_and_its_backups_are_verified_cancelled_and_made_on_a_full_disk() {
+    let lab = Lab::up(3);
+    mount_volumes(&lab, "h2", "-t tmpfs -o size=64m small");
+    let (services, _) = MANIFEST.split_once("\nvolumes:").expect("a section");
+    let site = Site::start_in(
+        Cluster::start_on(lab, SHAPE),
+        &format!("{services}\nvolumes: {{ data: {{}} }}"),
+    );
+    let (cluster, running) = (&site.cluster, site.cluster.containers("h2"));
+    let hook = "[sh, -c, 'touch /data/in-backup; while [ -e /hold ]; do usleep 20000; done']";
+    let manifest = MANIFEST.replace("[touch, /data/in-backup]", hook);
+    let _ = cluster.manifest(
+        "shop.yaml",
+        &manifest.replace("REPOSITORY", &site.repository.to_string_lossy()),
+    );
+    site.compose("up -d --wait");
+    assert_eq!(cluster.containers("h2"), running);
+    let verified = cluster.json(&["volume", "backup", "shop_data", "--verify"]).unwrap();
+    assert_eq!(verified["verification"]["identical_files"], 2, "{verified}");
+
+    site.run("touch /hold");
+    let mut backup = cluster.command("h1", &["volume", "backup", "shop_data"]);
+    let backup = backup.stderr(Stdio::piped()).spawn().unwrap();
+    until("the backup is shown", || {
+        let listed = cluster.gantry(&["volume", "ls"]).out;
+        listed.contains("(running)").then_some(()).ok_or(listed)
+    });
+    let _ = cluster.gantry(&["volume", "backup", "shop_data", "--cancel"]).ok();
+    site.run("rm /hold");
+    let cancelled = CommandOutput::of(&backup.wait_with_output().unwrap());
+    assert!(
+        cancelled.code != 0 && cancelled.err.contains("cancelled"),
+        "{cancelled:?}"
+    );
+    site.run("test ! -e /data/in-backup");
+    assert_eq!(site.snapshots().unwrap().len(), 1);
+    site.until_without_findings();
+
+    full_disks::fill(cluster, "h2");
+    site.check_with_restic(&site.back_up());
 }
 
 #[test]
 #[ignore = "waits for two scheduled backups, a minute apart"]
-fn scheduled_backups_continue_after_a_restart_of_the_leader() {
+fn scheduled_backups_continue_without_services_and_after_a_restart_of_the_leader() {
     let site = Site::start(SHAPE, &MANIFEST.replace("keep: 2", r#"schedule: "* * * * *""#));
     let until_snapshots = |count: usize| {
         within(Duration::from_secs(100), "the scheduled backup is made", || {
@@ -290,6 +409,7 @@ fn scheduled_backups_continue_after_a_restart_of_the_leader() {
         });
     };
     until_snapshots(1);
+    site.compose("down");
     site.cluster.process("server", "h1").kill();
     site.cluster.start_server("h1");
     until_snapshots(2);

@@ -16,7 +16,7 @@ fn with_small_disk(host: &str) -> Shop {
 }
 
 /// Takes all free space on the host, and returns the file that holds it.
-fn fill(cluster: &Cluster, host: &str) -> PathBuf {
+pub(super) fn fill(cluster: &Cluster, host: &str) -> PathBuf {
     let path = volumes_dir(cluster, host).join(".filler");
     let full = io::copy(&mut io::repeat(1), &mut File::create(&path).expect("there is space"));
     assert_eq!(full.expect_err("the disk is finite").kind(), ErrorKind::StorageFull);

@@ -13,7 +13,14 @@ import { Detailed, ListPage, Name, NAMESPACE, NONE, type List } from "./parts";
 
 function lastBackup({ protection, backupFailure }: VolumeSummary) {
   if (!protection?.hasBackupPolicy) return NONE;
-  const problem = backupFailure ? " (failed)" : protection.isBackupOverdue && " (overdue)";
+  const states: [boolean, string][] = [
+    [protection.backupStartedAtMs !== undefined, " (running)"],
+    [Boolean(protection.backupObstacle), " (blocked)"],
+    [protection.isRepositoryDamaged, " (damaged)"],
+    [Boolean(backupFailure), " (failed)"],
+    [protection.isBackupOverdue, " (overdue)"],
+  ];
+  const problem = states.find(([applies]) => applies)?.[1];
   return (
     <span title={backupFailure || undefined}>
       {protection.backedUpAtMs === undefined ? "never" : <Time ms={protection.backedUpAtMs} />}

@@ -46,6 +46,12 @@ impl Client {
         Ok(reply.map_err(|status| stream_problem(&status))?.into_inner())
     }
 
+    /// Cancels the running backup of a volume, without waiting for its end.
+    pub async fn cancel_volume_backup(&self, request: api::VolumeBackupRequest) -> Result<(), ApiError> {
+        let reply = self.connect().await?.cancel_volume_backup(request).await;
+        reply.map(drop).map_err(|status| stream_problem(&status))
+    }
+
     /// Returns the snapshots of a volume, oldest first. The server limits the wait for the repository.
     pub async fn volume_snapshots(
         &self,

@@ -16,7 +16,7 @@ enumeration! { object::NodeStatus => api::NodeStatus { Ready, Down } }
 
 message! { object::NodeFacts => api::NodeFacts {
     os, arch, kernel, version, cluster_versions, cpu as cpu_millis, memory as memory_bytes, generic, devices, labels,
-    runs_server, instance, refused_networks, tunnel_key, second_tunnel_key, tunnel_renewed_in, attached,
+    volume_backups as volume_backups_ms, runs_server, instance, refused_networks, tunnel_key, second_tunnel_key, tunnel_renewed_in, attached,
     volumes as volumes_ms, conditions, ingress, listen_port, fences, refused_addresses,
     volume_sizes as volume_sizes_bytes, volume_moves, copies, reclaimed_copies, unverified_copies, is_outdated,
 } }

@@ -1,5 +1,6 @@
 //! Conversions for `volume_copy.proto`, `volume_move.proto` and `volume_policy.proto`.
 
+use gantry_model::object::BackupObstacle;
 use gantry_model::spec::{BackupPolicy, Retention, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_model::volume_move::{
@@ -43,6 +44,8 @@ message! { MoveAssignment => internal::MoveAssignment {
 message! { VolumePolicy => api::VolumePolicy { volume, size as size_bytes, backup, standby } }
 
 message! { BackupPolicy => api::BackupPolicy { to, secret, schedule, keep, before, after } }
+
+enumeration! { BackupObstacle => api::BackupObstacle { NewVolume, MissingRepository, OtherRepository } }
 
 message! { Retention => api::Retention { last, hourly, daily, weekly, monthly, yearly } }
 

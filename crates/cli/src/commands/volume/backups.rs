@@ -29,6 +29,25 @@ pub struct VolumeArgs {
     volume: String,
 }
 
+// Arguments of `gantry volume backup`.
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// Volume name as in `gantry volume ls`, or as in the manifest
+    volume: String,
+    /// Restore the snapshot to a scratch directory on the node, and compare it with the volume
+    #[arg(long)]
+    verify: bool,
+    /// Back it up although its snapshots are of an earlier volume with this name; those remain
+    #[arg(long)]
+    new_volume: bool,
+    /// Create a repository in place of a missing one, or accept one that has been replaced
+    #[arg(long)]
+    new_repository: bool,
+    /// Cancel the running backup
+    #[arg(long, conflicts_with_all = ["verify", "new_volume", "new_repository"])]
+    cancel: bool,
+}
+
 // The arguments that `gantry volume restore` and `promote` share.
 #[derive(Debug, Args)]
 pub struct ReplaceArgs {
@@ -55,31 +74,55 @@ pub struct RestoreArgs {
     node: Option<String>,
 }
 
-/// Backs a volume up, and waits for the snapshot.
-pub async fn back_up(global: &Global, args: &VolumeArgs) -> Outcome {
+/// Backs a volume up and waits for the snapshot, or cancels its backup.
+pub async fn back_up(global: &Global, args: &BackupArgs) -> Outcome {
     let (namespace, volume) = names::volume(global, &args.volume)?;
+    let request = VolumeBackupRequest {
+        namespace,
+        volume,
+        new_volume: args.new_volume,
+        new_repository: args.new_repository,
+        verify: args.verify,
+    };
     let client = Client::open(global).await?;
-    let reply = client.back_up_volume(VolumeBackupRequest { namespace, volume }).await?;
+    if args.cancel {
+        client.cancel_volume_backup(request).await?;
+        return Ok(output::emit(&format!(
+            "volume {}: cancelling the backup\n",
+            args.volume
+        ))?);
+    }
+    let reply = client.back_up_volume(request).await?;
     for warning in &reply.warnings {
         output::note(&format!("warning: {warning}"));
     }
     let snapshot = reply.snapshot.unwrap_or_default();
+    let (mut json, mut verified) = (to_json(&snapshot), String::new());
+    if let Some(result) = reply.verification {
+        let (identical, changed) = (result.identical_files, result.changed_files);
+        json["verification"] = json!({ "identical_files": identical, "changed_files": changed });
+        let identical = plural(identical, "file");
+        verified = format!("restored and verified: {identical} identical, {changed} changed since the snapshot\n");
+    }
     let text = || {
         let (volume, id, files) = (&snapshot.volume, short_id(&snapshot.id), plural(snapshot.files, "file"));
         let (size, added) = (ByteSize(snapshot.size_bytes), ByteSize(snapshot.added_bytes));
-        format!("volume {volume}: saved snapshot {id} with {files}, {size} ({added} added)\n")
+        format!("volume {volume}: saved snapshot {id} with {files}, {size} ({added} added)\n{verified}")
     };
-    Ok(output::object(global.output, &snapshot.id, &to_json(&snapshot), text)?)
+    Ok(output::object(global.output, &snapshot.id, &json, text)?)
 }
 
 /// Lists the snapshots of a volume, oldest first.
 pub async fn list(global: &Global, args: &VolumeArgs) -> Outcome {
     let (namespace, volume) = names::volume(global, &args.volume)?;
     let client = Client::open(global).await?;
-    let snapshots = client
-        .volume_snapshots(VolumeBackupRequest { namespace, volume })
-        .await?;
-    let titles = ["ID", "TIME", "AGE", "FILES", "SIZE", "ADDED"];
+    let request = VolumeBackupRequest {
+        namespace,
+        volume,
+        ..VolumeBackupRequest::default()
+    };
+    let snapshots = client.volume_snapshots(request).await?;
+    let titles = ["ID", "TIME", "AGE", "FILES", "SIZE", "ADDED", "VOLUME UID"];
     let (mut table, now) = (Table::new(titles.map(Column::new).into()), System.now());
     for snapshot in &snapshots {
         let taken_at = Timestamp(snapshot.taken_at_ms);
@@ -90,6 +133,7 @@ pub async fn list(global: &Global, args: &VolumeArgs) -> Outcome {
             snapshot.files.to_string(),
             ByteSize(snapshot.size_bytes).to_string(),
             ByteSize(snapshot.added_bytes).to_string(),
+            snapshot.volume_uid.clone(),
         ];
         table.push(&snapshot.id, cells, to_json(snapshot));
     }
@@ -169,6 +213,6 @@ pub fn short_id(id: &str) -> &str {
 fn to_json(snapshot: &VolumeSnapshot) -> Value {
     json!({
         "id": snapshot.id, "volume": snapshot.volume, "taken_at": snapshot.taken_at_ms, "files": snapshot.files,
-        "size_bytes": snapshot.size_bytes, "added_bytes": snapshot.added_bytes,
+        "size_bytes": snapshot.size_bytes, "added_bytes": snapshot.added_bytes, "volume_uid": snapshot.volume_uid,
     })
 }

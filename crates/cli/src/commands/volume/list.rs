@@ -13,7 +13,7 @@ use gantry_client::{Client, Engine, stream_problem};
 use gantry_doctor::VolumeProblem;
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
-use gantry_model::object::{Node, NodeStatus};
+use gantry_model::object::{BackupObstacle, Node, NodeStatus};
 use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
 use gantry_proto::Convert;
@@ -300,6 +300,8 @@ fn add_policy(json: &mut Value, summary: &VolumeSummary) {
         json["backup"] = json!({
             "succeeded_at": one.backed_up_at_ms, "failed_at": one.backup_failed_at_ms,
             "failure": text(&summary.backup_failure), "overdue": one.is_backup_overdue,
+            "running_since": one.backup_started_at_ms, "obstacle": BackupObstacle::from_proto(one.backup_obstacle).ok(),
+            "checked_at": one.checked_at_ms, "check_failure": text(&summary.check_failure),
         });
     }
     if one.has_standby_policy {
@@ -319,10 +321,14 @@ fn size_cell(size: Option<ByteSize>, limit: Option<ByteSize>) -> Option<String> 
 /// `3h ago`, or `never (failed)`.
 fn backup_cell(volume: &VolumeProtection, now: Timestamp) -> Option<String> {
     let last = volume.backed_up_at_ms.map(|at| age::ago(now, Timestamp(at)));
-    let problem = match (volume.backup_failed_at_ms, volume.is_backup_overdue) {
-        (Some(_), _) => " (failed)",
-        (None, true) => " (overdue)",
-        (None, false) => "",
+    let problem = match BackupObstacle::from_proto(volume.backup_obstacle) {
+        _ if volume.backup_started_at_ms.is_some() => " (running)",
+        Ok(BackupObstacle::NewVolume) => " (new volume)",
+        Ok(BackupObstacle::MissingRepository | BackupObstacle::OtherRepository) => " (repository missing)",
+        Err(_) if volume.is_repository_damaged => " (damaged)",
+        Err(_) if volume.backup_failed_at_ms.is_some() => " (failed)",
+        Err(_) if volume.is_backup_overdue => " (overdue)",
+        Err(_) => "",
     };
     volume
         .has_backup_policy

@@ -10,7 +10,7 @@ use gantry_model::object::{
     Service, ServiceStatus,
 };
 use gantry_model::phase::Desired;
-use gantry_model::resource::{Kind, OwnerReference};
+use gantry_model::resource::{Kind, OwnerReference, Resource};
 use gantry_model::spec::{Application, Mode, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Name, QualifiedName, plural};
 use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, retain_exposure, retry};
@@ -239,18 +239,22 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
         .iter()
         .all(|service| is_selected(service) || service.deleting || service.owner.is_some());
     services.retain(is_selected);
+    if services.iter().any(|service| !service.spec.volume_policies.is_empty()) {
+        volume_policies::keep_backups(builder, namespace);
+    }
     for service in services.into_iter().filter(|service| !service.deleting) {
         delete_service(builder, service, None);
     }
+    let is_needed = |resource: &Resource| volume_policies::opens_backups(state, namespace, resource);
     match scope {
         DeleteScope::All => {
             delete_frontends(builder, namespace);
-            data::delete_all(builder, namespace, |_| true);
+            data::delete_all(builder, namespace, |resource| !is_needed(resource));
         }
         DeleteScope::OfManifest(_) if is_emptied => data::delete_all(builder, namespace, |resource| {
             let is_served =
                 |(kind, _)| !data::routes_serving(state, kind, namespace, &resource.metadata.name).is_empty();
-            data::is_applied(resource) && !resource.data().is_some_and(is_served)
+            data::is_applied(resource) && !resource.data().is_some_and(is_served) && !is_needed(resource)
         }),
         DeleteScope::OfManifest(_) | DeleteScope::Named(_) => {}
     }

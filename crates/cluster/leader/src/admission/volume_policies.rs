@@ -2,15 +2,44 @@
 //!
 //! Out of scope: access to the host and to the volume, which `policy` checks for the repository and for the mount.
 
-use gantry_model::object::Service;
-use gantry_model::spec::{Application, DataSpec, MountKind, ServiceSpec, VolumePolicy};
+use gantry_model::object::{BackupSeries, Service, VolumeRecord};
+use gantry_model::resource::Resource;
+use gantry_model::spec::{Application, DataKind, DataSpec, MountKind, ServiceSpec, VolumePolicy};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::State;
+
+use super::TransactionBuilder;
+use crate::backups;
 
 /// Iterates over the secrets that the backups of a service's volumes use.
 pub(super) fn secrets(spec: &ServiceSpec) -> impl Iterator<Item = &Name> {
     let backups = spec.volume_policies.iter().filter_map(|one| one.backup.as_ref());
     backups.map(|backup| &backup.secret)
+}
+
+/// Stores the backup policies that the controller has not yet copied to the namespace's volumes, before services are deleted.
+pub(super) fn keep_backups(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
+    let (state, now) = (builder.state, builder.env.now());
+    let volumes = state.volumes("").filter(|volume| volume.user.namespace == *namespace);
+    for step in volumes.filter_map(|volume| backups::set_policy(state, now, volume, state.backup_policy(volume))) {
+        builder.require.extend(step.require);
+        builder.ops.extend(step.ops);
+    }
+}
+
+/// Returns whether a resource is the secret of a backup policy or of a known repository. It may have the only copy of the password,
+/// so it is not deleted with an application.
+pub(super) fn opens_backups(state: &State, namespace: &Name, resource: &Resource) -> bool {
+    let wanted = (namespace, &resource.metadata.name);
+    let has_snapshots = |series: &BackupSeries| (&series.namespace, &series.secret) == wanted;
+    let has_policy = |volume: &VolumeRecord| {
+        let policy = (volume.user.namespace == *namespace).then(|| state.backup_policy(volume));
+        policy
+            .flatten()
+            .is_some_and(|(own, policy)| (own, &policy.secret) == wanted)
+    };
+    matches!(resource.data(), Some((DataKind::Secret, _)))
+        && (state.find_backup_series(has_snapshots).is_some() || state.volumes("").any(has_policy))
 }
 
 /// Checks that the application declares the secret of each backup. Like any declared secret, it then has to exist, and the caller

@@ -88,6 +88,7 @@ impl Mover {
             self.has_policies |= is_affected;
             self.is_scanned = false;
         }
+        self.has_policies |= matches!(change.after.as_deref(), Some(Object::Volume(volume)) if volume.backup.is_some());
         self.is_checked = false;
         self.is_scanned &= !matches!(change.key, Key::Node(_) | Key::Volume(_) | Key::VolumeMove(_));
     }
@@ -120,7 +121,8 @@ impl Mover {
                 .or_else(|| nodes().find_map(|node| drain::start(state, now, node, fresh_id)))
                 .or_else(|| self.follow_policies(state, now, fresh_id))
                 .or_else(|| expire(state, now));
-            self.has_policies &= step.is_some() || !self.services.is_empty();
+            let has_backups = || state.volumes("").any(|volume| volume.backup.is_some());
+            self.has_policies = self.has_policies && (step.is_some() || !self.services.is_empty() || has_backups());
             let is_used = self.has_policies
                 || !self.nodes.is_empty()
                 || state.volume_moves().next().is_some()

@@ -296,6 +296,7 @@ pub fn objects() -> Vec<Object> {
         "id": MoveId(4), "source": NODE, "target": NodeId(2), "names": ["shop_data"], "prefixes": ["anon."],
         "origin": "standby",
     });
+    facts.volume_backups = record(json!({ "shop_data": AT }));
     facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
     facts.volume_moves = record(json!([
         { "transfer": transfer, "state": "sealed", "total": 2_000, "copied": 1_000, "error": "failed", "taken_at": AT,
@@ -353,7 +354,13 @@ pub fn objects() -> Vec<Object> {
             "pinned": true, "used": true,
             "backup": {
                 "since": AT, "succeeded_at": AT, "failed_at": AT, "failure": "the disk is full", "is_overdue": true,
+                "policy": { "to": "/srv/backups", "secret": "restic" }, "namespace": "shop", "obstacle": "new_volume",
+                "checked_at": AT, "check_failure": "a pack is missing", "is_damaged": true,
             },
+        })))),
+        Object::BackupSeries(Box::new(record(json!({
+            "location": "/srv/backups", "volume": "shop_data", "repository": "5f1c", "namespace": "shop", "secret": "restic",
+            "node": NODE,
         })))),
         Object::from(image()),
         Object::Tag(TagRecord {

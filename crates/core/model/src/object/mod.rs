@@ -41,4 +41,4 @@ pub use service::{
 pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};
 pub use token::{Role, TokenRecord};
-pub use volume::{BackupStatus, VolumeRecord};
+pub use volume::{BackupObstacle, BackupSeries, BackupStatus, VolumeRecord};

@@ -117,6 +117,9 @@ pub struct NodeFacts {
     /// Whether the agent stops exclusive replicas when the node loses its lease.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fences: bool,
+    /// When each running backup started, by the name of its volume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volume_backups: BTreeMap<String, Timestamp>,
     /// The approximate sizes of the node's volumes, by name. Sampled, and reported again only after a large change.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volume_sizes: BTreeMap<String, ByteSize>,

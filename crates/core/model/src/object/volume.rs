@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::claim_volumes::released_key;
-use crate::spec::{LocalKind, ProjectMount};
+use crate::spec::{BackupPolicy, LocalKind, ProjectMount};
 use crate::volume_copy::Lineage;
-use crate::{NodeId, QualifiedName, Timestamp};
+use crate::{Name, NodeId, QualifiedName, Timestamp};
 
 /// Binds node-local data to a node. It is created when the first replica that uses the data is placed, and outlives replicas and,
 /// except for anonymous volumes, services.
@@ -38,7 +38,7 @@ pub struct VolumeRecord {
     /// When a user deleted the volume. The record remains until the node has removed the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_at: Option<Timestamp>,
-    /// The outcome of its backups, once it has had a backup policy.
+    /// Its backup policy, and the outcome of its backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<Box<BackupStatus>>,
     /// The copy that each volume name refers to, once its node has reported it. Only anonymous volumes have several names.
@@ -49,11 +49,15 @@ pub struct VolumeRecord {
     pub is_missing: bool,
 }
 
-/// The outcome of a volume's backups.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A volume's backup policy, and the outcome of its backups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupStatus {
-    /// When the leader first saw the policy. The first backup is the one that the schedule has after this.
+    /// The policy that was last applied. It stays in force while no service mounts the volume.
+    pub policy: BackupPolicy,
+    /// The namespace of the policy's secret.
+    pub namespace: Name,
+    /// When the leader first saw the policy, or a backup was last cancelled. No backup is due for an earlier time.
     pub since: Timestamp,
     /// When the last successful backup started.
     pub succeeded_at: Option<Timestamp>,
@@ -63,6 +67,72 @@ pub struct BackupStatus {
     pub failure: Option<String>,
     /// Whether an event has reported that the next backup is overdue.
     pub is_overdue: bool,
+    /// What prevents backups, as found by the last backup or check.
+    pub obstacle: Option<BackupObstacle>,
+    /// When the last check of the snapshots ended. If absent, one is due.
+    pub checked_at: Option<Timestamp>,
+    /// Why that check failed.
+    pub check_failure: Option<String>,
+    /// Whether a check has found damage. Checks then read all data instead of a sample, until one succeeds.
+    pub is_damaged: bool,
+}
+
+/// A reason for which no backup is made without a user's decision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupObstacle {
+    /// All snapshots are of earlier volumes with the same name.
+    NewVolume,
+    /// The location has had a repository, and now has none.
+    MissingRepository,
+    /// The location has another repository than before.
+    OtherRepository,
+}
+
+/// Records which repository has the snapshots of a volume name. It outlives the volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupSeries {
+    /// See [`BackupPolicy::location`].
+    pub location: String,
+    /// The volume's name on the node.
+    pub volume: String,
+    /// The ID in the repository's configuration.
+    pub repository: String,
+    /// The namespace of the secret.
+    pub namespace: Name,
+    /// The secret with the credentials.
+    pub secret: Name,
+    /// The node that last opened the repository.
+    pub node: NodeId,
+}
+
+impl BackupStatus {
+    /// Returns the status of a policy that has just been applied.
+    #[must_use]
+    pub const fn new(namespace: Name, policy: BackupPolicy, since: Timestamp) -> Self {
+        Self {
+            policy,
+            namespace,
+            since,
+            succeeded_at: None,
+            failed_at: None,
+            failure: None,
+            is_overdue: false,
+            obstacle: None,
+            checked_at: None,
+            check_failure: None,
+            is_damaged: false,
+        }
+    }
+}
+
+impl BackupSeries {
+    /// Returns the key of a series. The keys of one location start with that of the empty name.
+    #[must_use]
+    pub fn key_of(location: &str, volume: &str) -> String {
+        format!("{location} {volume}")
+    }
 }
 
 impl VolumeRecord {

@@ -2,6 +2,8 @@
 //!
 //! The policies are not part of the mounts, so that changing a schedule replaces no replica.
 
+use std::path::{Path, PathBuf};
+
 use serde::{Deserialize, Serialize};
 
 use super::{CronSchedule, MountKind, ServiceSpec, VOLUME_SLOT};
@@ -55,6 +57,15 @@ impl BackupPolicy {
     pub fn directory(&self) -> Option<&str> {
         self.to.starts_with('/').then_some(self.to.as_str())
     }
+
+    /// Returns `to` in a form that equivalent spellings share.
+    #[must_use]
+    pub fn location(&self) -> String {
+        match self.directory() {
+            Some(path) => Path::new(path).components().collect::<PathBuf>().display().to_string(),
+            None => self.to.trim_end_matches('/').replacen("s3:https://", "s3:", 1),
+        }
+    }
 }
 
 /// How many snapshots to keep, as in `restic forget`. If all counts are 0, every snapshot is kept.
@@ -103,6 +114,13 @@ impl ServiceSpec {
         };
         let mut mounts = self.containers().flat_map(|container| &container.mounts);
         mounts.find_map(|mount| policy(&mount.kind))
+    }
+
+    /// Whether the service mounts the volume that has this name on the node, and not as an external one.
+    #[must_use]
+    pub fn declares_volume(&self, namespace: &Name, volume: &str) -> bool {
+        let mut names = self.local_volumes(namespace);
+        names.any(|name| is_instance(&name, volume) && !self.external_volumes.contains(&name))
     }
 
     /// Whether a standby copy may replace one of the volumes without an operator.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_leader::admission;
+use gantry_leader::{admission, backups};
 use gantry_model::claim_volumes::{claim_of, slot_volumes, volume_of};
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{DataKind, MountKind, ServiceSpec, VOLUME_SLOT, VolumePolicy};
@@ -223,5 +223,24 @@ pub(super) fn carry_out(
             write.add_decision(decision.map_err(|error| status_of(resource, &key.name, &error))?)?;
         }
     }
-    Ok(())
+    update_unmounted(write, &key, new)
+}
+
+/// Gives a claim's backup policy to its volume, if no workload carries the policy there.
+fn update_unmounted(write: &mut Write<'_>, key: &ObjectKey, claim: &Value) -> Result<(), Status> {
+    let state = write.state();
+    let (Some(volume), Ok(namespace)) = (
+        state.volume(&volume_of(&key.namespace, &key.name)),
+        Name::new(key.namespace.as_str()),
+    ) else {
+        return Ok(());
+    };
+    let backup = of_claim(claim, &any_volume())
+        .ok()
+        .flatten()
+        .and_then(|policy| policy.backup);
+    let policy = backup.as_ref().map(|backup| (&namespace, backup));
+    let step = backups::set_policy(state, write.env.now(), volume, policy);
+    let step = step.filter(|_| !state.is_declared(volume, &namespace));
+    step.map_or(Ok(()), |step| write.add(step))
 }

@@ -273,6 +273,32 @@ fn the_annotations_of_a_claim_reach_the_workloads_that_mount_it() {
 }
 
 #[test]
+fn the_backup_policy_of_a_claim_is_in_force_without_a_pod() {
+    let mut cluster = Cluster::new();
+    let annotate = |cluster: &mut Cluster, to: &str| {
+        let annotations = format!("gantry.io/backup-to: '{to}', gantry.io/backup-secret: restic");
+        cluster.apply(CLAIM, &format!("metadata: {{annotations: {{{annotations}}}}}"));
+    };
+    let location = |cluster: &Cluster| {
+        let volume = cluster.state().volumes("").next().expect("a volume");
+        cluster
+            .state()
+            .backup_policy(volume)
+            .map(|(_, policy)| policy.to.clone())
+    };
+    cluster.apply("Secret/restic", "stringData: {RESTIC_PASSWORD: x}");
+    annotate(&mut cluster, "s3:s3.test/one");
+    cluster.apply("Pod/a", MOUNT);
+    cluster.wait(6);
+    cluster.delete("Pod/a");
+    assert_eq!(location(&cluster).as_deref(), Some("s3:s3.test/one"));
+    annotate(&mut cluster, "s3:s3.test/two");
+    assert_eq!(location(&cluster).as_deref(), Some("s3:s3.test/two"));
+    annotate(&mut cluster, "");
+    assert_eq!(location(&cluster), None);
+}
+
+#[test]
 fn the_claims_of_a_stateful_set_inherit_from_their_class_and_follow_the_first() {
     let mut cluster = Cluster::new();
     let class = "{provisioner: gantry.io/local, parameters: {gantry.io/enforce-size: 'true'}}";

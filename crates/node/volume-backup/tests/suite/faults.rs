@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 
-use gantry_volume_backup::{Credentials, Error, Location, Repository, Result};
+use gantry_volume_backup::{Coverage, Credentials, Error, Location, Repository, Result};
 use nix::unistd::setfsuid;
 
-use crate::support::{Fixture, Hooks, NoWriters, SERIES, Top, credentials};
+use crate::support::{Fixture, Hooks, NoWriters, SERIES, Top, credentials, shell};
 
 fn assert_nothing_left(fixture: &Fixture) {
     assert_eq!(
@@ -97,6 +98,8 @@ fn damage_to_any_file_is_detected() {
             let result = fixture.restore_into(&snapshot, &fixture.top.join("into"));
             assert!(matches!(result, Err(Error::Damaged { .. })), "{file}: {result:?}");
             fixture.top.shell("rm -r into");
+            let result = fixture.repository.check(SERIES, Coverage::Sample, &fixture.cancel);
+            assert!(matches!(result, Err(Error::Damaged { .. })), "{file}: {result:?}");
         }
         fs::write(&path, intact).unwrap();
     }
@@ -106,26 +109,67 @@ fn damage_to_any_file_is_detected() {
     );
     fixture.top.shell("mount --bind -o ro repository repository");
     fixture.assert_restores_volume(&snapshot);
+    fixture
+        .repository
+        .check(SERIES, Coverage::All, &fixture.cancel)
+        .unwrap();
 }
 
 #[test]
-fn a_full_disk_is_an_error_in_the_repository_the_spool_and_the_target() {
+fn a_comparison_tells_a_wrong_copy_from_a_later_write() {
+    let Some(fixture) = Fixture::new("ext4") else { return };
+    // The change time proves nothing about a file that was written just before the backup.
+    fixture.shell("mkdir directory; echo one | tee old written >removed; ln -s old link; sleep 3");
+    let snapshot = fixture.backup();
+    let restored = fixture.restore(&snapshot);
+    fixture.shell("echo two >written; rm removed");
+    let compare = |script: &str| {
+        shell(&restored, script);
+        let [copy, volume] = [&restored, &fixture.volume].map(|path| fs::File::open(path).unwrap());
+        fixture
+            .repository
+            .compare(&snapshot, copy.as_fd(), volume.as_fd(), &fixture.cancel)
+    };
+    let found = compare("true").unwrap();
+    assert_eq!((found.identical_files, found.changed_files), (1, 2));
+    let original = fixture.volume.join("old");
+    let result = compare(&format!("echo two >old; touch -r {} old", original.display()));
+    assert!(
+        matches!(result, Err(Error::Differs { what: "content", .. })),
+        "{result:?}"
+    );
+    let result = compare("chmod 700 directory");
+    assert!(
+        matches!(result, Err(Error::Differs { what: "metadata", .. })),
+        "{result:?}"
+    );
+}
+
+#[test]
+fn a_volume_on_a_full_disk_is_backed_up() {
+    for file_system in ["tmpfs", "ext4", "xfs"] {
+        let Some(fixture) = Fixture::new(file_system) else {
+            continue;
+        };
+        fixture.shell("mkdir directory; head -c 2M /dev/urandom >file");
+        fixture.shell("for size in 16M 1M 4K; do while fallocate -l $size ../$size.$((n++)); do :; done; done");
+        let overwrite = || {
+            fixture.shell("dd if=/dev/urandom of=file bs=1M count=2 conv=notrunc");
+            Ok(())
+        };
+        let snapshot = fixture.attempt(SERIES, &mut Hooks(overwrite, || Ok(()))).unwrap();
+        fixture.assert_restores_volume(&snapshot);
+    }
+}
+
+#[test]
+fn a_full_disk_is_an_error_in_the_repository_and_the_target() {
     let Some(fixture) = Fixture::new("tmpfs") else { return };
     fixture.shell("head -c 20M /dev/urandom >file; mount -o remount,size=2M ../..");
     assert_io_error(fixture.attempt(SERIES, &mut NoWriters), ErrorKind::StorageFull);
     assert_nothing_left(&fixture);
 
     fixture.shell("mount -o remount,size=200M ../..; mount -o remount,size=22M ..");
-    let overwrite = || {
-        fixture.shell("head -c 20M /dev/urandom >file");
-        Ok(())
-    };
-    assert_io_error(
-        fixture.attempt(SERIES, &mut Hooks(overwrite, || Ok(()))),
-        ErrorKind::StorageFull,
-    );
-    assert_nothing_left(&fixture);
-
     let snapshot = fixture.backup();
     assert_io_error(
         fixture.restore_into(&snapshot, &fixture.top.join("disk/into")),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gantry_volume_backup::{Error, Keep};
 
-use crate::support::{Fixture, Hooks, NoWriters, Process, SERIES, available};
+use crate::support::{Fixture, Hooks, NoWriters, Process, SERIES, TAG, available};
 
 pub const LAST: Keep = Keep {
     last: 1,
@@ -27,10 +27,15 @@ fn forgetting_frees_only_what_no_snapshot_uses() {
     fixture.shell("rm {21..30}");
     fixture.restic("backup --host elsewhere disk/volume");
     let new = fixture.backup();
-    let forgotten = fixture.repository.forget(SERIES, &LAST).unwrap();
+    let of_another_volume = fixture.repository.forget(SERIES, "other", &LAST).unwrap();
+    assert_eq!(of_another_volume.removed, []);
+    let forgotten = fixture.repository.forget(SERIES, TAG, &LAST).unwrap();
     assert_eq!(forgotten.removed, [old]);
     assert!(forgotten.freed_bytes > Some(1 << 20), "{forgotten:?}");
-    assert_eq!(fixture.repository.forget(SERIES, &LAST).unwrap().freed_bytes, Some(0));
+    assert_eq!(
+        fixture.repository.forget(SERIES, TAG, &LAST).unwrap().freed_bytes,
+        Some(0)
+    );
     assert_eq!(fixture.restore(&other).read_dir().unwrap().count(), 20);
     fixture.restic("check --read-data");
     fixture.restic("prune --max-unused 0");
@@ -43,7 +48,7 @@ fn nothing_is_pruned_if_the_index_is_incomplete() {
     fixture.backup();
     let packs = fixture.top.shell("rm repository/index/*; find repository/data");
     assert!(matches!(
-        fixture.repository.forget(SERIES, &LAST),
+        fixture.repository.forget(SERIES, TAG, &LAST),
         Err(Error::Damaged { .. })
     ));
     assert_eq!(fixture.top.shell("find repository/data"), packs);
@@ -53,7 +58,7 @@ fn nothing_is_pruned_if_the_index_is_incomplete() {
 fn a_backup_excludes_pruning_and_fails_without_its_lock() {
     let Some(fixture) = Fixture::new("tmpfs") else { return };
     let prune = || {
-        assert_eq!(fixture.repository.forget(SERIES, &LAST).unwrap().freed_bytes, None);
+        assert_eq!(fixture.repository.forget(SERIES, TAG, &LAST).unwrap().freed_bytes, None);
         if available("command -v restic").is_some() {
             let output = fixture.restic_command("prune").output()?;
             assert!(
@@ -85,7 +90,7 @@ fn a_backup_waits_for_an_exclusive_lock_of_restic() {
     let mut command = fixture.restic_command("key passwd --new-password-file password");
     let _restic = Process(command.stdout(Stdio::null()).spawn().unwrap());
     let password = std::fs::File::create(fixture.top.join("password")).unwrap();
-    assert_eq!(fixture.repository.forget(SERIES, &LAST).unwrap().freed_bytes, None);
+    assert_eq!(fixture.repository.forget(SERIES, TAG, &LAST).unwrap().freed_bytes, None);
     std::thread::scope(|scope| {
         let (sender, finished) = mpsc::channel();
         let fixture = &fixture;

@@ -6,7 +6,7 @@ use gantry_volume_backup::{Credentials, Error, Location, Repository};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::maintenance::LAST;
-use crate::support::{Fixture, Process, SERIES, Top, available, credentials};
+use crate::support::{Fixture, Process, SERIES, TAG, Top, available, credentials};
 use crate::{faults, fidelity};
 
 const ENDPOINT: &str = "http://127.0.0.1:8333";
@@ -50,7 +50,7 @@ fn a_repository_on_s3_supports_all_operations() {
     };
     assert!(matches!(
         Repository::open_or_create(&location("backups"), &wrong),
-        Err(Error::Denied { .. })
+        Err(Error::Denied { reason, .. }) if reason.contains("SignatureDoesNotMatch")
     ));
 
     let Some(fixture) = Fixture::at(top, "ext4", location("backups/shop")) else {
@@ -60,8 +60,11 @@ fn a_repository_on_s3_supports_all_operations() {
     // Packs that an interrupted backup has left, and that take two pages of a listing.
     let packs = format!("{ENDPOINT}/backups/shop/data/00/{}[1000-2009]", "0".repeat(60));
     fixture.top.shell(&format!("{CURL} -X PUT -d x '{packs}'"));
-    assert!(fixture.repository.forget(SERIES, &LAST).unwrap().freed_bytes >= Some(1010));
-    assert_eq!(fixture.repository.forget(SERIES, &LAST).unwrap().freed_bytes, Some(0));
+    assert!(fixture.repository.forget(SERIES, TAG, &LAST).unwrap().freed_bytes >= Some(1010));
+    assert_eq!(
+        fixture.repository.forget(SERIES, TAG, &LAST).unwrap().freed_bytes,
+        Some(0)
+    );
     fixture.assert_restores_volume(&fixture.backup());
 
     drop(server);

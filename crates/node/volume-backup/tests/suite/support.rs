@@ -13,6 +13,7 @@ use nix::sched::{CloneFlags, unshare};
 use tempfile::TempDir;
 
 pub const SERIES: &str = "shop/data";
+pub const TAG: &str = "test";
 
 /// Prints everything that a backup preserves, for each entry below the current directory.
 const DESCRIBE: &str = "import hashlib, os, stat
@@ -110,7 +111,7 @@ impl Fixture {
             series,
             root: root.as_fd(),
             scratch: &self.scratch,
-            tags: &["test".into()],
+            tags: &[TAG.into()],
             cancel: &self.cancel,
         };
         let result = self.repository.backup(&request, writers);

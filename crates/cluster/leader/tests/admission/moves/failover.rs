@@ -1,7 +1,7 @@
 //! Standby copies and restores: replicas never run on two nodes, and always on a state that the volumes once had.
 
 use gantry_leader::admission::volume_moves::{self, RestoreRequest};
-use gantry_leader::backups;
+use gantry_leader::backups::{self, Outcome};
 use gantry_model::object::{IdentityRecord, Role};
 use gantry_model::spec::{BackupPolicy, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_move::MovePhase;
@@ -245,16 +245,17 @@ fn a_failed_backup_is_retried_and_becomes_overdue() {
     };
     let is_due = |world: &World| !backups::due(world.state(), world.now).is_empty();
     let report = |world: &mut World, outcome| {
-        let transaction = backups::record(world.state(), world.now, DATA, outcome).expect("a volume");
+        let volume = world.state().volume(DATA).expect("a volume");
+        let transaction = backups::record(world.state(), world.now, volume, outcome).expect("a policy");
         world.commit(&transaction);
         transaction.ops.len() - 1
     };
     assert!(!is_due(&world));
     world.now = world.now.after(DurationMs::secs(3_600));
     assert!(is_due(&world));
-    assert_eq!(report(&mut world, Err("denied".to_string())), 1);
+    assert_eq!(report(&mut world, Outcome::Failed("denied".to_string())), 1);
     assert_eq!(
-        report(&mut world, Err("denied".to_string())),
+        report(&mut world, Outcome::Failed("denied".to_string())),
         0,
         "a repeated failure is no event"
     );
@@ -263,10 +264,36 @@ fn a_failed_backup_is_retried_and_becomes_overdue() {
     assert!(is_due(&world) && !status(&world).is_overdue);
     world.now = world.now.after(DurationMs::secs(3_600));
     world.run_until(|world| status(world).is_overdue);
-    let now = world.now;
-    report(&mut world, Ok(now));
+    let saved = Outcome::Saved {
+        taken_at: world.now,
+        is_manual: false,
+    };
+    report(&mut world, saved);
     assert_eq!(
         (is_due(&world), status(&world).is_overdue, status(&world).failure),
         (false, false, None)
     );
+}
+
+#[test]
+fn snapshots_are_checked_at_once_and_then_daily_and_damage_outlasts_backups() {
+    let mut world = with_backups();
+    let is_due = |world: &World| backups::due_checks(world.state(), world.now) == [DATA];
+    assert!(is_due(&world));
+    let volume = world.state().volume(DATA).expect("a volume");
+    let damaged = backups::record_check(world.state(), world.now, volume, Outcome::Damaged("a pack".to_string()));
+    world.commit(&damaged.expect("a policy"));
+    world.now = world.now.after(DurationMs::secs(23 * 3_600));
+    let saved = Outcome::Saved {
+        taken_at: world.now,
+        is_manual: false,
+    };
+    let volume = world.state().volume(DATA).expect("a volume");
+    let saved = backups::record(world.state(), world.now, volume, saved);
+    world.commit(&saved.expect("a policy"));
+    assert!(!is_due(&world));
+    let status = world.state().volume(DATA).and_then(|volume| volume.backup.as_ref());
+    assert!(status.is_some_and(|status| status.is_damaged));
+    world.now = world.now.after(DurationMs::secs(3_600));
+    assert!(is_due(&world));
 }

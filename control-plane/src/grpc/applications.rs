@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gantry_leader::admission::empty_volumes::{self, Visibility};
 use gantry_leader::admission::{self, Decision};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode};
@@ -142,8 +143,14 @@ pub fn resolve_images(context: &Context, spec: &mut ServiceSpec) {
 pub fn admit(context: &Context, state: &State, application: &Application, prune: bool) -> Result<Decision, ApiError> {
     let server_ports = context.server_ports();
     let admitted = admission::apply_request(state, context.env.as_ref(), application, prune, &server_ports);
-    admitted.map_err(|problem| {
-        let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
+    let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
+    let mut decision = admitted.map_err(|problem| {
         admission::policy::foreign_volume_denial(state, application, has_host_access).unwrap_or(problem)
-    })
+    })?;
+    let visibility = match has_host_access {
+        true => Visibility::Cluster,
+        false => Visibility::Namespace,
+    };
+    empty_volumes::warn(state, application, visibility, &mut decision);
+    Ok(decision)
 }

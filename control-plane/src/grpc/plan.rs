@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use gantry_env::{Env, FreshIds};
 use gantry_leader::admission::Decision;
+use gantry_leader::admission::empty_volumes::left_by_drain;
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::spec::Mode;
 use gantry_model::{Name, NodeId, ServiceId, Timestamp};
-use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlannedPlacement};
+use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlannedPlacement, PlannedVolumeMove};
 use gantry_reconcile::{Acks, View, reconcile};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::{Object, Op, State, Transaction};
@@ -142,6 +143,12 @@ impl DryRun {
             }
         };
         let impacts = self.fleet.simulate_node_removal(&self.state, nodes, self.now);
+        let losing = impacts.iter().filter(|impact| impact.losing_volumes > 0);
+        let losing = losing.map(|impact| impact.service).collect();
+        for (record, reason) in left_by_drain(&self.state, nodes, &losing) {
+            let entry = volume_moves::staying(&self.state, record);
+            self.reply.volume_moves.push(PlannedVolumeMove { reason, ..entry });
+        }
         self.reply.removal_impacts = impacts.into_iter().map(impact).collect();
     }
 

@@ -143,12 +143,7 @@ pub fn preview(state: &State, nodes: &[NodeId]) -> (Vec<api::PlannedVolumeMove>,
         if !seen.insert(record.key.clone()) {
             continue;
         }
-        let mut entry = api::PlannedVolumeMove {
-            volumes: vec![unique_name(record)],
-            source: node_name(state, record.node),
-            size_bytes: state.volume_size(record).unwrap_or_default().0,
-            ..api::PlannedVolumeMove::default()
-        };
+        let mut entry = staying(state, record);
         let target = MoveGroup::of(state, record).and_then(|group| {
             let records = group.keys.iter().filter_map(|key| state.volume(key));
             entry.volumes = records.map(unique_name).collect();
@@ -166,6 +161,16 @@ pub fn preview(state: &State, nodes: &[NodeId]) -> (Vec<api::PlannedVolumeMove>,
         planned.push(entry);
     }
     (planned, moved)
+}
+
+/// Returns the entry of a plan for a volume that has no target.
+pub fn staying(state: &State, record: &VolumeRecord) -> api::PlannedVolumeMove {
+    api::PlannedVolumeMove {
+        volumes: vec![unique_name(record)],
+        source: node_name(state, record.node),
+        size_bytes: state.volume_size(record).unwrap_or_default().0,
+        ..api::PlannedVolumeMove::default()
+    }
 }
 
 /// Returns the name of the volume's resource, or the host path.

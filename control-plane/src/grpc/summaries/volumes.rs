@@ -1,5 +1,6 @@
 //! The volumes of services.
 
+use gantry_leader::admission::volume_deletion::is_left_behind;
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{Kind, Spec};
 use gantry_model::spec::LocalKind;
@@ -76,6 +77,12 @@ fn status<'a>(state: &State, record: &'a VolumeRecord) -> Status<'a> {
         Status::new(Progressing, "moving", gantry_reconcile::moves::describe(state, current))
     } else if state.service_named(&record.user.namespace, &record.user.name).is_none() {
         Status::new(Inactive, "retained", "the service that used it last was deleted")
+    } else if is_left_behind(state, record) {
+        Status::new(
+            Inactive,
+            "retained",
+            "the service that used it last no longer mounts it",
+        )
     } else {
         Status::new(Healthy, "bound", "")
     }

@@ -107,8 +107,8 @@ fn request(args: &PlanArgs) -> PlanRequest {
     }
 }
 
-/// Returns a warning for each service whose replicas would lose their volume data if these nodes were drained, and
-/// how much data the drain copies and what it waits for.
+/// Returns which volumes a drain of these nodes leaves behind and what their services start on, how much data it copies, and
+/// what it waits for.
 ///
 /// # Errors
 /// Fails if a node does not exist or the cluster does not respond.
@@ -122,15 +122,19 @@ pub(super) async fn drain_notes(
         ..PlanRequest::default()
     };
     let reply = client.plan(request).await?;
-    let affected = reply.removal_impacts.iter().filter(|impact| impact.losing_volumes > 0);
-    let copied = estimate(&reply.volume_moves).filter(|_| !keeps_volumes);
+    let staying = reply.volume_moves.iter().filter(|one| one.target.is_empty());
+    let mut notes: Vec<String> = staying.map(staying_text).collect();
+    if reply.removal_impacts.iter().any(|impact| impact.losing_volumes > 0) {
+        notes.push("with 'x-gantry: {placement: {volumes: stay}}', a drain moves the volumes of a service".to_string());
+    }
+    notes.extend(estimate(&reply.volume_moves).filter(|_| !keeps_volumes));
     let moved = reply
         .volume_moves
         .iter()
         .filter(|one| !keeps_volumes && !one.target.is_empty());
     let waiting = moved.filter(|one| !one.reason.is_empty());
-    let waiting = waiting.map(|one| format!("the move of {} will be {}", one.volumes.join(", "), one.reason));
-    Ok(affected.map(volume_loss_text).chain(copied).chain(waiting).collect())
+    notes.extend(waiting.map(|one| format!("the move of {} will be {}", one.volumes.join(", "), one.reason)));
+    Ok(notes)
 }
 
 /// Returns how much a drain copies and how long that takes; `None` if no volume moves.
@@ -174,18 +178,9 @@ fn moves_text(moves: &[PlannedVolumeMove]) -> String {
     format!("\n{}{estimate}", table.render(false))
 }
 
-fn volume_loss_text(impact: &NodeRemovalImpact) -> String {
-    let NodeRemovalImpact {
-        namespace,
-        service,
-        losing_volumes: count,
-        ..
-    } = impact;
-    let count = plural(count, "replica");
-    format!(
-        "{namespace}/{service}: {count} will be rescheduled without the volume data, which stays on this node; \
-         'x-gantry: {{placement: {{volumes: stay}}}}' keeps replicas on the node that has their data"
-    )
+fn staying_text(staying: &PlannedVolumeMove) -> String {
+    let (volumes, node) = (staying.volumes.join(", "), &staying.source);
+    format!("the data of {volumes} stays on node {node}: {}", staying.reason)
 }
 
 /// Prints only the image steps, because the cluster cannot plan with images that it does not have yet.

@@ -21,6 +21,7 @@ use gantry_proto::api::{
 use serde_json::{Value, json};
 
 pub use self::backups::short_id;
+pub use self::list::list_current;
 use super::container::{NodeArgs, confirm, for_each_container, inspect_each, labels, name_line};
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;

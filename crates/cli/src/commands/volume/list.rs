@@ -33,7 +33,7 @@ const CONCURRENT_NODES_MAX: usize = 32;
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 // Arguments of `gantry volume ls`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(mut_arg("node", |node| node.help("List only this node [default: all; with -q, -o name or --format, this machine]")))]
 pub struct ListArgs {
     #[command(flatten)]
@@ -202,6 +202,13 @@ pub(super) async fn fetch_all(client: &Client, request: &ListVolumesRequest) -> 
     Ok(volumes)
 }
 
+/// Returns the volumes of the nodes that respond, without old copies.
+pub async fn list_current(client: &Client) -> Result<Vec<Volume>, ApiError> {
+    let mut volumes = fetch_all(client, &ListArgs::default()).await?;
+    volumes.retain(|volume| !volume.labels.contains_key(LABEL_MOVED_FROM));
+    Ok(volumes)
+}
+
 /// Returns the name on the node, or for the anonymous volumes of a slot, what their names have before the last dot.
 fn recorded_name(summary: &VolumeSummary) -> &str {
     let on_node = summary.volume.as_ref().map(|volume| volume.name_on_node.as_str());
@@ -215,12 +222,17 @@ fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
     let records: BTreeMap<_, _> = records.collect();
     let unlisted = records.iter().map(|(key, one)| (key.clone(), Entry::Recorded(one)));
     let mut entries: BTreeMap<_, _> = unlisted.collect();
-    for volume in volumes {
+    for mut volume in volumes {
         let slot = volume.name.rsplit_once('.').map(|(slot, _)| slot);
         let slot = slot.filter(|_| gantry_model::spec::is_anonymous_volume(&volume.name));
         let key = place(slot.unwrap_or(&volume.name), &volume.node);
         entries.remove(&key);
         let summary = records.get(&key).copied();
+        // A node also lists the replicas of earlier revisions. Only the names of replicas have a namespace.
+        let status = summary.and_then(|summary| summary.status.as_ref());
+        if status.is_some_and(|status| status.label == "retained") {
+            volume.users.retain(|user| !user.contains('/'));
+        }
         let key = place(&volume.name, &volume.node);
         entries.insert(key, Entry::Listed(Box::new(volume), summary));
     }

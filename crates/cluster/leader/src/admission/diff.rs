@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::plural;
-use gantry_model::spec::{Container, Delivery, Mode, ServiceSpec, VolumePolicy};
+use gantry_model::spec::{Container, Delivery, Mode, Mount, MountKind, ServiceSpec, VolumePolicy};
 use serde_json::{Value, json};
 
 /// Maximum length of a displayed value. Longer values are truncated.
@@ -27,12 +27,21 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
         &take_project_mounts(&mut to),
         &mut lines,
     );
+    let is_reordered = mount_targets(&from) != mount_targets(&to);
     let (Ok(from), Ok(to)) = (by_container(from), by_container(to)) else {
         return Vec::new();
     };
     walk("", &from, &to, &mut lines);
+    if lines.is_empty() && is_reordered {
+        lines.push("mounts: reordered".to_string());
+    }
     lines.sort();
     lines
+}
+
+fn mount_targets(spec: &ServiceSpec) -> Vec<&str> {
+    let mounts = spec.containers().flat_map(|container| &container.mounts);
+    mounts.map(|mount| mount.target.as_str()).collect()
 }
 
 /// `replicated, 3 replicas`.
@@ -73,6 +82,12 @@ fn by_container(mut spec: ServiceSpec) -> serde_json::Result<Value> {
             continue;
         };
         fields.remove("name");
+        if let Some(Value::Object(spec)) = fields.get_mut("spec") {
+            spec.remove("mounts");
+        }
+        for mount in &container.spec.mounts {
+            fields.insert(format!("mount {}", mount.target), describe_mount(mount)?.into());
+        }
         fields.entry("probes").or_insert_with(|| json!({}));
         fields.entry("hooks").or_insert_with(|| json!({}));
         if index > 0 {
@@ -84,6 +99,28 @@ fn by_container(mut spec: ServiceSpec) -> serde_json::Result<Value> {
         }
     }
     Ok(value)
+}
+
+/// `volume data (shop_data), read_only`.
+fn describe_mount(mount: &Mount) -> serde_json::Result<String> {
+    let mut parts = vec![match &mount.kind {
+        MountKind::Volume { name, node_name, .. } => {
+            let key = name.as_ref().map(|key| format!("volume {key}"));
+            let on_node = node_name.as_ref().map(|name| format!(" ({name})"));
+            key.unwrap_or_else(|| "anonymous volume".to_string()) + &on_node.unwrap_or_default()
+        }
+        MountKind::Bind { source, .. } => format!("host path {source}"),
+        MountKind::Tmpfs { .. } => "tmpfs".to_string(),
+    }];
+    let fields = serde_json::to_value(mount)?;
+    for (key, value) in fields.as_object().into_iter().flatten() {
+        match (key.as_str(), value) {
+            ("target" | "type" | "name" | "node_name" | "source", _) | (_, Value::Null | Value::Bool(false)) => {}
+            (_, Value::Bool(true)) => parts.push(key.clone()),
+            _ => parts.push(format!("{key}={}", text(value))),
+        }
+    }
+    Ok(parts.join(", "))
 }
 
 /// Returns a policy with the keys and units of a manifest.

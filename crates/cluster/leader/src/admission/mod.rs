@@ -8,6 +8,7 @@ pub mod certificate;
 mod cron;
 mod data;
 mod diff;
+pub mod empty_volumes;
 mod external;
 pub mod frontends;
 mod images;
@@ -32,6 +33,7 @@ mod workload;
 use std::collections::BTreeMap;
 
 use gantry_env::Env;
+use gantry_model::Name;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerReference;
@@ -100,9 +102,9 @@ impl Decision {
     }
 
     /// Adds a warning about an updated service.
-    fn warn(&mut self, service: &Service, warning: &str) {
+    fn warn(&mut self, service: &Name, warning: &str) {
         let line = format!("{WARNING}{warning}");
-        let name = service.name.to_string();
+        let name = service.to_string();
         match self
             .changes
             .iter_mut()

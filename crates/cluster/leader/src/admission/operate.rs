@@ -67,7 +67,7 @@ pub fn scale(state: &State, env: &dyn Env, service: &Service, replicas: u32) -> 
     }
     let mut decision = builder.finish();
     if let Some(warning) = volumes::second_writer_warning(service, replicas) {
-        decision.warn(service, &warning);
+        decision.warn(&service.name, &warning);
     }
     let template = &service.spec.template;
     let has_hooks = |main: &Container| {
@@ -79,7 +79,7 @@ pub fn scale(state: &State, env: &dyn Env, service: &Service, replicas: u32) -> 
     let before = service.spec.mode.slots().unwrap_or_default();
     if replicas > before.max(1) && template.containers.iter().any(has_hooks) {
         decision.warn(
-            service,
+            &service.name,
             "its pre_start hooks run in each new replica, possibly at the same time",
         );
     }
@@ -218,7 +218,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
     volumes::check_conflicts(&builder)?;
     let mut decision = builder.finish();
     if let Some(warning) = gantry_reconcile::rollback_warning(state, service, record.number) {
-        decision.warn(service, &warning);
+        decision.warn(&service.name, &warning);
     }
     Ok(decision)
 }

@@ -263,7 +263,7 @@ pub fn keep_tags(state: &State, decision: &mut Decision, may_move_tags: impl Fn(
             Some(position) => decision.changes[*position]
                 .details
                 .push(format!("{}{warning}", super::WARNING)),
-            None => decision.warn(&service, warning),
+            None => decision.warn(&service.name, warning),
         }
     }
 }

@@ -86,6 +86,11 @@ impl Selection {
         selection
     }
 
+    /// Drops the named volumes that are not among `named`. A stored service may mount volumes that its manifest no longer has.
+    pub fn restrict_to(&mut self, named: &[String]) {
+        self.patterns.retain(|name| name.ends_with('*') || named.contains(name));
+    }
+
     /// Returns the selected names and patterns that no other service uses.
     #[must_use]
     pub fn unused(&self, state: &State) -> Vec<String> {
@@ -323,6 +328,17 @@ fn name_or_prefix(record: &VolumeRecord) -> &str {
     }
 }
 
+/// Returns whether the service that last used a named volume has been changed not to mount it, and nothing else mounts it.
+#[must_use]
+pub fn is_left_behind(state: &State, record: &VolumeRecord) -> bool {
+    let last = state.service_named(&record.user.namespace, &record.user.name);
+    record.kind.is_named()
+        && !is_anonymous_volume(&record.name)
+        && last.is_some_and(|service| service.spec.template.pod.is_none())
+        && users(state, &record.name).is_empty()
+        && !state.is_mounted(record)
+}
+
 /// Returns the remaining services of all namespaces that mount a volume: as itself, as the volume of one slot, or through a join.
 pub(crate) fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
     let template = volume.rsplit_once('.').map(|(base, _)| format!("{base}.{VOLUME_SLOT}"));
@@ -357,7 +373,7 @@ fn is_leaving(state: &State, service: &Service) -> bool {
             .is_some_and(|id| state.service(id).is_none_or(|cron_job| cron_job.deleting))
 }
 
-fn matches_pattern(volume: &str, pattern: &str) -> bool {
+pub(super) fn matches_pattern(volume: &str, pattern: &str) -> bool {
     if let Some(prefix) = pattern.strip_suffix('*') {
         return volume.starts_with(prefix);
     }

@@ -1,6 +1,7 @@
 //! Admission tests for rollouts, cron jobs, configs and secrets.
 
 mod claims;
+mod empty_volumes;
 mod frontends;
 mod limits;
 mod migrations;

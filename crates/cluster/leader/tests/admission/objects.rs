@@ -246,7 +246,7 @@ fn a_grant_cannot_outlive_its_owner() {
     assert!(!cluster.has(&role));
 }
 
-fn with_volumes(keys: &[&str]) -> ServiceSpec {
+pub fn with_volumes(keys: &[&str]) -> ServiceSpec {
     let mount = |key: &&str| Mount {
         target: format!("/{key}"),
         read_only: false,

@@ -30,7 +30,6 @@ use gantry_env::{Env, System, sync_dir};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Failure;
 use gantry_model::container::AnonymousVolume;
-use gantry_model::container::LABEL_SEEDED;
 use gantry_model::spec::{
     ContainerSpec, Mount, MountKind, SharedVolume, VolumeDevice, anonymous_volume, is_anonymous_volume,
 };
@@ -474,13 +473,13 @@ pub(crate) fn name_of(mount: &ReadyMount) -> Option<String> {
     Some(dir.file_name()?.to_str()?.to_string())
 }
 
-/// Sets [`LABEL_SEEDED`] on the volume with this data directory, unless it already has labels.
-pub(crate) fn label_seeded(data: &Path, namespace: &Name) -> Result<(), Failure> {
+/// Sets the label `key` to a namespace on the volume with this data directory, unless it already has labels.
+pub(crate) fn label(data: &Path, key: &str, namespace: &Name) -> Result<(), Failure> {
     let path = data.with_file_name(LABELS);
     if path.exists() {
         return Ok(());
     }
-    write(&path, &BTreeMap::from([(LABEL_SEEDED, namespace.as_str())]))
+    write(&path, &BTreeMap::from([(key, namespace.as_str())]))
 }
 
 /// Returns the on-node names of a container's volumes, excluding anonymous ones.

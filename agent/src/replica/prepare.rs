@@ -1,7 +1,7 @@
 //! Prepares everything a container needs before it can start. Each step is idempotent.
 
 use std::borrow::Cow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -26,6 +26,9 @@ use crate::drivers::{
 use crate::facts::host_name;
 use crate::pressure::oom_score_adj;
 use crate::shared::Shared;
+
+/// The label by which `compose down --volumes` finds the volumes of a project without its file.
+const LABEL_PROJECT: &str = "com.docker.compose.project";
 
 /// Why a container cannot start.
 pub(super) enum PrepareError {
@@ -184,12 +187,18 @@ async fn prepare_content(
     if !others.is_empty() {
         config.to_mut().volumes.retain(|path| !covers(&others, path));
     }
+    let created = new_project_volumes(shared, item, &container);
     let mut mounts = shared
         .drivers
         .volumes
         .ensure(&owner, &container.mounts, &config)
         .await?;
     drop(config);
+    for data in created {
+        if let Err(failure) = volumes::label(&data, LABEL_PROJECT, &item.namespace) {
+            tracing::warn!(replica = %item.id, reason = %failure.reason, "failed to label a volume");
+        }
+    }
     warn_of_empty_mounts(shared, item, node, &missing, &mounts);
     report_volumes(shared, item, &container);
     limit_volumes(shared, item, &container, &mounts).await;
@@ -199,6 +208,15 @@ async fn prepare_content(
         image,
         mounts,
     })
+}
+
+/// Returns the data directories of the named volumes that a container is about to create for its project. Those of a pod belong to
+/// their claims.
+fn new_project_volumes(shared: &Shared, item: &ReplicaAssignment, container: &ContainerSpec) -> Vec<PathBuf> {
+    let mut names = volumes::named(Some(&item.namespace), container);
+    names.retain(|name| item.spec.template.pod.is_none() && !item.spec.external_volumes.contains(name));
+    let paths = names.iter().map(|name| shared.disk.volume_data(name));
+    paths.filter(|data| !data.exists()).collect()
 }
 
 /// Sets or removes the size limits of a container's named volumes. The replica also starts if that fails.

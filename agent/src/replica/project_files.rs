@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use gantry_archive::{CopyMode, copy_tree};
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::container::LABEL_SEEDED;
 use gantry_model::spec::{
     ContainerSpec, Delivery, Mount, MountKind, PROJECT_CONTENT, ProjectMount, Propagation, anonymous_prefix,
 };
@@ -57,7 +58,7 @@ pub(super) async fn prepare(
                 shared.volume_gate.check(&name)?;
                 let data = shared.disk.volume_data(&name);
                 install(shared, mount, &data, id).await?;
-                volumes::label_seeded(&data, &item.namespace)?;
+                volumes::label(&data, LABEL_SEEDED, &item.namespace)?;
                 create_subpaths(&container.mounts, volume, &data)?;
             }
             Delivery::Bind { path, .. } => require_directory(&container.mounts, &mount.source, path)?,

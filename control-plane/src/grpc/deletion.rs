@@ -37,11 +37,14 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
         } else {
             &[]
         };
-        let selection = Selection::new(state, &namespace, &scope, (named, request.external_volumes.as_slice()));
+        let mut selection = Selection::new(state, &namespace, &scope, (named, request.external_volumes.as_slice()));
         let Some(inventories) = &inventories else {
             reply.kept_volumes = selection.unused(state);
             return admission::delete(state, env, &namespace, &scope);
         };
+        if request.of_manifest {
+            selection.restrict_to(named);
+        }
         let mut decision = admission::delete_and_forget_directories(state, env, &namespace, &scope)?;
         let found = selection.delete(state, inventories, &mut decision.transaction);
         reply.volumes = found

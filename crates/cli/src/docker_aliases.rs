@@ -157,7 +157,6 @@ fn translate(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
             let at = compose_command_at(&words, at);
             translate_compose(words, at)
         }
-        ("up" | "down", _) => translate_compose(words, at),
         ("top", _) => with_ps_options(words, at + 1),
         ("container", "top") => with_ps_options(words, at + 2),
         ("logs", _) => rewrite_option(&words, "-n", "", |lines| format!("--tail={lines}")),
@@ -183,14 +182,6 @@ fn compose_command_at(words: &[OsString], mut at: usize) -> usize {
 fn translate_compose(mut words: Vec<OsString>, at: usize) -> Vec<OsString> {
     let own = words.split_off(at.min(words.len()));
     words.extend(match text(own.first()) {
-        // Unsupported options have no short form, and `-V` is `--version` here.
-        "up" => {
-            let mut own = own;
-            for word in own.iter_mut().filter(|word| **word == "-V") {
-                *word = "--renew-anon-volumes".into();
-            }
-            own
-        }
         "build" => rewrite_option(&own, "-m", "", |bytes| format!("--memory={bytes}")),
         "logs" => {
             let mut own = rewrite_option(&own, "-n", "", |lines| format!("--tail={lines}"));
@@ -317,8 +308,6 @@ mod tests {
             ("container ls -n 3", "container ls --last=3"),
             ("ps -n 3", "ps --last=3"),
             ("ps -n shop", "ps -n shop"),
-            ("compose -f build up -V", "compose -f build up --renew-anon-volumes"),
-            ("up -V -t0", "up --renew-anon-volumes -t0"),
             ("info", "cluster status"),
             ("logs -n shop web", "logs -n shop web"),
             ("top web -o pid,comm", "top web -- -o pid,comm"),

@@ -20,7 +20,7 @@ use self::ensure_images::{ImageArgs, Step};
 use super::build::Mode;
 use super::follow::{self, WaitArgs};
 use super::manifest::{self, Manifest, ManifestArgs};
-use super::{kubernetes, names, volume};
+use super::{compose, kubernetes, names, volume};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::output;
@@ -167,6 +167,9 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
         application, project, ..
     }) = &loaded
     {
+        let (stored, names) = (client.services(&namespace).await?, application.services.keys());
+        let one_offs = compose::one_offs(&stored, &names.cloned().collect());
+        request.services.extend(one_offs.iter().map(ToString::to_string));
         // An earlier `delete` may have removed the services and kept their volumes.
         let own = application
             .services
@@ -207,19 +210,24 @@ pub(super) async fn request_deletion(
     request: &DeleteServicesRequest,
 ) -> Result<DeleteServicesReply, ApiError> {
     // Checked first, so that the services are not deleted without their volumes.
-    if request.volumes && !client.is_allowed(verb::CREATE, resource::NODES_PROXY).await? {
-        let error = ApiError::new(
-            ErrorCode::Denied,
-            "--volumes",
-            "requires access to nodes (create nodes/proxy)",
-        );
-        return Err(error.hint("delete without --volumes, and ask an admin to remove the volumes"));
+    if request.volumes {
+        require_node_access(client).await?;
     }
     let reply = client.call(Idempotency::NonIdempotent, |mut cluster| {
         let request = request.clone();
         async move { cluster.delete(request).await }
     });
     reply.await
+}
+
+/// Fails if the caller may not delete volumes.
+pub(super) async fn require_node_access(client: &Client) -> Result<(), ApiError> {
+    if client.is_allowed(verb::CREATE, resource::NODES_PROXY).await? {
+        return Ok(());
+    }
+    let reason = "requires access to nodes (create nodes/proxy)";
+    let error = ApiError::new(ErrorCode::Denied, "--volumes", reason);
+    Err(error.hint("delete without --volumes, and ask an admin to remove the volumes"))
 }
 
 fn delete_targets(

@@ -145,8 +145,6 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     let _ = project.cluster.gantry(&["up", "-d", "-f", &project.file]).ok();
     assert_eq!(project.in_db("cat /data/file"), "named\n");
     project.run("down");
-    let kept = project.cluster.gantry(&["down", "-v", "-p", "shop"]);
-    assert!(kept.code == 0 && kept.err.contains("shop_data; "), "{}", kept.err);
     project.run("down -v");
     project.run("up -d");
     assert_eq!(project.in_db("ls /data"), "");

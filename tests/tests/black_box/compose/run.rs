@@ -191,6 +191,8 @@ fn a_one_off_command_runs_once_with_the_settings_of_its_service() {
     assert_eq!(name, "kept\n");
     shop.until_prints("gantry compose logs --no-log-prefix kept", "detached\n");
     let _ = shop.sh("gantry compose down").ok();
+    shop.until_services(&["kept"]);
+    let _ = shop.sh("gantry delete").ok();
     shop.until_services(&[]);
 }
 

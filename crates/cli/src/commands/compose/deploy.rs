@@ -10,12 +10,13 @@ use gantry_model::spec::{self, Application};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::Convert;
 use gantry_proto::api::change::Action;
-use gantry_proto::api::{ApplyReply, ApplyRequest, Kind, PlanRequest, ScaleServiceRequest};
+use gantry_proto::api::{ApplyReply, ApplyRequest, DeleteServicesRequest, Kind, PlanRequest, ScaleServiceRequest};
 use gantry_rpc::Idempotency;
 
 use super::down;
 use super::lifecycle::{preview, request_start};
 use super::options::StopTimeout;
+use super::removal::{deletion, has_anonymous_volumes, note_new_anonymous_volumes};
 use super::selection::{self, Names, Services, strings};
 use super::tracker::Tracker;
 use super::view::Goal;
@@ -27,6 +28,9 @@ use crate::commands::manifest::Manifest;
 use crate::commands::{plan, service};
 use crate::failure::{Failure, Outcome};
 use crate::output::{self, style};
+
+/// The annotation of a service whose replica count was set by scaling, not by its manifest.
+const ANNOTATION_SCALED: &str = "gantry.scaled";
 
 // The options of `up` that decide what is applied.
 #[derive(Debug, Clone, Default, Args)]
@@ -43,16 +47,19 @@ pub struct DeployArgs {
     /// Replace the replicas even if their configuration and image have not changed
     #[arg(long, conflicts_with = "no_recreate")]
     pub force_recreate: bool,
-    /// Replace the replicas of the dependencies
+    /// Replace the replicas of the dependencies of the named services
     #[arg(long, conflicts_with = "no_recreate")]
     pub always_recreate_deps: bool,
     /// Do not update services that already exist
     #[arg(long)]
     pub no_recreate: bool,
+    /// Replace the replicas, and give them new anonymous volumes
+    #[arg(short = 'V', long, conflicts_with = "no_recreate")]
+    pub renew_anon_volumes: bool,
     /// Create the services without starting them
     #[arg(long)]
     pub no_start: bool,
-    /// Remove services that the Compose file does not define
+    /// Remove one-off commands that have exited, and services that the Compose file does not define
     #[arg(long, env = "COMPOSE_REMOVE_ORPHANS", value_parser = FalseyValueParser::new())]
     pub remove_orphans: bool,
     /// Suppress the build output
@@ -69,8 +76,10 @@ pub struct Plan {
     prepared: Prepared,
     /// The named services and their dependencies.
     pub selected: Names,
-    /// Those that `--no-recreate` leaves out of the application, with their `--scale`.
+    /// Those that `--no-recreate` leaves out of the application, with their new replica count.
     kept: BTreeMap<Name, Option<u32>>,
+    /// Those that get new anonymous volumes if their replicas are replaced.
+    renewed: Names,
     /// The orphans to remove.
     orphans: Names,
     /// Whether the apply removes them, which lets a renamed service keep its ports.
@@ -109,12 +118,6 @@ impl Plan {
             .iter()
             .map(|(name, count)| Ok((services.find(name)?, *count)));
         let scales = scales.collect::<Result<BTreeMap<Name, u32>, ApiError>>()?;
-        let dependencies: Names = selected
-            .iter()
-            .filter_map(|name| manifest.application.services.get(name))
-            .flat_map(|spec| spec.depends_on.keys())
-            .cloned()
-            .collect();
         set_scales(&mut manifest.application, &scales)?;
         let defined = selection::defined(&manifest);
         // Where a directory is stored depends on the mounts of all services, so the manifest is narrowed afterwards.
@@ -126,17 +129,20 @@ impl Plan {
             service.suspension.is_none() && status.as_ref().is_some_and(ServiceStatus::is_converged)
         };
         let up: Names = listed.iter().filter(is_up).map(|(one, _)| one.name.clone()).collect();
-        let deployed = listed.into_iter().map(|(service, _)| service);
-        let deployed: Vec<Service> = deployed
-            .filter(|one| selection::is_declared(one) && !one.deleting)
-            .collect();
+        let stored: Vec<Service> = listed.into_iter().map(|(service, _)| service).collect();
+        let mut deployed = selection::declared(&stored);
+        deployed.retain(|one| !one.deleting && one.spec.template.pod.is_none());
 
         let mut kept = BTreeMap::new();
-        for Service { name, spec: stored, .. } in deployed.iter().filter(|one| selected.contains(&one.name)) {
-            let is_forced = (args.force_recreate && named.contains(name))
-                || (args.always_recreate_deps && dependencies.contains(name));
+        for service in deployed.iter().filter(|one| selected.contains(&one.name)) {
+            let (name, stored) = (&service.name, &service.spec);
+            let is_forced = match named.contains(name) {
+                true => args.force_recreate || args.renew_anon_volumes,
+                false => args.always_recreate_deps,
+            };
             if args.no_recreate {
-                kept.insert(name.clone(), scales.get(name).copied());
+                let count = scales.get(name).copied();
+                kept.insert(name.clone(), count.or_else(|| changed_count(application, service)));
             } else if is_forced && let Some(spec) = application.services.get_mut(name) {
                 spec.restart_generation = stored.restart_generation + 1;
             }
@@ -156,12 +162,15 @@ impl Plan {
         }
         ensure_images::retain_needed(&mut prepared.steps, application);
 
-        let mut orphans = down::orphans(&defined, &deployed);
+        let mut orphans = down::orphans(&defined, &stored);
         if !args.remove_orphans {
             down::warn_about_orphans(&std::mem::take(&mut orphans));
         }
         let is_decided = |one: &Service| applied.contains(&one.name) || orphans.contains(&one.name);
+        let is_renewed =
+            |one: &&Service| args.renew_anon_volumes && applied.contains(&one.name) && has_anonymous_volumes(one);
         Ok(Self {
+            renewed: deployed.iter().filter(is_renewed).map(|one| one.name.clone()).collect(),
             prune: !orphans.is_empty() && deployed.iter().all(is_decided),
             prepared,
             selected,
@@ -201,6 +210,11 @@ impl Plan {
             },
         )
         .await?;
+        for name in &self.renewed {
+            output::emit(&format!(
+                "would give new replicas of {namespace}/{name} empty anonymous volumes\n"
+            ))?;
+        }
         match self.prune {
             true => Ok(()),
             false => preview("remove", &namespace, &strings(&self.orphans)),
@@ -234,6 +248,9 @@ impl Plan {
             stop_timeout_seconds: args.timeout.seconds,
             ..ApplyRequest::default()
         };
+        if !self.renewed.is_empty() {
+            remove_replaced(&client, &namespace, &request, self.renewed, progress).await?;
+        }
         let reply = client.apply_request(request).await?;
         print_warnings(&namespace, &reply);
         let mut tracker = Tracker::new(&client, &namespace, reply.revision, progress);
@@ -262,11 +279,57 @@ impl Deployment {
         if self.orphans.is_empty() {
             return Ok(());
         }
-        let request = down::deletion(&self.namespace, &self.orphans, self.timeout);
+        let request = deletion(&self.namespace, &self.orphans, self.timeout);
         let reply = request_deletion(&self.client, &request).await?;
         let mut tracker = Tracker::new(&self.client, &self.namespace, reply.revision, progress);
         tracker.wait(&self.orphans, Goal::Removed).await
     }
+}
+
+/// Removes those of `names` whose replicas `request` would replace. Anonymous volumes belong to the ID of a service, so the request then
+/// creates them with new ones. Nothing is removed if the request is invalid.
+async fn remove_replaced(
+    client: &Client,
+    namespace: &str,
+    request: &ApplyRequest,
+    mut names: Names,
+    progress: Mode,
+) -> Outcome {
+    let dry_run = ApplyRequest {
+        dry_run: true,
+        ..request.clone()
+    };
+    let changes = client.apply_request(dry_run).await?.changes;
+    names.retain(|name| {
+        changes
+            .iter()
+            .any(|change| change.rollout && change.name == name.as_str())
+    });
+    if names.is_empty() {
+        return Ok(());
+    }
+    names.iter().for_each(note_new_anonymous_volumes);
+    let deletion = DeleteServicesRequest {
+        namespace: namespace.to_string(),
+        services: strings(&names),
+        stop_timeout_seconds: request.stop_timeout_seconds,
+        ..DeleteServicesRequest::default()
+    };
+    let reply = request_deletion(client, &deletion).await?;
+    let mut tracker = Tracker::new(client, namespace, reply.revision, progress);
+    tracker.wait(&names, Goal::Removed).await
+}
+
+/// Returns the replica count that an apply would give to a service, if that is another one.
+fn changed_count(application: &Application, service: &Service) -> Option<u32> {
+    let count = |spec: &spec::ServiceSpec| {
+        let is_fixed = matches!(spec.mode, spec::Mode::Replicated { .. }) && spec.autoscale.is_none();
+        spec.mode.slots().filter(|_| is_fixed)
+    };
+    let (wanted, current) = (count(application.services.get(&service.name)?)?, count(&service.spec)?);
+    let is_scaled = service.metadata.annotations.contains_key(ANNOTATION_SCALED);
+    let is_kept = is_scaled && application.keep_replicas.contains(&service.name);
+    (wanted != current && !is_kept).then_some(wanted)
 }
 
 fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Result<(), ApiError> {

@@ -7,42 +7,32 @@ use clap::{Args, ValueEnum};
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_model::object::Service;
-use gantry_model::resource::{self as resources, Spec};
-use gantry_model::spec::ServiceSpec;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Name};
-use gantry_proto::api::{DeleteServicesRequest, Kind};
+use gantry_model::spec::{Application, ServiceSpec};
+use gantry_model::{ApiError, ErrorCode, Name};
 
-use super::lifecycle::preview;
 use super::options::{ProjectOptions, StopTimeout};
 use super::project::Project;
+use super::removal::{Removal, Volumes, named_volumes};
 use super::selection::{self, Names, Services, strings};
-use super::tracker::Tracker;
-use super::view::Goal;
 use crate::args::Global;
-use crate::commands::apply::binds::is_directory_volume;
 use crate::commands::apply::ensure_images::cluster_images;
-use crate::commands::apply::request_deletion;
-use crate::commands::manifest::Manifest;
-use crate::commands::{image, volume};
+use crate::commands::image;
 use crate::failure::{Failure, Outcome};
 use crate::output::{self, style};
-
-/// How long to wait for a node to remove a volume.
-const VOLUME_TIMEOUT: DurationMs = DurationMs::secs(600);
 
 // Arguments of `gantry compose down`.
 #[derive(Debug, Args)]
 pub struct DownArgs {
-    /// Services to remove, with those that depend on them [default: all]
+    /// Services to remove [default: all]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Also remove services that the Compose file does not define
+    /// Also remove one-off commands, and services that the Compose file does not define
     #[arg(long, env = "COMPOSE_REMOVE_ORPHANS", value_parser = FalseyValueParser::new())]
     remove_orphans: bool,
     /// Also remove the images of the services
     #[arg(long, value_enum, value_name = "WHICH")]
     rmi: Option<Images>,
-    /// Also remove named and anonymous volumes, except external ones
+    /// Also remove anonymous volumes, and the unused named volumes of the services and their dependencies
     #[arg(short, long)]
     volumes: bool,
     #[command(flatten)]
@@ -68,132 +58,76 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
             .hint("remove the option, and ask an admin to remove the images")
             .into());
     }
-    let deployed = selection::deployed(&client, namespace).await?;
+    let stored = client.services(namespace).await?;
+    let deployed = selection::declared(&stored);
     let services = Services::of(manifest, &deployed);
-    let mut names = services.with_dependants(services.named_to_stop(&args.services)?, |how| how.required);
-    let orphans = manifest.map(|one| orphans(&selection::defined(one), &deployed));
-    match args.remove_orphans {
-        true => names.extend(orphans.unwrap_or_default()),
-        false => warn_about_orphans(&orphans.unwrap_or_default()),
+    let named = project.named_to_stop(&services, &args.services)?;
+    if named.is_empty() && !args.services.is_empty() {
+        return Ok(());
     }
-    let deployed: Vec<&Service> = deployed.iter().filter(|one| names.contains(&one.name)).collect();
-    let mut removed: Names = deployed.iter().map(|one| one.name.clone()).collect();
-    let mut request = deletion(namespace, &names, args.timeout);
-    if args.volumes {
-        add_volumes(&mut request, manifest, &deployed);
+    // Compose reduces a file to the named services and their dependencies. Of those, it removes the named ones and their dependants.
+    let scope: Names = match manifest {
+        Some(_) => services.with_dependencies(&named).into_iter().collect(),
+        None => services.named(&[])?,
+    };
+    let names = &services.with_dependants(named, |_| true) & &scope;
+
+    let mut orphans = orphans(&manifest.map_or_else(|| scope.clone(), selection::defined), &stored);
+    orphans.extend(selection::one_offs(&stored, &names));
+    if !args.remove_orphans {
+        warn_about_orphans(&std::mem::take(&mut orphans));
     }
     let images = match args.rmi {
-        Some(which) => Some(stored_images(&client, &project, (&names, &deployed), which).await?),
-        None => None,
+        Some(which) => stored_images(&client, &project, (&(&names | &orphans), &deployed), which).await?,
+        None => Vec::new(),
     };
+    let removal = Removal {
+        client: &client,
+        namespace,
+        stored: &stored,
+        services: names,
+        orphans,
+        volumes: match manifest {
+            _ if !args.volumes => Volumes::None,
+            Some(manifest) => Volumes::AnonymousAnd(declared_volumes(&manifest.application, &scope)),
+            None => Volumes::OfProject,
+        },
+        timeout: args.timeout,
+    };
+    removal.run(options).await?;
     if options.dry_run {
-        preview("remove", namespace, &strings(&removed))?;
-        return preview_data(&request, &deployed, &images.unwrap_or_default());
+        for image in images {
+            output::emit(&format!("would remove image {image}, if it is unused\n"))?;
+        }
+    } else if args.rmi.is_some() {
+        image::remove_unused(&project.global, images).await?;
     }
-    let reply = request_deletion(&client, &request).await?;
-    let deleted = reply.changes.iter().filter(|change| change.kind() == Kind::Service);
-    removed.extend(deleted.filter_map(|change| change.name.parse::<Name>().ok()));
-    let mut tracker = Tracker::new(&client, namespace, reply.revision, options.progress());
-    tracker.wait(&removed, Goal::Removed).await?;
-    volume::follow_removal(&client, &reply.volumes, VOLUME_TIMEOUT).await?;
-    if args.volumes && manifest.is_none() && args.services.is_empty() {
-        warn_about_unknown_volumes(&client, namespace).await?;
-    }
-    let Some(images) = images else { return Ok(()) };
-    image::remove_unused(&project.global, images).await.map(drop)
+    Ok(())
+}
+
+/// Returns the named volumes that the file gives to these services, except external ones.
+fn declared_volumes(application: &Application, services: &Names) -> BTreeSet<String> {
+    let specs = services.iter().filter_map(|name| application.services.get(name));
+    let volumes = specs.flat_map(|spec| named_volumes(spec, &application.namespace));
+    let is_own = |name: &String| application.external_volumes().all(|external| external != name);
+    volumes.map(|(_, name)| name).filter(is_own).collect()
 }
 
 /// Returns the images of the selected services that the cluster has.
 async fn stored_images(
     client: &Client,
     project: &Project,
-    (names, deployed): (&Names, &[&Service]),
+    (names, deployed): (&Names, &[Service]),
     which: Images,
 ) -> Result<Vec<String>, Failure> {
     let declared = project.manifest.iter().flat_map(|one| &one.application.services);
-    let declared = declared.filter(|(name, _)| names.contains(*name));
     let specs = declared.chain(deployed.iter().map(|one| (&one.name, &*one.spec)));
     let images: BTreeSet<String> = specs
+        .filter(|(name, _)| names.contains(*name))
         .flat_map(|(name, spec)| images(&project.namespace, name, spec, which))
         .collect();
     let known = cluster_images(client).await?;
     Ok(images.into_iter().filter(|image| known.has(image)).collect())
-}
-
-/// Prints the volumes and images that are selected. Only the removal itself finds out which of them are still in use.
-fn preview_data(request: &DeleteServicesRequest, deployed: &[&Service], images: &[String]) -> Outcome {
-    let deployed = deployed.iter().filter(|_| request.volumes);
-    let own = deployed.clone().flat_map(|one| one.spec.own_volumes(&one.namespace));
-    let mut volumes: BTreeSet<String> = own.chain(request.manifest_volumes.iter().cloned()).collect();
-    volumes.retain(|name| !request.external_volumes.contains(name));
-    for name in volumes {
-        output::emit(&format!("would remove volume {name}, if it exists and is unused\n"))?;
-    }
-    for service in deployed {
-        output::emit(&format!("would remove any anonymous volumes of {}\n", service.object()))?;
-    }
-    for image in images {
-        output::emit(&format!("would remove image {image}, if it is unused\n"))?;
-    }
-    Ok(())
-}
-
-/// Returns the request that deletes these services of a manifest, if they exist.
-pub fn deletion(namespace: &str, names: &Names, timeout: StopTimeout) -> DeleteServicesRequest {
-    DeleteServicesRequest {
-        namespace: namespace.to_string(),
-        services: strings(names),
-        of_manifest: true,
-        stop_timeout_seconds: timeout.seconds,
-        ..DeleteServicesRequest::default()
-    }
-}
-
-/// Compose keeps bind-mounted directories, so the volumes that store those are kept like external ones.
-fn add_volumes(request: &mut DeleteServicesRequest, manifest: Option<&Manifest>, deployed: &[&Service]) {
-    request.volumes = true;
-    for service in deployed {
-        let prefix = format!("{}_", service.namespace);
-        let own = service.spec.own_volumes(&service.namespace);
-        let directories = own.filter(|name| name.strip_prefix(&prefix).is_some_and(is_directory_volume));
-        request.external_volumes.extend(directories);
-    }
-    let Some(Manifest { application, .. }) = manifest else {
-        return;
-    };
-    request
-        .external_volumes
-        .extend(application.external_volumes().map(str::to_string));
-    // An earlier `down` may have removed the services and kept their volumes.
-    for (name, spec) in &application.services {
-        if request.services.contains(&name.to_string()) {
-            request
-                .manifest_volumes
-                .extend(spec.own_volumes(&application.namespace));
-        }
-    }
-}
-
-/// After an earlier `down`, only the manifest distinguishes the project's volumes from external ones, which must not be removed.
-async fn warn_about_unknown_volumes(client: &Client, namespace: &str) -> Result<(), ApiError> {
-    let (prefix, mut names) = (format!("{namespace}_"), BTreeSet::new());
-    for one in client.list_resources(resources::Kind::Volume, namespace).await? {
-        if let Spec::Volume(volume) = &one.spec
-            && let Some(key) = volume.name_on_node.strip_prefix(&prefix)
-            && !is_directory_volume(key)
-            && one.metadata.deleted_at.is_none()
-        {
-            names.insert(volume.name_on_node.clone());
-        }
-    }
-    if !names.is_empty() {
-        output::note(&format!(
-            "{} kept volumes that may be external or in use: {}; to remove them, name the Compose file with -f",
-            style::warning("warning:", style::on_stderr()),
-            Vec::from_iter(names).join(", ")
-        ));
-    }
-    Ok(())
 }
 
 fn images(namespace: &str, service: &Name, spec: &ServiceSpec, which: Images) -> Vec<String> {
@@ -204,12 +138,16 @@ fn images(namespace: &str, service: &Name, spec: &ServiceSpec, which: Images) ->
     selected.map(|one| one.spec.image.clone()).collect()
 }
 
-/// Returns the deployed services that the manifest does not define.
-pub fn orphans(defined: &Names, deployed: &[Service]) -> Names {
-    let orphans = deployed
+/// Returns the services that are not among `defined`, and the one-off commands that have exited and do not delete themselves.
+pub fn orphans(defined: &Names, stored: &[Service]) -> Names {
+    let is_orphan = |service: &&Service| match service.spec.is_one_off() {
+        true => service.job.ended.is_some() && service.spec.job.ttl.is_none(),
+        false => service.owner.is_none() && !defined.contains(&service.name),
+    };
+    let own = stored
         .iter()
-        .filter(|one| !one.deleting && !defined.contains(&one.name));
-    orphans.map(|one| one.name.clone()).collect()
+        .filter(|service| !service.deleting && service.spec.template.pod.is_none());
+    own.filter(is_orphan).map(|service| service.name.clone()).collect()
 }
 
 /// Prints a warning if there are orphans, unless `COMPOSE_IGNORE_ORPHANS` is set.

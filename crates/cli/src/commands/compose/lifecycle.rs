@@ -159,7 +159,7 @@ pub async fn stop_quietly(client: &Client, namespace: &str, name: &Name, seconds
 /// Stops services.
 pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;
-    let mut names = target.services().named_to_stop(&args.services)?;
+    let mut names = target.project.named_to_stop(&target.services(), &args.services)?;
     names.retain(|name| target.is_deployed(name));
     if options.dry_run {
         return preview("stop", &target.project.namespace, &strings(&names));

@@ -9,7 +9,7 @@ use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
 use gantry_model::object::{Node, NodeStatus, Replica, RevisionRecord, Service, Slot};
 use gantry_model::phase::{Desired, Health, Phase};
-use gantry_model::spec::{PortSpec, ServiceSpec};
+use gantry_model::spec::{Mode, PortSpec, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use serde_json::{Value, json};
 
@@ -130,8 +130,9 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
             true => args.all || matches!(row.state(), "running" | "restarting" | "unknown"),
             false => states.contains(&row.state()),
         };
+        let is_current = is_newest && !row.is_scaled_in();
         let is_listed =
-            (is_newest || !replica.observed.phase.is_terminal()) && (args.all || !service.spec.is_one_off());
+            (is_current || !replica.observed.phase.is_terminal()) && (args.all || !service.spec.is_one_off());
         if is_wanted && is_listed && (shows_others || named.contains(row.service_name())) {
             shown.extend(selection::is_declared(service).then_some(service.name.as_str()));
             row.add_to(&mut table, args.no_trunc, System.now());
@@ -183,6 +184,12 @@ struct Row<'a> {
 impl Row<'_> {
     fn service_name(&self) -> &gantry_model::Name {
         self.spec.one_off_of().unwrap_or(&self.service.name)
+    }
+
+    /// Returns whether the service no longer has the replica's slot. Compose removes such a container.
+    fn is_scaled_in(&self) -> bool {
+        let index = self.replica.slot.index();
+        matches!(self.service.spec.mode, Mode::Replicated { replicas } if index >= Some(replicas))
     }
 
     fn state(&self) -> &'static str {

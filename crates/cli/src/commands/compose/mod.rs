@@ -12,6 +12,8 @@ mod list;
 mod logs;
 mod options;
 mod project;
+mod removal;
+mod rm;
 mod run;
 mod running;
 mod selection;
@@ -23,6 +25,7 @@ mod view;
 mod watch;
 
 pub use lifecycle::{start_quietly, stop_quietly};
+pub use selection::one_offs;
 
 use clap::{Args, Subcommand};
 use gantry_model::{ApiError, ErrorCode};
@@ -75,6 +78,8 @@ enum Command {
     Stop(lifecycle::StopArgs),
     /// Replace the replicas of services
     Restart(lifecycle::RestartArgs),
+    /// Remove stopped services
+    Rm(rm::RmArgs),
     /// Build the images of services
     Build(images::BuildArgs),
     /// Pull the images of services
@@ -125,6 +130,7 @@ pub async fn run(global: &Global, args: ComposeArgs) -> Outcome {
         Command::Start(args) => lifecycle::start(global, options, &args).await,
         Command::Stop(args) => lifecycle::stop(global, options, &args).await,
         Command::Restart(args) => lifecycle::restart(global, options, &args).await,
+        Command::Rm(args) => rm::run(global, options, &args).await,
         Command::Build(args) => images::build(global, options, &args).await,
         Command::Pull(args) => images::pull(global, options, &args).await,
         Command::Push(args) => images::push(global, options, &args).await,

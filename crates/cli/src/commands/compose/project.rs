@@ -1,10 +1,12 @@
 //! The project that a `gantry compose` command acts on.
 
-use gantry_model::ErrorCode;
+use gantry_model::{ApiError, ErrorCode};
 
+use super::selection::{Names, Services};
 use crate::args::Global;
 use crate::commands::manifest::{self, Manifest, ManifestArgs};
 use crate::failure::Failure;
+use crate::output;
 
 /// A project: a namespace, and its manifest unless the project was selected by name.
 #[derive(Debug)]
@@ -45,5 +47,21 @@ impl Project {
             global,
             manifest,
         })
+    }
+
+    /// Like [`Services::named_to_stop`]. Without a manifest, an unknown name is skipped, because its service may have been removed.
+    ///
+    /// # Errors
+    /// See [`Services::named_to_stop`].
+    pub fn named_to_stop(&self, services: &Services<'_>, names: &[String]) -> Result<Names, ApiError> {
+        let is_known = |name: &String| self.manifest.is_some() || services.find(name).is_ok();
+        let (known, unknown): (Vec<String>, Vec<String>) = names.iter().cloned().partition(is_known);
+        for name in &unknown {
+            output::note(&format!("project {} has no service {name}", self.namespace));
+        }
+        match known.is_empty() && !unknown.is_empty() {
+            true => Ok(Names::new()),
+            false => services.named_to_stop(&known),
+        }
     }
 }

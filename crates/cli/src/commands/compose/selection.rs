@@ -121,9 +121,18 @@ impl<'a> Services<'a> {
 /// # Errors
 /// Fails if no server responds.
 pub async fn deployed(client: &Client, namespace: &str) -> Result<Vec<Service>, ApiError> {
-    let mut services = client.services(namespace).await?;
-    services.retain(is_declared);
-    Ok(services)
+    Ok(declared(&client.services(namespace).await?))
+}
+
+/// Returns the services among `stored` that a manifest can define.
+pub fn declared(stored: &[Service]) -> Vec<Service> {
+    stored.iter().filter(|service| is_declared(service)).cloned().collect()
+}
+
+/// Returns the one-off commands of these services.
+pub fn one_offs(stored: &[Service], services: &Names) -> Names {
+    let is_selected = |job: &&Service| !job.deleting && job.spec.one_off_of().is_some_and(|of| services.contains(of));
+    stored.iter().filter(is_selected).map(|job| job.name.clone()).collect()
 }
 
 /// Returns whether a manifest can define the service, unlike a run of a cron job or of `compose run`.

@@ -27,6 +27,8 @@ const EXIT_INTERRUPTED: u8 = 130;
 
 // Arguments of `gantry compose up`.
 #[derive(Debug, Args)]
+// `-V` is `--renew-anon-volumes` here.
+#[command(disable_version_flag = true)]
 pub struct UpArgs {
     #[command(flatten)]
     deploy: DeployArgs,
@@ -87,21 +89,13 @@ struct AttachArgs {
 struct Unsupported;
 
 impl UnsupportedSet for Unsupported {
-    const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[
-        (
-            "menu",
-            "is not supported: there is no navigation menu",
-            "use --watch or --detach",
-        ),
-        (
-            "renew-anon-volumes",
-            "is not supported: a slot keeps its anonymous volumes",
-            "remove them first with `gantry compose down --volumes SERVICE`, which also removes its named volumes",
-        ),
-    ];
-    const FLAGS: &'static [&'static str] = &["menu", "renew-anon-volumes"];
-    const ACCEPTED_VALUES: &'static [(&'static str, &'static str)] =
-        &[("menu", "false"), ("renew-anon-volumes", "false")];
+    const OPTIONS: &'static [(&'static str, &'static str, &'static str)] = &[(
+        "menu",
+        "is not supported: there is no navigation menu",
+        "use --watch or --detach",
+    )];
+    const FLAGS: &'static [&'static str] = &["menu"];
+    const ACCEPTED_VALUES: &'static [(&'static str, &'static str)] = &[("menu", "false")];
 }
 
 /// Creates or updates the services of a project, and starts them.

@@ -153,20 +153,12 @@ pub enum DeleteScope {
 }
 
 impl DeleteScope {
-    /// Returns the name by which a service is selected: a manifest's services include their one-off commands.
-    pub(super) fn name_of<'a>(&self, service: &'a Service) -> &'a Name {
-        match self {
-            Self::OfManifest(_) => service.spec.one_off_of().unwrap_or(&service.name),
-            Self::All | Self::Named(_) => &service.name,
-        }
-    }
-
     /// Returns a predicate for the selected services. A manifest never has a Kubernetes workload, even one of the same name.
     pub(super) fn selector(&self) -> impl Fn(&Service) -> bool + '_ {
         let names = self.names();
         move |service| {
             let is_foreign = matches!(self, Self::OfManifest(_)) && service.spec.template.pod.is_some();
-            !is_foreign && names.as_ref().is_none_or(|names| names.contains(self.name_of(service)))
+            !is_foreign && names.as_ref().is_none_or(|names| names.contains(&service.name))
         }
     }
 

@@ -17,6 +17,7 @@ mod kubernetes;
 mod lab;
 mod load;
 mod netem;
+mod random;
 mod shared;
 mod wait;
 
@@ -29,5 +30,6 @@ pub use kubernetes::Kubernetes;
 pub use lab::{CommandOutput, Lab, Process};
 pub use load::{Load, LoadStats, Stream, under_load};
 pub use netem::{NetworkConditions, NetworkEmulator};
+pub use random::Random;
 pub use shared::SharedCluster;
 pub use wait::{DEADLINE, Stopwatch, elapsed_ms, machine_ms, until, within};

@@ -2,8 +2,10 @@
 
 mod commands;
 mod config;
+mod consequences;
 mod examples;
 mod features;
 mod names;
 mod run;
+mod sequences;
 mod swarm;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gantry_tests::{Cluster, Lab, binary, until};
+use gantry_tests::{Cluster, Lab, Random, binary, until};
 
 use super::workload::check_ready;
 use super::{BINARY, SHAPE, processes};
@@ -23,30 +23,6 @@ mount --bind /run/gantry/boot_id /proc/sys/kernel/random/boot_id
 const PROCEDURE_SECONDS_MAX: &str = "600";
 const FILLER: &str = "/var/lib/gantry/filler";
 const SERVER_DIR: &str = "/var/lib/gantry/server";
-
-/// SplitMix64, so that a seed selects the same faults everywhere.
-pub struct Random(pub u64);
-
-impl Random {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
-    }
-
-    pub fn pick<T: Clone>(&mut self, items: &[T]) -> T {
-        items[self.below(items.len())].clone()
-    }
-
-    pub fn shuffled<T: Clone>(&mut self, items: &[T]) -> Vec<T> {
-        let mut items = items.to_vec();
-        for index in 1..items.len() {
-            items.swap(index, self.below(index + 1));
-        }
-        items
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {

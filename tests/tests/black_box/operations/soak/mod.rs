@@ -10,9 +10,9 @@ mod workload;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Lab, Load, Stopwatch, binary, machine_ms};
+use gantry_tests::{Cluster, ClusterSpec, Lab, Load, Random, Stopwatch, binary, machine_ms};
 
-use faults::{Fault, Random};
+use faults::Fault;
 use processes::InstanceWatch;
 use usage::Usage;
 use workload::Workload;

@@ -412,7 +412,8 @@ impl LocalVolumes {
         }
         // Another copy may supersede it, and would then replace the coming writes.
         if copy.kind != CopyKind::Deleted {
-            metadata::update_lineage(&dir, |lineage| lineage.fork(Uid(System.random_u64()))).map_err(failed)?;
+            let step = Uid(System.random_u64());
+            metadata::update_lineage(&dir, |_| copy.undeleted_lineage(step)).map_err(failed)?;
         }
         copies::rename_new(&dir, &volume).map_err(failed)?;
         sync_dir(&self.data_dir.join("volumes")).map_err(failed)?;

@@ -235,15 +235,7 @@ impl MoveStore {
     fn keep_complete(&self, transfer: &Transfer, taken_at: Option<Timestamp>) -> io::Result<()> {
         let staging = self.complete(transfer).join("volumes");
         for volume in names_in(&staging)? {
-            let mut name = RetiredName {
-                kind: CopyKind::Standby,
-                id: transfer.id,
-                volume: &volume,
-            };
-            // A recovered cluster may have assigned a move again that has left a copy.
-            if self.volume(&name.kind.copy_name(name.id, &volume)).try_exists()? {
-                name.id = MoveId(!transfer.id.0 ^ taken_at.unwrap_or_else(|| System.now()).millis());
-            }
+            let name = self.free_name(CopyKind::Standby, transfer, &volume)?;
             copies::retire(&staging.join(&volume), &self.volumes, name, taken_at)?;
         }
         sync_dir(&self.volumes)
@@ -441,12 +433,16 @@ impl MoveStore {
     }
 
     fn keep_as_old_copy(&self, transfer: &Transfer, name: &str, dir: &Path) -> io::Result<()> {
-        let copy = RetiredName {
-            kind: CopyKind::Old,
-            id: transfer.id,
-            volume: name,
+        copies::retire(dir, &self.volumes, self.free_name(CopyKind::Old, transfer, name)?, None)
+    }
+
+    /// Names a copy after its move, unless a recovered cluster has repeated a move that had already left one.
+    fn free_name<'a>(&self, kind: CopyKind, transfer: &Transfer, volume: &'a str) -> io::Result<RetiredName<'a>> {
+        let id = match self.volume(&kind.copy_name(transfer.id, volume)).try_exists()? {
+            true => MoveId(System.random_u64()),
+            false => transfer.id,
         };
-        copies::retire(dir, &self.volumes, copy, None)
+        Ok(RetiredName { kind, id, volume })
     }
 
     /// Turns the sealed volumes into old copies.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::object::{NodeCondition, VolumeRecord};
+use gantry_model::object::{NodeCondition, Replica, VolumeRecord};
 use gantry_model::spec::LocalKind;
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
 use gantry_model::{NodeId, Timestamp};
@@ -60,7 +60,19 @@ fn is_leftover(located: &Located<'_>) -> bool {
 pub fn expendable(state: &State, now: Timestamp) -> Vec<Expendable> {
     let successors = std::cell::LazyCell::new(|| Successors::new(state));
     let is_heard = |one: &Located<'_>| state.is_ready(one.node.id) && !one.node.facts.is_outdated;
-    let is_early = |one: &Located<'_>| one.copy.kind == CopyKind::Old && now.since(one.copy.at) < COPY_RETENTION;
+    // A standby copy may have the last of the writes that a restore or an adoption has given up.
+    let is_repeated = |one: &Located<'_>| {
+        let has_same_writes = |other: Located<'_>| {
+            other.copy.kind != CopyKind::Standby
+                && other.copy.lineage.step == one.copy.lineage.step
+                && last_component(&other) == last_component(one)
+        };
+        let heard = state
+            .nodes()
+            .filter(|node| state.is_ready(node.id) && !node.facts.is_outdated);
+        one.copy.kind == CopyKind::Standby && heard.flat_map(Located::on).any(has_same_writes)
+    };
+    let is_early = |one: &Located<'_>| now.since(one.copy.at) < COPY_RETENTION && !is_repeated(one);
     let is_due = |one: &Located<'_>| {
         let is_disputed = || {
             let record = state.record_of(&one.copy.volume);
@@ -68,8 +80,8 @@ pub fn expendable(state: &State, now: Timestamp) -> Vec<Expendable> {
         };
         is_leftover(one)
             && is_heard(one)
-            && (!is_early(one) || one.node.facts.conditions.contains(&NodeCondition::DiskPressure))
             && !one.is_in_move(state)
+            && (!is_early(one) || one.node.facts.conditions.contains(&NodeCondition::DiskPressure))
             && !is_disputed()
     };
     let mut due: Vec<Located<'_>> = state.nodes().flat_map(Located::on).filter(is_due).collect();
@@ -92,13 +104,13 @@ pub struct Finding {
     pub object: String,
     /// What is wrong.
     pub reason: String,
-    /// What to do. Its commands change nothing.
+    /// What to do. Its commands lose no data.
     pub remedy: String,
     /// Whether replicas wait because of it.
     pub is_blocking: bool,
 }
 
-/// Returns the disputed, lost, duplicate and unowned volumes.
+/// Returns the disputed, lost, separated, duplicate and unowned volumes.
 #[must_use]
 pub fn findings(state: &State) -> Vec<Finding> {
     let successors = Successors::new(state);
@@ -120,7 +132,33 @@ pub fn findings(state: &State) -> Vec<Finding> {
         ),
         is_blocking: false,
     });
-    of_records.chain(of_copies).collect()
+    let pending = state.replicas().filter(|one| one.node.is_none() && one.is_active());
+    let of_replicas = pending.filter_map(|replica| check_together(state, replica));
+    of_records.chain(of_replicas).chain(of_copies).collect()
+}
+
+/// Volumes are adopted one at a time, which may leave those of a replica on different nodes.
+fn check_together(state: &State, replica: &Replica) -> Option<Finding> {
+    let claims = state.claims_of(replica);
+    let records = claims
+        .iter()
+        .filter(|claim| claim.pinned)
+        .filter_map(|claim| state.volume(&claim.key));
+    let records: Vec<&VolumeRecord> = records.filter(|record| record.lost.is_none()).collect();
+    let named = records.iter().find(|record| record.kind == LocalKind::Named)?;
+    let other = records.iter().find(|record| record.node != named.node)?;
+    let (here, there) = (&state.node(named.node)?.name, &state.node(other.node)?.name);
+    let volume = format!("{}/{}", replica.namespace, named.name);
+    Some(Finding {
+        object: format!("volume {volume}"),
+        reason: format!(
+            "is on node {here}, but {} also needs {} on node {there}",
+            replica.object(),
+            other.kind.describe(&other.name)
+        ),
+        remedy: format!("run `gantry volume move {volume} {there}`"),
+        is_blocking: true,
+    })
 }
 
 fn has_owner(state: &State, located: &Located<'_>) -> bool {

@@ -362,7 +362,11 @@ impl<'a> PlanBuilder<'a> {
             return;
         }
         let spec = self.spec_of(replica.revision);
-        for condition in pod_claims::preconditions(self.view.state, (self.service, spec), replica.slot) {
+        let of_claims = pod_claims::preconditions(self.view.state, (self.service, spec), replica.slot);
+        for condition in of_claims
+            .into_iter()
+            .chain(copies::preconditions(self.view.state, replica))
+        {
             self.require(condition);
         }
         let request = self.request(replica);

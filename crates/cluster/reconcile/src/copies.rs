@@ -13,7 +13,7 @@ use gantry_model::spec::{LocalKind, is_anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, Lineage, RetiredName, VolumeCopy};
 use gantry_model::volume_move::{MovePhase, ReplacedCopy};
 use gantry_model::{ByteSize, NodeId, Timestamp};
-use gantry_state::State;
+use gantry_state::{Key, Precondition, State};
 
 /// Maximum number of copies that a message names.
 const NAMED_MAX: usize = 5;
@@ -148,7 +148,7 @@ fn belongs_to(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bo
         return record.covers(volume) && (located.is_bound(record) || !state.volumes(volume).any(is_own));
     }
     let is_of_predecessor = || {
-        located.is_unverified()
+        (located.is_unverified() || located.copy.kind == CopyKind::Deleted)
             && is_anonymous_volume(volume)
             && volume.split('.').nth(2) == record.key.split('.').nth(2)
             && located.copy.user == record.user.to_string()
@@ -309,10 +309,34 @@ pub fn list_command(record: &VolumeRecord) -> String {
     format!("gantry volume adopt {}/{name}", record.user.namespace)
 }
 
-/// Explains why a replica must not start, if one of its volumes is disputed.
+/// Returns what a placement on undisputed volumes depends on: that no node makes its first report, or joins, before it is committed.
+pub(crate) fn preconditions(state: &State, replica: &Replica) -> Vec<Precondition> {
+    if records_of(state, replica).is_empty() {
+        return Vec::new();
+    }
+    let outdated = state.nodes().filter(|node| node.facts.is_outdated);
+    let keys = outdated.map(|node| Key::Node(node.id)).chain([Key::Cluster]);
+    let unchanged = |key| Precondition::Unchanged {
+        modified: state.modified(&key),
+        key,
+    };
+    keys.map(unchanged).collect()
+}
+
+/// Explains why a replica must not start, if one of its volumes is disputed or not yet reconciled.
 pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
     records_of(state, replica).iter().find_map(|record| {
-        let reason = dispute(state, record)?;
+        let Some(reason) = dispute(state, record) else {
+            // Until then its node would not fork the copy, so a successor from the lost history would seem to have the coming writes.
+            let is_early = state
+                .recovery()
+                .is_some_and(|one| one.hold.is_none() && !one.is_reconciled);
+            return is_early.then(|| Explanation {
+                summary: "waiting until the recovered cluster has reconciled its volumes".to_string(),
+                hint: String::new(),
+                rejections: Vec::new(),
+            });
+        };
         let is_adopting = state
             .move_of(&record.key)
             .is_some_and(|one| one.phase.is_running() && one.phase != MovePhase::Retiring);

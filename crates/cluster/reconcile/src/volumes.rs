@@ -530,19 +530,25 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
     slots.retain(|slot| !is_global(spec) && slot.index().is_some_and(|index| index < replicas(spec)));
     slots.into_iter().find_map(|slot| {
         let claims = group.claims(slot);
-        let pinned = claims.iter().filter(|claim| claim.pinned);
+        // A volume from a lost history gets its record, and can be moved, only once a replica waits for it.
+        let is_unsettled = |claim: &VolumeClaim| {
+            state.volume(&claim.key).is_none() && copies::unverified(state).any(|one| one.name == claim.name)
+        };
+        let pinned = claims.iter().filter(|claim| claim.pinned && !is_unsettled(claim));
         let mut located = pinned.filter_map(|claim| Some((claim, state.node(group.locate(claim)?)?)));
         let (claim, node) = located.next()?;
         let place = |claim: &VolumeClaim, node: &Node| format!("{} on node {}", describe([claim]), node.name);
         let mut hint = format!("to start on another node without the data, {OPT_OUT}");
-        if claim.kind == LocalKind::Named {
+        let separated = located.find(|(_, other)| other.id != node.id);
+        let mut movable = [claim].into_iter().chain(separated.map(|(other, _)| other));
+        if let Some(named) = movable.find(|one| one.kind == LocalKind::Named) {
             hint = format!(
                 "to take the data along, first run 'gantry volume move {} NODE'; {hint}",
-                claim.name
+                named.name
             );
         }
         let here = place(claim, node);
-        let reason = match located.find(|(_, other)| other.id != node.id) {
+        let reason = match separated {
             Some((other, elsewhere)) => format!("is pinned to two nodes, by {here} and by {}", place(other, elsewhere)),
             None => format!("is pinned by {here}, which {}", meets_constraints(node, spec).err()?),
         };

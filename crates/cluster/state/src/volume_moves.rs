@@ -166,7 +166,13 @@ impl State {
                     || record.keys.iter().any(is_elsewhere)
                     || !self.has_data_of(source, &record.transfer)
             }
-            MovePhase::Copying | MovePhase::Retiring | MovePhase::Done | MovePhase::Aborted => false,
+            // Volumes that were deleted or lost on the target would be found again on the source, which is about to retire them.
+            MovePhase::Retiring => {
+                let source = record.transfer.source;
+                let is_unbound = |key: &String| self.volume_node(key).is_none_or(|node| node == source);
+                record.transfer.is_failover() && self.is_ready(source) && record.keys.iter().any(is_unbound)
+            }
+            MovePhase::Copying | MovePhase::Done | MovePhase::Aborted => false,
         }
     }
 

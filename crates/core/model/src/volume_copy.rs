@@ -64,7 +64,13 @@ impl Lineage {
     /// Returns the lineage of a copy that a move makes the volume, in place of the `replaced` copies. Repeating it changes nothing.
     #[must_use]
     pub fn advance(&self, id: MoveId, replaced: &[Self]) -> Self {
-        if self.step == Uid(id.0) {
+        // A restored cluster may repeat a move with a later copy, which must not get the step of its own ancestor.
+        let step_after = |parent: Uid| Uid(id.0 ^ parent.0.rotate_left(1));
+        if self
+            .ancestors
+            .first()
+            .is_some_and(|parent| self.step == step_after(*parent))
+        {
             return self.clone();
         }
         let parents = || std::iter::once(self).chain(replaced);
@@ -73,7 +79,7 @@ impl Lineage {
         let older = parents().flat_map(|parent| parent.ancestors.iter().copied());
         Self {
             generation: highest.saturating_add(1),
-            step: Uid(id.0),
+            step: step_after(self.step),
             ancestors: distinct(steps.chain(older)),
             ..self.clone()
         }
@@ -188,6 +194,21 @@ pub struct VolumeCopy {
     pub user: String,
 }
 
+impl VolumeCopy {
+    /// Returns the lineage with which an old or a standby copy becomes a volume again, without a move.
+    #[must_use]
+    pub fn undeleted_lineage(&self, step: Uid) -> Lineage {
+        match self.kind {
+            // Its original may have later writes, so it must not supersede that.
+            CopyKind::Standby => Lineage {
+                step,
+                ..self.lineage.clone()
+            },
+            CopyKind::Current | CopyKind::Deleted | CopyKind::Old => self.lineage.fork(step),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -209,10 +230,17 @@ mod tests {
     }
 
     #[test]
+    fn a_repeated_move_of_a_later_copy_takes_a_new_step() {
+        let returned = Lineage::new(Uid(1)).advance(MoveId(8), &[]).advance(MoveId(64), &[]);
+        let repeated = returned.advance(MoveId(8), &[]);
+        assert!(repeated.supersedes(&returned) && !returned.includes(&repeated));
+    }
+
+    #[test]
     fn a_long_history_forgets_its_oldest_steps() {
         let first = Lineage::new(Uid(1));
         let last = (2..100).fold(first.clone(), |lineage, id| lineage.advance(MoveId(id), &[]));
-        assert_eq!((last.ancestors.len(), last.ancestors[0]), (ANCESTORS_MAX, Uid(98)));
+        assert_eq!(last.ancestors.len(), ANCESTORS_MAX);
         assert!(!last.includes(&first));
     }
 

@@ -296,17 +296,21 @@ pub fn finish(state: &State, now: Timestamp, record: &VolumeRecord) -> Transacti
 /// Ends a deletion and keeps the data. Does nothing if the record has changed since.
 #[must_use]
 pub fn cancel(state: &State, now: Timestamp, record: &VolumeRecord) -> Transaction {
+    let object = format!("volume {}/{}", record.user.namespace, name_or_prefix(record));
+    let warning = NewEvent::new(object, EVENT_WARNING, "was not removed, because it is in use again");
+    replace(state, now, record, vec![keep(record), Op::Record(warning)])
+}
+
+/// Returns the write that ends a deletion without removing the data. A record that remained only for the deletion ends with it.
+pub(crate) fn keep(record: &VolumeRecord) -> Op {
     let kept = VolumeRecord {
         deleted_at: None,
         ..record.clone()
     };
-    let write = match record.kind == LocalKind::Anonymous || record.key == copy_key(&record.name, record.node) {
+    match record.kind == LocalKind::Anonymous || record.key == copy_key(&record.name, record.node) {
         true => Op::Delete(Key::Volume(kept.key)),
         false => Op::put(Object::Volume(Box::new(kept))),
-    };
-    let object = format!("volume {}/{}", record.user.namespace, name_or_prefix(record));
-    let warning = NewEvent::new(object, EVENT_WARNING, "was not removed, because it is in use again");
-    replace(state, now, record, vec![write, Op::Record(warning)])
+    }
 }
 
 fn replace(state: &State, now: Timestamp, record: &VolumeRecord, mut ops: Vec<Op>) -> Transaction {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::{Node, VolumeRecord};
+use gantry_model::object::{Node, Replica, VolumeRecord};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::LocalKind;
 use gantry_model::volume_copy::{CopyKind, VolumeCopy};
@@ -57,13 +57,33 @@ pub(crate) fn compare_report(state: &State, node: &mut Node) -> Vec<Op> {
         let has_not_started = replica.observed.phase < Phase::Running;
         let mut records = copies::records_of(state, replica).into_iter();
         records.any(|record| record.kind != LocalKind::Bind && (has_not_started || has_left(&record)))
+            || is_disputed(state, replica)
     });
-    let stops = at_risk.map(|replica| Op::SetDesiredState {
+    // If the node has removed such a replica in the lost history, it would start it again.
+    let is_replaced = |one: &&Replica| {
+        let is_successor = |other: &Replica| other.slot == one.slot && other.created_at > one.created_at;
+        one.observed.phase.is_terminal()
+            && one.desired < Desired::Stop
+            && state
+                .service(one.service)
+                .is_some_and(|service| !service.spec.mode.is_job())
+            && state.replicas_of(one.service).any(is_successor)
+    };
+    let replaced = state.replicas_on(node.id).filter(is_replaced);
+    at_risk.chain(replaced).map(stop).collect()
+}
+
+fn is_disputed(state: &State, replica: &Replica) -> bool {
+    let records = copies::records_of(state, replica);
+    records.iter().any(|record| copies::dispute(state, record).is_some())
+}
+
+fn stop(replica: &Replica) -> Op {
+    Op::SetDesiredState {
         replica: replica.id,
         desired: Desired::Stop,
         reason: "its volumes may have left its node before the recovery".into(),
-    });
-    stops.collect()
+    }
 }
 
 /// Returns the next step that reconciles the volumes after a recovery.
@@ -99,13 +119,15 @@ fn create_record(state: &State, now: Timestamp, mut record: VolumeRecord) -> Opt
     if stored.is_some_and(|stored| stored.pinned) {
         return None;
     }
-    copies::dispute(state, &record)?;
+    let mut candidates = copies::of(state, &record);
+    match copies::verdict(state, &record) {
+        Verdict::Unchanged => return None,
+        Verdict::Newest(winners) if winners.is_empty() => candidates.retain(|one| one.copy.kind == CopyKind::Current),
+        Verdict::Newest(winners) => candidates = winners,
+        Verdict::Disputed(_) => {}
+    }
     if stored.is_none() {
-        let node = match copies::verdict(state, &record) {
-            Verdict::Newest(winners) => winners.first()?.node,
-            Verdict::Unchanged | Verdict::Disputed(_) => copies::of(state, &record).first()?.node,
-        };
-        record.node = node.id;
+        record.node = candidates.first()?.node.id;
     }
     let unchanged = unchanged(state, Key::Volume(record.key.clone()));
     Some(Transaction::new(now, vec![Op::put(Object::Volume(Box::new(record)))]).requiring(unchanged))
@@ -147,6 +169,8 @@ fn resolve(
             let mut adoption = new_adoption(state, now, fresh_id(record.node), record, &winners);
             // The lost history has already stopped or given up the replicas on the former node.
             adoption.is_forced = true;
+            // Only an operator gives up the writes of a copy that the winner does not include.
+            adoption.replaced.clear();
             Some(writes::create(state, adoption))
         }
         Verdict::Disputed(reason) => {
@@ -237,11 +261,23 @@ fn finish(state: &State, now: Timestamp) -> Option<Transaction> {
     }
     let mut cluster = state.cluster()?.clone();
     cluster.recovery.as_mut()?.is_reconciled = true;
-    Some(Transaction::new(now, vec![Op::put(cluster)]).requiring(unchanged(state, Key::Cluster)))
+    // A node that was off during a failover restarts its former replica, which the recovered state still knows.
+    let heard = state.nodes().filter(|node| !node.facts.is_outdated);
+    let running = heard.flat_map(|node| state.replicas_on(node.id));
+    let held = running.filter(|replica| replica.is_active() && is_disputed(state, replica));
+    let ops = held.map(stop).chain([Op::put(cluster)]).collect();
+    Some(Transaction::new(now, ops).requiring(unchanged(state, Key::Cluster)))
 }
 
 fn is_reported(state: &State, record: &VolumeMove) -> bool {
-    state.is_ready(record.transfer.source) && state.is_ready(record.transfer.target)
+    // A failing node must not delay the replicas of all other volumes.
+    let has_failed = |node| {
+        state
+            .move_report(node, record.id())
+            .is_some_and(|one| one.error.is_some())
+    };
+    let nodes = [record.transfer.source, record.transfer.target];
+    nodes.into_iter().all(|node| state.is_ready(node) && !has_failed(node))
 }
 
 /// Has a node retire a volume that the bound copy on another node supersedes.

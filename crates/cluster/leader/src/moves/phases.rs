@@ -86,10 +86,10 @@ fn before_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Option<Mov
     if record.transfer.is_failover() && record.transfer.origin != Origin::Adopted && state.is_source_intact(record) {
         return Err("the node that has the volumes is up again".to_string());
     }
-    let is_there = |key: &&String| {
-        state
-            .volume(key)
-            .is_some_and(|one| one.node == source && one.deleted_at.is_none())
+    let is_there = |key: &&String| match state.volume(key) {
+        Some(volume) => volume.node == source && volume.deleted_at.is_none(),
+        // The record of anonymous volumes ends with their service, whose named volumes can still be promoted.
+        None => record.transfer.origin == Origin::Standby && record.transfer.prefixes.contains(*key),
     };
     if let Some(key) = record.keys.iter().find(|key| !is_there(key)) {
         return Err(format!("volume {key} was deleted or has left the source"));

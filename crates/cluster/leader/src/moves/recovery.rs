@@ -3,12 +3,14 @@
 //! **Invariant:** a node cannot take a volume by its own report. The source must have sealed or given up the data.
 
 use gantry_model::object::{Node, VolumeRecord};
-use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Origin, VolumeMove};
+use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
 use gantry_model::{ByteSize, Name, Timestamp};
-use gantry_state::{EVENT_WARNING, NewEvent, Object, Op, State, Transaction};
+use gantry_reconcile::copies;
+use gantry_state::{EVENT_WARNING, NewEvent, Op, State, Transaction};
 
 use super::phases::reported;
 use super::writes;
+use crate::admission::volume_deletion;
 
 const INTERRUPTED: &str = "it was interrupted by a recovery of the cluster";
 
@@ -33,11 +35,7 @@ pub fn suspend_volumes(state: &State, now: Timestamp) -> Vec<Op> {
     // The lost history may have deleted such a volume and then created another of the same name.
     for record in state.deleted_volumes() {
         let message = format!("cancelled the pending deletion of {}", record.describe());
-        let kept = VolumeRecord {
-            deleted_at: None,
-            ..record.clone()
-        };
-        ops.push(Op::put(Object::Volume(Box::new(kept))));
+        ops.push(volume_deletion::keep(record));
         ops.push(Op::Record(NewEvent::new("cluster", EVENT_WARNING, message)));
     }
     for mut node in state.nodes().cloned() {
@@ -59,29 +57,45 @@ pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transa
             CopyState::Idle | CopyState::Offered | CopyState::Copying | CopyState::Synced => None,
         };
         let is_move = transfer.origin == Origin::Source && !transfer.is_in_place();
-        holder == Some(node.id) && is_move && state.volume_move(transfer.id).is_none()
+        let is_released = report.state == CopyState::Sealed && transfer.is_failover() && is_settled(state, transfer);
+        holder == Some(node.id) && (is_move || is_released) && state.volume_move(transfer.id).is_none()
     };
     let transfer = &node.facts.volume_moves.iter().find(is_orphan)?.transfer;
     let is_covered = |volume: &&VolumeRecord| volume.node == transfer.source && transfer.covers(volume);
     let volumes: Vec<&VolumeRecord> = state.volumes("").filter(is_covered).collect();
     let namespace = volumes.first().map(|volume| volume.user.namespace.clone());
+    // The seal of a replaced source proves nothing about the target. The lineages have decided, so it is only removed.
+    let is_over = transfer.is_failover();
     let record = VolumeMove {
         transfer: transfer.clone(),
         keys: volumes.iter().map(|volume| volume.key.clone()).collect(),
         namespace: namespace.or_else(|| Name::new("default").ok())?,
-        phase: MovePhase::Recovering,
+        phase: if is_over {
+            MovePhase::Aborted
+        } else {
+            MovePhase::Recovering
+        },
         started_at: now,
         phase_since: now,
         is_drain: false,
         rate_limit: None,
         size: ByteSize::ZERO,
-        failure: None,
+        failure: is_over.then(|| INTERRUPTED.to_string()),
         interval: None,
         is_forced: false,
         taken_at: None,
         replaced: Vec::new(),
     };
     Some(writes::create(state, record))
+}
+
+/// Returns whether the transfer's volumes are reconciled, and neither disputed nor moving.
+fn is_settled(state: &State, transfer: &Transfer) -> bool {
+    let is_open = |volume: &VolumeRecord| {
+        copies::dispute(state, volume).is_some() || state.move_of(&volume.key).is_some_and(|one| one.phase.is_running())
+    };
+    let mut volumes = state.volumes("").filter(|volume| transfer.covers(volume));
+    state.recovery().is_some_and(|recovery| recovery.is_reconciled) && !volumes.any(is_open)
 }
 
 /// Completes or aborts a move once its nodes have reported how far they got. A target that has not begun to activate discards its copy.

@@ -33,6 +33,9 @@ pub(super) fn start(
     }
     let group = MoveGroup::to_replace(state, volume).ok()?;
     group.check_undisputed(state).ok()?;
+    if group.keys.iter().any(|key| state.volume_node(key).is_none()) {
+        return None;
+    }
     if group.current_move(state).is_some() || group.keys.iter().any(|key| state.standby_of(key).is_some()) {
         return None;
     }
@@ -92,6 +95,10 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     let target = state.node(record.transfer.target).ok_or("its node was removed")?;
     if volumes(state, record).any(|volume| volume.node != record.transfer.source) {
         return Err("the volumes have moved".to_string());
+    }
+    // It could not be promoted any more. Its node keeps it as a retired copy.
+    if record.transfer.names.iter().any(|name| state.volume(name).is_none()) {
+        return Err("a volume was deleted".to_string());
     }
     if state.volume_moves().any(|other| supersedes(other, record)) {
         return Err("a volume was restored".to_string());
@@ -170,6 +177,10 @@ fn check_automatic_promotion(
     let Some(max_age) = policies.map(|policy| policy.promote_max_age).min().flatten() else {
         return Ok(false);
     };
+    let mut moves = record.keys.iter().filter_map(|key| state.move_of(key));
+    if moves.any(|other| !other.phase.has_outcome()) {
+        return Err("a move of the volumes has no outcome yet".to_string());
+    }
     let taken_at = state.standby_taken_at(record).ok_or("there is no complete copy")?;
     let age = DurationMs::secs(source.status_since.since(taken_at).0.div_ceil(1000));
     if age > max_age {
@@ -185,11 +196,12 @@ fn check_automatic_promotion(
     Ok(target.status_since < source.status_since || now.since(target.status_since) >= RECONNECT_WAIT)
 }
 
-/// Checks that the copy has every volume of the users, and that its node can run them.
+/// Checks that the copy has every volume of the users that is not lost, and that its node can run them.
 pub(crate) fn check_target(state: &State, record: &VolumeMove, target: &Node) -> Result<(), String> {
     volumes(state, record).try_for_each(|volume| {
         let group = MoveGroup::to_replace(state, volume)?;
-        match group.keys.difference(&record.keys).next() {
+        let mut lacking = group.keys.difference(&record.keys);
+        match lacking.find(|key| state.volume_node(key).is_some()) {
             Some(key) => Err(format!("the copy lacks volume {key}")),
             None => group
                 .check_undisputed(state)

@@ -80,7 +80,8 @@ pub(crate) fn update(state: &State, now: Timestamp, record: VolumeMove) -> Trans
 pub(crate) fn switch(state: &State, now: Timestamp, record: &VolumeMove, phase: MovePhase) -> Transaction {
     let transaction = rebind(state, now, record, record.transfer.target);
     let mut switched = in_phase(state, now, record, phase);
-    if record.transfer.origin != Origin::Source {
+    let is_automatic = record.transfer.origin == Origin::Adopted && record.replaced.is_empty();
+    if record.transfer.origin != Origin::Source && !is_automatic {
         let volumes = record.keys.iter().filter_map(|key| state.volume(key));
         switched
             .replaced
@@ -164,11 +165,14 @@ fn rebind(state: &State, now: Timestamp, record: &VolumeMove, node: NodeId) -> T
             true => !state.has_data_of(node, &record.transfer),
             false => state.node(node).is_none(),
         };
-        let bound = VolumeRecord {
+        let mut bound = VolumeRecord {
             node,
             lost: is_gone.then(|| "its node was removed or no longer has it".to_string()),
             ..volume.clone()
         };
+        if volume.lost.is_some() && record.transfer.origin == Origin::Adopted {
+            bound.lineages.clear();
+        }
         put_volume(state, bound, &mut transaction);
     }
     transaction

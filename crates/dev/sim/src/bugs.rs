@@ -40,11 +40,19 @@ pub enum InjectedBug {
     EarlySuccessor,
     /// An agent starts the containers of a replica without waiting for its init containers.
     Unordered,
+    /// For [`crate::data`]: a node removes a complete copy that the leader does not know.
+    DiscardStandby,
+    /// For [`crate::data`]: nodes report no lineages, so that a restore undoes a failover.
+    NoLineage,
+    /// For [`crate::data`]: a deleted volume is purged at once.
+    NoRetention,
+    /// For [`crate::data`]: `volume prune` purges old copies.
+    PruneOldCopies,
 }
 
 impl InjectedBug {
     /// All bugs with their command-line names.
-    pub const ALL: [(&'static str, Self); 16] = [
+    pub const ALL: [(&'static str, Self); 20] = [
         ("ack-early", Self::AckEarly),
         ("skip-drain", Self::SkipDrain),
         ("overbook", Self::Overbook),
@@ -61,6 +69,10 @@ impl InjectedBug {
         ("all-at-once", Self::AllAtOnce),
         ("early-successor", Self::EarlySuccessor),
         ("unordered", Self::Unordered),
+        ("discard-standby", Self::DiscardStandby),
+        ("no-lineage", Self::NoLineage),
+        ("no-retention", Self::NoRetention),
+        ("prune-old-copies", Self::PruneOldCopies),
     ];
 
     /// Looks up a bug by name.
@@ -114,7 +126,11 @@ pub(crate) fn corrupt(bug: Option<InjectedBug>, write: &mut Transaction, state: 
             | InjectedBug::OldRoutes
             | InjectedBug::NoLease
             | InjectedBug::Unfenced
-            | InjectedBug::StaleBoot,
+            | InjectedBug::StaleBoot
+            | InjectedBug::DiscardStandby
+            | InjectedBug::NoLineage
+            | InjectedBug::NoRetention
+            | InjectedBug::PruneOldCopies,
         )
         | None => {}
     }

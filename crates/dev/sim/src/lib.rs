@@ -7,13 +7,14 @@
 //! path.
 //!
 //! A run plays a script of client actions and faults. All faults then heal, and the cluster must converge within a
-//! bounded time. Invariants are checked throughout, against the committed log.
+//! bounded time. Invariants are checked throughout, against the committed log. [`data`] is a second scenario, for the contents of volumes.
 //!
 //! **Invariant:** the same script always produces a bit-identical run.
 
 mod bugs;
 mod check;
 mod client;
+pub mod data;
 mod faults;
 mod net;
 mod node;

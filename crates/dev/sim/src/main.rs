@@ -5,10 +5,14 @@
 //! gantry-sim --seed N [--inject NAME] [--trace] [--shrink FILE] [--save FILE]
 //! gantry-sim --script FILE [--trace]
 //! ```
+//!
+//! With `--data`, each of these runs the scenario for the contents of volumes.
 
 use std::process::ExitCode;
 
-use gantry_sim::{InjectedBug, Script, run, run_all, shrink};
+use gantry_sim::{InjectedBug, Script, Violation, data, run, run_all, shrink};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// Maximum number of runs while shrinking a script.
 const SHRINK_RUNS: usize = 400;
@@ -18,7 +22,9 @@ const FAILURES_MAX: usize = 20;
 #[derive(Default)]
 struct Options {
     seeds: Option<std::ops::Range<u64>>,
-    script: Option<Script>,
+    seed: Option<u64>,
+    script: Option<String>,
+    is_data: bool,
     bug: Option<InjectedBug>,
     threads: Option<usize>,
     verbose: bool,
@@ -27,8 +33,9 @@ struct Options {
 }
 
 fn main() -> ExitCode {
-    match options(std::env::args().skip(1)) {
-        Ok(options) => execute(&options),
+    match options(std::env::args().skip(1)).and_then(|options| execute(&options)) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("gantry-sim: {error}");
             ExitCode::from(2)
@@ -42,8 +49,9 @@ fn options(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
         let mut value = || args.next().ok_or(format!("{arg} requires a value"));
         match arg.as_str() {
             "--seeds" => options.seeds = Some(range(&value()?)?),
-            "--seed" => options.script = Some(Script::from_seed(number(&value()?)?)),
-            "--script" => options.script = Some(read(&value()?)?),
+            "--seed" => options.seed = Some(number(&value()?)?),
+            "--script" => options.script = Some(value()?),
+            "--data" => options.is_data = true,
             "--inject" => {
                 let name = value()?;
                 options.bug = Some(InjectedBug::from_name(&name).ok_or(format!("unknown bug '{name}'"))?);
@@ -69,23 +77,31 @@ fn range(text: &str) -> Result<std::ops::Range<u64>, String> {
     Ok(number(from)?..number(to)?)
 }
 
-fn read(path: &str) -> Result<Script, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("failed to read {path}: {error}"))?;
-    serde_json::from_str(&text).map_err(|error| format!("invalid script {path}: {error}"))
+/// Returns whether no invariant was violated.
+fn execute(options: &Options) -> Result<bool, String> {
+    Ok(match options.seed.is_some() || options.script.is_some() {
+        true if options.is_data => replay_data(&load(options, data::Script::from_seed)?, options),
+        true => replay(&load(options, Script::from_seed)?, options),
+        false => campaign(options.seeds.clone().unwrap_or(0..200), options),
+    })
 }
 
-fn execute(options: &Options) -> ExitCode {
-    match (&options.script, &options.seeds) {
-        (Some(script), _) => replay(script, options),
-        (None, Some(seeds)) => campaign(seeds.clone(), options),
-        (None, None) => campaign(0..200, options),
-    }
-}
-
-fn replay(script: &Script, options: &Options) -> ExitCode {
+/// Reads or generates the script, and saves it if that is requested.
+fn load<T: Serialize + DeserializeOwned>(options: &Options, generate: fn(u64) -> T) -> Result<T, String> {
+    let script = match &options.script {
+        Some(path) => {
+            let text = std::fs::read_to_string(path).map_err(|error| format!("failed to read {path}: {error}"))?;
+            serde_json::from_str(&text).map_err(|error| format!("invalid script {path}: {error}"))?
+        }
+        None => generate(options.seed.unwrap_or_default()),
+    };
     if let Some(path) = &options.save {
-        write(path, script);
+        write(path, &script);
     }
+    Ok(script)
+}
+
+fn replay(script: &Script, options: &Options) -> bool {
     let verdict = run(script, options.bug, options.verbose);
     println!(
         "{} steps, {} entries, {} ms, trace {:016x}",
@@ -94,22 +110,30 @@ fn replay(script: &Script, options: &Options) -> ExitCode {
         verdict.ended_at,
         verdict.hash
     );
-    let Some(violation) = verdict.violation else {
-        return ExitCode::SUCCESS;
-    };
-    println!(
-        "violation at {} ms: {}: {}",
-        violation.at, violation.invariant, violation.message
-    );
-    if let Some(path) = &options.shrink {
-        let shrunk = shrink(script, options.bug, violation.invariant, SHRINK_RUNS);
-        println!("shrunk to {} of {} steps", shrunk.steps.len(), script.steps.len());
-        write(path, &shrunk);
-    }
-    ExitCode::FAILURE
+    conclude(verdict.violation, options, |invariant| {
+        shrink(script, options.bug, invariant, SHRINK_RUNS)
+    })
 }
 
-fn write(path: &str, script: &Script) {
+fn replay_data(script: &data::Script, options: &Options) -> bool {
+    conclude(data::run(script, options.bug, options.verbose), options, |invariant| {
+        data::shrink(script, options.bug, invariant, SHRINK_RUNS)
+    })
+}
+
+/// Prints the violation, and saves the shrunk script if that is requested.
+fn conclude<T: Serialize>(violation: Option<Violation>, options: &Options, shrink: impl Fn(&str) -> T) -> bool {
+    let Some(Violation { at, invariant, message }) = violation else {
+        return true;
+    };
+    println!("violation at {at} ms: {invariant}: {message}");
+    if let Some(path) = &options.shrink {
+        write(path, &shrink(invariant));
+    }
+    false
+}
+
+fn write(path: &str, script: &impl Serialize) {
     let text = serde_json::to_string_pretty(script).expect("script is serializable");
     match std::fs::write(path, text) {
         Ok(()) => println!("written to {path}"),
@@ -117,22 +141,23 @@ fn write(path: &str, script: &Script) {
     }
 }
 
-fn campaign(seeds: std::ops::Range<u64>, options: &Options) -> ExitCode {
+fn campaign(seeds: std::ops::Range<u64>, options: &Options) -> bool {
     let threads = options
         .threads
         .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
-    let failures = run_all(seeds.clone(), options.bug, threads, FAILURES_MAX);
+    let run_seed = |seed| match options.is_data {
+        true => data::run(&data::Script::from_seed(seed), options.bug, false),
+        false => run(&Script::from_seed(seed), options.bug, false).violation,
+    };
+    let failures = run_all(seeds.clone(), run_seed, threads, FAILURES_MAX);
     let injected = InjectedBug::ALL.iter().find(|(_, bug)| Some(*bug) == options.bug);
     let bug = injected.map_or_else(String::new, |(name, _)| format!(" --inject {name}"));
+    let scenario = if options.is_data { "--data " } else { "" };
     for (seed, violation) in &failures {
         let first = violation.message.lines().next().unwrap_or_default();
         println!("seed {seed}: {} at {} ms: {first}", violation.invariant, violation.at);
-        println!("  replay: cargo run --profile sim -p gantry-sim -- --seed {seed}{bug} --trace");
+        println!("  replay: cargo run --profile sim -p gantry-sim -- {scenario}--seed {seed}{bug} --trace");
     }
     println!("seeds {}..{}: {} failed", seeds.start, seeds.end, failures.len());
-    if failures.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    failures.is_empty()
 }

@@ -58,7 +58,13 @@ pub fn shrink(script: &Script, bug: Option<InjectedBug>, invariant: &str, runs_m
             .violation
             .is_some_and(|one| one.invariant == invariant)
     };
-    let mut steps = script.steps.clone();
+    Script {
+        seed: script.seed,
+        steps: shrink_steps(script.steps.clone(), fails, runs_max),
+    }
+}
+
+pub(crate) fn shrink_steps<T: Clone>(mut steps: Vec<T>, fails: impl Fn(&[T]) -> bool, runs_max: usize) -> Vec<T> {
     let (mut chunk, mut runs) = (steps.len().div_ceil(2), 0);
     while chunk > 0 && runs < runs_max {
         let mut at = 0;
@@ -74,17 +80,14 @@ pub fn shrink(script: &Script, bug: Option<InjectedBug>, invariant: &str, runs_m
         }
         chunk = if chunk == 1 { 0 } else { chunk.div_ceil(2) };
     }
-    Script {
-        seed: script.seed,
-        steps,
-    }
+    steps
 }
 
 /// Runs the seeds on `threads` threads and returns the failures ordered by seed.
 #[must_use]
 pub fn run_all(
     seeds: std::ops::Range<u64>,
-    bug: Option<InjectedBug>,
+    run: impl Fn(u64) -> Option<Violation> + Sync,
     threads: usize,
     failures_max: usize,
 ) -> Vec<(u64, Violation)> {
@@ -98,8 +101,7 @@ pub fn run_all(
                     if seed >= seeds.end || full {
                         return;
                     }
-                    let result = run(&Script::from_seed(seed), bug, false);
-                    if let (Some(violation), Ok(mut failures)) = (result.violation, failures.lock()) {
+                    if let (Some(violation), Ok(mut failures)) = (run(seed), failures.lock()) {
                         failures.push((seed, violation));
                     }
                 }

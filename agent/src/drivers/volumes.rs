@@ -20,6 +20,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -376,6 +377,12 @@ impl LocalVolumes {
         let dir = self.dir_of(name)?;
         let _removal = self.gate.begin(name);
         self.mounts.remove(name);
+        // An interrupted `share_anonymous` leaves a symlink to itself.
+        if dir.is_symlink() && fs::read_link(&dir).is_ok_and(|target| target == dir) {
+            return fs::remove_file(&dir)
+                .map(|()| None)
+                .map_err(|error| io_failure("delete", &dir, &error));
+        }
         let copy = RetiredName {
             kind: CopyKind::Deleted,
             id: MoveId(System.random_u64()),
@@ -629,6 +636,12 @@ impl Volumes for LocalVolumes {
 
     fn delete_anonymous(&self, owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         let delete = move |own: &Self| {
+            let device = |dir: PathBuf| fs::metadata(dir).map(|status| status.dev()).ok();
+            let devices = device(own.owned(owner)).zip(device(own.data_dir.join("volumes")));
+            if devices.is_some_and(|(container, volumes)| container != volumes) {
+                tracing::warn!(container = %owner, "not keeping anonymous volumes: `volumes` is another file system");
+                return Ok(());
+            }
             let mut names = own.promote_anonymous(owner)?.into_iter();
             names.try_for_each(|name| {
                 own.delete_named(&name)

@@ -129,7 +129,9 @@ impl Moves {
                 continue;
             };
             let is_expired = self.shared.clock.now().since(deleted_at) >= COPY_RETENTION;
-            if !((is_expired || is_short) && self.purge(name, is_expired).await) {
+            let is_purged = (is_expired || is_short) && self.purge(name, is_expired).await;
+            // Some file systems free blocks in the background, so only the next measurement shows whether that was enough.
+            if !(is_purged && is_expired) {
                 tokio::time::sleep(DELETED_POLL_INTERVAL.to_std()).await;
             }
         }

@@ -383,7 +383,11 @@ impl MoveStore {
         if self.volume(volume).try_exists()? {
             replaced.push(metadata::lineage(&self.volume(volume))?);
         }
-        metadata::update_lineage(dir, |lineage| lineage.advance(transfer.id, &replaced))
+        // The source knows the move's ID, and must not be able to compute the step. This value is the same when the activation is repeated.
+        let private = metadata::lineage(&self.dir(transfer.id))?.uid;
+        metadata::update_lineage(dir, |lineage| {
+            lineage.advance(MoveId(transfer.id.0 ^ private.0), &replaced)
+        })
     }
 
     /// Fails unless the copies of an adoption exist.

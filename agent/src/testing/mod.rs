@@ -31,6 +31,7 @@ pub(crate) fn node() -> NodeAssignment {
         refused_addresses: Default::default(),
         volume_moves: Vec::new(),
         recovery: None,
+        unverified_volumes: Vec::new(),
         internal: Default::default(),
     }
 }

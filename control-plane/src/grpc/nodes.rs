@@ -1,9 +1,11 @@
 //! Node updates and removal.
 
 use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
+use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
+use gantry_reconcile::copies::Located;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Precondition, State, Transaction};
 
 use crate::context::Context;
@@ -140,7 +142,16 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
 fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) -> Result<Option<NewEvent>, ApiError> {
     /// Keeps the message within the size of a gRPC status.
     const LISTED_MAX: usize = 30;
-    let volumes: Vec<String> = state.volumes_pinned_to(node.id).map(|one| one.describe()).collect();
+    let mut volumes: Vec<String> = state.volumes_pinned_to(node.id).map(|one| one.describe()).collect();
+    let rivals = Located::on(node)
+        .filter(|one| one.is_unverified() && one.copy.kind != CopyKind::Deleted && !one.copy.user.is_empty());
+    let rivals = rivals.filter(|one| !state.record_of(one.name).is_some_and(|record| one.is_bound(record)));
+    volumes.extend(rivals.map(|one| {
+        format!(
+            "{} {} ({}), which is newer than the cluster's backup",
+            one.copy.kind, one.name, one.copy.user
+        )
+    }));
     if volumes.is_empty() {
         return Ok(None);
     }

@@ -12,7 +12,7 @@ use gantry_model::fence::replacement_delay;
 use gantry_model::limits::truncate;
 use gantry_model::object::RecoveryHold;
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::LocalKind;
+use gantry_model::spec::{LocalKind, VOLUME_SLOT};
 use gantry_model::{ApiError, DurationMs, NodeId, plural};
 use gantry_proto::internal::AnnounceRecoveryReply;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
@@ -159,7 +159,7 @@ struct Findings {
     unknown: BTreeSet<String>,
     /// Whether any of those is still running.
     is_unknown_running: bool,
-    /// Ready nodes that did not respond.
+    /// Nodes that are awaited and did not respond.
     silent: BTreeSet<String>,
     /// Whether a service has local data or an exclusive replica without a lease, of which a silent node may hold a newer version.
     has_data: bool,
@@ -169,12 +169,16 @@ struct Findings {
 
 impl Findings {
     fn of(state: &State, replies: &[(NodeId, AnnounceRecoveryReply)]) -> Self {
-        let ready = state.nodes().filter(|node| liveness::is_expected(state, node));
+        let has_data = state
+            .revisions()
+            .any(|one| one.spec.is_pinned() || (gantry_reconcile::is_exclusive(&one.spec) && !one.spec.is_leased()));
+        // A node that was down at the time of the backup may have returned, and received data.
+        let awaited = state
+            .nodes()
+            .filter(|node| has_data || liveness::is_expected(state, node));
         let mut findings = Self {
-            silent: ready.map(|node| node.name.clone()).collect(),
-            has_data: state.revisions().any(|one| {
-                one.spec.is_pinned() || (gantry_reconcile::is_exclusive(&one.spec) && !one.spec.is_leased())
-            }),
+            silent: awaited.map(|node| node.name.clone()).collect(),
+            has_data,
             ..Self::default()
         };
         for (id, reply) in replies {
@@ -205,33 +209,57 @@ impl Findings {
             }
         }
         if !findings.silent.is_empty() {
-            let message = format!("not compared with the recovered state: {}", list(&findings.silent));
+            let message = format!(
+                "not compared with the recovered state: {}{}",
+                list(&findings.silent),
+                findings.older_volumes(state)
+            );
+            let message = truncate(&message, gantry_model::limits::MESSAGE_BYTES_MAX);
             let event = NewEvent::new("cluster", EVENT_WARNING, message);
             findings.corrections.push(Op::Record(event));
         }
         findings
     }
 
-    /// Warns of the volumes that resuming would continue with, although a silent node may have promoted their standby copy.
+    /// Warns of the volumes that resuming would create or continue with, although a silent node may have newer copies.
     fn older_volumes(&self, state: &State) -> String {
-        let pinned = state
+        if self.silent.is_empty() {
+            return String::new();
+        }
+        let pinned = state.services().filter(|service| service.spec.is_pinned());
+        let mounted = pinned.flat_map(|service| service.spec.local_volumes(&service.namespace));
+        let is_new = |name: &String| {
+            state
+                .volumes(name.split(VOLUME_SLOT).next().unwrap_or(name))
+                .next()
+                .is_none()
+        };
+        let new: BTreeSet<String> = mounted
+            .filter(is_new)
+            .map(|name| name.replace(VOLUME_SLOT, "N"))
+            .collect();
+        let bound = state
             .volumes("")
             .filter(|record| record.pinned && record.lost.is_none());
-        let at_risk = pinned.filter_map(|record| {
+        let older = bound.filter_map(|record| {
             let node = state
                 .node(record.node)
                 .filter(|node| !self.silent.contains(&node.name))?;
             (record.kind != LocalKind::Bind).then(|| format!("{} on {}", record.describe(), node.name))
         });
-        let at_risk: BTreeSet<String> = at_risk.collect();
-        match self.silent.is_empty() || at_risk.is_empty() {
-            true => String::new(),
-            false => format!(
-                "; without {}, these may continue on older data: {}",
+        let consequences = [
+            ("start empty unless another node has them", new),
+            ("may continue on older data", older.collect()),
+        ];
+        let applying = consequences.iter().filter(|(_, volumes)| !volumes.is_empty());
+        let described = applying.map(|(what, volumes)| {
+            format!(
+                "; without {}, these volumes {what}: {}",
                 list(&self.silent),
-                list(&at_risk)
-            ),
-        }
+                list(volumes)
+            )
+        });
+        described.collect()
     }
 
     /// Returns why the hold must continue, `waited` after the last lease may have been renewed.

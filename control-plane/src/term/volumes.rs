@@ -22,6 +22,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between searches for expendable copies, each of which reads the copies of all nodes.
 const PURGE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Number of copies that are removed after one such search.
+const PURGE_BATCH: usize = 32;
+
 /// Additional wait after a node has failed to remove a volume.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -47,31 +50,34 @@ pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
     term.ended.run_until_cancelled(both).await;
 }
 
-/// Never returns. Each removal is decided on a current state.
+/// Never returns.
 async fn purge_copies(context: &Context) {
     loop {
         tokio::time::sleep(PURGE_INTERVAL).await;
         let due = retention::expendable(&context.raft.state(), context.env.now());
-        for copy in due {
-            if let Err(problem) = purge(context, &copy).await {
-                tracing::warn!(%problem, copy = copy.name, "failed to remove the copy of a volume; retrying");
+        for batch in due.chunks(PURGE_BATCH) {
+            let Ok(state) = context.raft.linearizable().await else {
+                break;
+            };
+            let mut current = retention::expendable(&state, context.env.now());
+            current.retain(|copy| batch.contains(copy));
+            drop(state);
+            for copy in &current {
+                if let Err(problem) = purge(context, copy).await {
+                    tracing::warn!(%problem, copy = copy.name, "failed to remove the copy of a volume; retrying");
+                }
             }
         }
     }
 }
 
 async fn purge(context: &Context, copy: &Expendable) -> Result<(), ApiError> {
-    let state = context.raft.linearizable().await?;
-    let is_due = retention::expendable(&state, context.env.now()).contains(copy);
-    let Some(node) = state.node(copy.node).filter(|_| is_due).cloned() else {
+    let find = |id| context.raft.state().node(id).cloned();
+    let Some((node, successor)) = find(copy.node).zip(find(copy.successor)) else {
         return Ok(());
     };
     // The node with the newer copy may have failed within its lease.
-    let successor = state.node(copy.successor).cloned();
-    drop(state);
-    if let Some(successor) = successor {
-        node_volumes::list(context, &successor).await?;
-    }
+    node_volumes::list(context, &successor).await?;
     node_volumes::purge(context, &node, copy.name.clone()).await?;
     if copy.is_early {
         let message = format!(

@@ -114,7 +114,7 @@ fn services_that_share_a_volume_stay_on_one_node() {
     let _ = cluster.gantry(&["delete", "-n", "shop", "--all", "--volumes"]).ok();
     until("the node reports that the volume is gone", || {
         match cluster.gantry(&["node", "inspect", &home]).ok() {
-            node if node.contains("shop_data") => Err(node),
+            node if node.contains("\"shop_data\":") => Err(node),
             _ => Ok(()),
         }
     });

@@ -57,7 +57,7 @@ pub(crate) fn purge(volumes: &Path, copy: RetiredName<'_>) -> io::Result<()> {
 pub(crate) fn resume_purges(volumes: &Path) -> io::Result<()> {
     let entries = fs::read_dir(volumes).into_iter().flatten().flatten();
     let mut begun = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PURGING));
-    begun.try_for_each(|entry| gantry_sys::tree::remove_all(&entry.path()))
+    begun.try_for_each(|entry| gantry_sys::tree::remove_all(entry.path()))
 }
 
 /// Renames a directory unless the new name exists.

@@ -159,7 +159,7 @@ pub(crate) fn labels(dir: &Path) -> io::Result<BTreeMap<String, String>> {
 /// Like [`write`], for a volume that is restored from a backup.
 pub(crate) fn write_restored(dir: &Path, labels: &BTreeMap<String, String>, identity: Option<&str>) -> io::Result<()> {
     let random = Uid(System.random_u64());
-    // A snapshot does not tell its step, so it supersedes only what the leader names.
+    // A snapshot does not record its step, so it supersedes only what the leader names.
     let lineage = Lineage {
         uid: identity.and_then(|uid| uid.parse().ok()).unwrap_or(random),
         ..Lineage::new(random)

@@ -155,8 +155,9 @@ fn named_volumes_are_listed_labelled_and_deleted() {
         listed.iter().find(|one| one.name == "db").map(|one| &one.labels),
         Some(&labels)
     );
-    volumes.delete_named("db").expect("removed");
-    volumes.delete_named("db").expect("already deleted");
+    let copy = volumes.delete_named("db").expect("deleted").expect("it existed");
+    assert_eq!(volumes.delete_named("db").expect("already deleted"), None);
+    volumes.purge_copy(&copy).expect("removed");
     assert_eq!(volumes.list(false).len(), 1);
     for name in ["", "..", "a/b", ".hidden"] {
         assert!(

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::container::Volume;
 use gantry_model::spec::{Mount, MountKind, VolumeDevice, anonymous_prefix, is_anonymous_volume};
-use gantry_model::volume_copy::{CopyKind, RetiredName};
+use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, ReplicaId, Subject};
 use gantry_proto::Convert;
 use gantry_proto::api::{
@@ -240,7 +240,16 @@ pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalV
 async fn delete(service: &NodeService, name: String) -> Result<Option<String>, ApiError> {
     let context = service.engine.context();
     let copy = context.volumes.delete(name.clone()).await?;
-    let forget = |dynamic_info: &mut NodeDynamicInfo| dynamic_info.volumes.remove(&name).is_some();
+    let forget = |dynamic_info: &mut NodeDynamicInfo| {
+        // In the same report, or a record for the volume's successor would take its lineage.
+        let retired = dynamic_info.copies.remove(&name).zip(copy.clone());
+        let (kind, at) = (CopyKind::Deleted, service.shared.clock.now());
+        let is_copied = retired.is_some();
+        dynamic_info
+            .copies
+            .extend(retired.map(|(former, copy)| (copy, VolumeCopy { kind, at, ..former })));
+        dynamic_info.volumes.remove(&name).is_some() || is_copied
+    };
     service.shared.dynamic_info.send_if_modified(forget);
     context
         .journal
@@ -251,6 +260,7 @@ async fn delete(service: &NodeService, name: String) -> Result<Option<String>, A
 pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) -> Result<PruneVolumesReply, ApiError> {
     let wanted = filter(&request.filters)?;
     let mut reply = PruneVolumesReply::default();
+    let view = service.shared.cluster_view.load_full();
     let volumes = all(service, true).await?.into_iter();
     for volume in volumes.filter(|volume| CopyKind::of(&volume.name) == CopyKind::Current) {
         // A claim keeps its volume without any pod, and its reclaim policy decides what happens afterwards.
@@ -259,6 +269,14 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
         }
         let is_moving = service.shared.volume_gate.check_unreserved(&volume.name).is_err();
         if !is_moving && volume.users.is_empty() && (request.all || volume.anonymous) && wanted(&volume) {
+            if view
+                .node
+                .as_ref()
+                .is_some_and(|node| node.unverified_volumes.contains(&volume.name))
+            {
+                reply.unverified.push(volume.name);
+                continue;
+            }
             let copy = delete(service, volume.name.clone()).await?;
             if let Some(copy) = copy.filter(|_| request.now) {
                 service.engine.context().volumes.purge(copy).await?;

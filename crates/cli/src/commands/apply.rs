@@ -53,6 +53,9 @@ pub struct DeleteArgs {
     /// Also remove the services' volumes from all nodes (waits for the services to be deleted)
     #[arg(long)]
     volumes: bool,
+    /// Remove their data at once and for good, instead of keeping it for 24 hours
+    #[arg(long, requires = "volumes")]
+    now: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -188,7 +191,14 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
     }
     if args.volumes {
         follow::wait_for_deletion(&client, &args.wait.forced(), &namespace, &services).await?;
-        return volume::follow_removal(&client, &reply.volumes, args.wait.timeout).await;
+        volume::follow_removal(&client, &reply.volumes, args.wait.timeout).await?;
+        if args.now {
+            return volume::purge(&client, &reply.volumes).await;
+        }
+        if !reply.volumes.is_empty() {
+            output::note("`gantry volume undelete NAME` recovers a deleted volume for 24 hours");
+        }
+        return Ok(());
     }
     if !reply.kept_volumes.is_empty() {
         let can_remove = client

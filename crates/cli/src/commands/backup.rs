@@ -297,6 +297,10 @@ fn read_secret(path: &Path) -> Result<String, ApiError> {
 /// Agrees to stop the replicas that a recovered cluster does not know, and waits until it schedules again.
 pub async fn resume(global: &Global) -> Outcome {
     let client = Client::open(global).await?;
+    let hold = client.status().await?.recovery_hold;
+    if !hold.is_empty() {
+        output::note(&format!("the cluster is paused: {hold}"));
+    }
     let confirmed = connect(&client).await?.resume(Empty {}).await;
     confirmed.map_err(|status| stream_problem(&status))?;
     let mut shown = String::new();

@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 
 pub use self::backups::short_id;
 pub use self::list::list_current;
+pub use self::recover::purge;
 use super::container::{NodeArgs, confirm, for_each_container, inspect_each, labels, name_line};
 use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
@@ -289,6 +290,11 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
     for removed in &reply.removed {
         output::emit(&format!("{removed}\n"))?;
+    }
+    for kept in &reply.unverified {
+        output::note(&format!(
+            "kept {kept}: it has changed since the backup that the cluster was restored from; see `gantry doctor`"
+        ));
     }
     output::note(&match args.now || reply.removed.is_empty() {
         true => format!("{} freed", ByteSize(reply.freed_bytes)),

@@ -3,7 +3,7 @@
 //! **Invariant:** a copy that no user has deleted is removed only while a node that is up has a copy that includes it.
 //! Out of scope: deleted copies, which their nodes remove.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::{NodeCondition, Replica, VolumeRecord};
 use gantry_model::spec::LocalKind;
@@ -122,12 +122,18 @@ pub fn findings(state: &State) -> Vec<Finding> {
         CopyKind::Current => one.is_unverified() && !one.copy.user.is_empty() && !has_owner(state, one),
         CopyKind::Old | CopyKind::Standby => !one.is_in_move(state) && successors.of(*one).next().is_none(),
     };
+    let disputed = state
+        .volumes("")
+        .filter(|record| copies::dispute(state, record).is_some());
+    let candidates = disputed.flat_map(|record| copies::of(state, record));
+    let candidates: BTreeSet<(NodeId, &str)> = candidates.map(|one| (one.node.id, one.name)).collect();
     let unowned = state.nodes().flat_map(Located::on).filter(is_unowned);
+    let unowned = unowned.filter(|one| !candidates.contains(&(one.node.id, one.name)));
     let of_copies = unowned.map(|one| Finding {
         object: format!("node {}", one.node.name),
         reason: format!("{one} belongs to no service, and no other copy has its data"),
         remedy: format!(
-            "it is kept until you remove it; `gantry volume inspect {} --node {}` shows its directory",
+            "if its service is missing, apply its manifest; it is kept until you remove it, and `gantry volume inspect {} --node {}` shows its directory",
             one.name, one.node.name
         ),
         is_blocking: false,
@@ -162,7 +168,7 @@ fn check_together(state: &State, replica: &Replica) -> Option<Finding> {
 }
 
 fn has_owner(state: &State, located: &Located<'_>) -> bool {
-    state.record_of(located.name).is_some() || state.volumes(located.name).any(|record| located.is_bound(record))
+    state.record_of(located.name).is_some() || state.volumes(located.name).any(|record| located.is_owned_by(record))
 }
 
 fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecord) -> Option<Finding> {
@@ -192,7 +198,7 @@ fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecor
         reason: reason.or_else(lost).or_else(duplicate)?,
         object: format!("volume {}/{}", record.user.namespace, record.key.trim_end_matches('.')),
         remedy: format!(
-            "`{}` lists its copies, and how to choose one",
+            "start any node that is missing; `{}` lists its copies, and how to choose one",
             copies::list_command(record)
         ),
         is_blocking,

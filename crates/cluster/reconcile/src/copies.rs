@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use gantry_model::claim_volumes::claim_of;
 use gantry_model::explain::Explanation;
 use gantry_model::object::{Node, Replica, VolumeRecord};
 use gantry_model::spec::{LocalKind, is_anonymous_volume};
@@ -46,6 +47,13 @@ impl<'a> Located<'a> {
     #[must_use]
     pub fn is_bound(&self, record: &VolumeRecord) -> bool {
         self.node.id == record.node && self.copy.kind == CopyKind::Current && record.covers(self.name)
+    }
+
+    /// Whether the record's name refers to it, and the record knows no other volume under that name.
+    #[must_use]
+    pub fn is_owned_by(&self, record: &VolumeRecord) -> bool {
+        let known = record.lineages.get(self.name);
+        self.is_bound(record) && known.is_none_or(|known| known.uid == self.copy.lineage.uid)
     }
 
     /// Whether a standby policy or a move still uses it.
@@ -102,7 +110,7 @@ impl<'a> Located<'a> {
 }
 
 impl fmt::Display for Located<'_> {
-    /// Writes `volume shop_data on node alpha (generation 2, 1GiB, last used 2026-01-31 12:00 UTC)`.
+    /// Writes `volume shop_data on node alpha (generation 2, 1GiB, last started 2026-01-31 12:00 UTC)`.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, generation) = (self.copy.kind, self.copy.lineage.generation);
         write!(
@@ -115,7 +123,12 @@ impl fmt::Display for Located<'_> {
         }
         let used_at = i64::try_from(self.used_at().0).ok().filter(|at| *at > 0);
         if let Some(at) = used_at.and_then(|at| jiff::Timestamp::from_millisecond(at).ok()) {
-            write!(formatter, ", last used {}", at.strftime("%Y-%m-%d %H:%M UTC"))?;
+            let event = if kind == CopyKind::Current {
+                "last started"
+            } else {
+                "retired"
+            };
+            write!(formatter, ", {event} {}", at.strftime("%Y-%m-%d %H:%M UTC"))?;
         }
         formatter.write_str(")")
     }
@@ -144,12 +157,11 @@ fn belongs_to(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bo
     let volume = located.copy.volume.as_str();
     if record.kind != LocalKind::Anonymous {
         // A global service, or one that ignores volumes, has a volume of the same name on each node.
-        let is_own = |other: &VolumeRecord| other.key != record.key && located.is_bound(other);
+        let is_own = |other: &VolumeRecord| other.key != record.key && located.is_owned_by(other);
         return record.covers(volume) && (located.is_bound(record) || !state.volumes(volume).any(is_own));
     }
     let is_of_predecessor = || {
-        (located.is_unverified() || located.copy.kind == CopyKind::Deleted)
-            && is_anonymous_volume(volume)
+        is_anonymous_volume(volume)
             && volume.split('.').nth(2) == record.key.split('.').nth(2)
             && located.copy.user == record.user.to_string()
     };
@@ -178,6 +190,20 @@ pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
     by_volume.extend(bound.map(|volume| (volume.clone(), Vec::new())));
     for located in of(state, record) {
         by_volume.entry(located.volume_in(record)).or_default().push(located);
+    }
+    // A new volume does not inherit the rival of one that a user has deleted.
+    let is_deleted_since = |one: &Located<'_>| {
+        let is_recent = state.recovery().is_some_and(|recovery| one.copy.at > recovery.at);
+        one.copy.kind == CopyKind::Deleted && is_recent && !one.is_unverified() && record.covers(&one.copy.volume)
+    };
+    let is_rival = |one: &Located<'_>| one.copy.kind == CopyKind::Current && one.is_unverified();
+    let all = || by_volume.values().flatten();
+    if record.lineages.is_empty()
+        && claim_of(&record.name).is_some()
+        && all().any(is_deleted_since)
+        && all().any(is_rival)
+    {
+        return Verdict::Disputed("its claim was deleted while another copy existed");
     }
     let mut winners = Vec::new();
     for (volume, copies) in &by_volume {
@@ -212,7 +238,7 @@ fn is_in_doubt(state: &State, record: &VolumeRecord) -> bool {
 
 /// Iterates over the unverified copies of all nodes.
 pub fn unverified(state: &State) -> impl Iterator<Item = Located<'_>> {
-    state.nodes().flat_map(|node| {
+    state.nodes_with_unverified_copies().flat_map(|node| {
         node.facts.unverified_copies.iter().filter_map(move |name| {
             let copy = node.facts.copies.get(name)?;
             Some(Located { node, name, copy })
@@ -345,7 +371,7 @@ pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
             list_command(record)
         );
         Some(Explanation {
-            summary: format!("waiting for {}: {reason}", record.kind.describe(&record.name)),
+            summary: format!("no replica starts on {}: {reason}", record.kind.describe(&record.name)),
             hint: if is_adopting { String::new() } else { hint },
             rejections: Vec::new(),
         })

@@ -202,7 +202,11 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)>
             hint.unwrap_or_default().to_string(),
         ));
     }
-    volumes::explain(state, replica).or_else(|| fence::explain(state, replica))
+    let is_running = replica.is_active() && replica.node.is_some();
+    let dispute = is_running.then(|| crate::copies::hold(state, replica)).flatten();
+    (dispute.map(|why| (why.summary, why.hint)))
+        .or_else(|| volumes::explain(state, replica))
+        .or_else(|| fence::explain(state, replica))
 }
 
 /// Maximum number of replicas named per reason.

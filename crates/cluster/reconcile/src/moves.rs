@@ -67,7 +67,8 @@ pub fn users_blocker(state: &State, node: NodeId, keys: &BTreeSet<String>) -> Op
 #[must_use]
 pub fn describe(state: &State, record: &VolumeMove) -> String {
     let (copied, total) = state.move_progress(record);
-    let progress = (total > ByteSize::ZERO).then(|| format!("{copied} of {total}"));
+    let has_progress = total > ByteSize::ZERO && record.transfer.origin != Origin::Adopted;
+    let progress = has_progress.then(|| format!("{copied} of {total}"));
     let detail = match record.phase {
         MovePhase::Copying => stop_blocker(state, record).or(progress),
         MovePhase::Aborted => record.failure.clone(),

@@ -42,6 +42,8 @@ pub(crate) struct Indexes {
     pub(crate) deleted_volumes: OrdSet<String>,
     pub(crate) owners: OwnerIndex,
     pub(crate) nodes_ready: Trie<()>,
+    /// The nodes that have unverified copies.
+    pub(crate) nodes_unverified: OrdSet<NodeId>,
     pub(crate) allocations: AllocationIndex,
     pub(crate) frontends: FrontendIndex,
     pub(crate) counts: ClusterCounts,
@@ -93,6 +95,9 @@ impl Indexes {
                 if node.status == NodeStatus::Ready {
                     self.nodes_ready.insert(node.id.0, ());
                 }
+                if !node.facts.unverified_copies.is_empty() {
+                    self.nodes_unverified.insert(node.id);
+                }
             }
             Object::Replica(replica) => self.replace_replica(None, Some(replica)),
             Object::Data(data) => {
@@ -142,6 +147,7 @@ impl Indexes {
             Object::Node(node) => {
                 self.node_by_name.remove(&(node.name.clone(), node.id));
                 self.nodes_ready.remove(node.id.0);
+                self.nodes_unverified.remove(&node.id);
             }
             Object::Replica(replica) => self.replace_replica(Some(replica), None),
             Object::Data(data) => {

@@ -22,6 +22,11 @@ impl State {
         }
     }
 
+    /// The nodes that have copies which a recovery has yet to reconcile.
+    pub fn nodes_with_unverified_copies(&self) -> impl Iterator<Item = &Node> {
+        self.indexes.nodes_unverified.iter().filter_map(|id| self.node(*id))
+    }
+
     /// The lineages of the record's volumes on its node.
     pub(crate) fn current_lineages(&self, record: &VolumeRecord) -> BTreeMap<String, Lineage> {
         let Some(node) = self.node(record.node) else {
@@ -79,6 +84,12 @@ impl State {
         let here = self.record_of(&copy.volume).filter(|record| record.node == node.id);
         let Some(mut record) = here.cloned() else { return };
         let former = record.lineages.insert(copy.volume.clone(), copy.lineage.clone());
+        // The record may have been created before the node has reported the deletion of the volume's predecessor.
+        let is_deleted = |lineage: &Lineage| {
+            let mut copies = node.facts.copies.values();
+            copies.any(|other| other.kind == CopyKind::Deleted && other.lineage == *lineage)
+        };
+        let former = former.filter(|former| record.lost.is_some() || record.is_missing || !is_deleted(former));
         match former.map(|former| copy.lineage.includes(&former)) {
             Some(true) => record.lost = None,
             // The record keeps describing the copy that it lacks.

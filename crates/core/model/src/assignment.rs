@@ -113,6 +113,9 @@ pub struct NodeAssignment {
     /// the copies that its replicas use after that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<crate::Timestamp>,
+    /// The volumes of services that a recovery has yet to reconcile. `volume prune` keeps them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unverified_volumes: Vec<String>,
 }
 
 /// A replica assigned to this node.

@@ -1,4 +1,4 @@
-//! The copies of volumes on a node's disk, and the lineage that tells which of two copies is newer. See `docs/design/volumes.md`.
+//! The copies of volumes on a node's disk, and the lineage that shows which of two copies is newer. See `docs/design/volumes.md`.
 //!
 //! **Invariant:** a copy that another one [supersedes](Lineage::supersedes) has no write that the other lacks, except those that an
 //! operator or a policy has given up.
@@ -26,7 +26,7 @@ pub struct Lineage {
     pub uid: Uid,
     /// 1 for a new volume. It rises with each move, promotion, restore and adoption.
     pub generation: u32,
-    /// Identifies the latest of these events. It is random, so a node cannot claim a history that it has not seen.
+    /// Identifies the latest of these events. Only the node that took it knows it, so a node cannot claim a history that it has not seen.
     pub step: Uid,
     /// The steps of the copies that this one continues or has replaced, latest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -216,15 +216,15 @@ mod tests {
     #[test]
     fn a_successor_supersedes_its_ancestors_until_they_fork() {
         let (first, other) = (Lineage::new(Uid(1)), Lineage::new(Uid(2)));
-        let moved = first.advance(MoveId(3), &[]);
+        let moved = first.advance(MoveId(300), &[]);
         assert!(moved.supersedes(&first) && !first.includes(&moved) && !moved.includes(&other));
         assert_eq!((moved.uid, moved.generation), (Uid(1), 2));
-        assert_eq!(moved.advance(MoveId(3), &[]), moved);
+        assert_eq!(moved.advance(MoveId(300), &[]), moved);
 
         let forked = first.fork(Uid(4));
         assert!(forked.supersedes(&first) && !forked.includes(&moved) && !moved.includes(&forked));
 
-        let chosen = other.advance(MoveId(5), &[moved.clone(), forked.clone()]);
+        let chosen = other.advance(MoveId(5_000), &[moved.clone(), forked.clone()]);
         assert!([first, other, moved, forked].iter().all(|old| chosen.supersedes(old)));
         assert_eq!((chosen.uid, chosen.generation), (Uid(2), 3));
     }

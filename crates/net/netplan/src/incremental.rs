@@ -434,6 +434,7 @@ mod tests {
             refused_addresses: Default::default(),
             volume_moves: Vec::new(),
             recovery: None,
+            unverified_volumes: Vec::new(),
             internal: Default::default(),
         });
         for service in services {

@@ -36,6 +36,7 @@ fn node() -> Assignment {
         refused_addresses: Default::default(),
         volume_moves: Vec::new(),
         recovery: None,
+        unverified_volumes: Vec::new(),
         internal: Default::default(),
     })
 }

@@ -304,6 +304,7 @@ mod tests {
             refused_addresses: Default::default(),
             volume_moves: Vec::new(),
             recovery: None,
+            unverified_volumes: Vec::new(),
             internal: Default::default(),
         })
     }

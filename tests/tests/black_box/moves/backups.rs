@@ -198,7 +198,7 @@ fn a_backup_under_writes_is_restored_by_restic_and_in_place() {
     );
     let old = restored.split_whitespace().last().expect("the name of the old copy");
     until("the replaced data is an old copy", || {
-        let names = cluster.gantry_on("h2", &["volume", "ls", "-q"]).ok();
+        let names = cluster.gantry_on("h2", &["volume", "ls", "--deleted", "-q"]).ok();
         names
             .lines()
             .any(|name| name == old)

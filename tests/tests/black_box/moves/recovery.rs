@@ -167,6 +167,25 @@ fn a_deleted_volume_is_recovered_also_after_its_service_has_started_empty() {
     assert!(refusal.code != 0 && refusal.err.contains("--now"), "{refusal:?}");
     run(&cluster, &format!("volume rm {} --now --node h3", old.trim()));
     assert!(!volumes_dir(&cluster, "h3").join(old.trim()).exists());
+    run(&cluster, "delete shop/db --volumes --now");
+    assert!(!run(&cluster, "volume ls --deleted").contains("shop_data"));
+}
+
+#[test]
+fn the_anonymous_volume_of_a_deleted_service_is_adopted_by_its_successor() {
+    let cluster = start();
+    apply(&cluster, "/private", "{}");
+    write(&cluster, "/private/rows", "first");
+    run(&cluster, "delete shop/db --volumes");
+    let copy = run(&cluster, "volume ls --deleted -q --node h2");
+    apply(&cluster, "/private", "{}");
+    assert_rows(&cluster, "h2", "/private/rows", "");
+    let volume = run(&cluster, "volume ls -q --node h2");
+    until_done(
+        &cluster,
+        &format!("volume adopt {} --copy {}", volume.trim(), copy.trim()),
+    );
+    assert_rows(&cluster, "h2", "/private/rows", "first");
 }
 
 #[test]
@@ -197,6 +216,12 @@ fn copies_that_have_diverged_wait_for_a_choice() {
     let remedy = remedies.find(|command| command.starts_with("volume adopt"));
     let copies = run(&cluster, remedy.expect("doctor has a remedy"));
     assert!(copies.contains("h2") && copies.contains("unbound"), "{copies}");
+    until_output(&cluster, "volume ls --node h3 -f dangling=true", "shop_data");
+    let pruned = cluster.gantry(&["volume", "prune", "-a", "-f", "--now", "--node", "h3"]);
+    assert!(pruned.err.contains("kept shop_data"), "{pruned:?}");
+    let refusal = cluster.gantry(&["node", "rm", "--force", "h3"]);
+    assert!(refusal.code != 0 && refusal.err.contains("shop_data"), "{refusal:?}");
+    assert!(run(&cluster, "explain db").contains("no replica starts on"));
     let refusal = cluster.gantry(&["volume", "move", "shop_data", "h3"]);
     assert!(refusal.err.contains("disputed"), "{refusal:?}");
 

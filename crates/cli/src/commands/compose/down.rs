@@ -35,6 +35,9 @@ pub struct DownArgs {
     /// Also remove anonymous volumes, and the unused named volumes of the services and their dependencies
     #[arg(short, long)]
     volumes: bool,
+    /// Remove their data at once and for good, instead of keeping it for 24 hours
+    #[arg(long, requires = "volumes")]
+    now: bool,
     #[command(flatten)]
     timeout: StopTimeout,
 }
@@ -92,6 +95,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
             Some(manifest) => Volumes::AnonymousAnd(declared_volumes(&manifest.application, &scope)),
             None => Volumes::OfProject,
         },
+        is_final: args.now,
         timeout: args.timeout,
     };
     removal.run(options).await?;

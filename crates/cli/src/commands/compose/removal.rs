@@ -48,6 +48,8 @@ pub struct Removal<'a> {
     /// Further services to remove, without their volumes.
     pub orphans: Names,
     pub volumes: Volumes,
+    /// Whether the volumes are removed at once, and cannot be recovered.
+    pub is_final: bool,
     pub timeout: StopTimeout,
 }
 
@@ -79,7 +81,11 @@ impl Removal<'_> {
         let reply = request_deletion(self.client, &request).await?;
         let mut tracker = Tracker::new(self.client, self.namespace, reply.revision, options.progress());
         tracker.wait(&removed, Goal::Removed).await?;
-        volume::follow_removal(self.client, &reply.volumes, VOLUME_TIMEOUT).await
+        volume::follow_removal(self.client, &reply.volumes, VOLUME_TIMEOUT).await?;
+        match self.is_final {
+            true => volume::purge(self.client, &reply.volumes).await,
+            false => Ok(()),
+        }
     }
 
     /// A project never has a Kubernetes workload, even one of the same name. The runs of a cron job are removed with it.
@@ -147,7 +153,9 @@ impl Removal<'_> {
     fn announce(&self, deleted: BTreeSet<String>) {
         if !deleted.is_empty() {
             output::note(&format!("deleting volumes: {}", Vec::from_iter(deleted).join(", ")));
-            output::note("`gantry volume undelete NAME` recovers a deleted volume for 24 hours");
+            if !self.is_final {
+                output::note("`gantry volume undelete NAME` recovers a deleted volume for 24 hours");
+            }
         }
         let abandons = |service: &&Service| self.volumes == Volumes::None && has_anonymous_volumes(service);
         for service in self.owners().filter(abandons) {

@@ -57,6 +57,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &RmArgs) -> Ou
         return Ok(());
     }
     let removal = Removal {
+        is_final: false,
         client: &client,
         namespace,
         stored: &stored,

@@ -32,6 +32,9 @@ const CONCURRENT_NODES_MAX: usize = 32;
 /// Time after which a node counts as unreachable, unless it has to scan its files.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The status of a volume whose replicas wait for a choice.
+const DISPUTED: &str = "disputed";
+
 // Arguments of `gantry volume ls`.
 #[derive(Debug, Default, Args)]
 #[command(mut_arg("node", |node| node.help("List only this node [default: all; with -q, -o name or --format, this machine]")))]
@@ -66,6 +69,8 @@ impl ListArgs {
 enum Entry<'a> {
     Listed(Box<Volume>, Option<&'a VolumeSummary>),
     Recorded(&'a VolumeSummary),
+    /// Another node's copy of a disputed volume.
+    Disputed(Box<Volume>),
 }
 
 /// Lists volumes.
@@ -166,6 +171,7 @@ async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summari
     entries.retain(|entry| match entry {
         Entry::Listed(_, summary) => summary.is_some() || global.namespace.is_none(),
         Entry::Recorded(_) => args.filter.is_empty(),
+        Entry::Disputed(_) => true,
     });
     let table = table(entries, args.size, true, System.now());
     Ok(output::list(global.output, &table, "no volumes found")?)
@@ -204,8 +210,8 @@ pub(super) async fn fetch_all(client: &Client, request: &ListVolumesRequest) -> 
 
 /// Returns the volumes of the nodes that respond, without old copies.
 pub async fn list_current(client: &Client) -> Result<Vec<Volume>, ApiError> {
-    let mut volumes = fetch_all(client, &ListArgs::default()).await?;
-    volumes.retain(|volume| !volume.labels.contains_key(LABEL_MOVED_FROM));
+    let mut volumes = fetch_all(client, &ListVolumesRequest::default()).await?;
+    volumes.retain(|volume| CopyKind::of(&volume.name) == CopyKind::Current);
     Ok(volumes)
 }
 
@@ -222,19 +228,26 @@ fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
     let records: BTreeMap<_, _> = records.collect();
     let unlisted = records.iter().map(|(key, one)| (key.clone(), Entry::Recorded(one)));
     let mut entries: BTreeMap<_, _> = unlisted.collect();
+    let is_disputed = |one: &&VolumeSummary| one.status.as_ref().is_some_and(|status| status.label == DISPUTED);
+    let disputed: Vec<&str> = summaries.iter().filter(is_disputed).map(recorded_name).collect();
     for mut volume in volumes {
         let slot = volume.name.rsplit_once('.').map(|(slot, _)| slot);
         let slot = slot.filter(|_| gantry_model::spec::is_anonymous_volume(&volume.name));
         let key = place(slot.unwrap_or(&volume.name), &volume.node);
         entries.remove(&key);
         let summary = records.get(&key).copied();
+        let is_disputed = summary.is_none() && disputed.contains(&key.0.as_str());
         // A node also lists the replicas of earlier revisions. Only the names of replicas have a namespace.
         let status = summary.and_then(|summary| summary.status.as_ref());
         if status.is_some_and(|status| status.label == "retained") {
             volume.users.retain(|user| !user.contains('/'));
         }
         let key = place(&volume.name, &volume.node);
-        entries.insert(key, Entry::Listed(Box::new(volume), summary));
+        let entry = match is_disputed {
+            true => Entry::Disputed(Box::new(volume)),
+            false => Entry::Listed(Box::new(volume), summary),
+        };
+        entries.insert(key, entry);
     }
     entries.into_values().collect()
 }
@@ -264,6 +277,7 @@ fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timest
 fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
     let (name, node, volume, summary) = match entry {
         Entry::Listed(volume, summary) => (volume.name.as_str(), &volume.node, Some(&**volume), *summary),
+        Entry::Disputed(volume) => (volume.name.as_str(), &volume.node, Some(&**volume), None),
         Entry::Recorded(summary) => (recorded_name(summary), &summary.node, None, Some(*summary)),
     };
     // The record of a slot has the size of all its anonymous volumes.
@@ -273,6 +287,7 @@ fn push(table: &mut Table, entry: &Entry<'_>, now: Timestamp) {
     let kind = RetiredName::parse(name).map(|copy| copy.kind.to_string());
     let status = summary.and_then(|summary| summary.status.as_ref());
     let status = status.map(|status| status.label.as_str()).or(kind.as_deref());
+    let status = status.or(matches!(entry, Entry::Disputed(_)).then_some(DISPUTED));
     let mut json = volume.map_or_else(|| json!({ "name": name, "node": node }), |volume| json!(volume));
     if let Some(status) = status {
         json["status"] = json!(status);

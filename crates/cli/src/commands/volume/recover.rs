@@ -5,11 +5,15 @@ use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, Engine, stream_problem};
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
+use gantry_model::spec::is_anonymous_volume;
 use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
-use gantry_proto::Convert;
-use gantry_proto::api::{AdoptVolumeReply, AdoptVolumeRequest, ListVolumesRequest, VolumeRequest};
+use gantry_proto::api::{
+    AdoptVolumeReply, AdoptVolumeRequest, DeletedVolume, ListVolumesRequest, RemoveVolumeRequest, VolumeDisposition,
+    VolumeRequest,
+};
+use gantry_proto::{Convert, parse_id};
 use serde_json::json;
 
 use super::list;
@@ -20,6 +24,9 @@ use crate::commands::names;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::output::{self, Column, Table, age};
+
+/// Copies on different nodes that were deleted within this time count as deleted together.
+const SIMULTANEOUS_SECONDS_MAX: u64 = 10;
 
 // Arguments of `gantry volume adopt`.
 #[derive(Debug, Args)]
@@ -85,7 +92,7 @@ pub async fn adopt(global: &Global, args: &AdoptArgs) -> Outcome {
     let current = VolumeMove::from_proto(started.volume_move)?;
     let text = || match has_moved(current.phase) {
         true => format!(
-            "{}: adopted the copy on node {}\nthe copies that it replaces are kept for at least 24 hours\n",
+            "{}: adopted the copy on node {}\n`gantry volume ls --deleted` lists the copies that it has replaced\n",
             current.transfer, started.target
         ),
         false => format!("{}: adopting the copy on node {}\n", current.transfer, started.target),
@@ -99,7 +106,15 @@ pub async fn adopt(global: &Global, args: &AdoptArgs) -> Outcome {
 }
 
 fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outcome {
-    let titles = ["COPY", "NODE", "STATUS", "UID", "GENERATION", "LAST USED", "SIZE"];
+    let titles = [
+        "COPY",
+        "NODE",
+        "STATUS",
+        "UID",
+        "GENERATION",
+        "LAST STARTED OR RETIRED",
+        "SIZE",
+    ];
     let (mut table, now) = (Table::new(titles.map(Column::new).into()), System.now());
     for summary in &reply.copies {
         let copy = VolumeCopy::from_proto(summary.copy.clone())?;
@@ -132,7 +147,9 @@ fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outco
     }
     output::list(global.output, &table, "no node has reported a copy")?;
     if let Some(reason) = reply.dispute.split(';').next().filter(|reason| !reason.is_empty()) {
-        output::note(&format!("no replica starts on the volume: {reason}"));
+        output::note(&format!(
+            "no replica starts on the volume: {reason}; first start any node that is missing"
+        ));
     }
     let is_current = |name: &str| CopyKind::of(name) == CopyKind::Current;
     let may_be_empty = !reply.dispute.is_empty() && !reply.copies.iter().any(|one| is_current(&one.name));
@@ -180,7 +197,16 @@ pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
         });
         let response = engine.client().undelete_volume(request).await;
         let volume = response.map_err(|status| stream_problem(&status))?.into_inner();
-        output::emit(&format!("volume {}: recovered on node {}\n", volume.name, volume.node))?;
+        output::emit(&format!(
+            "volume {}: recovered on node {} from {}\n",
+            volume.name, volume.node, copy.name
+        ))?;
+        if is_anonymous_volume(&volume.name) {
+            output::note(&format!(
+                "a service that is created again has new anonymous volumes; to replace those, run `gantry volume adopt NEW_NAME --copy {}`",
+                volume.name
+            ));
+        }
     }
     Ok(())
 }
@@ -204,16 +230,21 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
                 .hint("`gantry volume ls --deleted` lists the copies that can be recovered")
         })?;
     // Each node may have its own volume of a name, if these were deleted together.
+    let is_simultaneous = |other: &Volume| {
+        let times = expiry(other).zip(expiry(copy));
+        times.is_some_and(|(one, other)| one.as_second().abs_diff(other.as_second()) <= SIMULTANEOUS_SECONDS_MAX)
+    };
     let is_alone = !all
         .iter()
-        .any(|other| other.node != copy.node && original(other) == original(copy) && expiry(other) == expiry(copy));
+        .any(|other| other.node != copy.node && original(other) == original(copy) && is_simultaneous(other));
     let is_successor =
         |other: &&Volume| Some(other.name.as_str()) == original(copy) && (is_alone || other.node == copy.node);
     all.iter().find(is_successor).map_or(Ok(copy), |current| {
         let reason = format!("exists again, on node {}", current.node);
         Err(ApiError::new(ErrorCode::Conflict, format!("volume {}", current.name), reason).hint(format!(
-            "to replace it and restart its replicas, run `gantry volume adopt {} --copy {}`; if no service mounts it, delete it first",
-            current.name, copy.name
+            "if a service mounts it, `gantry volume adopt {0} --copy {1}` replaces it and restarts the replicas; otherwise run \
+             `gantry volume rm {0} --node {2}`, and then `gantry volume undelete {1}`",
+            current.name, copy.name, current.node
         )))
     })
 }
@@ -227,4 +258,38 @@ pub(super) fn original(copy: &Volume) -> Option<&str> {
 /// Returns when the retention period of a copy ends.
 pub(super) fn expiry(copy: &Volume) -> Option<jiff::Timestamp> {
     copy.labels.get("gantry.expires")?.parse().ok()
+}
+
+/// Removes for good what `delete --volumes` or `down -v` has just deleted.
+pub async fn purge(client: &Client, volumes: &[DeletedVolume]) -> Outcome {
+    let request = ListVolumesRequest {
+        deleted: true,
+        ..ListVolumesRequest::default()
+    };
+    for volume in volumes {
+        if volume.disposition() == VolumeDisposition::Deferred {
+            output::note(&format!(
+                "node {} keeps volume {} for 24 hours after it returns",
+                volume.node, volume.name
+            ));
+        }
+        if volume.disposition() != VolumeDisposition::Removed {
+            continue;
+        }
+        let engine = Engine::relayed(client).await?.on(parse_id("node id", &volume.node_id)?);
+        let copies = list::fetch(&engine, &request).await?.into_iter();
+        let is_own = |copy: &Volume| {
+            CopyKind::of(&copy.name) == CopyKind::Deleted && original(copy) == Some(volume.name.as_str())
+        };
+        if let Some(Volume { name, .. }) = copies.filter(is_own).max_by_key(expiry) {
+            let request = engine.request(RemoveVolumeRequest {
+                name,
+                force: true,
+                now: true,
+            });
+            let response = engine.client().remove_volume(request).await;
+            response.map_err(|status| stream_problem(&status))?;
+        }
+    }
+    Ok(())
 }

@@ -13,7 +13,9 @@ use gantry_model::spec::{
     Application, Delivery, LocalKind, MountKind, ServiceSpec, VOLUME_SLOT, VolumeSpec, anonymous_service_prefix,
     is_anonymous_volume,
 };
+use gantry_model::volume_copy::CopyKind;
 use gantry_model::{Name, NodeId, ServiceId};
+use gantry_reconcile::copies::Located;
 use gantry_state::{EVENT_WARNING, NewEvent, Object, Op, State};
 
 use super::Decision;
@@ -31,6 +33,8 @@ enum Alternative {
     Undeclared { data: String, service: Name },
     /// A project without services has a volume with the same key.
     OtherProject { data: String, project: Name },
+    /// A deleted volume of the same name can be recovered.
+    Deleted { volume: String, copy: String, node: String },
     /// The volume has a backup policy.
     Snapshots { volume: String },
 }
@@ -43,6 +47,10 @@ impl fmt::Display for Alternative {
             Self::OtherProject { data, project } => write!(
                 formatter,
                 "project {project}, which has no services, has {data} (if this is the same project, use `-p {project}`)"
+            ),
+            Self::Deleted { volume, copy, node } => write!(
+                formatter,
+                "node {node} still has its deleted data (`gantry volume adopt {volume} --copy {copy}` recovers it once the service has started)"
             ),
             Self::Snapshots { volume } => write!(
                 formatter,
@@ -191,6 +199,17 @@ impl<'a> Applied<'a> {
         }
 
         let first = volume.replace(VOLUME_SLOT, "1");
+        let copies = state.nodes().flat_map(Located::on);
+        let deleted = copies.filter(|one| one.copy.kind == CopyKind::Deleted && one.copy.volume == first);
+        found.extend(
+            deleted
+                .max_by_key(|one| one.copy.at)
+                .map(|latest| Alternative::Deleted {
+                    volume: first.clone(),
+                    copy: latest.name.to_string(),
+                    node: latest.node.name.clone(),
+                }),
+        );
         let policy = self.spec.volume_policy(namespace, &first);
         if policy.is_some_and(|policy| policy.backup.is_some()) {
             found.push(Alternative::Snapshots { volume: first });

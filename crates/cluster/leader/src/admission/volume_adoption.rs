@@ -41,6 +41,16 @@ pub fn adopt(state: &State, now: Timestamp, id: MoveId, request: &AdoptRequest) 
     };
     let mut chosen = copies::of(state, record);
     chosen.retain(is_selected);
+    // The anonymous volumes of an earlier service are chosen by their names.
+    if request.copy.is_none() && chosen.iter().any(|one| record.covers(one.name)) {
+        chosen.retain(|one| record.covers(one.name) || one.is_unverified());
+    }
+    if chosen.is_empty() && request.copy.is_none() {
+        return Err(refused(
+            record,
+            "that node has no volume of this name; select another kind of copy with --copy",
+        ));
+    }
     let started = new_adoption(state, now, id, record, &chosen)?;
     start(state, record, started, request.is_forced)
 }
@@ -124,9 +134,15 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
     let record = find_volume(state, key)?;
     check_idle(state, record)?;
     let mut current = copies::of(state, record);
-    current.retain(|one| one.copy.kind == CopyKind::Current);
+    current.retain(|one| one.copy.kind == CopyKind::Current && (record.covers(one.name) || one.is_unverified()));
     if !current.is_empty() {
-        return Err(refused(record, &format!("it exists: {}", copies::list(&current))));
+        return Err(refused(
+            record,
+            &format!(
+                "to start empty, first delete {} with `gantry volume rm`",
+                copies::list(&current)
+            ),
+        ));
     }
     if copies::dispute(state, record).is_none() {
         return Err(refused(record, "no replica waits for a choice"));
@@ -157,10 +173,6 @@ fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
 }
 
 fn refused(record: &VolumeRecord, reason: &str) -> ApiError {
-    ApiError::new(
-        ErrorCode::Conflict,
-        record.describe(),
-        format!("cannot adopt a copy: {reason}"),
-    )
-    .hint(format!("`{}` lists the copies", copies::list_command(record)))
+    ApiError::new(ErrorCode::Conflict, record.describe(), reason)
+        .hint(format!("`{}` lists the copies", copies::list_command(record)))
 }

@@ -11,6 +11,7 @@ use gantry_model::object::{NodeStatus, Service, VolumeRecord};
 use gantry_model::resource::{Resource, ResourceKey};
 use gantry_model::spec::{Join, JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId, QualifiedName, ServiceId, Timestamp};
+use gantry_reconcile::copies::Located;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
 
 use super::{DeleteScope, unchanged};
@@ -262,6 +263,11 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
         return Step::Finish;
     };
     if record.is_released() {
+        // In a history that a recovery has lost, a later claim may have created a volume of this name.
+        let mut copies = Located::on(node).filter(|one| one.is_bound(record));
+        if copies.any(|one| !one.is_owned_by(record)) {
+            return Step::Finish;
+        }
         // A pod outlives its claim if a user removes the claim's finalizer.
         let mut running = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
         if running.any(|replica| state.claims_of(replica).iter().any(|claim| claim.name == record.name)) {

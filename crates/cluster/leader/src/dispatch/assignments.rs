@@ -186,6 +186,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
             .collect(),
         refused_addresses: node.facts.refused_addresses.clone(),
         volume_moves: state.move_assignments(id),
+        unverified_volumes: unverified_volumes(node),
         recovery: state.recovery().filter(|one| one.is_reconciled).map(|one| one.at),
         labels,
         internal: user_defined()
@@ -266,4 +267,11 @@ fn peer_assignment(node: &Node) -> Option<PeerAssignment> {
         zone: node.zone().cloned(),
         attached: node.facts.attached.clone(),
     })
+}
+
+/// Returns the node's unverified copies that a service has mounted.
+fn unverified_volumes(node: &Node) -> Vec<String> {
+    let names = node.facts.unverified_copies.iter();
+    let of_services = names.filter(|name| node.facts.copies.get(*name).is_some_and(|copy| !copy.user.is_empty()));
+    of_services.cloned().collect()
 }

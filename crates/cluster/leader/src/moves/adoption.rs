@@ -38,8 +38,21 @@ pub(crate) fn compare_report(state: &State, node: &mut Node) -> Vec<Op> {
             .and_then(|record| record.lineages.get(&copy.volume));
         !is_known && !bound.is_some_and(|bound| bound.includes(&copy.lineage))
     };
+    // The mark follows a copy through a deletion and an adoption, but no report can pass it to another volume.
+    let marked = state
+        .node(node.id)
+        .into_iter()
+        .flat_map(Located::on)
+        .filter(Located::is_unverified);
+    let marked: BTreeSet<_> = marked
+        .map(|one| (one.copy.volume.as_str(), one.copy.lineage.uid))
+        .collect();
+    let was_verified = |name: &String| {
+        before.is_some_and(|before| before.copies.contains_key(name) && !before.unverified_copies.contains(name))
+    };
     let is_unverified = |(name, copy): &(&String, &VolumeCopy)| {
-        before.is_some_and(|before| before.unverified_copies.contains(*name)) || (is_first && has_changed(name, copy))
+        (marked.contains(&(copy.volume.as_str(), copy.lineage.uid)) && !was_verified(name))
+            || (is_first && has_changed(name, copy))
     };
     let unverified = facts.copies.iter().filter(is_unverified);
     node.facts.unverified_copies = unverified.map(|(name, _)| name.clone()).collect();
@@ -214,6 +227,16 @@ pub(crate) fn warning(record: &VolumeRecord, message: &str) -> NewEvent {
 pub(crate) fn check_target(state: &State, record: &VolumeRecord, node: &Node) -> Result<(), String> {
     if !state.is_ready(node.id) || node.facts.is_outdated {
         return Err(format!("node {} is down", node.name));
+    }
+    let is_released = |other: &VolumeRecord| other.is_released() && other.node == node.id && other.lost.is_none();
+    let mut namesakes = state
+        .volumes(&record.name)
+        .filter(|other| other.key != record.key && other.name == record.name);
+    if record.kind == LocalKind::Named && namesakes.any(is_released) {
+        return Err(format!(
+            "node {} has the volume of an earlier claim under this name",
+            node.name
+        ));
     }
     let mut retiring = state.volume_moves().filter(|one| one.phase == MovePhase::Retiring);
     match retiring.any(|one| one.transfer.source == node.id && one.keys.contains(&record.key)) {

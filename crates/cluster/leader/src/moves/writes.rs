@@ -198,7 +198,11 @@ fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Tra
     };
     if let Some(kind) = kind {
         let name = record.transfer.names.first().or(record.keys.first());
-        let object = format!("volume {}/{}", record.namespace, name.map_or("", String::as_str));
+        let object = format!(
+            "volume {}/{}",
+            record.namespace,
+            name.map_or("", |name| name.trim_end_matches('.'))
+        );
         let message = match record.taken_at.filter(|_| record.phase == MovePhase::Retiring) {
             Some(taken_at) => {
                 let age = DurationMs::secs(record.phase_since.since(taken_at).0 / 1000);
@@ -220,7 +224,7 @@ fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Tra
                     true => String::new(),
                     false => format!("; what node {source} has becomes an old copy"),
                 };
-                format!("{} continues with the copy on node {target}{other}", record.transfer)
+                format!("adopted the copy of {} on node {target}{other}", record.transfer)
             }
             None => describe(state, &record),
         };

@@ -282,6 +282,7 @@ fn cluster() -> ClusterRecord {
     cluster.last_backup_at = Some(AT);
     cluster.recovery = Some(record(json!({
         "at": AT, "former_servers": [[ServerId(2), "192.0.2.2:7600"]], "hold": { "reason": "ahead", "is_confirmed": true },
+        "is_reconciled": true,
     })));
     cluster
 }
@@ -294,8 +295,16 @@ pub fn objects() -> Vec<Object> {
     };
     let transfer = json!({
         "id": MoveId(4), "source": NODE, "target": NodeId(2), "names": ["shop_data"], "prefixes": ["anon."],
-        "origin": "standby",
+        "origin": "standby", "adopted": { "shop_data": "shop_data" },
     });
+    let lineage =
+        json!({ "uid": MoveId(1), "generation": 2, "step": MoveId(4), "ancestors": [MoveId(1)], "recovery": AT });
+    facts.copies = record(json!({
+        "shop_data": { "volume": "shop_data", "kind": "current", "lineage": lineage, "at": AT, "user": "shop/db" },
+    }));
+    facts.reclaimed_copies = record(json!(["deleted.0000000000004.shop_logs"]));
+    facts.unverified_copies = record(json!(["shop_data"]));
+    facts.is_outdated = true;
     facts.volume_backups = record(json!({ "shop_data": AT }));
     facts.volume_sizes = record(json!({ "shop_data": 2_000 }));
     facts.volume_moves = record(json!([
@@ -351,7 +360,7 @@ pub fn objects() -> Vec<Object> {
         }),
         Object::Volume(Box::new(record::<VolumeRecord>(json!({
             "key": "shop_data", "kind": LocalKind::Named, "name": "shop_data", "node": NODE, "user": qualified(),
-            "pinned": true, "used": true,
+            "pinned": true, "used": true, "lineages": { "shop_data": lineage }, "is_missing": true,
             "backup": {
                 "since": AT, "succeeded_at": AT, "failed_at": AT, "failure": "the disk is full", "is_overdue": true,
                 "policy": { "to": "/srv/backups", "secret": "restic" }, "namespace": "shop", "obstacle": "new_volume",
@@ -381,6 +390,7 @@ pub fn objects() -> Vec<Object> {
         "transfer": transfer, "keys": ["shop_data"], "namespace": "shop", "phase": "aborted", "started_at": AT,
         "phase_since": AT, "is_drain": true, "rate_limit": 1_000, "size": 2_000, "failure": "it was cancelled",
         "interval": 30_000, "is_forced": true, "taken_at": AT,
+        "replaced": [{ "volume": "shop_data", "lineage": lineage }],
     })))));
     objects
 }

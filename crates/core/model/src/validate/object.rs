@@ -9,7 +9,7 @@ use crate::limits::{
     LABELS_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
 };
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
-use crate::volume_copy::{ANCESTORS_MAX, CopyKind, VolumeCopy};
+use crate::volume_copy::{ANCESTORS_MAX, CopyKind, RetiredName, VolumeCopy};
 use crate::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MoveReport};
 use crate::{Digest, DurationMs};
 
@@ -94,7 +94,7 @@ fn check_copies(at: Field<'_>, facts: &NodeFacts) {
         is_invalid_volume_name(name)
             || is_invalid_volume_name(&copy.volume)
             || CopyKind::of(name) != copy.kind
-            || (copy.kind == CopyKind::Current && *name != copy.volume)
+            || RetiredName::parse(name).map_or(*name != copy.volume, |name| !copy.volume.starts_with(name.volume))
             || copy.lineage.ancestors.len() > ANCESTORS_MAX
     };
     if facts.copies.iter().any(is_invalid) {

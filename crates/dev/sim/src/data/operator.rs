@@ -1,4 +1,4 @@
-//! Carries out the commands and faults of a script, and tells the oracle what each command gives up.
+//! Carries out the commands and faults of a script, and reports to the oracle what each command gives up.
 
 use std::collections::BTreeMap;
 

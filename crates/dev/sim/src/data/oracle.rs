@@ -72,7 +72,7 @@ impl Oracle {
     }
 
     /// Skips the writes that are not among the `heard` copies. A volume whose latest writes are skipped falls back to an earlier state:
-    /// that of its latest heard write, or that of the backup, in which the writes in `waived` were given up.
+    /// that of its latest reported write, or that of the backup, in which the writes in `waived` were given up.
     pub(super) fn skip_unheard(&mut self, heard: &[&Contents], waived: &Contents) {
         let is_heard = |write: &WriteId| heard.iter().any(|copy| copy.contains(write));
         for write in self.all().into_iter().filter(|write| !is_heard(write)) {

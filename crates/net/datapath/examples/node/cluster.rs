@@ -99,6 +99,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         refused_addresses: Default::default(),
         volume_moves: Vec::new(),
         recovery: None,
+        unverified_volumes: Vec::new(),
         internal: Default::default(),
     });
     for number in 1..=nodes {

@@ -383,6 +383,7 @@ impl Node {
             refused_addresses: Default::default(),
             volume_moves: Vec::new(),
             recovery: None,
+            unverified_volumes: Vec::new(),
             internal: Default::default(),
         };
         let mut network = NodeNetwork::new(&node);

@@ -41,6 +41,7 @@ fn network() -> NodeNetwork {
         refused_addresses: Default::default(),
         volume_moves: Vec::new(),
         recovery: None,
+        unverified_volumes: Vec::new(),
         internal: Default::default(),
     })
 }

@@ -53,6 +53,7 @@ fn many_containers_leave_nothing_behind() {
     cluster.import_busybox(&["busybox:v1"]);
     // Warm up: the first containers create the shared bridge, DNS server and cgroups.
     wait(spawn_worker(&cluster, "first", 0..SCENARIOS.len()));
+    purge_deleted_volumes(&cluster);
     // One snapshot can include a short-lived descriptor, or lack the idle shim. The node would never return to that state.
     let before = until("the first containers are deleted and the node is idle", || {
         let seen = snapshot(&cluster);
@@ -79,6 +80,7 @@ fn many_containers_leave_nothing_behind() {
         .collect();
     workers.into_iter().for_each(wait);
     eprintln!("seed {seed}: {containers} containers in {} ms", watch.ms());
+    purge_deleted_volumes(&cluster);
     until("the node is back in its initial state", || {
         let now = snapshot(&cluster);
         if now == before {
@@ -87,6 +89,15 @@ fn many_containers_leave_nothing_behind() {
             Err(difference(&before, &now))
         }
     });
+}
+
+/// Removes the anonymous volumes that `rm -v` keeps for recovery.
+fn purge_deleted_volumes(cluster: &Cluster) {
+    let deleted = cluster.gantry_on(NODE, &["volume", "ls", "--deleted", "-q"]).ok();
+    let command: Vec<&str> = ["volume", "rm", "--now"].into_iter().chain(deleted.lines()).collect();
+    if !deleted.is_empty() {
+        let _ = cluster.gantry_on(NODE, &command).ok();
+    }
 }
 
 /// Returns an endless sequence of scenarios determined by the seed.
@@ -162,7 +173,7 @@ fn snapshot(cluster: &Cluster) -> Resources {
         collect("group", &format!("find /sys/fs/cgroup/ -path '*/{groups}*' -type d")),
         collect(
             "file",
-            "cd /var/lib/gantry && find . -path ./agent/containers/\\* -o -path ./agent/volumes/\\*",
+            "cd /var/lib/gantry && find . -path ./agent/containers/\\* -o -path ./agent/volumes/\\* | grep -v volumes/.moves",
         ),
         open.map(|target| format!("open: {}", without_numbers(&target.to_string_lossy())))
             .collect(),

@@ -97,6 +97,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         let volumes = response.map_err(|status| stream_problem(&status))?.into_inner();
         freed += volumes.freed_bytes;
         print_removed("volume", &volumes.removed)?;
+        super::volume::note_unverified(&volumes.unverified);
     }
     // If no server is reachable, prune only the node's own data.
     match network::remove_unused(global).await {

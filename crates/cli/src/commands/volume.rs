@@ -291,14 +291,19 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     for removed in &reply.removed {
         output::emit(&format!("{removed}\n"))?;
     }
-    for kept in &reply.unverified {
-        output::note(&format!(
-            "kept {kept}: it has changed since the backup that the cluster was restored from; see `gantry doctor`"
-        ));
-    }
+    note_unverified(&reply.unverified);
     output::note(&match args.now || reply.removed.is_empty() {
         true => format!("{} freed", ByteSize(reply.freed_bytes)),
         false => "`gantry volume undelete NAME` recovers them for 24 hours; then their space is freed".to_string(),
     });
     Ok(())
+}
+
+/// Names the unused volumes that a prune has kept.
+pub fn note_unverified(volumes: &[String]) {
+    for kept in volumes {
+        output::note(&format!(
+            "kept {kept}: it has changed since the backup that the cluster was restored from; see `gantry doctor`"
+        ));
+    }
 }

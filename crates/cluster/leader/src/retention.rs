@@ -31,7 +31,11 @@ struct Successors<'a>(BTreeMap<&'a str, Vec<Located<'a>>>);
 impl<'a> Successors<'a> {
     fn new(state: &'a State) -> Self {
         let mut by_name: BTreeMap<&str, Vec<Located<'_>>> = BTreeMap::new();
-        for located in state.nodes().flat_map(Located::on).filter(|one| !is_leftover(one)) {
+        for located in state
+            .nodes()
+            .flat_map(Located::on)
+            .filter(|candidate| !is_leftover(candidate))
+        {
             by_name.entry(last_component(&located)).or_default().push(located);
         }
         Self(by_name)
@@ -39,7 +43,7 @@ impl<'a> Successors<'a> {
 
     fn of(&self, leftover: Located<'a>) -> impl Iterator<Item = &Located<'a>> {
         let candidates = self.0.get(last_component(&leftover)).into_iter().flatten();
-        candidates.filter(move |one| leftover.is_covered_by(&one.copy.lineage))
+        candidates.filter(move |candidate| leftover.is_covered_by(&candidate.copy.lineage))
     }
 }
 
@@ -59,39 +63,39 @@ fn is_leftover(located: &Located<'_>) -> bool {
 #[must_use]
 pub fn expendable(state: &State, now: Timestamp) -> Vec<Expendable> {
     let successors = std::cell::LazyCell::new(|| Successors::new(state));
-    let is_heard = |one: &Located<'_>| state.is_ready(one.node.id) && !one.node.facts.is_outdated;
+    let is_heard = |candidate: &Located<'_>| state.is_ready(candidate.node.id) && !candidate.node.facts.is_outdated;
     // A standby copy may have the last of the writes that a restore or an adoption has given up.
-    let is_repeated = |one: &Located<'_>| {
+    let is_repeated = |candidate: &Located<'_>| {
         let has_same_writes = |other: Located<'_>| {
             other.copy.kind != CopyKind::Standby
-                && other.copy.lineage.step == one.copy.lineage.step
-                && last_component(&other) == last_component(one)
+                && other.copy.lineage.step == candidate.copy.lineage.step
+                && last_component(&other) == last_component(candidate)
         };
         let heard = state
             .nodes()
             .filter(|node| state.is_ready(node.id) && !node.facts.is_outdated);
-        one.copy.kind == CopyKind::Standby && heard.flat_map(Located::on).any(has_same_writes)
+        candidate.copy.kind == CopyKind::Standby && heard.flat_map(Located::on).any(has_same_writes)
     };
-    let is_early = |one: &Located<'_>| now.since(one.copy.at) < COPY_RETENTION && !is_repeated(one);
-    let is_due = |one: &Located<'_>| {
+    let is_early = |candidate: &Located<'_>| now.since(candidate.copy.at) < COPY_RETENTION && !is_repeated(candidate);
+    let is_due = |candidate: &Located<'_>| {
         let is_disputed = || {
-            let record = state.record_of(&one.copy.volume);
+            let record = state.record_of(&candidate.copy.volume);
             record.is_some_and(|record| copies::dispute(state, record).is_some())
         };
-        is_leftover(one)
-            && is_heard(one)
-            && !one.is_in_move(state)
-            && (!is_early(one) || one.node.facts.conditions.contains(&NodeCondition::DiskPressure))
+        is_leftover(candidate)
+            && is_heard(candidate)
+            && !candidate.is_in_move(state)
+            && (!is_early(candidate) || candidate.node.facts.conditions.contains(&NodeCondition::DiskPressure))
             && !is_disputed()
     };
     let mut due: Vec<Located<'_>> = state.nodes().flat_map(Located::on).filter(is_due).collect();
-    due.sort_by_key(|one| one.copy.at);
-    let expendable = due.iter().filter_map(|one| {
+    due.sort_by_key(|candidate| candidate.copy.at);
+    let expendable = due.iter().filter_map(|candidate| {
         Some(Expendable {
-            node: one.node.id,
-            name: one.name.to_string(),
-            successor: successors.of(*one).find(|newer| is_heard(newer))?.node.id,
-            is_early: is_early(one),
+            node: candidate.node.id,
+            name: candidate.name.to_string(),
+            successor: successors.of(*candidate).find(|newer| is_heard(newer))?.node.id,
+            is_early: is_early(candidate),
         })
     });
     expendable.collect()
@@ -117,28 +121,34 @@ pub fn findings(state: &State) -> Vec<Finding> {
     let of_records = state
         .volumes("")
         .filter_map(|record| check_record(state, &successors, record));
-    let is_unowned = |one: &Located<'_>| match one.copy.kind {
+    let is_unowned = |candidate: &Located<'_>| match candidate.copy.kind {
         CopyKind::Deleted => false,
-        CopyKind::Current => one.is_unverified() && !one.copy.user.is_empty() && !has_owner(state, one),
-        CopyKind::Old | CopyKind::Standby => !one.is_in_move(state) && successors.of(*one).next().is_none(),
+        CopyKind::Current => {
+            candidate.is_unverified() && !candidate.copy.user.is_empty() && !has_owner(state, candidate)
+        }
+        CopyKind::Old | CopyKind::Standby => !candidate.is_in_move(state) && successors.of(*candidate).next().is_none(),
     };
     let disputed = state
         .volumes("")
         .filter(|record| copies::dispute(state, record).is_some());
     let candidates = disputed.flat_map(|record| copies::of(state, record));
-    let candidates: BTreeSet<(NodeId, &str)> = candidates.map(|one| (one.node.id, one.name)).collect();
+    let candidates: BTreeSet<(NodeId, &str)> = candidates
+        .map(|candidate| (candidate.node.id, candidate.name))
+        .collect();
     let unowned = state.nodes().flat_map(Located::on).filter(is_unowned);
-    let unowned = unowned.filter(|one| !candidates.contains(&(one.node.id, one.name)));
-    let of_copies = unowned.map(|one| Finding {
-        object: format!("node {}", one.node.name),
-        reason: format!("{one} belongs to no service, and no other copy has its data"),
+    let unowned = unowned.filter(|candidate| !candidates.contains(&(candidate.node.id, candidate.name)));
+    let of_copies = unowned.map(|candidate| Finding {
+        object: format!("node {}", candidate.node.name),
+        reason: format!("{candidate} belongs to no service, and no other copy has its data"),
         remedy: format!(
             "if its service is missing, apply its manifest; it is kept until you remove it, and `gantry volume inspect {} --node {}` shows its directory",
-            one.name, one.node.name
+            candidate.name, candidate.node.name
         ),
         is_blocking: false,
     });
-    let pending = state.replicas().filter(|one| one.node.is_none() && one.is_active());
+    let pending = state
+        .replicas()
+        .filter(|replica| replica.node.is_none() && replica.is_active());
     let of_replicas = pending.filter_map(|replica| check_together(state, replica));
     of_records.chain(of_replicas).chain(of_copies).collect()
 }
@@ -172,9 +182,9 @@ fn has_owner(state: &State, located: &Located<'_>) -> bool {
 }
 
 fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecord) -> Option<Finding> {
-    let is_moving = state
-        .move_of(&record.key)
-        .is_some_and(|one| !one.phase.has_outcome() || (one.phase.is_running() && state.is_ready(one.transfer.source)));
+    let is_moving = state.move_of(&record.key).is_some_and(|current| {
+        !current.phase.has_outcome() || (current.phase.is_running() && state.is_ready(current.transfer.source))
+    });
     if record.kind == LocalKind::Bind || !record.pinned || record.deleted_at.is_some() || is_moving {
         return None;
     }
@@ -188,7 +198,8 @@ fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecor
     };
     let duplicate = || {
         let named = successors.0.get(record.key.as_str())?;
-        let is_other = |one: &Located<'_>| one.copy.kind == CopyKind::Current && !one.is_bound(record);
+        let is_other =
+            |candidate: &Located<'_>| candidate.copy.kind == CopyKind::Current && !candidate.is_bound(record);
         let mut others = named.iter().any(is_other).then(|| copies::of(state, record))?;
         others.retain(is_other);
         (!others.is_empty()).then(|| format!("has a duplicate that no service uses: {}", copies::list(&others)))

@@ -32,18 +32,18 @@ pub struct AdoptRequest {
 /// user may still be running.
 pub fn adopt(state: &State, now: Timestamp, id: MoveId, request: &AdoptRequest) -> Result<Decision, ApiError> {
     let record = find_volume(state, &request.key)?;
-    let is_selected = |one: &Located<'_>| {
-        let is_named = match (&request.copy, RetiredName::parse(one.name)) {
+    let is_selected = |candidate: &Located<'_>| {
+        let is_named = match (&request.copy, RetiredName::parse(candidate.name)) {
             (None, retired) => retired.is_none(),
-            (Some(copy), retired) => copy == one.name || retired.is_some_and(|name| name.id.to_string() == *copy),
+            (Some(copy), retired) => copy == candidate.name || retired.is_some_and(|name| name.id.to_string() == *copy),
         };
-        is_named && request.node.is_none_or(|node| node == one.node.id)
+        is_named && request.node.is_none_or(|node| node == candidate.node.id)
     };
     let mut chosen = copies::of(state, record);
     chosen.retain(is_selected);
     // The anonymous volumes of an earlier service are chosen by their names.
-    if request.copy.is_none() && chosen.iter().any(|one| record.covers(one.name)) {
-        chosen.retain(|one| record.covers(one.name) || one.is_unverified());
+    if request.copy.is_none() && chosen.iter().any(|candidate| record.covers(candidate.name)) {
+        chosen.retain(|candidate| record.covers(candidate.name) || candidate.is_unverified());
     }
     if chosen.is_empty() && request.copy.is_none() {
         return Err(refused(
@@ -63,18 +63,25 @@ pub(super) fn promote_unowned(
     record: &VolumeRecord,
     is_forced: bool,
 ) -> Option<Result<Decision, ApiError>> {
-    let is_standby = |one: &Located<'_>| one.copy.kind == CopyKind::Standby && !one.is_in_move(state);
+    let is_standby = |candidate: &Located<'_>| candidate.copy.kind == CopyKind::Standby && !candidate.is_in_move(state);
     let latest = copies::of(state, record).into_iter().find(is_standby)?;
-    let batch = |one: &Located<'_>| (one.node.id, RetiredName::parse(one.name).map(|name| name.id));
+    let batch = |candidate: &Located<'_>| {
+        (
+            candidate.node.id,
+            RetiredName::parse(candidate.name).map(|name| name.id),
+        )
+    };
     let adopt = |record: &VolumeRecord| {
         let mut chosen = copies::of(state, record);
-        let is_newer = |one: &Located<'_>| {
-            one.copy.kind == CopyKind::Current && state.is_ready(one.node.id) && latest.is_covered_by(&one.copy.lineage)
+        let is_newer = |candidate: &Located<'_>| {
+            candidate.copy.kind == CopyKind::Current
+                && state.is_ready(candidate.node.id)
+                && latest.is_covered_by(&candidate.copy.lineage)
         };
-        if let Some(newer) = chosen.iter().find(|one| is_newer(one)) {
+        if let Some(newer) = chosen.iter().find(|candidate| is_newer(candidate)) {
             return Err(refused(record, &format!("{newer} is newer than the standby copy")));
         }
-        chosen.retain(|one| batch(one) == batch(&latest));
+        chosen.retain(|candidate| batch(candidate) == batch(&latest));
         new_adoption(state, now, id, record, &chosen)
     };
     let promote = || {
@@ -104,18 +111,22 @@ fn new_adoption(
     let Some(first) = chosen.first() else {
         return Err(refused(record, "it has no such copy"));
     };
-    if chosen.iter().any(|one| one.is_in_move(state)) {
+    if chosen.iter().any(|candidate| candidate.is_in_move(state)) {
         return Err(refused(record, "that standby copy is in use").hint("run `gantry volume promote`"));
     }
     adoption::check_target(state, record, first.node).map_err(|reason| refused(record, &reason))?;
     let mut started = adoption::new_adoption(state, now, id, record, chosen);
-    if started.transfer.adopted.len() != chosen.len() || chosen.iter().any(|one| one.node.id != first.node.id) {
+    if started.transfer.adopted.len() != chosen.len()
+        || chosen.iter().any(|candidate| candidate.node.id != first.node.id)
+    {
         return Err(refused(
             record,
             &format!("several copies match: {}", copies::list(chosen)),
         ));
     }
-    let retired = chosen.iter().filter(|one| one.copy.kind != CopyKind::Current);
+    let retired = chosen
+        .iter()
+        .filter(|candidate| candidate.copy.kind != CopyKind::Current);
     started.taken_at = retired.map(Located::used_at).min();
     Ok(started)
 }
@@ -134,7 +145,9 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
     let record = find_volume(state, key)?;
     check_idle(state, record)?;
     let mut current = copies::of(state, record);
-    current.retain(|one| one.copy.kind == CopyKind::Current && (record.covers(one.name) || one.is_unverified()));
+    current.retain(|candidate| {
+        candidate.copy.kind == CopyKind::Current && (record.covers(candidate.name) || candidate.is_unverified())
+    });
     if !current.is_empty() {
         return Err(refused(
             record,
@@ -163,7 +176,10 @@ fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
     if state.recovery_hold().is_some() {
         return Err(refused(record, "the cluster is paused").hint("see `gantry cluster status`"));
     }
-    match state.move_of(&record.key).filter(|one| !one.phase.has_outcome()) {
+    match state
+        .move_of(&record.key)
+        .filter(|current| !current.phase.has_outcome())
+    {
         Some(current) => Err(refused(
             record,
             &format!("it is part of the {}", describe(state, current)),

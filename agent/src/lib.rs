@@ -35,6 +35,7 @@ mod metrics;
 mod moves;
 mod one_off;
 mod outbox;
+mod pod_tokens;
 mod pressure;
 mod probe;
 mod process;
@@ -213,6 +214,7 @@ impl Agent {
             one_offs: Default::default(),
             restarts: Default::default(),
             pod_data: Default::default(),
+            pod_tokens: pod_tokens::PodTokens::new(servers.clone()),
             volume_moves: Default::default(),
             volume_gate: volumes.gate(),
             has_session: Default::default(),

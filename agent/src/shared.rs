@@ -24,6 +24,7 @@ use crate::ingress::NodeIngress;
 use crate::lease::Lease;
 use crate::one_off::OneOffs;
 use crate::outbox::StatusOutbox;
+use crate::pod_tokens::PodTokens;
 use crate::usage::ReplicaKey;
 use gantry_lifecycle::AssignmentSet;
 
@@ -51,6 +52,8 @@ pub struct Shared {
     pub restarts: watch::Sender<BTreeMap<ReplicaId, u64>>,
     /// Whether a leader has sent a set. Notifies whenever a config, a secret or the assignment of a pod changes in `cluster_view`.
     pub pod_data: watch::Sender<bool>,
+    /// The service account tokens of the pods.
+    pub pod_tokens: PodTokens,
     /// The moves from and to this node; `None` until a leader has sent a set.
     pub volume_moves: watch::Sender<Option<Vec<MoveAssignment>>>,
     /// The volume names that moves have reserved.

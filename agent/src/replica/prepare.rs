@@ -130,6 +130,9 @@ async fn pod_content(
     node: &NodeAssignment,
 ) -> Result<Content, PrepareError> {
     if let Some(pod) = Pod::of(shared, item) {
+        pod.wait_for_tokens().await?;
+    }
+    if let Some(pod) = Pod::of(shared, item) {
         pod.prepare_sources(target).await?;
     }
     let mut content = content(shared, item, target, node).await?;

@@ -356,7 +356,10 @@ impl Worker {
     /// Keeps the projected volumes of a pod up to date until it is released.
     fn watch_projections(&mut self) {
         let settings = self.record.item.spec.template.pod.as_ref();
-        let is_live = matches!(self.record.machine.state(), State::Active | State::Stopping { .. });
+        let is_live = matches!(
+            self.record.machine.state(),
+            State::Assigned | State::Active | State::Stopping { .. }
+        );
         if is_live && settings.is_some_and(|settings| !settings.projections.is_empty()) {
             let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
             let (changes, lock) = (self.pod_data.clone(), Arc::clone(&self.prepare_lock));
@@ -711,6 +714,7 @@ async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiErr
     for id in container_ids(item) {
         shared.drivers.runtime.release(id).await?;
     }
+    shared.pod_tokens.forget(item.id);
     if !item.spec.template.volumes.is_empty() {
         shared.drivers.volumes.release_shared(item.id).await;
     }

@@ -16,9 +16,10 @@ use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
 use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AgentMessage, Assignments, AuthorizeScrapeReply, AuthorizeScrapeRequest, Heartbeat, Holder, LocateImageReply,
-    LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem,
-    SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
+    AgentMessage, Assignments, AuthorizeScrapeReply, AuthorizeScrapeRequest, Heartbeat, Holder, IssuePodTokenReply,
+    IssuePodTokenRequest, LocateImageReply, LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed,
+    ServerMessage, Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message,
+    server_message,
 };
 use gantry_rpc::{Credentials, WithLimits};
 use tokio::net::TcpListener;
@@ -313,6 +314,10 @@ impl Session for Server {
         _: Request<AuthorizeScrapeRequest>,
     ) -> Result<Response<AuthorizeScrapeReply>, Status> {
         Ok(Response::new(AuthorizeScrapeReply::default()))
+    }
+
+    async fn issue_pod_token(&self, _: Request<IssuePodTokenRequest>) -> Result<Response<IssuePodTokenReply>, Status> {
+        Err(Status::unimplemented("this server knows no service accounts"))
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {

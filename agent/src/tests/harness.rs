@@ -77,6 +77,7 @@ impl Fixture {
             one_offs: Default::default(),
             restarts: Default::default(),
             pod_data: Default::default(),
+            pod_tokens: Default::default(),
             volume_moves: Default::default(),
             volume_gate: Default::default(),
             has_session: Default::default(),

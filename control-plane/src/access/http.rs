@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use gantry_auth::{Attributes, Authorizer, Principal};
+use gantry_kube_translate::accounts::Creator;
 use gantry_model::object::Role;
 use gantry_model::{ApiError, Timestamp};
 use gantry_pki::AccessSecret;
@@ -96,6 +97,11 @@ impl Layer {
 }
 
 impl HttpCall {
+    /// Returns the caller's credential, with which the tokens that it requests end.
+    pub fn creator(&self) -> Creator {
+        self.open.credential.creator()
+    }
+
     /// Returns a future that completes when the caller loses access or the server stops. A handler that stays open must end then.
     pub fn until_denied(&self) -> BoxFuture<'static, ApiError> {
         let denied = self.open.clone().until_denied();

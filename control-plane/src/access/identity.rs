@@ -3,7 +3,7 @@
 //! **Invariant:** a credential holds no permissions. The user and its groups are looked up in the given state every time.
 
 use gantry_auth::Principal;
-use gantry_kube_translate::accounts::{self, AccountToken, Holder};
+use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder};
 use gantry_model::object::Role;
 use gantry_model::resource::UserRef;
 use gantry_model::{ApiError, ErrorCode, Timestamp};
@@ -59,6 +59,15 @@ impl Credential {
             Self::Certificate(peer) => peer.id.clone(),
             Self::Bearer(secret) => secret.id().to_string(),
             Self::Account(token) => token.id(),
+        }
+    }
+
+    /// Returns the credential as the creator of a service account's token.
+    pub fn creator(&self) -> Creator {
+        match self {
+            Self::Certificate(peer) => Creator::Certificate(peer.role, peer.id.clone()),
+            Self::Bearer(secret) => Creator::Bearer(secret.id()),
+            Self::Account(token) => Creator::Account(token.clone()),
         }
     }
 
@@ -150,6 +159,6 @@ fn invalid_token() -> Status {
 }
 
 fn invalid_account_token() -> Status {
-    let reason = "is invalid, expired or for another audience, or its account or pod does not exist";
+    let reason = "is invalid, expired or for another audience, or its account, pod or creator no longer exists";
     status::unauthenticated(&ApiError::new(ErrorCode::Denied, "service account token", reason))
 }

@@ -20,9 +20,6 @@ use super::wire::{caller, invalid_page_token, page_size, respond};
 use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
 
-/// Maximum lifetime of a user's token.
-const TOKEN_TTL_MAX: DurationMs = DurationMs::secs(365 * 24 * 3600);
-
 /// How long a question about the caller waits for a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -62,13 +59,9 @@ impl AccessService {
 
     async fn issue_token(&self, request: api::CreateTokenRequest) -> Result<api::CreateTokenResponse, ApiError> {
         caller()?;
-        let ttl = match request.ttl_ms {
-            0 => TOKEN_TTL_DEFAULT,
-            ttl_ms if ttl_ms <= TOKEN_TTL_MAX.0 => DurationMs(ttl_ms),
-            _ => return Err(ApiError::new(ErrorCode::Invalid, "ttl", "must not exceed 365 days")),
-        };
         let mut response = api::CreateTokenResponse::default();
         let decide = |state: &State| -> Result<Decision, ApiError> {
+            let ttl = token_ttl(request.ttl_ms, self.context.cluster(state)?.config.max_token_ttl)?;
             let (env, user) = (self.context.env.as_ref(), resources::find_user(state, &request.user)?);
             let (token, id, expires_at, transaction) = match request.token_type() {
                 api::TokenType::Bearer => {
@@ -200,6 +193,18 @@ impl Access for AccessService {
         request: Request<api::ListUsersRequest>,
     ) -> Result<Response<api::ListUsersResponse>, Status> {
         respond(self.user_page(request.into_inner()).await)
+    }
+}
+
+/// Returns the lifetime of a user's token; 0 requests the default.
+fn token_ttl(requested_ms: u64, limit: DurationMs) -> Result<DurationMs, ApiError> {
+    match requested_ms {
+        0 => Ok(TOKEN_TTL_DEFAULT.min(limit)),
+        _ if requested_ms <= limit.0 => Ok(DurationMs(requested_ms)),
+        _ => {
+            let error = ApiError::new(ErrorCode::Invalid, "ttl", format!("must not exceed {limit}"));
+            Err(error.hint("an admin can raise the limit with `gantry cluster update --max-token-ttl`"))
+        }
     }
 }
 

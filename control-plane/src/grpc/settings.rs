@@ -67,6 +67,7 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
     set(&mut config.placement, "placement", request.placement)?;
     set(&mut config.rebalance, "rebalance", request.rebalance)?;
     set(&mut config.ingress_nodes, "ingress_nodes", request.ingress_nodes)?;
+    config.max_token_ttl = request.max_token_ttl_ms.map_or(config.max_token_ttl, DurationMs);
     if request.image_copies == Some(0) {
         return Err(invalid("the number of image copies must not be 0")
             .hint("specify at least 1 copy, or images would be lost"));

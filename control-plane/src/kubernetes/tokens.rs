@@ -6,7 +6,7 @@ use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, Status, decode};
-use gantry_kube_translate::accounts::{self, AccountToken, ISSUER};
+use gantry_kube_translate::accounts::{self, AccountToken, Creator, ISSUER};
 use gantry_model::Timestamp;
 use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
@@ -24,7 +24,7 @@ const API_VERSION: &str = "authentication.k8s.io/v1";
 const KIND: &str = "TokenRequest";
 
 /// Issues a token for a service account.
-pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
+pub async fn create(request: &Request, creator: &Creator, body: Body) -> Result<Response, Status> {
     let (bytes, state) = (read_body(body).await?, request.linearizable().await?);
     let parse = || {
         let mut asked = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
@@ -56,8 +56,17 @@ pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
             Outcome::Done(None) | Outcome::Stale => request.find(&request.linearizable().await?, &key)?,
         };
     }
-    let issue = || accounts::issue(&state, request.context.env.as_ref(), &account.value, &mut asked);
-    request.compute(cost_of(&bytes), issue).await?;
+    let issue = || {
+        accounts::issue(
+            &state,
+            request.context.env.as_ref(),
+            &account.value,
+            creator,
+            &mut asked,
+        )
+    };
+    let warning = request.compute(cost_of(&bytes), issue).await?;
+    request.warn(warning);
     if is_dry_run {
         asked.set("status.token", "");
     }

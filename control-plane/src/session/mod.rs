@@ -5,6 +5,7 @@
 mod hello;
 mod open;
 mod origin;
+mod pod_token;
 mod registration;
 mod relay;
 pub(crate) mod report;
@@ -20,9 +21,9 @@ use futures::future::BoxFuture;
 use gantry_model::{ImageReference, NodeId};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AgentMessage, AuthorizeScrapeReply, AuthorizeScrapeRequest, LocateImageReply, LocateImageRequest, PingReply,
-    PingRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server,
-    session_server,
+    AgentMessage, AuthorizeScrapeReply, AuthorizeScrapeRequest, IssuePodTokenReply, IssuePodTokenRequest,
+    LocateImageReply, LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, ServerMessage,
+    SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};
@@ -194,6 +195,15 @@ impl Session for SessionService {
         let agent = agent.ok_or_else(|| Status::internal("the request has no source address"))?;
         let reply = authorize_agent_scrape(&self.0.context, &request.get_ref().token, agent);
         Ok(Response::new(reply))
+    }
+
+    async fn issue_pod_token(
+        &self,
+        request: Request<IssuePodTokenRequest>,
+    ) -> Result<Response<IssuePodTokenReply>, Status> {
+        let node = agent_id(&request)?;
+        let issued = pod_token::issue(&self.0.context, node, request.into_inner()).await;
+        issued.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {

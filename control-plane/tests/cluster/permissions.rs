@@ -140,7 +140,7 @@ fn members(table: &mut Table) {
     table.add_empty("Open", NONE);
     table.service = "gantry.internal.v1.Session";
     table.add_empty(
-        "Open Ping LocateImage RecordImages SyncImageNames AuthorizeScrape",
+        "Open Ping LocateImage RecordImages SyncImageNames AuthorizeScrape IssuePodToken",
         NODE,
     );
 }

@@ -24,6 +24,7 @@ use tokio::sync::{Mutex, watch};
 use super::prepare::PrepareError;
 use crate::drivers::volumes::open_if_unused;
 use crate::drivers::{ReadyMount, ReadySource, blocking};
+use crate::pod_tokens::Tokens;
 use crate::shared::{ClusterView, Shared};
 use projected::ProjectedVolume;
 use values::{Values, resolve_user};
@@ -41,6 +42,7 @@ pub(super) struct Pod<'a> {
     item: &'a ReplicaAssignment,
     settings: &'a PodSettings,
     view: Arc<ClusterView>,
+    tokens: Arc<Tokens>,
     knows_secrets: bool,
 }
 
@@ -62,8 +64,23 @@ impl<'a> Pod<'a> {
             item,
             settings,
             view: shared.cluster_view.load_full(),
+            tokens: shared.pod_tokens.of(item.id),
             knows_secrets: has_set || !shared.lease.is_first(),
         })
+    }
+
+    /// Waits for the first request of the tokens, unless the volumes still have earlier ones.
+    pub(super) async fn wait_for_tokens(&self) -> Result<(), Failure> {
+        for (name, projection) in &self.settings.projections {
+            if self.tokens.is_empty() && projection.files.iter().any(|file| file.source.token().is_some()) {
+                let path = self.shared_volume(name).await?;
+                if !blocking(move || ProjectedVolume::open(&path).is_ok_and(|volume| volume.has_files())).await {
+                    self.shared.pod_tokens.wait_for_first(self.item.id).await;
+                    break;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Prepares the sources of a container's shared mounts and host paths.
@@ -133,6 +150,7 @@ impl<'a> Pod<'a> {
             item: self.item,
             pod: self.settings,
             view: &self.view,
+            tokens: &self.tokens,
             knows_secrets: self.knows_secrets,
         }
     }
@@ -222,7 +240,8 @@ impl<'a> Pod<'a> {
     }
 }
 
-/// Updates the projected volumes of a pod whenever `changes` does. `lock` excludes the preparation of its containers.
+/// Renews the tokens of a pod, and updates its projected volumes with them and whenever `changes` does.
+/// `lock` excludes the preparation of its containers.
 pub(super) async fn follow_changes(
     shared: &Shared,
     item: &ReplicaAssignment,
@@ -230,7 +249,19 @@ pub(super) async fn follow_changes(
     lock: &Mutex<()>,
 ) {
     let mut written = BTreeMap::new();
-    while changes.changed().await.is_ok() {
+    let mounts_token = item.spec.template.pod.as_ref().is_some_and(|pod| pod.mounts_token());
+    let mut renew_at = mounts_token.then(|| shared.clock.now());
+    loop {
+        tokio::select! {
+            Ok(()) = changes.changed() => {}
+            () = shared.clock.sleep_until(renew_at) => {}
+        }
+        // Without the lock, so that containers restart while no server responds.
+        renew_at = shared.pod_tokens.renew(shared, item).await;
+        let has_set = *changes.borrow();
+        if !has_set {
+            continue;
+        }
         let guard = lock.lock().await;
         let Some(pod) = Pod::of(shared, item) else { return };
         let is_complete = pod.update_volumes(&mut written).await;

@@ -49,6 +49,7 @@ fn with_values<T>(knows_secrets: bool, run: impl FnOnce(Values<'_>) -> T) -> T {
         item: &replica(1),
         pod: &PodSettings::default(),
         view: &view,
+        tokens: &Tokens::new(),
         knows_secrets,
     })
 }
@@ -124,6 +125,7 @@ fn the_size_limit_covers_all_volumes_of_a_pod_and_their_directories() {
                 ..PodSettings::default()
             },
             view: &view,
+            tokens: &Tokens::new(),
             knows_secrets: true,
         };
         values.check_size().is_ok()

@@ -8,15 +8,16 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
 
 use gantry_model::Bytes64;
-use gantry_model::assignment::{PodAssignment, PodCredentials, ReplicaAssignment};
+use gantry_model::assignment::{PodAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::{API_ADDRESS, API_PORT, POD_NETWORK};
 use gantry_model::limits::ARGUMENT_BYTES_MAX;
 use gantry_model::object::DataRecord;
 use gantry_model::spec::{
     ContainerSpec, DataKind, DataReference, EnvValue, FileSource, MountedSize, PodContainer, PodField, PodNaming,
-    PodSettings, PortMapping, ProjectedFile, Projection, Protocol, User, expand_variables, pod_uid,
+    PodSettings, PortMapping, ProjectedFile, Projection, Protocol, TokenProjection, User, expand_variables, pod_uid,
 };
 
+use crate::pod_tokens::Tokens;
 use crate::shared::ClusterView;
 
 /// Total size of the variables and arguments of a container: what `execve(2)` accepts with the default stack limit.
@@ -31,6 +32,7 @@ pub(super) struct Values<'a> {
     pub(super) item: &'a ReplicaAssignment,
     pub(super) pod: &'a PodSettings,
     pub(super) view: &'a ClusterView,
+    pub(super) tokens: &'a Tokens,
     /// False between a reboot and the first session, when a secret that the node lacks may exist.
     pub(super) knows_secrets: bool,
 }
@@ -83,12 +85,12 @@ impl<'a> Values<'a> {
             let id = self.record(source).map(|found| found.map(|record| record.id));
             id.hash(&mut hasher);
         }
-        let is_credential = |file: &ProjectedFile| matches!(file.source, FileSource::Token | FileSource::CaCertificate);
-        if let Some(credentials) = self
-            .credentials()
-            .filter(|_| projection.files.iter().any(is_credential))
-        {
-            (&credentials.token, &credentials.ca_certificate).hash(&mut hasher);
+        for file in &projection.files {
+            if let Some(token) = file.source.token() {
+                self.token(token).ok().hash(&mut hasher);
+            } else if file.source == FileSource::CaCertificate {
+                self.ca_certificate().hash(&mut hasher);
+            }
         }
         hasher.finish()
     }
@@ -120,21 +122,17 @@ impl<'a> Values<'a> {
     /// Returns the paths and contents that an entry of a volume stands for.
     fn contents(&self, file: &'a ProjectedFile) -> Result<Vec<(&'a str, Cow<'a, Bytes64>)>, String> {
         let text = |text: String| Cow::Owned(Bytes64(text.into_bytes()));
-        let content = match (&file.source, self.credentials()) {
-            (FileSource::AllKeys(source), _) => {
+        let content = match &file.source {
+            FileSource::AllKeys(source) => {
                 let entries = self.record(source)?.into_iter().flat_map(|record| record.data.iter());
                 return Ok(entries
                     .map(|(key, content)| (key.as_str(), Cow::Borrowed(content)))
                     .collect());
             }
-            (FileSource::Key { source, key }, _) => self.key(source, key)?.map(Cow::Borrowed),
-            (FileSource::Field(field), _) => Some(text(self.field(field))),
-            (FileSource::Token, Some(credentials)) if credentials.token.0.is_empty() => {
-                return Err("the service account token has not reached this node yet".to_string());
-            }
-            (FileSource::Token, Some(credentials)) => Some(Cow::Borrowed(&credentials.token)),
-            (FileSource::CaCertificate, Some(credentials)) => Some(text(credentials.ca_certificate.clone())),
-            (FileSource::Token | FileSource::CaCertificate, None) => None,
+            FileSource::Key { source, key } => self.key(source, key)?.map(Cow::Borrowed),
+            FileSource::Field(field) => Some(text(self.field(field))),
+            FileSource::Token(token) => Some(Cow::Borrowed(self.token(token)?)),
+            FileSource::CaCertificate => self.ca_certificate().map(|pem| text(pem.to_string())),
         };
         Ok(Vec::from_iter(content.map(|content| (file.path.as_str(), content))))
     }
@@ -177,8 +175,15 @@ impl<'a> Values<'a> {
         latest.or(self.item.pod.as_ref()).map(|assigned| &**assigned)
     }
 
-    fn credentials(&self) -> Option<&'a PodCredentials> {
-        self.assigned()?.credentials.as_ref()
+    fn ca_certificate(&self) -> Option<&'a str> {
+        Some(self.assigned()?.ca_certificate.as_str())
+    }
+
+    fn token(&self, projection: &TokenProjection) -> Result<&'a Bytes64, String> {
+        match self.tokens.get(projection) {
+            Some(token) => token.content.as_ref().map_err(String::clone),
+            None => Err("the service account token has not reached this node yet".to_string()),
+        }
     }
 
     fn field(&self, field: &PodField) -> String {

@@ -1,7 +1,7 @@
 //! Service accounts, their tokens, and what the author of a pod may refer to.
 
 use gantry_kube_objects::Json;
-use gantry_proto::api::AuditOutcome;
+use gantry_proto::api::{AuditOutcome, Kind, RevokeIdentityRequest, TokenType, UpdateClusterRequest};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -111,6 +111,70 @@ async fn a_token_has_the_roles_of_its_account_while_its_claims_hold() {
         .read(MAPS)
         .await
         .expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_ends_with_every_credential_that_led_to_it() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let minting = json!({"apiGroups": [""], "resources": ["serviceaccounts/token"], "verbs": ["create"]});
+    let listing = json!({"apiGroups": [""], "resources": ["configmaps"], "verbs": ["list"]});
+    grant(&admin, "minter", json!([minting, listing])).await;
+    let alice = cluster.add_user("alice", "edit", "default").await;
+    let bob = cluster.add_user("bob", "edit", "default").await;
+    let bearer = admin.create_token("bob", TokenType::Bearer, 0).await.expect("a token");
+    let mut chains = Vec::new();
+    for creator in [&alice, &cluster.bearer(&bearer.token), &bob] {
+        let child = cluster.bearer(&token(creator, json!({})).await);
+        let grandchild = cluster.bearer(&token(&child, json!({})).await);
+        chains.push([child, grandchild]);
+    }
+    for (index, chain) in chains.iter().enumerate() {
+        for client in chain {
+            client.read(MAPS).await.expect(200);
+        }
+        match index {
+            0 => drop(admin.delete(Kind::User, "", "alice").await.expect("deleted")),
+            1 => drop(admin.delete(Kind::AccessToken, "", &bearer.id).await.expect("deleted")),
+            _ => {
+                let request = RevokeIdentityRequest {
+                    identity: bob.who_am_i().await.expect("a valid certificate").credential,
+                    ..RevokeIdentityRequest::default()
+                };
+                admin.cluster().revoke_identity(request).await.expect("revoked");
+            }
+        }
+        for client in chain {
+            client.read(MAPS).await.expect(401);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_token_outlives_the_maximum_of_the_cluster() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    cluster.add_user("alice", "edit", "default").await;
+    let url = format!("{ACCOUNTS}/default/token");
+    let century = json!({"spec": {"expirationSeconds": 100_u64 * 365 * 24 * 3600}});
+    let issued = admin.post(&url, &century).await.expect(201);
+    assert_eq!(issued.integer("spec.expirationSeconds"), Some(365 * 24 * 3600));
+    let issued = cluster.bearer_of("alice").await.post(&url, &century).await.expect(201);
+    assert!(issued.integer("spec.expirationSeconds") <= Some(24 * 3600), "{issued}");
+
+    let request = UpdateClusterRequest {
+        max_token_ttl_ms: Some(7_200_000),
+        ..UpdateClusterRequest::default()
+    };
+    admin.cluster().update_cluster(request).await.expect("updated");
+    let issued = admin.post(&url, &century).await.expect(201);
+    assert_eq!(issued.integer("spec.expirationSeconds"), Some(7200));
+    admin
+        .create_token("alice", TokenType::Bearer, 7_200_000)
+        .await
+        .expect("a token");
+    let refused = admin.create_token("alice", TokenType::Bearer, 7_200_001).await;
+    assert_eq!(code(refused), Code::InvalidArgument);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -150,6 +150,9 @@ pub struct UpdateArgs {
     /// Time without a heartbeat after which servers may replace their leader, from 750ms to 10s; raise it for slow disks or links
     #[arg(long, value_name = "DURATION")]
     election_timeout: Option<DurationMs>,
+    /// Maximum lifetime of new tokens of service accounts and users
+    #[arg(long, value_name = "DURATION")]
+    max_token_ttl: Option<DurationMs>,
     /// Raise the cluster version once all servers are upgraded; this ends the option to downgrade
     #[arg(long, value_name = "VERSION")]
     cluster_version: Option<u32>,
@@ -289,6 +292,7 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
             ingress_nodes: args.ingress_nodes,
             encryption: args.encryption,
             tunnel_key_lifetime: args.tunnel_key_lifetime,
+            max_token_ttl: ClusterConfig::default().max_token_ttl,
             election_timeout: None,
             previous_lease: None,
         },
@@ -414,6 +418,7 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         heartbeat_ms: args.heartbeat.map(|duration| duration.0),
         lease_ms: args.lease.map(|duration| duration.0),
         election_timeout_ms: args.election_timeout.map(|duration| duration.0),
+        max_token_ttl_ms: args.max_token_ttl.map(|duration| duration.0),
         version: args.cluster_version,
         image_copies: args.image_copies,
         ingress_nodes: args.ingress_nodes.as_ref().map(Convert::to_proto),

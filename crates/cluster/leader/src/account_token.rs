@@ -1,26 +1,16 @@
 //! The tokens of service accounts: JSON Web Tokens (RFC 7519) with an HMAC whose key is derived from that of the cluster CA.
 //!
-//! **Invariant:** a token is a function of its claims and the CA, so no token is stored and every leader sends a pod the same one.
+//! **Invariant:** a token is a function of its claims and the CA, so no token is stored and any server can issue one.
 //! Out of scope: whether the claims still hold (`gantry-kube-translate`).
 
 use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use gantry_model::object::{ClusterRecord, Replica, RootCertificate};
-use gantry_model::spec::PodSettings;
+use gantry_model::object::{ClusterRecord, RootCertificate};
 use hmac::{Hmac, Mac};
-use serde_json::{Value, json};
+use serde_json::Value;
 use sha2::Sha256;
-
-/// The issuer of all tokens, and the audience of those that the API accepts.
-pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
-
-/// The claim with the namespace, the account and the object that a token is bound to.
-pub const CLAIM_BINDING: &str = "kubernetes.io";
-
-/// The claim with the id of the replica that a token was mounted into.
-pub const CLAIM_REPLICA: &str = "gantry/replica";
 
 /// Maximum length of a token.
 pub const TOKEN_BYTES_MAX: usize = 8 << 10;
@@ -74,17 +64,6 @@ impl fmt::Debug for AccountToken {
     }
 }
 
-/// Returns the claims of a token for the API that neither expires nor is bound to an object.
-#[must_use]
-pub fn claims(namespace: &str, account: &str) -> Value {
-    json!({
-        "iss": ISSUER,
-        "aud": [ISSUER],
-        "sub": format!("system:serviceaccount:{namespace}:{account}"),
-        CLAIM_BINDING: {"namespace": namespace, "serviceaccount": {"name": account}},
-    })
-}
-
 /// Returns a token. During a rotation the new root signs it, so that it outlasts the old one.
 #[must_use]
 pub fn sign(cluster: &ClusterRecord, claims: &Value) -> String {
@@ -92,15 +71,6 @@ pub fn sign(cluster: &ClusterRecord, claims: &Value) -> String {
     let root = cluster.roots().last().unwrap_or(&cluster.root);
     let signature = URL_SAFE_NO_PAD.encode(mac(root, &signed).finalize().into_bytes());
     format!("{signed}.{signature}")
-}
-
-/// Returns the token that is mounted into a pod.
-#[must_use]
-pub fn of_pod(cluster: &ClusterRecord, replica: &Replica, pod: &PodSettings) -> String {
-    let mut claims = claims(replica.namespace.as_str(), &pod.service_account);
-    claims[CLAIM_REPLICA] = replica.id.to_string().into();
-    claims[CLAIM_BINDING]["pod"] = json!({"name": pod.pod_name(replica.id, replica.slot)});
-    sign(cluster, &claims)
 }
 
 fn mac(root: &RootCertificate, text: &str) -> Hmac<Sha256> {

@@ -16,8 +16,8 @@ use crate::phase::Desired;
 use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec};
 use crate::volume_move::MoveAssignment;
 use crate::{
-    ByteSize, Bytes64, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId,
-    SmallMap, TunnelKey,
+    ByteSize, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId, SmallMap,
+    TunnelKey,
 };
 
 /// One entry of an agent's assignment set. The tag is not `kind`, because configs and secrets have a field of that
@@ -160,18 +160,7 @@ pub struct PodAssignment {
     pub node_memory: ByteSize,
     /// The node's disk space.
     pub node_disk: ByteSize,
-    /// The credentials of the service account. Without them, volumes lack the token and the CA certificate.
-    pub credentials: Option<PodCredentials>,
-}
-
-/// What a pod needs in order to call the API.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PodCredentials {
-    /// The bearer token. It is never written to a disk, so it is empty until a restarted agent has a session.
-    #[serde(skip)]
-    pub token: Bytes64,
-    /// The certificates to trust, in PEM.
+    /// The certificates that the API's clients trust, in PEM.
     pub ca_certificate: String,
 }
 

@@ -54,6 +54,15 @@ pub const CRON_HISTORY_MAX: u32 = 1000;
 
 /// Any duration: ten years, so that adding it to a clock cannot overflow.
 pub const DURATION_MAX: DurationMs = DurationMs::secs(10 * 365 * 24 * 3600);
+
+/// Different service account tokens of one pod. Its node requests each from a server.
+pub const POD_TOKENS_MAX: usize = 16;
+
+/// Length of the audience of a pod's token. With this length, a token fits into a request header.
+pub const AUDIENCE_BYTES_MAX: usize = 512;
+
+/// Shortest lifetime of a pod's token, and the lowest limit that a cluster can set. It bounds the rate of renewals.
+pub const TOKEN_LIFETIME_MIN: DurationMs = DurationMs::secs(10);
 /// Any amount of CPU, of a container or a node.
 pub const CPU_MAX: MilliCpu = MilliCpu::cores(100_000);
 /// Any amount of memory, disk space or a generic resource: 1 PiB, so that the sum over 16,000 nodes fits 64 bits.

@@ -1,23 +1,53 @@
 //! Issues the tokens of service accounts, and decides whom a token authenticates. See `docs/kubernetes/access.md`.
 //!
-//! **Invariant:** a token is valid only while its account and the object that it is bound to exist in the given state.
+//! **Invariant:** a token is valid only while its account, the object that it is bound to and the credentials that led to it are
+//! valid in the given state.
 
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_leader::account_token::{self, CLAIM_BINDING, CLAIM_REPLICA, TOKEN_BYTES_MAX};
-pub use gantry_leader::account_token::{AccountToken, ISSUER};
-use gantry_model::Timestamp;
-use gantry_state::State;
+pub use gantry_leader::account_token::AccountToken;
+use gantry_leader::account_token::{self, TOKEN_BYTES_MAX};
+use gantry_model::object::{ClusterRecord, Replica, Role};
+use gantry_model::phase::Desired;
+use gantry_model::spec::TokenProjection;
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ReplicaId, Timestamp, TokenId};
+use gantry_state::{Op, State};
 use serde_json::{Value, json};
 
 use crate::rbac::SERVICE_ACCOUNT_PREFIX;
-use crate::{Object, ObjectKey, Write, document, operations, uid, workloads};
+use crate::workloads::pods;
+use crate::{Object, ObjectKey, Write, document, operations, uid};
+
+/// The issuer of all tokens, and the audience of those that the API accepts.
+pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+
+/// The claim with the namespace, the account and the object that a token is bound to.
+const CLAIM_BINDING: &str = "kubernetes.io";
+
+/// The claim with the id of the replica that a token was mounted into.
+const CLAIM_REPLICA: &str = "gantry/replica";
+
+/// The claim that lists the credential that requested a token, and those that led to that credential.
+const CLAIM_CREATORS: &str = "gantry/creators";
+
+/// Maximum length of that list. Every request checks each entry.
+const CREATORS_MAX: usize = 8;
 
 /// The default of `expirationSeconds`, and its range, as in kube-apiserver.
-const LIFETIME_DEFAULT_SECONDS: i64 = 3600;
+pub(crate) const LIFETIME_DEFAULT: DurationMs = DurationMs::secs(3600);
 const LIFETIME_SECONDS: std::ops::RangeInclusive<i64> = 600..=1 << 32;
+
+/// A node renews a token after this part of its lifetime, and at the latest after a day, as the kubelet does.
+const RENEWAL_PERCENT: u64 = 80;
+const RENEWAL_INTERVAL_MAX: DurationMs = DurationMs::secs(24 * 3600);
+
+/// The most that is added to a pod's grace period for the draining of its connections. Kubernetes always adds this much.
+const DRAIN_ALLOWANCE_MAX: DurationMs = DurationMs::secs(60);
+
+/// The end of something that has none.
+const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// The kinds that a requested token can be bound to, each with its field in the claims.
 const BOUND_KINDS: [(&str, &str); 2] = [("Pod", "pod"), ("Secret", "secret")];
@@ -33,8 +63,27 @@ pub struct Holder {
     pub audiences: Vec<String>,
     /// The name and uid of the pod that the token is bound to.
     pub pod: Option<(String, String)>,
-    /// When the token expires; that of a pod does not.
+    /// When the token expires, or ends earlier with its pod or creator.
     pub expires_at: Timestamp,
+}
+
+/// The credential with which a token is requested.
+#[derive(Debug, Clone)]
+pub enum Creator {
+    /// A certificate, with the role and id of its identity.
+    Certificate(Role, String),
+    /// A user's bearer token.
+    Bearer(TokenId),
+    /// The token of a service account.
+    Account(AccountToken),
+}
+
+/// A token for a pod's volume.
+pub struct PodToken {
+    /// The token.
+    pub text: String,
+    /// The time after which the node requests the next one.
+    pub renew_after: DurationMs,
 }
 
 impl Holder {
@@ -59,45 +108,89 @@ pub fn principal(namespace: &str, name: &str) -> Principal {
 #[must_use]
 pub fn authenticate(state: &State, token: &AccountToken, now: Timestamp) -> Option<Holder> {
     let claims = token.verify(state.cluster()?)?;
-    let expires_at = claims["exp"].as_u64().map(|seconds| seconds.saturating_mul(1000));
-    let expires_at = Timestamp(expires_at.unwrap_or(u64::MAX));
-    let (binding, mounted_in) = (&claims[CLAIM_BINDING], claims[CLAIM_REPLICA].as_str());
+    let mut holder = holder(state, &claims)?;
+    for creator in claims.items(CLAIM_CREATORS) {
+        holder.expires_at = holder.expires_at.min(creator_end(state, creator)?);
+    }
+    (now < holder.expires_at).then_some(holder)
+}
+
+/// Returns the holder of a token with these claims, if its account and the object that it is bound to exist.
+fn holder(state: &State, claims: &Value) -> Option<Holder> {
+    let binding = &claims[CLAIM_BINDING];
     let namespace = binding.text("namespace");
-    // A pod keeps its token when its account is created again, since it would get a new one anyway.
     let bound = |kind: &str, field: &str| {
-        let (name, uid) = (
-            binding[field].text("name"),
-            uid_of(state, kind, namespace, binding[field].text("name"))?,
-        );
-        (mounted_in.is_some() || binding[field].text("uid") == uid).then(|| (name.to_string(), uid))
+        let object = find(state, kind, namespace, binding[field].text("name"))?;
+        let claimed_uid = binding[field].text("uid");
+        // The constant account gets another uid when it is first stored, which must not affect the pods that run as it.
+        let is_stored_since = kind == "ServiceAccount" && uid::parse(claimed_uid).is_none() && is_first(state, &object);
+        let uid = object.text("metadata.uid");
+        (claimed_uid == uid || is_stored_since).then(|| uid.to_string())
     };
-    let (name, uid) = bound("ServiceAccount", "serviceaccount")?;
+    let uid = bound("ServiceAccount", "serviceaccount")?;
     if binding.has("secret") {
         bound("Secret", "secret")?;
     }
-    let pod = match mounted_in {
-        Some(id) => {
-            let replica = state.replica(id.parse().ok()?)?;
-            let is_alive = !replica.observed.phase.is_terminal() && workloads::pods::is_visible(state, replica);
-            is_alive.then_some(())?;
-            Some((
-                binding.text("pod.name").to_string(),
-                workloads::pods::uid_in(state, replica),
-            ))
+    let replica = match claims[CLAIM_REPLICA].as_str() {
+        Some(id) => Some(live_replica(state, id.parse().ok()?)?),
+        None if binding.has("pod") => {
+            bound("Pod", "pod")?;
+            pods::replica_named(state, namespace, binding.text("pod.name"))
         }
-        None if binding.has("pod") => Some(bound("Pod", "pod")?),
         None => None,
     };
-    (now < expires_at).then(|| Holder {
-        principal: principal(namespace, &name),
+    let expiry = claims["exp"].as_u64();
+    let expiry = expiry.map_or(NEVER, |seconds| Timestamp(seconds.saturating_mul(1000)));
+    let pod_end = replica.and_then(|replica| grace_end(state, replica));
+    let pod = || {
+        (
+            binding.text("pod.name").to_string(),
+            binding.text("pod.uid").to_string(),
+        )
+    };
+    Some(Holder {
+        principal: principal(namespace, binding.text("serviceaccount.name")),
         uid,
         audiences: claims.strings("aud"),
-        pod,
-        expires_at,
+        pod: binding.has("pod").then(pod),
+        expires_at: expiry.min(pod_end.unwrap_or(NEVER)),
     })
 }
 
-/// Returns whether a rendered ServiceAccount is the constant `default`. Its uid returns after a deletion, so no token may be bound to it.
+/// Returns when an entry of [`CLAIM_CREATORS`] ends; `None` if it was revoked.
+fn creator_end(state: &State, creator: &Value) -> Option<Timestamp> {
+    if let Some(id) = creator["token"].as_str() {
+        let token = state.access_token(id.parse().ok()?)?;
+        return state.user(&token.user).map(|_| token.expires_at);
+    }
+    let Some(id) = creator["identity"].as_str() else {
+        return Some(holder(state, creator)?.expires_at);
+    };
+    if creator.text("role") == Role::User.as_str() {
+        state.user(state.identity(id)?.user.as_ref()?)?;
+    }
+    (!state.is_revoked(id)).then_some(NEVER)
+}
+
+fn live_replica(state: &State, id: ReplicaId) -> Option<&Replica> {
+    let replica = state.replica(id)?;
+    (!replica.observed.phase.is_terminal() && pods::is_visible(state, replica)).then_some(replica)
+}
+
+/// Returns when the grace period of a stopping pod ends, whatever its node reports; `None` if it is meant to run.
+fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
+    let service = state.service(replica.service)?;
+    let own_grace = pods::spec_of(state, replica)?.shutdown_time();
+    let grace = match service.metadata.stop_timeout {
+        Some(DurationMs(0)) if service.deleting => return Some(Timestamp(0)),
+        Some(requested) if service.deleting => requested,
+        requested => own_grace.max(requested.unwrap_or_default()),
+    };
+    let requested_at = replica.desired_since.get().filter(|_| replica.desired > Desired::Run)?;
+    Some(requested_at.after(grace).after(grace.min(DRAIN_ALLOWANCE_MAX)))
+}
+
+/// Returns whether a rendered ServiceAccount is the constant `default`. Its uid returns after a deletion, so no requested token may be bound to it.
 #[must_use]
 pub fn is_constant(account: &Value) -> bool {
     uid::parse(account.text("metadata.uid")).is_none()
@@ -109,17 +202,98 @@ pub fn is_constant(account: &Value) -> bool {
 /// Fails if the cluster cannot store it.
 pub fn store(write: &mut Write<'_>, account: &Value) -> Result<Option<Object>, Status> {
     let resource = ResourceType::named("ServiceAccount");
+    let key = ObjectKey::of(account);
     document::put(write, resource, account)?;
-    Ok(operations::get(write.state(), resource, &ObjectKey::of(account)))
+    keep_creation_time(write, &key)?;
+    Ok(operations::get(write.state(), resource, &key))
 }
 
-/// Gives a normalized `TokenRequest` its defaults and its status. `account` is the rendered ServiceAccount.
+/// Gives an account that has just ceased to be constant the creation time that it had, by which [`is_first`] recognizes it.
+pub(crate) fn keep_creation_time(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Status> {
+    let stored = document::stored(write.state(), ResourceType::named("ServiceAccount"), key).cloned();
+    let created_at = write.state().cluster().map(|cluster| cluster.created_at);
+    let Some((mut account, created_at)) = stored.zip(created_at) else {
+        return Ok(());
+    };
+    account.metadata.created_at = created_at;
+    write.add_ops(vec![Op::put(account)])
+}
+
+/// Returns whether a rendered ServiceAccount is or was constant, rather than the successor of a deleted one.
+fn is_first(state: &State, account: &Value) -> bool {
+    let stored = document::stored(state, ResourceType::named("ServiceAccount"), &ObjectKey::of(account));
+    let created_at = state.cluster().map(|cluster| cluster.created_at);
+    stored.is_none_or(|stored| Some(stored.metadata.created_at) == created_at)
+}
+
+/// Issues a token for a volume of a pod on `node`.
+///
+/// The token that a pod gets by default is renewed every hour, but has the longest lifetime that the cluster allows, as in Kubernetes.
+/// It therefore outlasts an outage of the servers, and serves programs that read it only once.
 ///
 /// # Errors
-/// Fails if the request is invalid, or the object to bind the token to does not exist.
-pub fn issue(state: &State, env: &dyn Env, account: &Value, request: &mut Value) -> Result<(), Status> {
+/// Fails if the node runs no pod that mounts this token, the pod's grace period has passed, or its account does not exist.
+pub fn issue_to_pod(
+    state: &State,
+    now: Timestamp,
+    node: NodeId,
+    id: ReplicaId,
+    projection: &TokenProjection,
+) -> Result<PodToken, ApiError> {
+    let denied = |reason: &str| ApiError::new(ErrorCode::Denied, format!("replica {id}"), reason);
+    let replica = live_replica(state, id).filter(|replica| replica.node == Some(node));
+    let replica = replica.filter(|replica| grace_end(state, replica).is_none_or(|end| now < end));
+    let (replica, cluster) = replica
+        .zip(state.cluster())
+        .ok_or_else(|| denied("is not meant to run on this node"))?;
+    let pod = pods::spec_of(state, replica).and_then(|spec| spec.template.pod.as_deref());
+    let pod = pod.filter(|pod| pod.tokens().contains(projection));
+    let pod = pod.ok_or_else(|| denied("does not mount this token"))?;
+    let account = find(
+        state,
+        "ServiceAccount",
+        replica.namespace.as_str(),
+        &pod.service_account,
+    )
+    .ok_or_else(|| {
+        let object = format!("serviceaccount {:?}", pod.service_account);
+        ApiError::new(ErrorCode::NotFound, object, "not found")
+    })?;
+    let nominal = projection.lifetime.min(cluster.config.max_token_ttl);
+    let is_extended = *projection == TokenProjection::AUTOMOUNTED;
+    let lifetime = if is_extended {
+        cluster.config.max_token_ttl
+    } else {
+        nominal
+    };
+    let audience = if projection.audience.is_empty() {
+        ISSUER
+    } else {
+        projection.audience.as_str()
+    };
+    let mut claims = claims(&account, json!([audience]), now, now.after(lifetime));
+    claims[CLAIM_REPLICA] = id.to_string().into();
+    claims[CLAIM_BINDING]["pod"] = json!({"name": pod.pod_name(id, replica.slot), "uid": pods::uid_in(state, replica)});
+    Ok(PodToken {
+        text: account_token::sign(cluster, &claims),
+        renew_after: DurationMs(nominal.0 / 100 * RENEWAL_PERCENT).min(RENEWAL_INTERVAL_MAX),
+    })
+}
+
+/// Gives a normalized `TokenRequest` its defaults and its status. `account` is the rendered ServiceAccount. Returns a warning if
+/// the token has a shorter lifetime than was requested.
+///
+/// # Errors
+/// Fails if the request is invalid, the object to bind the token to does not exist, or too many tokens have led to the creator.
+pub fn issue(
+    state: &State,
+    env: &dyn Env,
+    account: &Value,
+    creator: &Creator,
+    request: &mut Value,
+) -> Result<Option<String>, Status> {
     let key = ObjectKey::of(account);
-    request.set_default("spec.expirationSeconds", LIFETIME_DEFAULT_SECONDS);
+    request.set_default("spec.expirationSeconds", LIFETIME_DEFAULT.0 / 1000);
     if request.items("spec.audiences").is_empty() {
         request.set("spec.audiences", vec![ISSUER]);
     }
@@ -127,21 +301,31 @@ pub fn issue(state: &State, env: &dyn Env, account: &Value, request: &mut Value)
     let lifetime = lifetime.filter(|seconds| LIFETIME_SECONDS.contains(seconds));
     let why = "must be at least 10 minutes and at most 2^32 seconds";
     let lifetime = lifetime.ok_or_else(|| invalid(request, "spec.expirationSeconds", why))?;
-    let issued_at = env.now().millis() / 1000;
-    let expires_at = issued_at + lifetime.unsigned_abs();
-    let mut claims = account_token::claims(&key.namespace, &key.name);
-    claims.set("aud", request.at("spec.audiences").clone());
-    claims.set("iat", issued_at);
-    claims.set("exp", expires_at);
+    let cluster = state
+        .cluster()
+        .ok_or_else(|| Status::internal("the cluster has no CA"))?;
+    let creators = creators(cluster, creator);
+    let creators_end = creators.iter().map(|entry| creator_end(state, entry)).min().flatten();
+    let now = env.now();
+    let forbidden = |why: &str| Status::forbidden(ResourceType::named("ServiceAccount"), &key.name, why);
+    let creators_end = creators_end.filter(|end| now < *end);
+    let creators_end = creators_end.ok_or_else(|| forbidden("the credential of the request is no longer valid"))?;
+    if creators.len() > CREATORS_MAX {
+        return Err(forbidden(&format!(
+            "a token cannot derive from more than {CREATORS_MAX} credentials: use one that fewer tokens have led to"
+        )));
+    }
+    let requested_end = now.after(DurationMs::secs(lifetime.unsigned_abs()));
+    let expires_at = requested_end
+        .min(now.after(cluster.config.max_token_ttl))
+        .min(creators_end);
+    let mut claims = claims(account, request.at("spec.audiences").clone(), now, expires_at);
     claims.set("jti", uid::generate(env));
-    claims[CLAIM_BINDING].set("serviceaccount.uid", account.text("metadata.uid"));
+    claims[CLAIM_CREATORS] = creators.into();
     if request.has("spec.boundObjectRef") {
         let (field, bound) = bind(state, &key, request.at("spec.boundObjectRef"))?;
         claims[CLAIM_BINDING].set(field, bound);
     }
-    let cluster = state
-        .cluster()
-        .ok_or_else(|| Status::internal("the cluster has no CA"))?;
     let token = account_token::sign(cluster, &claims);
     if token.len() > TOKEN_BYTES_MAX {
         let why = format!("the token would exceed {TOKEN_BYTES_MAX} bytes");
@@ -149,12 +333,50 @@ pub fn issue(state: &State, env: &dyn Env, account: &Value, request: &mut Value)
     }
     request.set("metadata.name", key.name);
     request.set("metadata.namespace", key.namespace);
-    request.set("metadata.creationTimestamp", format_time(issued_at * 1000));
-    request.set(
-        "status",
-        json!({"token": token, "expirationTimestamp": format_time(expires_at * 1000)}),
-    );
-    Ok(())
+    request.set("metadata.creationTimestamp", format_time(now.millis()));
+    let expiry = format_time(expires_at.millis());
+    request.set("status", json!({"token": token, "expirationTimestamp": expiry}));
+    if expires_at == requested_end {
+        return Ok(None);
+    }
+    request.set("spec.expirationSeconds", expires_at.since(now).0 / 1000);
+    let cause = match expires_at == creators_end {
+        true => "together with the credential that requested it".to_string(),
+        false => format!("after the cluster's maximum of {}", cluster.config.max_token_ttl),
+    };
+    Ok(Some(format!("the token expires at {expiry}, {cause}")))
+}
+
+/// Returns the claims of a token that is bound only to a rendered ServiceAccount.
+fn claims(account: &Value, audiences: Value, issued_at: Timestamp, expires_at: Timestamp) -> Value {
+    let key = ObjectKey::of(account);
+    let mut claims = json!({
+        "iss": ISSUER,
+        "sub": principal(&key.namespace, &key.name).name,
+        "iat": issued_at.millis() / 1000,
+        "exp": expires_at.millis() / 1000,
+        CLAIM_BINDING: {"namespace": key.namespace, "serviceaccount": {"name": key.name, "uid": account.text("metadata.uid")}},
+    });
+    claims["aud"] = audiences;
+    claims
+}
+
+/// Returns the entries of [`CLAIM_CREATORS`]. That of an account's token has no expiry, so that a program can replace its own token.
+fn creators(cluster: &ClusterRecord, creator: &Creator) -> Vec<Value> {
+    match creator {
+        Creator::Certificate(role, id) => vec![json!({"identity": id, "role": role.as_str()})],
+        Creator::Bearer(id) => vec![json!({"token": id.to_string()})],
+        Creator::Account(token) => {
+            // Without claims, the entry names no account, and so counts as revoked.
+            let claims = token.verify(cluster).unwrap_or_default();
+            let mut entries = claims.items(CLAIM_CREATORS).to_vec();
+            let entry = json!({CLAIM_BINDING: claims[CLAIM_BINDING], CLAIM_REPLICA: claims[CLAIM_REPLICA]});
+            if !entries.contains(&entry) {
+                entries.push(entry);
+            }
+            entries
+        }
+    }
 }
 
 /// Returns the field and the value of the claim that binds a token to an object.
@@ -178,11 +400,12 @@ fn bind(state: &State, account: &ObjectKey, reference: &Value) -> Result<(&'stat
     Ok((*field, json!({"name": name, "uid": uid})))
 }
 
-fn uid_of(state: &State, kind: &str, namespace: &str, name: &str) -> Option<String> {
+/// Returns a rendered object that tokens may depend on.
+fn find(state: &State, kind: &str, namespace: &str, name: &str) -> Option<Value> {
     let found = operations::get(state, ResourceType::named(kind), &ObjectKey::new(namespace, name))?;
     // A finalizer must not delay a revocation. A pod needs its token while it stops.
     let is_revoked = kind != "Pod" && found.value.has("metadata.deletionTimestamp");
-    (!is_revoked).then(|| found.value.text("metadata.uid").to_string())
+    (!is_revoked).then_some(found.value)
 }
 
 fn invalid(request: &Value, path: &str, why: &str) -> Status {

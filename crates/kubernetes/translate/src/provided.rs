@@ -7,7 +7,7 @@ use gantry_model::resource::Kind;
 use gantry_state::{Change, Key, State};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, namespaces, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, accounts, document, namespaces, uid};
 
 /// The handler of a kind with one such object.
 pub(crate) struct Provided {
@@ -105,7 +105,11 @@ impl Handler for Provided {
         if is_root_ca && (*new.at("data") != root_ca(write.state()) || new.has("binaryData")) {
             return Err(Status::forbidden(resource, ROOT_CA, "the cluster maintains its data"));
         }
-        self.stored.put(write, resource, subresource, old, new)
+        self.stored.put(write, resource, subresource, old, new)?;
+        if self.name != ROOT_CA && old.is_some_and(accounts::is_constant) {
+            accounts::keep_creation_time(write, &ObjectKey::of(new))?;
+        }
+        Ok(())
     }
 
     fn delete(
@@ -120,7 +124,7 @@ impl Handler for Provided {
         if is_stored(write) {
             self.stored.delete(write, resource, old, options)?;
         }
-        // Its successor has another uid, which revokes requested tokens and ends the wait of `kubectl delete`.
+        // Its successor has another uid, which revokes its tokens and ends the wait of `kubectl delete`.
         match self.constant(write.state(), resource, &key) {
             Some(successor) if !is_stored(write) => self.stored.put(write, resource, "", None, &successor.value),
             _ => Ok(()),

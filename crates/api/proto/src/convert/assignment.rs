@@ -56,10 +56,8 @@ message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelt
 message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta { removed, added } }
 
 message! { assignment::PodAssignment => internal::PodAssignment {
-    host_ip, node_cpu as node_cpu_millis, node_memory as node_memory_bytes, node_disk as node_disk_bytes, credentials,
+    host_ip, node_cpu as node_cpu_millis, node_memory as node_memory_bytes, node_disk as node_disk_bytes, ca_certificate,
 } }
-
-message! { assignment::PodCredentials => internal::PodCredentials { token, ca_certificate } }
 
 /// Not declared with `message!`, because the name may be longer than others.
 impl Convert<internal::DataRecord> for object::DataRecord {

@@ -45,8 +45,10 @@ message! { spec::Projection => api::Projection { files } }
 message! { spec::ProjectedFile => api::ProjectedFile { path, mode, source } }
 
 oneof! { spec::FileSource => api::FileSource, kind: api::file_source::Kind {
-    AllKeys(all_keys), Key { source, key } in api::DataKeyReference, Field(field), Token, CaCertificate,
+    AllKeys(all_keys), Key { source, key } in api::DataKeyReference, Field(field), Token(token), CaCertificate,
 } }
+
+message! { spec::TokenProjection => api::TokenProjection { audience, lifetime as lifetime_ms } }
 
 impl Convert<api::DataReference> for spec::DataReference {
     fn to_proto(&self) -> api::DataReference {

@@ -42,6 +42,7 @@ message! { RegistryToken => api::RegistryToken {
 
 message! { ClusterConfig => api::ClusterConfig {
     version, replica_pool, node_prefix, service_pool, heartbeat as heartbeat_ms, lease as lease_ms,
+    max_token_ttl as max_token_ttl_ms,
     certificate_lifetime as certificate_lifetime_ms, placement, rebalance, image_copies, ingress_nodes, encryption,
     tunnel_key_lifetime as tunnel_key_lifetime_ms, election_timeout as election_timeout_ms, previous_lease as previous_lease_ms,
 } }

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use gantry_model::assignment::{
-    Assignment, AssignmentKey, NodeAssignment, PeerAssignment, PodAssignment, PodCredentials, ReplicaAssignment,
+    Assignment, AssignmentKey, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment,
 };
-use gantry_model::object::{LABEL_INGRESS, Node, Replica, StopCause, Suspension};
+use gantry_model::object::{ClusterRecord, LABEL_INGRESS, Node, Replica, StopCause, Suspension};
 use gantry_model::phase::Desired;
-use gantry_model::spec::{PodSettings, ServiceSpec};
-use gantry_model::{ByteSize, Bytes64, DurationMs, Name, NodeId, ReplicaId};
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId};
 use gantry_state::{Change, Object, State};
 
 use super::members::Networks;
@@ -18,7 +18,6 @@ use super::network_policy::PolicyCache;
 use super::sent::{HashedAssignment, credentials_mark};
 use super::shared::SharedAssignments;
 use super::{frontends, ingress};
-use crate::account_token;
 
 /// Returns the assignment for `key` that `node`, a member of `networks`, should have, if any.
 pub fn assignment(
@@ -212,30 +211,21 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         desired: replica.desired,
         stop_timeout: stop_timeout(state, replica),
         spec: revision.spec.clone(),
-        pod: revision
-            .spec
-            .template
-            .pod
-            .as_deref()
-            .zip(state.node(node))
-            .map(|(pod, node)| pod_assignment(state, node, replica, pod)),
+        pod: state
+            .node(node)
+            .filter(|_| revision.spec.template.pod.is_some())
+            .map(|node| pod_assignment(state, node)),
     })
 }
 
-fn pod_assignment(state: &State, node: &Node, replica: &Replica, pod: &PodSettings) -> Arc<PodAssignment> {
+fn pod_assignment(state: &State, node: &Node) -> Arc<PodAssignment> {
     let disk = node.facts.generic.iter().find(|one| one.kind == "disk");
     Arc::new(PodAssignment {
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
         node_cpu: node.facts.cpu,
         node_memory: node.facts.memory,
         node_disk: ByteSize(disk.map_or(0, |one| one.value)),
-        credentials: state.cluster().map(|cluster| {
-            let token = pod.mounts_token().then(|| account_token::of_pod(cluster, replica, pod));
-            PodCredentials {
-                token: Bytes64(token.unwrap_or_default().into_bytes()),
-                ca_certificate: cluster.trusted_pem(),
-            }
-        }),
+        ca_certificate: state.cluster().map(ClusterRecord::trusted_pem).unwrap_or_default(),
     })
 }
 

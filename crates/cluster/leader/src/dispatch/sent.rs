@@ -50,7 +50,7 @@ pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_me
     desired as u8 | u8::from(stop_timeout == Some(DurationMs::ZERO)) << 6 | u8::from(needs_metrics) << 7
 }
 
-/// Returns the bits of a replica's hash that change with a pod's token and CA certificates. [`replica_mark`] leaves them zero.
+/// Returns the bits of a replica's hash that change with a pod's CA certificates. [`replica_mark`] leaves them zero.
 pub fn credentials_mark(state: &State, is_pod: bool) -> u8 {
     let cluster = state.cluster().filter(|_| is_pod);
     cluster.map_or(0, |cluster| (cluster.keys.ca_generation.to_le_bytes()[0] & 0xf) << 2)

@@ -211,7 +211,7 @@ fn projected_files_count_toward_the_memory_quota() {
         let (mut cluster, mut spec) = (Cluster::new(), pod("db", 5432));
         let source = json!({"all_keys": {"kind": "config", "name": "site", "optional": false}});
         let mut files = vec![json!({"mode": 0, "source": source}); entries];
-        files.push(json!({"path": "token", "mode": 0, "source": "token"}));
+        files.push(json!({"path": "token", "mode": 0, "source": {"token": {"lifetime": 600_000}}}));
         spec.template.volumes = from_value(json!([{"name": "site", "memory": true}])).expect("a valid volume");
         let settings = spec.template.pod.as_mut().expect("it is a pod");
         settings.projections = from_value(json!({"site": {"files": files}})).expect("a valid projection");

@@ -105,7 +105,7 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         "ports": [{ "name": "http", "port": 80, "protocol": "tcp" }],
         "projections": { "cache": { "files": [
             { "mode": 256, "source": { "all_keys": source } },
-            { "path": "token", "mode": 256, "source": "token" },
+            { "path": "token", "mode": 256, "source": { "token": { "audience": "vault", "lifetime": 600_000 } } },
         ] } },
         "containers": { "main": {
             "env_from": [{ "source": source, "prefix": "TLS_" }],

@@ -105,6 +105,9 @@ pub struct ClusterConfig {
     /// Lifetime of tunnel keys. Rotation requires all nodes to be up.
     #[serde(default = "tunnel_key_lifetime_default")]
     pub tunnel_key_lifetime: DurationMs,
+    /// The longest lifetime of a new token of a service account or a user.
+    #[serde(default = "max_token_ttl_default")]
+    pub max_token_ttl: DurationMs,
     /// The election timeout, if it is longer than [`ELECTION_TIMEOUT_MIN`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub election_timeout: Option<DurationMs>,
@@ -161,7 +164,7 @@ impl ClusterConfig {
 
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 8] {
+    pub fn changeable(&self) -> [(&'static str, String); 9] {
         [
             ("placement", self.placement.to_string()),
             ("rebalance", self.rebalance.to_string()),
@@ -170,6 +173,7 @@ impl ClusterConfig {
             ("heartbeat", self.heartbeat.to_string()),
             ("lease", self.lease.to_string()),
             ("election-timeout", self.election_timeout().to_string()),
+            ("max-token-ttl", self.max_token_ttl.to_string()),
             ("cluster-version", self.version.to_string()),
         ]
     }
@@ -178,6 +182,11 @@ impl ClusterConfig {
 /// One day. A rotation costs a few messages and two handshakes per pair of nodes.
 const fn tunnel_key_lifetime_default() -> DurationMs {
     DurationMs::secs(24 * 3600)
+}
+
+/// 365 days, to which Kubernetes extends the default token of a pod.
+const fn max_token_ttl_default() -> DurationMs {
+    DurationMs::secs(365 * 24 * 3600)
 }
 
 /// Two copies, so that images survive the loss of any one node.
@@ -204,6 +213,7 @@ impl Default for ClusterConfig {
             ingress_nodes: IngressNodes::All,
             encryption: Encryption::default(),
             tunnel_key_lifetime: tunnel_key_lifetime_default(),
+            max_token_ttl: max_token_ttl_default(),
             election_timeout: None,
             previous_lease: None,
         }

@@ -64,7 +64,7 @@ pub use placement::{
 };
 pub use pod::{
     CONFIG_ERROR, ContainerPort, DataReference, EnvFrom, EnvValue, EnvVar, FileSource, HostPathType, PodContainer,
-    PodField, PodNaming, PodSettings, ProjectedFile, Projection, SubPath, expand_variables, pod_uid,
+    PodField, PodNaming, PodSettings, ProjectedFile, Projection, SubPath, TokenProjection, expand_variables, pod_uid,
 };
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
 pub use port::{PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};

@@ -3,13 +3,13 @@
 //! A pod refers to configs and secrets by name, and its node resolves them: variables at each start of a container, and files
 //! whenever the content changes. They need not exist, and a change creates no revision.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::{DataKind, Protocol, ServiceSpec};
 use crate::object::Slot;
-use crate::{NAME_LENGTH_MAX, Name, ReplicaId};
+use crate::{DurationMs, NAME_LENGTH_MAX, Name, ReplicaId};
 
 /// The start of the status message of a container that waits for its configuration.
 pub const CONFIG_ERROR: &str = "CreateContainerConfigError: ";
@@ -251,10 +251,29 @@ pub enum FileSource {
     },
     /// A field of the pod.
     Field(PodField),
-    /// The token of the service account.
-    Token,
+    /// A token of the service account.
+    Token(TokenProjection),
     /// The certificates that the API's clients trust.
     CaCertificate,
+}
+
+/// A token of a pod's service account, which its node requests and renews.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TokenProjection {
+    /// Whom the token is meant for; empty for the cluster's own API.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub audience: String,
+    /// The requested lifetime.
+    pub lifetime: DurationMs,
+}
+
+impl TokenProjection {
+    /// The token that a pod gets by default. Kubernetes recognizes it by the same lifetime.
+    pub const AUTOMOUNTED: Self = Self {
+        audience: String::new(),
+        lifetime: DurationMs::secs(3607),
+    };
 }
 
 impl Default for PodNaming {
@@ -326,7 +345,13 @@ impl PodSettings {
     /// Returns whether a volume has the token of the service account.
     #[must_use]
     pub fn mounts_token(&self) -> bool {
-        self.files().any(|file| file.source == FileSource::Token)
+        self.files().any(|file| file.source.token().is_some())
+    }
+
+    /// Returns the different tokens in the volumes.
+    #[must_use]
+    pub fn tokens(&self) -> BTreeSet<&TokenProjection> {
+        self.files().filter_map(|file| file.source.token()).collect()
     }
 
     fn files(&self) -> impl Iterator<Item = &ProjectedFile> {
@@ -340,7 +365,16 @@ impl FileSource {
     pub const fn reference(&self) -> Option<&DataReference> {
         match self {
             Self::AllKeys(source) | Self::Key { source, .. } => Some(source),
-            Self::Field(_) | Self::Token | Self::CaCertificate => None,
+            Self::Field(_) | Self::Token(_) | Self::CaCertificate => None,
+        }
+    }
+
+    /// Returns the token that is the content.
+    #[must_use]
+    pub const fn token(&self) -> Option<&TokenProjection> {
+        match self {
+            Self::Token(token) => Some(token),
+            Self::AllKeys(_) | Self::Key { .. } | Self::Field(_) | Self::CaCertificate => None,
         }
     }
 }

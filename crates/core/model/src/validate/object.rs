@@ -6,7 +6,7 @@ use super::Violations;
 use super::field::{Field, collect};
 use crate::limits::{
     CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX,
-    LABELS_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
+    LABELS_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX, TOKEN_LIFETIME_MIN,
 };
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
 use crate::volume_copy::{ANCESTORS_MAX, CopyKind, RetiredName, VolumeCopy};
@@ -50,6 +50,8 @@ impl ClusterRecord {
             ] {
                 at.key(key).within(duration, DurationMs(1)..=DURATION_MAX);
             }
+            at.key("max_token_ttl")
+                .within(config.max_token_ttl, TOKEN_LIFETIME_MIN..=DURATION_MAX);
             at.key("image_copies").within(config.image_copies, 1..=u32::MAX);
         })
     }

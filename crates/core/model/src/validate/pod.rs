@@ -2,7 +2,9 @@
 
 use super::container::check_subpath;
 use super::field::Field;
-use crate::limits::{ARGUMENT_BYTES_MAX, ITEMS_MAX, MOUNTED_FILES_MAX, RULES_MAX};
+use crate::limits::{
+    ARGUMENT_BYTES_MAX, AUDIENCE_BYTES_MAX, ITEMS_MAX, MOUNTED_FILES_MAX, POD_TOKENS_MAX, RULES_MAX, TOKEN_LIFETIME_MIN,
+};
 use crate::spec::{
     EnvValue, FileSource, PodContainer, PodField, PodNaming, PodSettings, ProjectedFile, ReplicaTemplate,
 };
@@ -20,6 +22,7 @@ pub(super) fn check_pod(at: Field<'_>, pod: &PodSettings, template: &ReplicaTemp
         .length(pod.service_account.len(), LONG_NAME_LENGTH_MAX);
     at.key("ports").list(&pod.ports, ITEMS_MAX, |at, one| at.port(one.port));
     pod.references().for_each(|one| name(at.key("references"), &one.name));
+    at.key("tokens").count(pod.tokens().len(), POD_TOKENS_MAX);
     for (volume, projection) in &pod.projections {
         let at = at.key("projections");
         let at = at.key(volume.as_str());
@@ -78,6 +81,13 @@ fn file(at: Field<'_>, file: &ProjectedFile) {
     }
     if let FileSource::Field(value) = &file.source {
         field(at, value);
+    }
+    if let Some(token) = file.source.token() {
+        at.key("audience").length(token.audience.len(), AUDIENCE_BYTES_MAX);
+        if token.lifetime < TOKEN_LIFETIME_MIN {
+            at.key("lifetime")
+                .reject(format_args!("must be at least {TOKEN_LIFETIME_MIN}"));
+        }
     }
 }
 

@@ -1,11 +1,12 @@
 //! The volumes whose files the node writes: `configMap`, `secret`, `downwardAPI` and `projected`.
 
 use gantry_kube_objects::{FieldError, Json};
-use gantry_model::spec::{DataKind, DataReference, FileSource, PodField, ProjectedFile, Projection};
+use gantry_model::spec::{DataKind, DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
 use serde_json::Value;
 
 use super::environment::reference;
-use super::{Translation, number};
+use super::{Translation, number, seconds};
+use crate::accounts::LIFETIME_DEFAULT;
 
 /// The default of `defaultMode`.
 const MODE_DEFAULT: u32 = 0o644;
@@ -35,7 +36,7 @@ impl Translation<'_> {
     pub(super) fn token_projection(&self) -> Projection {
         let namespace = PodField::Constant(self.input.namespace.to_string());
         let files = vec![
-            file("token", MODE_DEFAULT, FileSource::Token),
+            file("token", MODE_DEFAULT, FileSource::Token(TokenProjection::AUTOMOUNTED)),
             file(ROOT_CA.1, MODE_DEFAULT, FileSource::CaCertificate),
             file("namespace", MODE_DEFAULT, FileSource::Field(namespace)),
         ];
@@ -66,7 +67,13 @@ impl Translation<'_> {
                 };
                 source.items("items").iter().enumerate().map(field).collect()
             }
-            "serviceAccountToken" => vec![file(source.text("path"), mode, FileSource::Token)],
+            "serviceAccountToken" => {
+                let token = TokenProjection {
+                    audience: source.text("audience").to_string(),
+                    lifetime: seconds(source, "expirationSeconds").unwrap_or(LIFETIME_DEFAULT),
+                };
+                vec![file(source.text("path"), mode, FileSource::Token(token))]
+            }
             _ => {
                 let error = FieldError::forbidden(path, "Gantry does not support this type of projection");
                 self.errors.push(error);

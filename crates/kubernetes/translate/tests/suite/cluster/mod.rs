@@ -194,6 +194,10 @@ impl Cluster {
         Ok(())
     }
 
+    pub fn now(&self) -> Timestamp {
+        self.env.now()
+    }
+
     pub const fn state(&self) -> &State {
         &self.state
     }

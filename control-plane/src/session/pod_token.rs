@@ -1,0 +1,36 @@
+//! Issues the tokens that the pods of a node mount.
+//!
+//! **Invariant:** nothing is written, and only a refusal needs a quorum. A token from a stale state is harmless, because its claims are
+//! checked whenever it is used.
+
+use gantry_kube_translate::accounts;
+use gantry_model::spec::TokenProjection;
+use gantry_model::{ApiError, NodeId, ReplicaId};
+use gantry_proto::Convert;
+use gantry_proto::internal::{IssuePodTokenReply, IssuePodTokenRequest};
+use gantry_state::State;
+
+use crate::context::Context;
+
+/// Issues a token to the agent of `node`.
+pub(super) async fn issue(
+    context: &Context,
+    node: NodeId,
+    request: IssuePodTokenRequest,
+) -> Result<IssuePodTokenReply, ApiError> {
+    let replica: ReplicaId = gantry_proto::parse_id("replica_id", &request.replica_id)?;
+    let projection = TokenProjection::from_proto(request.projection).map_err(|error| error.within("projection"))?;
+    let issue_from = |state: &State| -> Result<IssuePodTokenReply, ApiError> {
+        let token = accounts::issue_to_pod(state, context.env.now(), node, replica, &projection)?;
+        Ok(IssuePodTokenReply {
+            token: token.text,
+            renew_after_ms: token.renew_after.0,
+            ca_certificate: context.cluster(state)?.trusted_pem(),
+        })
+    };
+    if let Ok(reply) = issue_from(&context.raft.state()) {
+        return Ok(reply);
+    }
+    let state = context.raft.linearizable().await?;
+    issue_from(&state)
+}

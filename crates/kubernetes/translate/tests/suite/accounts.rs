@@ -1,0 +1,139 @@
+//! The tokens that pods mount.
+
+use gantry_kube_objects::Json;
+use gantry_kube_translate::DeleteOptions;
+use gantry_kube_translate::accounts::{self, AccountToken, Holder, PodToken};
+use gantry_kube_translate::workloads::pods::replica_named;
+use gantry_model::spec::TokenProjection;
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
+
+use crate::cluster::Cluster;
+
+const VAULT: &str = "spec: {volumes: [{name: vault, projected: {sources: [{serviceAccountToken: \
+                     {path: token, audience: vault, expirationSeconds: 600}}]}}], \
+                     containers: [{name: main, volumeMounts: [{name: vault, mountPath: /vault}]}]}";
+
+/// Requests a token as the node of the pod does.
+fn request(cluster: &Cluster, pod: &str, projection: &TokenProjection) -> Result<PodToken, ApiError> {
+    let replica = replica_named(cluster.state(), "default", pod).expect("the pod exists");
+    accounts::issue_to_pod(
+        cluster.state(),
+        cluster.now(),
+        replica.node.expect("the pod is placed"),
+        replica.id,
+        projection,
+    )
+}
+
+fn default_token(cluster: &Cluster, pod: &str) -> PodToken {
+    request(cluster, pod, &TokenProjection::AUTOMOUNTED).expect("the pod mounts it")
+}
+
+fn holder(cluster: &Cluster, token: &PodToken) -> Option<Holder> {
+    accounts::authenticate(
+        cluster.state(),
+        &AccountToken::parse(&token.text).expect("a token"),
+        cluster.now(),
+    )
+}
+
+fn refusal(result: Result<PodToken, ApiError>) -> Option<ErrorCode> {
+    result.err().map(|error| error.code)
+}
+
+#[test]
+fn a_node_gets_only_the_tokens_that_its_pods_mount_and_they_expire() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", VAULT);
+    let for_audience = |audience: &str| TokenProjection {
+        audience: audience.to_string(),
+        lifetime: DurationMs::secs(600),
+    };
+    let vault = request(&cluster, "a", &for_audience("vault")).unwrap();
+    assert_eq!(vault.renew_after, DurationMs::secs(480));
+    assert_eq!(holder(&cluster, &vault).unwrap().audiences, ["vault"]);
+    assert_eq!(
+        refusal(request(&cluster, "a", &for_audience("bank"))),
+        Some(ErrorCode::Denied)
+    );
+    let id = replica_named(cluster.state(), "default", "a").unwrap().id;
+    let of_other_node = accounts::issue_to_pod(cluster.state(), cluster.now(), NodeId(1), id, &for_audience("vault"));
+    assert_eq!(refusal(of_other_node), Some(ErrorCode::Denied));
+
+    let default = default_token(&cluster, "a");
+    assert!(default.renew_after < DurationMs::secs(3600));
+    cluster.skip(599);
+    assert!(holder(&cluster, &vault).is_some());
+    cluster.skip(1);
+    assert!(holder(&cluster, &vault).is_none());
+    cluster.skip(364 * 24 * 3600);
+    assert!(holder(&cluster, &default).unwrap().is_for_api());
+    cluster.skip(24 * 3600);
+    assert!(holder(&cluster, &default).is_none());
+}
+
+#[test]
+fn a_token_ends_with_the_grace_period_of_its_pod_whatever_the_node_reports() {
+    let forced = DeleteOptions {
+        grace_period_seconds: Some(0),
+        ..DeleteOptions::default()
+    };
+    for (object, options, valid_seconds) in [
+        ("Pod/a", forced, 0),
+        ("Pod/a", DeleteOptions::default(), 60),
+        ("StatefulSet/a", forced, 60),
+        ("Deployment/a", forced, 60),
+    ] {
+        for is_reachable in [true, false] {
+            let mut cluster = Cluster::new();
+            cluster.apply(object, "{}");
+            let pod = cluster.pod("Ready");
+            let token = default_token(&cluster, &pod);
+            cluster.delay_stops(true);
+            if !is_reachable {
+                cluster.disconnect("n1");
+            }
+            assert!(holder(&cluster, &token).is_some(), "{object}");
+            cluster.try_delete(&format!("Pod/{pod}"), options).unwrap();
+            if valid_seconds > 0 && is_reachable {
+                cluster.wait(valid_seconds - 1);
+                assert!(holder(&cluster, &token).is_some(), "{object}");
+                cluster.wait(1);
+            } else {
+                cluster.wait(valid_seconds);
+            }
+            assert!(
+                holder(&cluster, &token).is_none(),
+                "{object}, reachable: {is_reachable}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_token_ends_with_its_account_but_not_with_a_change_of_it() {
+    for name in ["default", "reader"] {
+        let mut cluster = Cluster::new();
+        let account = format!("ServiceAccount/{name}");
+        cluster.skip(1);
+        cluster.apply("Pod/a", &format!("spec: {{serviceAccountName: {name}}}"));
+        if name != "default" {
+            assert_eq!(
+                refusal(request(&cluster, "a", &TokenProjection::AUTOMOUNTED)),
+                Some(ErrorCode::NotFound)
+            );
+            cluster.apply(&account, "{}");
+        }
+        let token = default_token(&cluster, "a");
+        cluster.apply(&account, "metadata: {labels: {team: shop}}");
+        assert_eq!(
+            holder(&cluster, &token).unwrap().uid,
+            cluster.get(&account).text("metadata.uid")
+        );
+
+        cluster.delete(&account);
+        cluster.apply(&account, "{}");
+        assert!(holder(&cluster, &token).is_none(), "{name}");
+        assert!(holder(&cluster, &default_token(&cluster, "a")).is_some(), "{name}");
+    }
+}

@@ -2,16 +2,18 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
-use gantry_env::Env;
+use gantry_env::{Env, System};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode, NodeId};
-use gantry_pki::Identity;
+use gantry_pki::{Identity, RetrySecret};
 use gantry_proto::api::EnrollReply;
 use gantry_proto::internal::LocateImageRequest;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_rpc::renewal::Authority;
 use gantry_rpc::status::Rejection;
-use gantry_rpc::{CONNECT_TIMEOUT, Credentials, RetryPolicy, ServerPool, WithLimits, enroll, enroll_again, renewal};
+use gantry_rpc::{
+    CONNECT_TIMEOUT, Credentials, RetryPolicy, ServerPool, WithLimits, enroll_again, enroll_with_secret, renewal,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::AgentConfig;
@@ -70,7 +72,8 @@ async fn join(config: &AgentConfig, disk: &Disk, name: &str) -> Result<Member, A
                 .hint("start the agent with --join HOST:PORT --token-file FILE; create a token with `gantry cluster token create agent`"),
         );
     };
-    let enrolling = enroll(&join.servers, &join.token, name, RetryPolicy::DAEMON);
+    let secret = RetrySecret::load_or_create(&config.data_dir, &System)?;
+    let enrolling = enroll_with_secret(&join.servers, &join.token, name, &secret, RetryPolicy::DAEMON);
     let enrolled = gantry_rpc::systemd::supervised("joining the cluster", || async {}, enrolling).await?;
     let (identity, dir) = (enrolled.identity.clone(), disk.identity());
     let mut servers = enrolled.servers;
@@ -81,6 +84,7 @@ async fn join(config: &AgentConfig, disk: &Disk, name: &str) -> Result<Member, A
     membership::reset(disk)?;
     blocking(move || identity.save(&dir)).await?;
     membership::joined(config, disk)?;
+    RetrySecret::delete(&config.data_dir)?;
     tracing::info!(
         cluster = enrolled.cluster_name,
         node = enrolled.identity.id,

@@ -8,14 +8,14 @@ use gantry_leader::admission::{Decision, unchanged};
 use gantry_leader::is_valid_name;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
 use gantry_model::{ApiError, ErrorCode, NodeId};
-use gantry_pki::{CaDigest, CertificateAuthority, Peer, Subject, Token, Validity};
+use gantry_pki::{CaDigest, CertificateAuthority, Peer, RetrySecret, Subject, Token, Validity};
 use gantry_proto::Convert;
 use gantry_proto::api::enrollment_server::Enrollment;
 use gantry_proto::api::{EnrollReply, EnrollRequest, KeyPolicy, RenewRequest, SyncTrustReply};
 use gantry_rpc::status::{from_error, revoked, token_command};
 use gantry_rpc::task;
 use gantry_rpc::{RetryPolicy, require};
-use gantry_state::{Key, Op, State, Transaction};
+use gantry_state::{Key, Object, Op, State, Transaction};
 use tonic::{Request, Response, Status};
 
 use crate::context::Context;
@@ -24,6 +24,63 @@ use crate::context::Context;
 #[derive(Clone)]
 pub struct EnrollmentService {
     context: Arc<Context>,
+}
+
+/// A request that presents a join token.
+struct Join<'a> {
+    token: &'a Token,
+    /// The name of a new identity.
+    name: &'a str,
+    /// The digest of the request's [`RetrySecret`].
+    retry_sha256: Option<String>,
+}
+
+impl Join<'_> {
+    /// Returns the identity that an earlier attempt of this join has enrolled with a single-use token.
+    fn earlier_identity<'a>(&self, record: &'a TokenRecord) -> Option<&'a String> {
+        let is_repeated = self.retry_sha256.is_some() && self.retry_sha256 == record.retry_sha256;
+        record.used_by.as_ref().filter(|_| is_repeated)
+    }
+
+    /// Makes `transaction` use up a single-use token for the identity `id`, unless it is already used for that identity.
+    fn use_token(
+        &self,
+        state: &State,
+        record: &TokenRecord,
+        id: &str,
+        transaction: &mut Transaction,
+    ) -> Result<(), ApiError> {
+        transaction.require.push(unchanged(state, Key::Token(record.id)));
+        let object = format!("token {}", record.id);
+        match &record.used_by {
+            None if record.single_use => {
+                let used = TokenRecord {
+                    used_by: Some(id.to_string()),
+                    retry_sha256: self.retry_sha256.clone(),
+                    ..record.clone()
+                };
+                transaction.ops.push(Op::Put(Box::new(Object::Token(used))));
+                Ok(())
+            }
+            Some(other) if other != id && self.earlier_identity(record).is_some() => {
+                let reason = "was just used by an earlier attempt of this join";
+                Err(ApiError::new(ErrorCode::Unavailable, object, reason).hint("try again"))
+            }
+            Some(other) if other != id => {
+                let hint = format!(
+                    "create a new token with `{}`; if that identity is not yours, have it revoked",
+                    token_command(record.role)
+                );
+                Err(ApiError::new(
+                    ErrorCode::Denied,
+                    object,
+                    format!("was already used by identity {other}"),
+                )
+                .hint(hint))
+            }
+            None | Some(_) => Ok(()),
+        }
+    }
 }
 
 impl EnrollmentService {
@@ -38,6 +95,11 @@ impl EnrollmentService {
         let cluster = self.context.cluster(&state)?;
         let token: Token = request.token.parse()?;
         let record = self.verify(&state, &token)?;
+        let join = Join {
+            token: &token,
+            name: &request.name,
+            retry_sha256: RetrySecret::parse(&request.retry_secret).map(|secret| secret.sha256()),
+        };
         if !request.previous_certificate_pem.is_empty() {
             let subject = returning_agent(cluster, record, request)?;
             // The revocation of a removed node expires with its certificate.
@@ -51,7 +113,7 @@ impl EnrollmentService {
                 return Err(revoked(subject.role, &subject.id));
             }
             let reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
-            self.record(&subject, None, &reply).await?;
+            self.record(&subject, Some(&Join { name: "", ..join }), &reply).await?;
             tracing::info!(id = subject.id, token = %token.id, "replaced an agent's invalid certificate");
             return Ok(reply);
         }
@@ -59,9 +121,10 @@ impl EnrollmentService {
             let reason = "expected 1 to 253 bytes without spaces or control characters";
             return Err(ApiError::new(ErrorCode::Invalid, "name", reason).hint("choose another one with --name"));
         }
+        let earlier_id = join.earlier_identity(record).cloned();
         let subject = Subject {
             role: record.role,
-            id: self.generate_id(record.role),
+            id: earlier_id.unwrap_or_else(|| self.generate_id(record.role)),
         };
         let mut reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
         let policy = (subject.role == Role::Server).then(|| cluster.key_policy());
@@ -69,8 +132,7 @@ impl EnrollmentService {
             generation: policy.generation,
             unlock_key: policy.unlock_key.map(|key| key.as_str().to_string()),
         });
-        self.record(&subject, Some((&token, request.name.as_str())), &reply)
-            .await?;
+        self.record(&subject, Some(&join), &reply).await?;
         tracing::info!(role = %subject.role, id = subject.id, name = request.name, token = %token.id, "enrolled");
         Ok(reply)
     }
@@ -79,10 +141,7 @@ impl EnrollmentService {
     fn verify<'a>(&self, state: &'a State, token: &Token) -> Result<&'a TokenRecord, ApiError> {
         let hint = || format!("create a new token with `{}`", token_command(token.role));
         let record = state.token(token.id).ok_or_else(|| {
-            let reason = match token.role {
-                Role::User => "is unknown to this cluster, was revoked or was already used",
-                Role::Server | Role::Agent | Role::Admin => "is unknown to this cluster or was revoked",
-            };
+            let reason = "is unknown to this cluster or was revoked";
             ApiError::new(ErrorCode::Denied, format!("token {}", token.id), reason).hint(hint())
         })?;
         match token.verify(record, self.context.env.now()) {
@@ -92,14 +151,9 @@ impl EnrollmentService {
         }
     }
 
-    /// Records a certificate before it is handed out, so that a revocation covers its whole lifetime. `enrolling` holds
-    /// the token and the name of a new identity. A user's token is deleted in the same transaction.
-    async fn record(
-        &self,
-        subject: &Subject,
-        enrolling: Option<(&Token, &str)>,
-        reply: &EnrollReply,
-    ) -> Result<(), ApiError> {
+    /// Records a certificate before it is handed out, so that a revocation covers its whole lifetime. A single-use token is
+    /// used up in the same transaction.
+    async fn record(&self, subject: &Subject, join: Option<&Join<'_>>, reply: &EnrollReply) -> Result<(), ApiError> {
         let (role, id) = (subject.role, subject.id.as_str());
         let expires_at = Validity::from_pem(&reply.certificate_pem)?.not_after;
         let decide = |state: &State| -> Result<Decision, ApiError> {
@@ -107,18 +161,18 @@ impl EnrollmentService {
                 return Err(revoked(role, id));
             }
             let now = self.context.env.now();
-            let name = enrolling.map_or("", |(_, name)| name);
+            let name = join.map_or("", |join| join.name);
             let new = || IdentityRecord::new(role, id, name, now, expires_at);
             let mut record = state.identity(id).cloned().unwrap_or_else(new);
             record.expires_at = record.expires_at.max(expires_at);
             let precondition = unchanged(state, Key::Identity(id.to_string()));
             let mut transaction = Transaction::new(now, Vec::new()).requiring(precondition);
+            if let Some(join) = join {
+                let token = self.verify(state, join.token)?;
+                join.use_token(state, token, id, &mut transaction)?;
+                record.user.clone_from(&token.user);
+            }
             if role == Role::User {
-                if let Some((token, _)) = enrolling {
-                    record.user.clone_from(&self.verify(state, token)?.user);
-                    transaction.require.push(unchanged(state, Key::Token(token.id)));
-                    transaction.ops.push(Op::Delete(Key::Token(token.id)));
-                }
                 let user = record.user.as_ref().ok_or_else(|| revoked(role, id))?;
                 transaction.require.push(require_user(state, user)?);
             }

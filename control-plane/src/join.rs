@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use gantry_model::{ApiError, ErrorCode};
+use gantry_pki::RetrySecret;
 use gantry_proto::Convert;
 use gantry_proto::api::ChangeServerRequest;
 use gantry_proto::api::change_server_request::Action;
@@ -16,14 +17,14 @@ use crate::context::Context;
 ///
 /// # Errors
 /// Fails if the token is rejected or is not a server token, or no server is reachable.
-pub async fn enroll(join: &JoinConfig, name: &str) -> Result<Enrolled, ApiError> {
+pub async fn enroll(join: &JoinConfig, name: &str, secret: &RetrySecret) -> Result<Enrolled, ApiError> {
     let token: gantry_pki::Token = join.token.parse().map_err(ApiError::from)?;
     if token.role != gantry_model::object::Role::Server {
         let reason = format!("is a token for the role {}", token.role);
         return Err(ApiError::new(ErrorCode::Invalid, "token", reason)
             .hint("create a server token with `gantry cluster token create server`"));
     }
-    gantry_rpc::enroll(&join.servers, &join.token, name, RetryPolicy::DAEMON).await
+    gantry_rpc::enroll_with_secret(&join.servers, &join.token, name, secret, RetryPolicy::DAEMON).await
 }
 
 /// Requests that the cluster add this server, unless it is already a member.

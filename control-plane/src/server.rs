@@ -291,12 +291,14 @@ async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, 
             "start a new cluster with `gantry cluster init`, or join one with `gantry server --join ADDRESS --token-file FILE`",
         )
     })?;
-    let enrolling = join::enroll(join, &config.advertise);
+    let secret = gantry_pki::RetrySecret::load_or_create(&config.data_dir, &gantry_env::System)?;
+    let enrolling = join::enroll(join, &config.advertise, &secret);
     let enrolled = systemd::supervised("joining the cluster", || async {}, enrolling).await?;
     if let Some(policy) = &enrolled.key_policy {
         keyring.initialize(policy)?;
     }
     keys::save_identity(keyring, &config.data_dir, &enrolled.identity)?;
+    gantry_pki::RetrySecret::delete(&config.data_dir)?;
     Ok(enrolled.identity)
 }
 

@@ -31,7 +31,8 @@ pub async fn create(context: &Context, request: &CreateJoinTokenRequest) -> Resu
     };
     let state = context.raft.linearizable().await?;
     let ca = CertificateAuthority::load(&context.cluster(&state)?.root)?;
-    let (token, record) = Token::create(role, ca.digest(), ttl, context.env.as_ref());
+    let (token, mut record) = Token::create(role, ca.digest(), ttl, context.env.as_ref());
+    record.single_use = request.single_use;
     let expires_at_ms = record.expires_at.0;
     let stored = record.clone();
     context

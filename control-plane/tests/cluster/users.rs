@@ -1,12 +1,15 @@
 //! The life cycle of users' credentials, and the confinement of a user to its namespace.
 
+use gantry_env::System;
 use gantry_model::ErrorCode;
+use gantry_pki::RetrySecret;
 use gantry_proto::api::resource::Spec;
+use gantry_proto::api::{CreateJoinTokenRequest, Kind, MemberRole, TokenType};
 use gantry_proto::api::{
     EventsRequest, ExecInput, ExecStart, ExplainRequest, FindReplicasRequest, LogsRequest, WatchEvent, WatchRequest,
     exec_input,
 };
-use gantry_proto::api::{Kind, TokenType};
+use gantry_rpc::{RetryPolicy, enroll_with_secret};
 use tonic::{Code, Status, Streaming};
 
 use crate::client::{Client, binding, code, is_denial, strings, user};
@@ -61,6 +64,34 @@ async fn join_token_is_valid_once() {
     assert_eq!(joined.len(), 1, "one of the concurrent enrolments succeeds");
     assert_eq!(joined[0].who_am_i().await.expect("a valid certificate").user, "alice");
     assert!(cluster.join(&token).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_use_token_enrolls_one_machine_which_can_repeat_its_join() {
+    let cluster = Cluster::start(3).await;
+    let request = CreateJoinTokenRequest {
+        role: MemberRole::Agent.into(),
+        ttl_ms: 0,
+        single_use: true,
+    };
+    let created = cluster.admin().cluster().create_token(request).await;
+    let token = created.expect("a token").into_inner().token;
+    let secrets = [(); 3].map(|()| RetrySecret::generate(&System));
+    let join = async |machine: usize, server: usize| {
+        let servers = [cluster.servers[server].address.to_string()];
+        enroll_with_secret(&servers, &token, "node", &secrets[machine], RetryPolicy::DAEMON).await
+    };
+
+    let results = futures::future::join_all((0..3).map(|machine| join(machine, machine))).await;
+    let winner = results.iter().position(Result::is_ok).expect("one machine has joined");
+    let id = &results[winner].as_ref().expect("it has joined").identity.id;
+    for machine in (0..3).filter(|machine| *machine != winner) {
+        let error = results[machine].as_ref().expect_err("only one machine joins");
+        assert!(error.reason.contains("already used"), "{error}");
+        assert!(join(machine, winner).await.is_err());
+    }
+    let repeated = join(winner, (winner + 1) % 3).await.expect("the join can be repeated");
+    assert_eq!(repeated.identity.id, *id);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,6 +16,7 @@ mod private_dir;
 mod registry_secret;
 mod renew;
 mod request;
+mod retry_secret;
 mod token;
 
 pub use ca::{CA_LIFETIME, CLOCK_SKEW_MAX, CertificateAuthority, Subject, Validity, is_host_name};
@@ -28,6 +29,7 @@ pub use private_dir::ensure_private_dir;
 pub use registry_secret::{AccessSecret, InvalidRegistrySecret, RegistrySecret};
 pub use renew::renew_at;
 pub use request::KeyRequest;
+pub use retry_secret::RetrySecret;
 pub use token::{CaDigest, TOKEN_PREFIX, Token, TokenError};
 
 /// The name in the certificate of every server.

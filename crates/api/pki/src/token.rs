@@ -152,6 +152,9 @@ impl Token {
             created_at: now,
             expires_at: now.after(ttl),
             user: None,
+            single_use: false,
+            used_by: None,
+            retry_sha256: None,
         };
         (token, record)
     }

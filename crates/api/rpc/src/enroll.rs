@@ -1,8 +1,9 @@
 //! The client side of enrolment, which exchanges a join token for a certificate.
 
+use gantry_env::System;
 use gantry_model::object::KeyPolicy;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_pki::{CaDigest, Identity, KeyRequest, Token};
+use gantry_pki::{CaDigest, Identity, KeyRequest, RetrySecret, Token};
 use gantry_proto::api::enrollment_client::EnrollmentClient;
 use gantry_proto::api::{EnrollReply, EnrollRequest};
 use tonic::Status;
@@ -42,11 +43,26 @@ pub fn enroll_channel(address: &str, ca_digest: CaDigest) -> Result<Channel, Api
 /// # Errors
 /// Fails if the token is malformed or rejected, the servers belong to another cluster, or the retry deadline passes.
 pub async fn enroll(servers: &[String], token: &str, name: &str, policy: RetryPolicy) -> Result<Enrolled, ApiError> {
+    enroll_with_secret(servers, token, name, &RetrySecret::generate(&System), policy).await
+}
+
+/// Like [`enroll`], for a caller that keeps `secret`, so that it can repeat the join with a single-use token after a restart.
+///
+/// # Errors
+/// See [`enroll`].
+pub async fn enroll_with_secret(
+    servers: &[String],
+    token: &str,
+    name: &str,
+    secret: &RetrySecret,
+    policy: RetryPolicy,
+) -> Result<Enrolled, ApiError> {
     let key = KeyRequest::generate()?;
     let request = EnrollRequest {
         token: token.to_string(),
         csr_der: key.csr_der.clone().into(),
         name: name.to_string(),
+        retry_secret: secret.as_bytes().to_vec().into(),
         ..EnrollRequest::default()
     };
     let reply = send(servers, request, policy).await?;
@@ -129,14 +145,17 @@ enum EnrollFailure {
 impl From<ApiError> for EnrollFailure {
     fn from(problem: ApiError) -> Self {
         match problem.code {
-            ErrorCode::Unavailable => Self::Transient(problem),
+            // The outcome of a write that has timed out is unknown, and repeating the request is safe.
+            ErrorCode::Unavailable | ErrorCode::Timeout => Self::Transient(ApiError {
+                code: ErrorCode::Unavailable,
+                ..problem
+            }),
             ErrorCode::Invalid
             | ErrorCode::NotFound
             | ErrorCode::Conflict
             | ErrorCode::AlreadyExists
             | ErrorCode::Denied
             | ErrorCode::Exhausted
-            | ErrorCode::Timeout
             | ErrorCode::Internal => Self::Permanent(problem),
         }
     }

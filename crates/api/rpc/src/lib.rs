@@ -38,7 +38,7 @@ pub use caller::{Caller, require};
 pub use compatibility::check_compatibility;
 pub use connect::{Channels, ConnectFailure, Remote};
 pub use credentials::{Credentials, CredentialsError};
-pub use enroll::{Enrolled, enroll, enroll_again, enroll_channel};
+pub use enroll::{Enrolled, enroll, enroll_again, enroll_channel, enroll_with_secret};
 pub use limits::{
     CALL_TIMEOUT, CONNECT_TIMEOUT, CONNECTION_AGE_MAX, ENROLL_BYTES_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
     REPLY_BYTES_MAX, REQUEST_BYTES_MAX, WithLimits,

@@ -167,6 +167,7 @@ async fn join(global: &Global, agent_dir: &Path, address: &str) -> Result<Option
     let request = CreateJoinTokenRequest {
         role: Role::Agent.to_proto(),
         ttl_ms: DurationMs::secs(600).0,
+        single_use: true,
     };
     let reply = client
         // Retrying is safe, because a second token is harmless. A new leader may still be storing the cluster object.

@@ -37,18 +37,21 @@ pub struct CreateArgs {
     /// Token lifetime [default: 24h]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<DurationMs>,
+    /// Let the token enroll only one member
+    #[arg(long)]
+    single_use: bool,
 }
 
 /// Runs a `gantry cluster token` subcommand.
 pub async fn run(global: &Global, command: Command) -> Outcome {
     let client = Client::open(global).await?;
     match command {
-        Command::Create(args) => show(global, &args, &create(&client, args.role, args.ttl).await?),
+        Command::Create(args) => show(global, &args, &create(&client, &args).await?),
         Command::Ls => list(global, &client).await,
         Command::Rotate(args) => {
             // Revoke first: if the command is interrupted, having no valid token is safer than keeping a leaked one.
             revoke(&client, Some(args.role), "").await?;
-            show(global, &args, &create(&client, args.role, args.ttl).await?)
+            show(global, &args, &create(&client, &args).await?)
         }
         Command::Revoke { token } => {
             let revoked = match token.parse::<Role>() {
@@ -65,11 +68,22 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
     }
 }
 
+/// Creates the join token of one machine, and returns it. Others may get to read it there.
+pub async fn create_single_use(client: &Client, role: Role, ttl: DurationMs) -> Result<String, ApiError> {
+    let args = CreateArgs {
+        role,
+        ttl: Some(ttl),
+        single_use: true,
+    };
+    Ok(create(client, &args).await?.token)
+}
+
 /// Creates a join token, by default with the lifetime that the server chooses.
-pub async fn create(client: &Client, role: Role, ttl: Option<DurationMs>) -> Result<CreateTokenReply, ApiError> {
+async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, ApiError> {
     let request = CreateJoinTokenRequest {
-        role: role.to_proto(),
-        ttl_ms: ttl.unwrap_or_default().0,
+        role: args.role.to_proto(),
+        ttl_ms: args.ttl.unwrap_or_default().0,
+        single_use: args.single_use,
     };
     client
         .call(Idempotency::NonIdempotent, |mut cluster| async move {
@@ -112,13 +126,20 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         Column::new("ROLE"),
         Column::new("CREATED"),
         Column::new("EXPIRES"),
+        Column::new("USES"),
     ]);
     for token in tokens {
+        let uses = match &token.used_by {
+            Some(identity) => format!("used by {identity}"),
+            None if token.single_use => "once".to_string(),
+            None => "unlimited".to_string(),
+        };
         let cells = [
             token.id.to_string(),
             token.role.to_string(),
             age::ago(now, token.created_at),
             age::until(now, token.expires_at),
+            uses,
         ];
         table.push(token.id.to_string(), cells, json!(token));
     }

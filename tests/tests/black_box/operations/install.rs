@@ -270,6 +270,13 @@ fn user_data_joins_a_node(site: &Site) {
     }
     script.extend(data["runcmd"].as_array().expect("a list").iter().map(text));
     site.on("h6", &script.join("\n"));
+    let tokens = site.json("cluster token ls");
+    let single_use = tokens
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|token| token["single_use"] == true);
+    assert_eq!(single_use.count(), 1, "{tokens}");
 }
 
 fn container_on(site: &Site, host: &str) -> String {

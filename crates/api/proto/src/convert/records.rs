@@ -29,8 +29,8 @@ message! { TagRecord => api::TagRecord { reference, digest, updated_at as update
 enumeration! { Role => api::MemberRole { Server, Agent, Admin, User } }
 message! { UserRef => api::UserRef { name, uid } }
 message! { TokenRecord => api::TokenRecord {
-    id, role, created_at as created_at_ms, expires_at as expires_at_ms, user,
-} except { secret_sha256: String::new() } }
+    id, role, created_at as created_at_ms, expires_at as expires_at_ms, user, single_use, used_by,
+} except { secret_sha256: String::new(), retry_sha256: None } }
 message! { IdentityRecord => api::IdentityRecord {
     id, role, name, issued_at as issued_at_ms, expires_at as expires_at_ms, revoked_at as revoked_at_ms, leaving, user,
 } except { renewed_by: None } }

@@ -37,16 +37,16 @@ fn checksum(text: &str) -> Result<String, String> {
         .ok_or_else(|| "expected 64 hexadecimal digits".to_string())
 }
 
-/// Creates an agent token and prints the user data.
+/// Creates a single-use agent token and prints the user data.
 pub async fn run(global: &Global, client: &Client, args: &CloudInitArgs) -> Outcome {
     let servers = Context::from_status(&client.status().await?).servers;
-    let secret = token::create(client, Role::Agent, Some(args.ttl)).await?.token;
+    let secret = token::create_single_use(client, Role::Agent, args.ttl).await?;
     let data = user_data(args, &servers, &secret);
     output::object(global.output, "cloud-config", &data, || {
         format!("#cloud-config\n{}", yaml::to_yaml(&data))
     })?;
     output::note(&format!(
-        "The user data contains an agent token that is valid for {}.",
+        "The user data contains an agent token that is valid for one machine and for {}.",
         args.ttl
     ));
     Ok(())

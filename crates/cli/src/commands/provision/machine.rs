@@ -252,11 +252,11 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Enrolls a member with a token of its own, which is deleted and revoked afterwards.
+    /// Enrolls a member with a single-use token, which is deleted and revoked afterwards.
     async fn join(&self, client: &Client, role: Role) -> Result<String, ApiError> {
         self.note(&format!("joining the {role}"));
         let ttl = DurationMs(self.args.timeout.0.saturating_add(TOKEN_MARGIN.0));
-        let secret = token::create(client, role, Some(ttl)).await?.token;
+        let secret = token::create_single_use(client, role, ttl).await?;
         let (servers, seconds) = (serde_json::json!(self.servers).to_string(), self.timeout_seconds());
         let key = format!("{role}.certificate");
         let known = self.facts.has(&key).then(|| format!("{key}={}", self.facts.get(&key)));

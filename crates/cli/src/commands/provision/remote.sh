@@ -186,7 +186,7 @@ init() {
 admin_token() {
     local end=$((SECONDS + $1)) result
     # A server that has just started has yet to elect itself.
-    until result=$(gantry cluster token create admin --ttl 10m --output name 2>&1); do
+    until result=$(gantry cluster token create admin --single-use --ttl 10m --output name 2>&1); do
         [[ $SECONDS -lt $end && $result != *"no cluster identity"* ]] || fail "$result"
         sleep 0.2
     done

@@ -234,7 +234,7 @@ pub fn create_access_token(
     Ok(transaction.requiring(Precondition::Absent(key)))
 }
 
-/// Stores a join token that enrolls `user`.
+/// Stores a single-use join token that enrolls `user`.
 ///
 /// # Errors
 /// Fails if the user does not exist or has too many tokens.
@@ -242,6 +242,7 @@ pub fn create_join_token(state: &State, user: UserRef, mut token: TokenRecord) -
     let mut transaction = reserve_token(state, &user, token.created_at)?;
     let key = Key::Token(token.id);
     token.user = Some(user);
+    token.single_use = true;
     transaction.ops.push(Op::Put(Box::new(Object::Token(token))));
     Ok(transaction.requiring(Precondition::Absent(key)))
 }

@@ -379,6 +379,7 @@ pub fn objects() -> Vec<Object> {
         }),
         Object::Token(record::<TokenRecord>(json!({
             "id": TokenId(1), "role": Role::Agent, "secret_sha256": "00", "created_at": AT, "expires_at": AT,
+            "single_use": true, "used_by": NODE.to_string(), "retry_sha256": "00",
         }))),
         Object::from(IdentityRecord::new(Role::Agent, &NODE.to_string(), "alpha", AT, AT)),
     ];

@@ -278,6 +278,9 @@ fn token() -> impl Strategy<Value = Object> {
     (id(), select(Role::ALL.to_vec())).prop_map(|(id, role)| {
         Object::Token(TokenRecord {
             user: None,
+            single_use: false,
+            used_by: None,
+            retry_sha256: None,
             id: TokenId(id),
             role,
             secret_sha256: digest(id),

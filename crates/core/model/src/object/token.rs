@@ -69,7 +69,16 @@ pub struct TokenRecord {
     pub created_at: Timestamp,
     /// Expiry time.
     pub expires_at: Timestamp,
-    /// For [`Role::User`]: the user that the token enrolls. Such a token can be used once.
+    /// For [`Role::User`]: the user that the token enrolls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<UserRef>,
+    /// Whether the token enrolls only one identity.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub single_use: bool,
+    /// For a single-use token: the id of the identity that it has enrolled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_by: Option<String>,
+    /// SHA-256 of the secret with which that enrolment can be repeated, hexadecimal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_sha256: Option<String>,
 }

@@ -18,6 +18,7 @@ pub mod backup;
 mod call;
 mod config;
 mod console;
+mod console_session;
 mod context;
 mod enrollment;
 mod find;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ErrorCode, ServerId};
-use gantry_pki::Identity;
+use gantry_pki::{Identity, RetrySecret};
 use gantry_proto::api::access_server::AccessServer;
 use gantry_proto::api::backups_server::BackupsServer;
 use gantry_proto::api::cluster_server::ClusterServer;
@@ -148,7 +148,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         udp_heartbeats.clone(),
         manifests(&context, kubernetes.clone(), &config),
     );
-    let console = crate::console::paths(config.console, &api);
+    let console = crate::console::paths(&context, config.console, &api);
     let serving = task::spawn(gantry_rpc::serve_with_options(
         listener,
         credentials.clone(),
@@ -291,14 +291,14 @@ async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, 
             "start a new cluster with `gantry cluster init`, or join one with `gantry server --join ADDRESS --token-file FILE`",
         )
     })?;
-    let secret = gantry_pki::RetrySecret::load_or_create(&config.data_dir, &gantry_env::System)?;
+    let secret = RetrySecret::load_or_create(&config.data_dir, &System)?;
     let enrolling = join::enroll(join, &config.advertise, &secret);
     let enrolled = systemd::supervised("joining the cluster", || async {}, enrolling).await?;
     if let Some(policy) = &enrolled.key_policy {
         keyring.initialize(policy)?;
     }
     keys::save_identity(keyring, &config.data_dir, &enrolled.identity)?;
-    gantry_pki::RetrySecret::delete(&config.data_dir)?;
+    RetrySecret::delete(&config.data_dir)?;
     Ok(enrolled.identity)
 }
 

@@ -14,6 +14,8 @@ use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
 use tonic::Status;
 
+use crate::console_session::SessionToken;
+
 /// What a caller presented. It has not been checked against the state.
 #[derive(Debug, Clone)]
 pub enum Credential {
@@ -23,6 +25,8 @@ pub enum Credential {
     Bearer(AccessSecret),
     /// A well-formed token of a service account.
     Account(AccountToken),
+    /// A well-formed token of a console session.
+    Session(SessionToken),
 }
 
 /// An authenticated caller.
@@ -43,14 +47,15 @@ impl Credential {
         }
         let header = headers.get(AUTHORIZATION).ok_or_else(status::no_certificate)?;
         let header = header.to_str().unwrap_or_default();
-        let account = || {
+        let signed = || {
             let (_, token) = header
                 .split_once(' ')
                 .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
-            AccountToken::parse(token.trim()).map(Self::Account)
+            let session = SessionToken::parse(token.trim()).map(Self::Session);
+            session.or_else(|| AccountToken::parse(token.trim()).map(Self::Account))
         };
         let secret = AccessSecret::from_authorization(header);
-        secret.map(Self::Bearer).or_else(account).ok_or_else(invalid_token)
+        secret.map(Self::Bearer).or_else(signed).ok_or_else(invalid_token)
     }
 
     /// Returns the id of the identity or token.
@@ -59,6 +64,7 @@ impl Credential {
             Self::Certificate(peer) => peer.id.clone(),
             Self::Bearer(secret) => secret.id().to_string(),
             Self::Account(token) => token.id(),
+            Self::Session(token) => token.token_id().to_string(),
         }
     }
 
@@ -68,6 +74,7 @@ impl Credential {
             Self::Certificate(peer) => Creator::Certificate(peer.role, peer.id.clone()),
             Self::Bearer(secret) => Creator::Bearer(secret.id()),
             Self::Account(token) => Creator::Account(token.clone()),
+            Self::Session(token) => Creator::Bearer(token.token_id()),
         }
     }
 
@@ -75,7 +82,7 @@ impl Credential {
     pub fn is_user(&self) -> bool {
         match self {
             Self::Certificate(peer) => peer.role == Role::User,
-            Self::Bearer(_) | Self::Account(_) => true,
+            Self::Bearer(_) | Self::Account(_) | Self::Session(_) => true,
         }
     }
 
@@ -95,6 +102,14 @@ impl Credential {
                     principal: user(state, &token.user).ok_or_else(invalid_token)?,
                     role: None,
                     expires_at: token.expires_at,
+                })
+            }
+            Self::Session(token) => {
+                let open = token.verify(state, now).ok_or_else(invalid_token)?;
+                Ok(Identity {
+                    principal: user(state, &open.token.user).ok_or_else(invalid_token)?,
+                    role: None,
+                    expires_at: open.session.expires_at.min(open.token.expires_at),
                 })
             }
             Self::Account(token) => {

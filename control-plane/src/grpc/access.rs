@@ -70,6 +70,7 @@ impl AccessService {
                         user,
                         secret_sha256: secret.sha256(),
                         expires_at,
+                        logouts: Default::default(),
                     };
                     let transaction = resources::create_access_token(state, env, secret.id(), spec)?;
                     (secret.to_string(), secret.id(), expires_at, transaction)

@@ -49,12 +49,13 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// Returns what the browser stores in place of a secret that has proved valid.
-    fn keep(&self, secret: String) -> String {
-        secret
-    }
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED` if this kind of secret opens no session.
+    fn keep(&self, secret: String) -> Result<String, Status>;
 
-    /// Invalidates a secret that this backend has created.
-    fn forget(&self, _secret: &str) {}
+    /// Invalidates a secret that [`Self::keep`] has returned. Fails if it is still valid.
+    fn forget<'a>(&'a self, secret: &'a str, extensions: &'a Extensions) -> BoxFuture<'a, Result<(), Status>>;
 }
 
 struct Gateway {
@@ -87,7 +88,7 @@ async fn log_in(State(gateway): State<Arc<Gateway>>, head: Parts) -> Result<Resp
     let presented = session::bearer(&head.headers).ok_or_else(not_logged_in)?;
     let secret = gateway.backend.redeem(presented, &head.extensions)?;
     gateway.user(&secret, head.extensions).await?;
-    let (cookie, key) = gateway.cookie.seal(&gateway.backend.keep(secret));
+    let (cookie, key) = gateway.cookie.seal(&gateway.backend.keep(secret)?);
     let headers = [
         (SET_COOKIE, cookie.as_str()),
         (CONTENT_TYPE, "application/json"),
@@ -99,7 +100,7 @@ async fn log_in(State(gateway): State<Arc<Gateway>>, head: Parts) -> Result<Resp
 async fn log_out(State(gateway): State<Arc<Gateway>>, head: Parts) -> Result<Response, Refusal> {
     check_origin(&head)?;
     if let Some(secret) = gateway.cookie.open(&head.headers) {
-        gateway.backend.forget(&secret);
+        gateway.backend.forget(&secret, &head.extensions).await?;
     }
     Ok((StatusCode::NO_CONTENT, [(SET_COOKIE, gateway.cookie.removal())]).into_response())
 }

@@ -279,15 +279,16 @@ impl Backend for Upstream {
         })
     }
 
-    fn keep(&self, secret: String) -> String {
+    fn keep(&self, secret: String) -> Result<String, Status> {
         let mut links = self.links();
-        match links.holder(&secret) {
+        Ok(match links.holder(&secret) {
             Some(_) => secret,
             None => links.open_session(&System, secret),
-        }
+        })
     }
 
-    fn forget(&self, secret: &str) {
+    fn forget<'a>(&'a self, secret: &'a str, _: &'a Extensions) -> BoxFuture<'a, Result<(), Status>> {
         self.links().end_session(secret);
+        Box::pin(std::future::ready(Ok(())))
     }
 }

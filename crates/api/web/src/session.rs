@@ -17,7 +17,7 @@ const KEY_HEADER: &str = "x-gantry-session";
 /// A page cannot set the headers of a WebSocket, so it offers the key as a subprotocol.
 const KEY_PROTOCOL_PREFIX: &str = "gantry.session.";
 
-/// Longest accepted secret. A token has under 100 bytes, and browsers drop cookies over 4 KiB.
+/// Longest accepted secret. A session's token has under 300 bytes, and browsers drop cookies over 4 KiB.
 const SECRET_BYTES_MAX: usize = 512;
 
 /// The cookie of one gateway.

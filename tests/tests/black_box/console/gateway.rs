@@ -162,6 +162,38 @@ fn a_session_needs_both_parts_and_its_own_origin_and_survives_a_server() {
 }
 
 #[test]
+fn logging_out_ends_that_session_on_every_server() {
+    let cluster = &Cluster::start(ClusterSpec {
+        servers: 3,
+        agents: 0,
+        lease_s: 20,
+    });
+    let token = add_user(cluster, "victor", "view");
+    let urls = ["h1", "h2", "h3"].map(|host| format!("https://{}:7600", Lab::address(host)));
+    let browsers = urls.each_ref().map(|url| Browser { cluster, url });
+    let ended = browsers[0].log_in(&token);
+    let other = browsers[0].log_in(&token);
+    for browser in &browsers {
+        assert_eq!(grpc_status(&browser.call_as(&ended, WHO_AM_I)), "0");
+    }
+
+    let headers = [ended.cookie.as_str(), &ended.key_header(), OWN_PAGE];
+    assert_eq!(
+        http_status(&browsers[1].request("ui/session", &["-X", "DELETE"], &headers)),
+        "204"
+    );
+    for browser in &browsers {
+        until("the server has applied the logout", || {
+            let response = browser.call_as(&ended, WHO_AM_I);
+            (grpc_status(&response) == "16").then_some(()).ok_or(response)
+        });
+        assert_eq!(grpc_status(&browser.call_as(&other, WHO_AM_I)), "0");
+    }
+    let next = browsers[2].log_in(&token);
+    assert_eq!(grpc_status(&browsers[2].call_as(&next, WHO_AM_I)), "0");
+}
+
+#[test]
 fn a_manifest_that_expands_without_bounds_is_refused() {
     let cluster = &Cluster::start(ClusterSpec {
         servers: 1,

@@ -251,6 +251,7 @@ fn decode_spec(message: api::resource::Spec) -> Result<Spec, ApiError> {
             },
             secret_sha256: String::new(),
             expires_at: Timestamp(token.expires_at_ms),
+            logouts: Default::default(),
         }),
         api::resource::Spec::Role(role) => {
             let rules = role.rules.into_iter().map(|rule| Rule {
@@ -415,6 +416,7 @@ mod tests {
                 },
                 secret_sha256: digest.to_string(),
                 expires_at: Timestamp(5),
+                logouts: Default::default(),
             })
         };
         assert_eq!(round_trip(token("abc")), token(""));

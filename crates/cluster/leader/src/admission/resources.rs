@@ -474,6 +474,7 @@ mod tests {
             user: find_user(state, "alice")?,
             secret_sha256: "0".repeat(64),
             expires_at: env.now().after(DurationMs(10)),
+            logouts: Default::default(),
         };
         let transaction = create_access_token(state, env, env.token_id(), token)?;
         commit(state, &transaction);

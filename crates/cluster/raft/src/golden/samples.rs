@@ -185,6 +185,7 @@ fn resources() -> Vec<Resource> {
             },
             secret_sha256: "00".to_string(),
             expires_at: AT,
+            logouts: record(json!([{ "expires_at": AT, "id": TokenId(2) }])),
         }),
         Spec::Network(Default::default()),
     ];

@@ -30,7 +30,7 @@ pub use network_policy::{
 };
 pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Rule, Subject, WILDCARD};
 pub use selector::LabelSelector;
-pub use user::{AccessTokenSpec, UserRef, UserSpec};
+pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};
 
 use crate::spec::DataKind;

@@ -8,6 +8,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{GenericResource, UserNamespace};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, MilliCpu};
+use gantry_upgrade::RemoteUpgrade;
 
 use crate::limits::{LOCAL_POOL_SIZE_MIN, RESERVE_MEMORY_DEFAULT};
 
@@ -55,9 +56,9 @@ pub struct AgentConfig {
     pub ingress: gantry_ingress::Config,
     /// The cluster versions that the agent supports.
     pub versions: VersionRange,
-    /// Why the agent accepts no new binary through the API. If it does, the caller of `run` must follow it with
+    /// Which binaries the agent accepts through the API. If it accepts any, the caller of `run` must follow it with
     /// `gantry_upgrade::restart_if_upgrading`.
-    pub upgrade_refusal: Option<&'static str>,
+    pub remote_upgrade: RemoteUpgrade,
 }
 
 /// When replicas are evicted under node pressure.
@@ -118,7 +119,7 @@ impl Default for AgentConfig {
             eviction: EvictionConfig::default(),
             ingress: gantry_ingress::Config::default(),
             versions: VersionRange::CURRENT,
-            upgrade_refusal: Some("runs inside another command"),
+            remote_upgrade: RemoteUpgrade::Refused("runs inside another command"),
         }
     }
 }

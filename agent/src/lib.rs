@@ -258,7 +258,7 @@ impl Agent {
         let upgrader = Upgrader::new(
             format!("node {}", node_info.name),
             &config.data_dir,
-            config.upgrade_refusal,
+            config.remote_upgrade.clone(),
             shutdown.clone(),
         );
         Ok(Self {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use gantry_model::DurationMs;
 use gantry_model::object::ClusterConfig;
 use gantry_model::version::VersionRange;
+use gantry_upgrade::RemoteUpgrade;
 
 use crate::backup::BackupSchedule;
 
@@ -34,9 +35,9 @@ pub struct ServerConfig {
     pub versions: VersionRange,
     /// A file with unlock keys, one per line. If the data directory needs another, the server waits for it.
     pub unlock_key_file: Option<PathBuf>,
-    /// Why the server accepts no new binary through the API. If it does, the caller of `run` must follow it with
+    /// Which binaries the server accepts through the API. If it accepts any, the caller of `run` must follow it with
     /// `gantry_upgrade::restart_if_upgrading`.
-    pub upgrade_refusal: Option<&'static str>,
+    pub remote_upgrade: RemoteUpgrade,
     /// The schedule of this server's backups.
     pub backups: Option<BackupSchedule>,
     /// Make this server the only member of its cluster before it starts.

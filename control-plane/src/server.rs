@@ -130,7 +130,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let upgrader = Upgrader::new(
         format!("server {}", config.advertise),
         &config.data_dir,
-        config.upgrade_refusal,
+        config.remote_upgrade.clone(),
         shutdown.clone(),
     );
     let upgrade = UpgradeService::new(context.clone(), upgrader, local_keys.clone());

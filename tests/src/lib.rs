@@ -18,6 +18,7 @@ mod lab;
 mod load;
 mod netem;
 mod random;
+mod release;
 mod shared;
 mod wait;
 
@@ -31,5 +32,6 @@ pub use lab::{CommandOutput, Lab, Process};
 pub use load::{Load, LoadStats, Stream, under_load};
 pub use netem::{NetworkConditions, NetworkEmulator};
 pub use random::Random;
+pub use release::ReleaseKey;
 pub use shared::SharedCluster;
 pub use wait::{DEADLINE, Stopwatch, elapsed_ms, machine_ms, until, within};

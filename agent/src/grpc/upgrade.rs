@@ -31,7 +31,8 @@ impl Upgrade for UpgradeService {
         request: Request<UpgradeStatusRequest>,
     ) -> Result<Response<UpgradeStatus>, Status> {
         require(&request, &[Role::Server])?;
-        let mut status = self.upgrader.status().await.map_err(|problem| from_error(&problem))?;
+        let status = self.upgrader.status(request.get_ref()).await;
+        let mut status = status.map_err(|error| from_error(&error))?;
         status.ready = self.shared.has_session.load(Ordering::Relaxed);
         Ok(Response::new(status))
     }

@@ -94,7 +94,7 @@ impl UpgradeService {
 
     async fn status(&self, request: UpgradeStatusRequest) -> Result<UpgradeStatus, ApiError> {
         let Some(mut peer) = self.peer(&request.member)? else {
-            let mut status = self.upgrader.status().await?;
+            let mut status = self.upgrader.status(&request).await?;
             status.ready = is_ready(self.context.clone()).await;
             if status.refusal.is_empty() && self.keys.waits_for_unlock() {
                 status.refusal = LOCKED.to_string();

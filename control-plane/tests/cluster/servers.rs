@@ -70,7 +70,7 @@ impl Server {
             join,
             versions: self.versions,
             unlock_key_file: None,
-            upgrade_refusal: Some("runs in a test"),
+            remote_upgrade: gantry_upgrade::RemoteUpgrade::Refused("runs in a test"),
             backups: None,
             force_new_cluster: false,
             console: &[],

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
-use gantry_tests::{Cluster, ClusterSpec, Lab, Stream, binary, under_load, until};
+use gantry_tests::{Cluster, ClusterSpec, Lab, ReleaseKey, Stream, binary, under_load, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -58,10 +58,12 @@ services:
 /// The binary under test on each host, which `gantry cluster upgrade` replaces.
 const INSTALLED: &str = "/srv/gantry";
 
-/// Returns the path of a script that runs the installed binary as one that also supports `version`.
-fn emulating_binary(dir: &Path, version: u64) -> String {
+/// Returns the path of a script that runs the installed binary as one that also supports `version`, and has pinned `key`.
+fn emulating_binary(dir: &Path, version: u64, key: &ReleaseKey) -> String {
     let path = dir.join("gantry-new");
-    let script = format!("#!/bin/sh\nGANTRY_EMULATED_VERSION={version} exec {INSTALLED} \"$@\"\n");
+    let keys = key.public.display();
+    let script =
+        format!("#!/bin/sh\nGANTRY_RELEASE_KEYS='{keys}' GANTRY_EMULATED_VERSION={version} exec {INSTALLED} \"$@\"\n");
     fs::write(&path, script).expect("the script can be written");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("the mode can be set");
     path.to_string_lossy().into_owned()
@@ -192,11 +194,12 @@ fn upgrade(cluster: &Cluster, old: &Release, new: &Release) {
 }
 
 /// Upgrades all members to a binary that differs in its last bytes.
-fn upgrade_with_command(cluster: &Cluster) {
+fn upgrade_with_command(cluster: &Cluster, key: &ReleaseKey) {
     let next = cluster.dir().join("next");
     let mut content = fs::read(binary()).expect("the binary is readable");
     content.extend(b"next");
     fs::write(&next, &content).expect("the binary can be written");
+    key.sign(&next, ReleaseKey::RELEASE);
     // Five copies of an unoptimized binary can take longer on a busy machine than `Cluster::gantry` allows.
     let script = format!(
         "GANTRY_CONTEXT='{}' timeout 400 env -u GANTRY_SERVER {INSTALLED} cluster upgrade '{}' --parallelism 2",
@@ -253,8 +256,9 @@ fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
         binary: binary(),
         version,
     };
+    let key = ReleaseKey::generate(dir.path(), "release");
     let new = Release {
-        binary: emulating_binary(dir.path(), version + 1),
+        binary: emulating_binary(dir.path(), version + 1, &key),
         version: version + 1,
     };
 
@@ -284,7 +288,7 @@ fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
         let program = Path::new(env!("CARGO_BIN_EXE_load"));
         let event = || {
             upgrade(&cluster, &old, &new);
-            upgrade_with_command(&cluster);
+            upgrade_with_command(&cluster, &key);
         };
         let loads = under_load(&cluster, program, &streams, ("upgrade", "rolling upgrade"), event);
         drop(running);

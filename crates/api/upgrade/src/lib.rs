@@ -8,13 +8,16 @@
 //! **Invariant:** the process ID never changes, so a service manager sees no restart.
 //! **Invariant:** the installed file is replaced only after the new binary has been ready. A crash or a reboot before that is a rollback.
 //! **Invariant:** a rollback runs only code of the old binary.
+//! **Invariant:** a received binary never runs unless a key in a file of this machine has signed it, as a release that is not older.
 //!
 //! Out of scope: authorization, and the order of the members.
 
 mod binary;
 mod guard;
+mod signature;
 mod upgrader;
 
 pub use binary::{RUNNING_BINARY, architecture, digest};
 pub use guard::{Description, reap_inherited_children, run_step};
-pub use upgrader::{Staged, Upgrader, first_message, restart_if_upgrading};
+pub use signature::{InvalidKey, RELEASE_KEYS_FILE, ReleaseKeys};
+pub use upgrader::{RemoteUpgrade, Staged, Upgrader, first_message, restart_if_upgrading};

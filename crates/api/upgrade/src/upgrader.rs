@@ -12,7 +12,7 @@ use std::time::Duration;
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
-use gantry_proto::api::{StartUpgradeRequest, UpgradeOptions, UpgradeStatus};
+use gantry_proto::api::{StartUpgradeRequest, UpgradeOptions, UpgradeStatus, UpgradeStatusRequest};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
@@ -20,6 +20,7 @@ use tonic::Streaming;
 
 use crate::binary::{self, RUNNING_BINARY};
 use crate::guard::{Description, Plan, Step, TRIAL_VARIABLE, failure_file, same_command};
+use crate::signature::{Rejection, SignedRelease};
 
 /// Several times the size of a debug build.
 const BINARY_BYTES_MAX: usize = 1 << 30;
@@ -34,13 +35,22 @@ const READY_INTERVAL: Duration = Duration::from_millis(100);
 /// The upgrade for which this process stops. It is global because it replaces the whole process.
 static PENDING: OnceLock<Plan> = OnceLock::new();
 
+/// Which binaries a daemon accepts through the API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RemoteUpgrade {
+    /// None, for a reason such as `runs with --no-remote-upgrade`.
+    Refused(&'static str),
+    /// Those that a key in this file has signed.
+    SignedBy(PathBuf),
+}
+
 /// Upgrades the daemon that runs in this process.
 #[derive(Debug)]
 pub struct Upgrader {
     /// The member in messages.
     object: String,
     data_dir: PathBuf,
-    refusal: Option<&'static str>,
+    policy: RemoteUpgrade,
     stop: CancellationToken,
     digest: Arc<OnceLock<Digest>>,
     staging: Arc<Mutex<()>>,
@@ -62,14 +72,13 @@ impl Drop for Staged {
 }
 
 impl Upgrader {
-    /// Creates the upgrader of a daemon that has locked `data_dir`, and that stops when `stop` is cancelled. With a `refusal`, such as
-    /// `runs with --no-remote-upgrade`, it accepts no binary.
+    /// Creates the upgrader of a daemon that has locked `data_dir`, and that stops when `stop` is cancelled.
     #[must_use]
-    pub fn new(object: String, data_dir: &Path, refusal: Option<&'static str>, stop: CancellationToken) -> Self {
+    pub fn new(object: String, data_dir: &Path, policy: RemoteUpgrade, stop: CancellationToken) -> Self {
         let upgrader = Self {
             object,
             data_dir: data_dir.to_path_buf(),
-            refusal,
+            policy,
             stop,
             digest: Arc::default(),
             staging: Arc::default(),
@@ -130,12 +139,19 @@ impl Upgrader {
     /// Returns the status, except for `ready`.
     ///
     /// # Errors
-    /// Fails if the running binary cannot be read.
-    pub async fn status(&self) -> Result<UpgradeStatus, ApiError> {
+    /// Fails if the running binary cannot be read, or the request has a signature whose key or release the daemon would refuse.
+    pub async fn status(&self, request: &UpgradeStatusRequest) -> Result<UpgradeStatus, ApiError> {
+        if let Some(signature) = &request.signature {
+            self.check_signature(signature)?;
+        }
+        let refusal = match self.policy {
+            RemoteUpgrade::Refused(reason) => reason,
+            RemoteUpgrade::SignedBy(_) => "",
+        };
         let mut status = UpgradeStatus {
             release: env!("CARGO_PKG_VERSION").to_string(),
             architecture: binary::architecture_of(Path::new(RUNNING_BINARY)).unwrap_or_default(),
-            refusal: self.refusal.unwrap_or_default().to_string(),
+            refusal: refusal.to_string(),
             failure: fs::read_to_string(failure_file(&self.data_dir)).unwrap_or_default(),
             in_progress: is_in_progress(),
             ..UpgradeStatus::default()
@@ -152,7 +168,7 @@ impl Upgrader {
         Ok(status)
     }
 
-    /// Stores a binary next to the installed one, and checks its digest, its architecture and its versions.
+    /// Stores a binary next to the installed one, and checks its digest, its signature, its architecture and its versions.
     ///
     /// # Errors
     /// Fails if the daemon accepts no binary, is being upgraded, or cannot use this one.
@@ -161,11 +177,7 @@ impl Upgrader {
         options: &UpgradeOptions,
         input: Streaming<StartUpgradeRequest>,
     ) -> Result<(Staged, Description), ApiError> {
-        if let Some(refusal) = self.refusal {
-            return Err(self
-                .invalid(refusal)
-                .hint("replace its binary and restart it on its machine"));
-        }
+        let signed = Arc::new(self.check_signature(&options.signature)?);
         let digest = options.digest.parse::<Digest>();
         let digest = digest.map_err(|_| self.invalid(format!("invalid digest '{}'", options.digest)))?;
         if !(5_000..=3_600_000).contains(&options.timeout_ms) {
@@ -194,7 +206,10 @@ impl Upgrader {
             let reason = format!("received a binary with the digest {received} instead of {digest}");
             return Err(self.invalid(reason).hint("run the command again"));
         }
+        self.verify(Arc::clone(&signed), &staged.plan).await?;
         let description = self.describe(&path).await?;
+        let reported = signed.check_reported(&description.release);
+        reported.map_err(|rejection| rejection.into_error(&self.object))?;
         let (versions, required) = (description.versions, ClusterVersion(options.cluster_version));
         if !versions.contains(required) {
             let reason =
@@ -205,6 +220,38 @@ impl Upgrader {
         }
         self.check_configuration().await?;
         Ok((staged, description))
+    }
+
+    /// Checks the key and the release that a signature names, which needs no binary.
+    fn check_signature(&self, signature: &str) -> Result<SignedRelease, ApiError> {
+        let keys_file = match &self.policy {
+            RemoteUpgrade::SignedBy(keys_file) => keys_file,
+            RemoteUpgrade::Refused(reason) => {
+                return Err(self
+                    .invalid(*reason)
+                    .hint("replace its binary and restart it on its machine"));
+            }
+        };
+        let rejected = |rejection: Rejection| rejection.into_error(&self.object);
+        let signed = SignedRelease::new(keys_file, signature).map_err(rejected)?;
+        signed.check_not_older(env!("CARGO_PKG_VERSION")).map_err(rejected)?;
+        Ok(signed)
+    }
+
+    /// Checks the staged file against its signature, and its release against the file that it would replace.
+    async fn verify(&self, signed: Arc<SignedRelease>, plan: &Plan) -> Result<(), ApiError> {
+        let rejected = |rejection: Rejection| rejection.into_error(&self.object);
+        // A server and an agent may share the file, and the other one may be ahead.
+        if !binary::is_running(&plan.installed)
+            && let Ok(installed) = self.describe(&plan.installed).await
+        {
+            signed.check_not_older(&installed.release).map_err(rejected)?;
+        }
+        let path = plan.staged.clone();
+        let verify = move || signed.verify(File::open(path).map_err(Rejection::ReadBinary)?);
+        let verified = tokio::task::spawn_blocking(verify).await;
+        let verified = verified.unwrap_or_else(|error| Err(Rejection::ReadBinary(io::Error::other(error))));
+        verified.map_err(rejected)
     }
 
     /// Checks that the running binary would start again, which a rollback depends on.

@@ -172,7 +172,7 @@ pub async fn run(args: AgentArgs) -> Outcome {
     let fixed = (!args.listen.ip().is_unspecified()).then(|| args.listen.to_string());
     let config = AgentConfig {
         versions: gantry_rpc::supported_versions()?,
-        upgrade_refusal: args.upgrade.refusal(),
+        remote_upgrade: args.upgrade.policy(),
         data_dir: args.data_dir,
         run_dir: args.run_dir,
         listen: args.listen,

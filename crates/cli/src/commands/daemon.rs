@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::{Identity, TOKEN_PREFIX};
 use gantry_telemetry::TraceExporter;
+use gantry_upgrade::{RELEASE_KEYS_FILE, RemoteUpgrade};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::layer::SubscriberExt;
@@ -95,12 +96,18 @@ pub struct RemoteUpgradeArgs {
     /// Refuse binaries from `gantry cluster upgrade`
     #[arg(long)]
     no_remote_upgrade: bool,
+    /// File with the minisign public keys whose releases `gantry cluster upgrade` may install
+    #[arg(long, value_name = "FILE", env = "GANTRY_RELEASE_KEYS", default_value = RELEASE_KEYS_FILE)]
+    release_keys: PathBuf,
 }
 
 impl RemoteUpgradeArgs {
-    /// Returns why the daemon accepts no binary.
-    pub fn refusal(&self) -> Option<&'static str> {
-        self.no_remote_upgrade.then_some("runs with --no-remote-upgrade")
+    /// Returns which binaries the daemon accepts.
+    pub fn policy(&self) -> RemoteUpgrade {
+        match self.no_remote_upgrade {
+            true => RemoteUpgrade::Refused("runs with --no-remote-upgrade"),
+            false => RemoteUpgrade::SignedBy(self.release_keys.clone()),
+        }
     }
 }
 

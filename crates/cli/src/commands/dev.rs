@@ -66,7 +66,7 @@ pub async fn run(global: &Global, args: DevArgs) -> Outcome {
         names: vec!["localhost".to_string()],
         join: None,
         unlock_key_file: None,
-        upgrade_refusal: Some("runs inside another command"),
+        remote_upgrade: gantry_upgrade::RemoteUpgrade::Refused("runs inside another command"),
         backups: None,
         force_new_cluster: false,
         console: gantry_console_assets::FILES,

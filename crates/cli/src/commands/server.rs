@@ -105,7 +105,7 @@ pub async fn run(args: ServerArgs) -> Outcome {
         names: [vec![daemon::host_name()], args.name].concat(),
         join: join.map(|(servers, token)| JoinConfig { servers, token }),
         versions: gantry_rpc::supported_versions()?,
-        upgrade_refusal: args.upgrade.refusal(),
+        remote_upgrade: args.upgrade.policy(),
     };
     let shutdown = daemon::shutdown_on_signal()?;
     gantry_control_plane::run(config, shutdown.clone()).await?;

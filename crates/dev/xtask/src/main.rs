@@ -8,6 +8,7 @@ mod kubernetes_schema;
 mod layers;
 mod package;
 mod rocksdb;
+mod signing;
 mod sources;
 mod stored;
 mod terms;
@@ -21,8 +22,9 @@ commands:
   kubernetes-schema FILE
             Generate the table of Kubernetes types from the kube-apiserver executable FILE, which must be running as the
             current context of kubectl
-  package   Build a Debian package, a tarball and their checksums
+  package   Build and sign a Debian package, a tarball and their checksums
               --binary FILE        package this binary instead of building a release
+              --key NAME.key       minisign secret key, next to NAME.pub; default: ~/.minisign/gantry.key, created if missing
               --out DIR            default: package in the target directory
               --compression LEVEL  gzip level, or 0 for none; default: 9
   rocksdb DIR

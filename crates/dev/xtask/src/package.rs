@@ -1,9 +1,11 @@
-//! Builds a Debian package, a tarball of the same files, and their checksums.
+//! Builds a Debian package, a tarball of the same files, and their checksums, and signs the binary and the checksums.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+use crate::signing::SigningKey;
 
 /// Where each shell loads the completions of a package from.
 const COMPLETIONS: [(&str, &str); 3] = [
@@ -14,16 +16,18 @@ const COMPLETIONS: [(&str, &str); 3] = [
 
 struct Options {
     binary: Option<PathBuf>,
+    key: Option<PathBuf>,
     out: PathBuf,
     /// The gzip level, or 0 for no compression.
     compression: u8,
 }
 
-/// Writes the three files and prints their paths.
+/// Writes the files of a release and prints their paths.
 pub fn build(workspace: &Path, arguments: impl Iterator<Item = String>) -> Result<(), String> {
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
     let target = std::path::absolute(&target).map_err(failed("resolve", &target))?;
     let options = Options::parse(arguments, target.join("package"))?;
+    let key = SigningKey::open(options.key.clone())?;
     let binary = match &options.binary {
         Some(binary) => binary.clone(),
         None => build_release(workspace, &target)?,
@@ -31,14 +35,27 @@ pub fn build(workspace: &Path, arguments: impl Iterator<Item = String>) -> Resul
     let tree = options.out.join(".gantry-tree");
     run(Command::new("rm").arg("-rf").arg(&tree))?;
     let version = stage(workspace, &binary, &tree)?;
+    let signing = tree.join("usr/share/gantry");
+    copy(&key.public, &signing.join("release.pub"), 0o644)?;
+    // Members read the release from this comment; see `crates/api/upgrade/src/signature.rs`.
+    let comment = format!("gantry {version}");
+    key.sign(&tree.join("usr/bin/gantry"), &comment, &signing.join("gantry.minisig"))?;
     let files = [
         tarball(&tree, &version, &options)?,
         deb(workspace, &tree, &version, &options)?,
     ];
     run(Command::new("rm").arg("-rf").arg(&tree))?;
     let checksums = run(Command::new("sha256sum").args(&files).current_dir(&options.out))?;
-    write(&options.out.join("SHA256SUMS"), format!("{checksums}\n"))?;
-    for file in files.iter().map(String::as_str).chain(["SHA256SUMS"]) {
+    let checksum_file = options.out.join("SHA256SUMS");
+    write(&checksum_file, format!("{checksums}\n"))?;
+    let comment = format!("checksums of gantry {version}");
+    key.sign(&checksum_file, &comment, &options.out.join("SHA256SUMS.minisig"))?;
+    copy(&key.public, &options.out.join("release.pub"), 0o644)?;
+    for file in files
+        .iter()
+        .map(String::as_str)
+        .chain(["SHA256SUMS", "SHA256SUMS.minisig", "release.pub"])
+    {
         println!("{}", options.out.join(file).display());
     }
     Ok(())
@@ -48,6 +65,7 @@ impl Options {
     fn parse(mut arguments: impl Iterator<Item = String>, out: PathBuf) -> Result<Self, String> {
         let mut options = Self {
             binary: None,
+            key: None,
             out,
             compression: 9,
         };
@@ -56,6 +74,7 @@ impl Options {
             let path = || std::path::absolute(&value).map_err(failed("resolve", Path::new(&value)));
             match flag.as_str() {
                 "--binary" => options.binary = Some(path()?),
+                "--key" => options.key = Some(path()?),
                 "--out" => options.out = path()?,
                 "--compression" => {
                     let level = value.parse::<u8>().ok().filter(|level| *level <= 9);
@@ -64,7 +83,7 @@ impl Options {
                 }
                 _ => {
                     return Err(format!(
-                        "unknown option {flag}: expected --binary, --out or --compression"
+                        "unknown option {flag}: expected --binary, --key, --out or --compression"
                     ));
                 }
             }

@@ -62,6 +62,8 @@ impl Site {
         let tests = std::env::current_exe().expect("the test's path");
         let mut xtask = Command::new(tests.with_file_name("../xtask"));
         xtask.env("CARGO_MANIFEST_DIR", checkout().join("crates/dev/xtask"));
+        // The release key is created there.
+        xtask.env("HOME", site.dir.path());
         xtask.args(["package", "--compression", "0", "--binary", &binary(), "--out"]);
         let packaged = xtask.arg(site.dir.path()).current_dir(checkout()).output();
         let _ = CommandOutput::of(&packaged.expect("deploy/setup has built xtask")).ok();
@@ -181,6 +183,7 @@ fn machines_are_installed_and_survive_restarts_and_reboots() {
     package_is_installed_manually(&site);
     user_data_joins_a_node(&site);
     site.until_ready(5);
+    release_keys_are_pinned_and_replaced(&site);
     containers_survive_a_restart_of_the_agent(&site);
     removed_node_is_added_again(&site);
     units_need_no_quorum_and_return_after_a_reboot(&site);
@@ -238,7 +241,7 @@ fn package_is_installed_manually(site: &Site) {
         );
     }
     site.local_ok("gantry cluster token create agent >agent.token");
-    site.copy("*.deb SHA256SUMS agent.token", "h5");
+    site.copy("*.deb SHA256SUMS* release.pub agent.token", "h5");
     site.on("h5", &commands_of("install.md"));
     site.until_ready(4);
     assert_eq!(site.json("node inspect h5")["facts"]["labels"]["disk"], "ssd");
@@ -277,6 +280,22 @@ fn user_data_joins_a_node(site: &Site) {
         .flatten()
         .filter(|token| token["single_use"] == true);
     assert_eq!(single_use.count(), 1, "{tokens}");
+}
+
+fn release_keys_are_pinned_and_replaced(site: &Site) {
+    let upgrade = "gantry cluster upgrade --dry-run --force gantry_*.deb";
+    assert_eq!(site.local_ok(upgrade).matches("Would upgrade").count(), 8);
+    site.local_ok("minisign -G -W -s next.key -p next.pub; gantry node add --release-key next.pub root@10.77.0.6");
+    site.on("h6", "dpkg-reconfigure gantry");
+    let error = site.local(upgrade).fails_with(1);
+    assert!(
+        error.contains("node h6: the new binary is not signed by a key"),
+        "{error}"
+    );
+    let error = site
+        .local("gantry node add --release-key next.key root@10.77.0.6")
+        .fails_with(2);
+    assert!(error.contains("is not a minisign public key"), "{error}");
 }
 
 fn container_on(site: &Site, host: &str) -> String {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use gantry_tests::CommandOutput;
+use gantry_tests::{CommandOutput, ReleaseKey};
 
 use crate::operations::machine::Machine;
 
@@ -13,16 +13,20 @@ const FAKE: &str = r#"
 #include <stdlib.h>
 #include <unistd.h>
 int main(void) {
+    fclose(fopen("/srv/has-run", "w"));
     if (!getenv("GANTRY_UPGRADE_STEP")) DAEMON;
     printf("{\"release\": \"9.0.0\", \"versions\": {\"min\": %d, \"max\": 99}}", MIN);
     return 0;
 }
 "#;
 
+const FAKE_RELEASE: &str = "9.0.0";
+
 /// Prints what a restart by systemd would change.
 const UNITS: &str = "systemctl show -p MainPID -p NRestarts -p ActiveState gantry-server gantry-agent";
 
-fn compile(machine: &Machine, name: &str, min: u32, daemon: &str) {
+/// Builds and signs a fake release.
+fn compile(machine: &Machine, key: &ReleaseKey, name: &str, min: u32, daemon: &str) {
     machine.write(
         "fake.c",
         &FAKE.replace("DAEMON", daemon).replace("MIN", &min.to_string()),
@@ -34,6 +38,7 @@ fn compile(machine: &Machine, name: &str, min: u32, daemon: &str) {
         .arg(machine.srv(name))
         .output();
     let _ = CommandOutput::of(&output.expect("the C compiler runs")).ok();
+    key.sign(&machine.srv(name), FAKE_RELEASE);
 }
 
 fn assert_fails(machine: &Machine, arguments: &str, reason: &str) {
@@ -42,17 +47,62 @@ fn assert_fails(machine: &Machine, arguments: &str, reason: &str) {
 }
 
 #[test]
+fn a_binary_runs_only_if_a_pinned_key_has_signed_it_and_it_is_no_downgrade() {
+    let machine = Machine::start();
+    let key = ReleaseKey::generate(&machine.srv(""), "release");
+    let other_key = ReleaseKey::generate(&machine.srv(""), "other");
+    let fake = machine.srv("fake");
+    compile(&machine, &key, "fake", 1, "return 7");
+    assert_fails(&machine, "fake", "has pinned no release key in /etc/gantry/release.pub");
+    let _ = machine.sh("cp other.pub /etc/gantry/release.pub").ok();
+    assert_fails(&machine, "fake", "is not signed by a key in /etc/gantry/release.pub");
+    assert_fails(
+        &machine,
+        "--dry-run fake",
+        "node h1: the new binary is not signed by a key",
+    );
+
+    // A rotation pins both keys for a while, and needs no restart.
+    let _ = machine.sh("cat release.pub >>/etc/gantry/release.pub").ok();
+    let _ = machine.sh("(cat fake; echo changed) >changed").ok();
+    assert_fails(&machine, "changed", "is not signed: failed to read changed.minisig");
+    let _ = machine.sh("cp fake.minisig changed.minisig").ok();
+    assert_fails(&machine, "changed", "does not match its signature");
+    other_key.sign(&fake, "0.0.1");
+    assert_fails(&machine, "fake", "refuses a downgrade to 0.0.1");
+    let _ = machine.sh("sed -i 's/gantry 0.0.1/gantry 9.0.0/' fake.minisig").ok();
+    assert_fails(&machine, "fake", "does not match its signature");
+    assert!(!machine.srv("has-run").exists());
+    assert!(!machine.sh("ls -a").ok().contains(".gantry-upgrade"));
+
+    key.sign(&fake, "8.0.0");
+    assert_fails(&machine, "fake", "is release 9.0.0, but is signed as 8.0.0");
+    assert!(machine.srv("has-run").exists());
+    key.sign(&fake, FAKE_RELEASE);
+    assert_fails(&machine, "fake", "was rolled back: the new binary exited");
+
+    // The other daemon of the machine may have installed a newer release than this one runs.
+    key.sign(&fake, "8.0.0");
+    let _ = machine.sh("ln gantry cli; cp fake newer; mv newer gantry").ok();
+    let error = machine.sh("./cli cluster upgrade fake").fails_with(1);
+    assert!(error.contains("has release 9.0.0, and refuses a downgrade"), "{error}");
+}
+
+#[test]
 fn members_that_share_a_binary_are_rolled_back_and_upgraded_under_systemd() {
     let machine = Machine::start();
+    let key = ReleaseKey::generate(&machine.srv(""), "release");
+    let _ = machine.sh("cp release.pub /etc/gantry").ok();
     let (units, inode) = (machine.sh(UNITS).ok(), machine.sh("stat -c %i gantry").ok());
 
-    compile(&machine, "future", 98, "return 0");
+    compile(&machine, &key, "future", 98, "return 0");
     assert_fails(&machine, "future", "supports cluster versions 98-99");
     let mut foreign = fs::read(machine.srv("future")).expect("the file is readable");
     foreign[18] = 243;
     fs::write(machine.srv("foreign"), foreign).expect("the file can be written");
+    key.sign(&machine.srv("foreign"), FAKE_RELEASE);
     assert_fails(&machine, "foreign", "no file is for that architecture");
-    compile(&machine, "exits", 1, "return 7");
+    compile(&machine, &key, "exits", 1, "return 7");
     machine.write("server.yaml", "option-of-the-next-release: true\n");
     let _ = machine.sh("cp server.yaml /etc/gantry").ok();
     assert_fails(&machine, "exits", "server.yaml:1: unknown key");
@@ -66,6 +116,7 @@ fn members_that_share_a_binary_are_rolled_back_and_upgraded_under_systemd() {
     // The only server hangs, and the command is gone.
     compile(
         &machine,
+        &key,
         "hangs",
         1,
         "for (fclose(fopen(\"/srv/on-trial\", \"w\"));;) pause()",
@@ -83,6 +134,7 @@ fn members_that_share_a_binary_are_rolled_back_and_upgraded_under_systemd() {
         "(cat agent.yaml; echo 'no-remote-upgrade: true') >/etc/gantry/agent.yaml; systemctl restart gantry-agent
         cp agent.yaml /etc/gantry; (cat gantry; echo next) >next; ln gantry previous";
     let _ = machine.sh(refuse).ok();
+    key.sign(&machine.srv("next"), ReleaseKey::RELEASE);
     assert_fails(&machine, "next", "node h1 runs with --no-remote-upgrade");
     // The agent restarts without the option, and still from the previous binary.
     let accept =

@@ -24,6 +24,7 @@ use crate::output;
 #[derive(Debug, Args)]
 #[command(
     mut_arg("package", |flag| flag.requires("ssh")),
+    mut_arg("release_key", |flag| flag.requires("ssh")),
     mut_arg("ssh_option", |flag| flag.requires("ssh")),
     mut_arg("no_agent", |flag| flag.requires("ssh")),
     mut_arg("timeout", |flag| flag.requires("ssh"))

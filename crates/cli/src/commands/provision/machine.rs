@@ -12,6 +12,7 @@ use gantry_model::object::{NodeStatus, Role};
 use gantry_model::system_ports::host_of;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{Peer, Token, certificate_der};
+use gantry_upgrade::{RELEASE_KEYS_FILE, ReleaseKeys};
 
 use super::preflight::{self, Requirements};
 use super::ssh::{Destination, Reply, Ssh};
@@ -33,6 +34,9 @@ pub struct InstallArgs {
     /// Debian package to install over SSH [default: copy this binary and the systemd units]
     #[arg(long, value_name = "FILE")]
     package: Option<PathBuf>,
+    /// Minisign public keys to pin for `gantry cluster upgrade`, replacing those of the machine [default: the key of the first package]
+    #[arg(long, value_name = "FILE", value_parser = read_release_keys)]
+    release_key: Option<String>,
     /// Option for ssh, such as IdentityFile=FILE or StrictHostKeyChecking=accept-new
     #[arg(long, value_name = "KEY=VALUE")]
     ssh_option: Vec<String>,
@@ -42,6 +46,13 @@ pub struct InstallArgs {
     /// Time to wait for a server or agent that was installed over SSH to become ready
     #[arg(long, value_name = "DURATION", default_value = "2m")]
     timeout: DurationMs,
+}
+
+/// Returns the content of a file with public keys. Anything else, such as a secret key, is never sent to a machine.
+fn read_release_keys(path: &str) -> Result<String, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    ReleaseKeys::parse(&text).map_err(|error| error.to_string())?;
+    Ok(text)
 }
 
 /// A machine and its state before this command changed it.
@@ -166,8 +177,13 @@ impl<'a> Machine<'a> {
         self.facts.has("installed") && (self.has_identity(Role::Server) || self.has_identity(Role::Agent))
     }
 
-    /// Installs the package, or this binary and the units.
+    /// Pins the release keys, and installs the package, or this binary and the units.
     pub async fn install(&self) -> Result<(), ApiError> {
+        if let Some(keys) = &self.args.release_key {
+            self.note("pinning the release keys");
+            let words = ["pin_release_keys", RELEASE_KEYS_FILE, keys.as_str()];
+            self.ssh.call("pin the release keys", &words).await?;
+        }
         if self.keeps_installation() {
             self.note("keeping the installed version; change it with `gantry cluster upgrade`");
             return Ok(());

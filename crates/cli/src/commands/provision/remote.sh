@@ -122,6 +122,15 @@ install_binary() {
     systemctl daemon-reload
 }
 
+# pin_release_keys FILE KEYS
+pin_release_keys() {
+    lock
+    mkdir -p "$(dirname "$1")"
+    printf %s "$2" >"$1.new"
+    sync "$1.new"
+    mv "$1.new" "$1"
+}
+
 # Prints the end of a unit's log, without lines that repeat apart from their time.
 log() { journalctl --quiet --no-pager --output cat --lines 8 "_SYSTEMD_UNIT=gantry-$1.service" </dev/null | uniq -f 1; }
 

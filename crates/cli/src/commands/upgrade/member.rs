@@ -35,10 +35,16 @@ pub fn has_binary(status: &UpgradeStatus, binary: &Binary) -> bool {
 }
 
 impl Member {
-    pub async fn status(&self) -> Result<UpgradeStatus, ApiError> {
+    /// Checks that the member accepts the key and the release of a binary.
+    pub async fn check(&self, binary: &Binary) -> Result<(), ApiError> {
+        self.status(Some(binary.signature.clone())).await.map(drop)
+    }
+
+    async fn status(&self, signature: Option<String>) -> Result<UpgradeStatus, ApiError> {
         let mut upgrade = UpgradeClient::new(self.client.channel().await?);
         let call = upgrade.get_upgrade_status(UpgradeStatusRequest {
             member: self.id.clone(),
+            signature,
         });
         match tokio::time::timeout(CALL_TIMEOUT, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -55,7 +61,7 @@ impl Member {
     pub async fn settled(&self) -> Result<UpgradeStatus, ApiError> {
         let deadline = System.monotonic().0 + 2 * self.timeout.0 + STOPS_MS;
         loop {
-            let reason = match self.status().await {
+            let reason = match self.status(None).await {
                 Ok(status) if status.in_progress => "its upgrade is still in progress".to_string(),
                 Ok(status) if status.ready || !status.refusal.is_empty() => return Ok(status),
                 Ok(_) => "it has no connection to a leader".to_string(),
@@ -121,6 +127,7 @@ impl Member {
             timeout_ms: self.timeout.0,
             from_server,
             cluster_version: 0,
+            signature: binary.signature.clone(),
         };
         let mut messages = vec![StartUpgradeRequest {
             options: Some(options),

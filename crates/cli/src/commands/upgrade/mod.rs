@@ -31,7 +31,7 @@ const INSPECTIONS_MAX: usize = 64;
 // Arguments of `gantry cluster upgrade`.
 #[derive(Debug, Args)]
 pub struct UpgradeArgs {
-    /// The gantry binary, or the .deb or .tar.gz of a release; one for each architecture in the cluster
+    /// The .deb or .tar.gz of a release, or a gantry binary next to its BINARY.minisig; one for each architecture in the cluster
     #[arg(required = true, value_name = "BINARY|PACKAGE")]
     files: Vec<PathBuf>,
     /// Time for a member to become ready before it is rolled back
@@ -141,6 +141,14 @@ async fn plan(
     }
     plan.servers.sort_by_key(|(member, _)| member.object.clone());
     plan.agents.sort_by_key(|(member, _)| member.object.clone());
+    for batch in plan
+        .servers
+        .chunks(INSPECTIONS_MAX)
+        .chain(plan.agents.chunks(INSPECTIONS_MAX))
+    {
+        let checks = batch.iter().map(|(member, binary)| member.check(binary));
+        first_failure(futures::future::join_all(checks).await)?;
+    }
     Ok(plan)
 }
 
@@ -181,13 +189,17 @@ async fn upgrade(client: &Client, plan: &mut Plan, missing: u32, args: &UpgradeA
         for (member, binary) in batch.iter().cloned() {
             upgrades.spawn(member.upgrade(binary, args.force));
         }
-        let mut failures = upgrades.join_all().await.into_iter().filter_map(Result::err);
-        if let Some(first) = failures.next() {
-            failures.for_each(|problem| output::note(&format!("warning: {problem}")));
-            return Err(first);
-        }
+        first_failure(upgrades.join_all().await)?;
     }
     wait_healthy(client, missing, args.timeout).await.map(drop)
+}
+
+/// Returns the first error, and prints the others.
+fn first_failure(outcomes: Vec<Result<(), ApiError>>) -> Result<(), ApiError> {
+    let mut failures = outcomes.into_iter().filter_map(Result::err);
+    let first = failures.next();
+    failures.for_each(|error| output::note(&format!("warning: {error}")));
+    first.map_or(Ok(()), Err)
 }
 
 fn is_leader(member: &Member, status: &ClusterStatusReply) -> bool {

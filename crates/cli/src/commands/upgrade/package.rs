@@ -1,4 +1,4 @@
-//! Reads the binary to upgrade to: a file of its own, or the one in a release tarball or a Debian package.
+//! Reads the binary to upgrade to and its signature: files of their own, or those in a release tarball or a Debian package.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -12,6 +12,8 @@ use crate::failure::file_error;
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 const AR_MAGIC: &[u8] = b"!<arch>\n";
 const AR_HEADER_BYTES: usize = 60;
+/// Where `cargo xtask package` puts the signature of the binary.
+const SIGNATURE_PATH: &str = "usr/share/gantry/gantry.minisig";
 
 /// A binary for one architecture.
 #[derive(Clone)]
@@ -19,25 +21,36 @@ pub struct Binary {
     pub content: Bytes,
     pub digest: String,
     pub architecture: String,
+    /// In the format of minisign. Only members verify it.
+    pub signature: String,
 }
 
 impl Binary {
     /// Reads a binary or a package.
     pub fn read(path: &Path) -> Result<Self, ApiError> {
         let file = std::fs::read(path).map_err(|error| file_error("be read", path, &error))?;
-        Self::parse(file).map_err(|error| {
+        let mut binary = Self::parse(file).map_err(|error| {
             ApiError::new(ErrorCode::Invalid, path.display().to_string(), error.to_string())
                 .hint("use the gantry binary, or the .deb or .tar.gz of a release")
-        })
+        })?;
+        if binary.signature.is_empty() {
+            let signature_file = path.with_added_extension("minisig");
+            binary.signature = std::fs::read_to_string(&signature_file).map_err(|error| {
+                let reason = format!("is not signed: failed to read {}: {error}", signature_file.display());
+                ApiError::new(ErrorCode::Invalid, path.display().to_string(), reason)
+                    .hint("run `cargo xtask package --binary FILE`, and pass the package that it has signed")
+            })?;
+        }
+        Ok(binary)
     }
 
     fn parse(file: Vec<u8>) -> io::Result<Self> {
-        let content = if let Some(members) = file.strip_prefix(AR_MAGIC) {
+        let (content, signature) = if let Some(members) = file.strip_prefix(AR_MAGIC) {
             from_tarball(deb_data(members).ok_or_else(|| io::Error::other("has no complete data.tar or data.tar.gz"))?)?
         } else if file.starts_with(GZIP_MAGIC) {
             from_tarball(&file)?
         } else {
-            file
+            (file, String::new())
         };
         let architecture = gantry_upgrade::architecture(&content);
         Ok(Self {
@@ -45,6 +58,7 @@ impl Binary {
                 .ok_or_else(|| io::Error::other("is neither a Linux executable nor a package"))?,
             digest: gantry_upgrade::digest(content.as_slice())?.to_string(),
             content: content.into(),
+            signature,
         })
     }
 }
@@ -65,16 +79,21 @@ fn deb_data(mut members: &[u8]) -> Option<&[u8]> {
     }
 }
 
-fn from_tarball(tarball: &[u8]) -> io::Result<Vec<u8>> {
+/// Returns the binary and its signature.
+fn from_tarball(tarball: &[u8]) -> io::Result<(Vec<u8>, String)> {
     let reader: Box<dyn Read + '_> = match tarball.starts_with(GZIP_MAGIC) {
         true => Box::new(GzDecoder::new(tarball)),
         false => Box::new(tarball),
     };
-    let (mut archive, mut content) = (tar::Archive::new(reader), Vec::new());
+    let mut archive = tar::Archive::new(reader);
+    let mut content = Vec::new();
+    let mut signature = String::new();
     for entry in archive.entries()? {
         let mut entry = entry?;
         if content.is_empty() && entry.header().entry_type().is_file() && entry.path()?.ends_with("bin/gantry") {
             entry.read_to_end(&mut content)?;
+        } else if entry.path()?.ends_with(SIGNATURE_PATH) {
+            signature = io::read_to_string(entry)?;
         }
     }
     // The checksum of gzip is at the end.
@@ -82,7 +101,12 @@ fn from_tarball(tarball: &[u8]) -> io::Result<Vec<u8>> {
     if content.is_empty() {
         return Err(io::Error::other("does not contain bin/gantry"));
     }
-    Ok(content)
+    if signature.is_empty() {
+        return Err(io::Error::other(format!(
+            "is not signed: it does not contain {SIGNATURE_PATH}"
+        )));
+    }
+    Ok((content, signature))
 }
 
 #[cfg(test)]
@@ -99,6 +123,7 @@ mod tests {
         for (path, content) in [
             ("usr/share/completions/gantry", b"other".as_slice()),
             ("usr/bin/gantry", ELF),
+            (SIGNATURE_PATH, b"signature".as_slice()),
         ] {
             let mut header = tar::Header::new_gnu();
             header.set_size(content.len() as u64);
@@ -115,8 +140,9 @@ mod tests {
             deb.extend(content);
             deb.resize(deb.len().next_multiple_of(2), b'\n');
         }
-        for file in [ELF.to_vec(), tarball(), deb] {
+        for (file, signature) in [(ELF.to_vec(), ""), (tarball(), "signature"), (deb, "signature")] {
             let binary = Binary::parse(file).unwrap();
+            assert_eq!(binary.signature, signature);
             assert_eq!((&binary.content[..], binary.architecture.as_str()), (ELF, "amd64"));
         }
     }

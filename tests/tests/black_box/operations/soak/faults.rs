@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gantry_tests::{Cluster, Lab, Random, binary, until};
+use gantry_tests::{Cluster, Lab, Random, until};
 
 use super::workload::check_ready;
 use super::{BINARY, SHAPE, processes};
@@ -133,7 +133,7 @@ impl Fault {
                     check_ready(cluster, &host)
                 });
             }
-            Self::Upgrade => error = run_procedure(cluster, &["cluster", "upgrade", &binary(), "--force"]),
+            Self::Upgrade => error = run_procedure(cluster, &["cluster", "upgrade", BINARY, "--force"]),
             // A restore replaces the context, and the rotation must not wait for the earlier one.
             Self::CaRotation => error = run_procedure(cluster, &["cluster", "ca", "rotate", "--force"]),
             Self::BackupAndRestore => restore_all_servers(cluster),

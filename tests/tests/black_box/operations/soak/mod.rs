@@ -10,7 +10,7 @@ mod workload;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gantry_tests::{Cluster, ClusterSpec, Lab, Load, Random, Stopwatch, binary, machine_ms};
+use gantry_tests::{Cluster, ClusterSpec, Lab, Load, Random, ReleaseKey, Stopwatch, binary, machine_ms};
 
 use faults::Fault;
 use processes::InstanceWatch;
@@ -26,6 +26,8 @@ const SHAPE: ClusterSpec = ClusterSpec {
 const CLIENT: &str = "h7";
 /// Every host has its own binary, which an upgrade replaces.
 const BINARY: &str = "/srv/gantry";
+/// Runs the binary with the key that has signed it.
+const LAUNCHER: &str = "/srv/launch";
 /// A server and an agent that are not restarted in the second phase, so that a leak accumulates.
 const MEASURED: [(&str, &str); 2] = [("server", "h3"), ("agent", "h6")];
 /// The second phase has at least this many faults, however short the test is.
@@ -99,6 +101,8 @@ fn setting(variable: &str) -> Option<u64> {
 
 fn start() -> Cluster {
     let lab = Lab::up(SHAPE.servers + SHAPE.agents + 1);
+    let key = ReleaseKey::generate(&lab.dir("h1"), "release");
+    let public_key = std::fs::read_to_string(&key.public).expect("the key is readable");
     for index in 1..=SHAPE.servers + SHAPE.agents {
         let host = format!("h{index}");
         let _ = lab
@@ -108,8 +112,14 @@ fn start() -> Cluster {
             )
             .ok();
         let _ = lab.exec(&host, &["cp", &binary(), BINARY]).ok();
+        let keys = lab.write(&host, "release.pub", &public_key);
+        let script = format!("#!/bin/sh\nGANTRY_RELEASE_KEYS={keys} exec {BINARY} \"$@\"\n");
+        let _ = lab
+            .exec(&host, &["chmod", "+x", &lab.write(&host, "launch", &script)])
+            .ok();
     }
-    Cluster::launch(lab, SHAPE, &[], BINARY.to_string())
+    key.sign(&lab.srv("h1", "gantry"), ReleaseKey::RELEASE);
+    Cluster::launch(lab, SHAPE, &[], LAUNCHER.to_string())
 }
 
 /// Prints the cluster's own view if the test fails, since a run is expensive to repeat.

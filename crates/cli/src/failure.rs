@@ -6,7 +6,7 @@ pub use gantry_client::file_error;
 use gantry_model::{ApiError, ErrorCode};
 
 use crate::args::Global;
-use crate::output::style;
+use crate::output::{self, style};
 
 /// Exit code of a failed command. Usage errors exit with 2, as in clap.
 const EXIT_FAILED: u8 = 1;
@@ -42,7 +42,7 @@ impl Failure {
     pub fn report(&self) -> u8 {
         match self {
             Self::Problem(problem) => {
-                eprint!("{}", render(problem, style::on_stderr()));
+                output::note_lines(&render(problem, style::on_stderr()));
                 EXIT_FAILED
             }
             Self::Exit(code) => *code,
@@ -104,6 +104,6 @@ mod tests {
             render(&ApiError::new(ErrorCode::Internal, "", "broke"), false),
             "error: broke\n"
         );
-        assert!(render(&problem, true).contains("\x1b["));
+        assert!(output::escape::for_terminal(&render(&problem, true)).contains("\x1b["));
     }
 }

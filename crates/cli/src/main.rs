@@ -22,7 +22,6 @@ mod output;
 mod terminal;
 mod unsupported_flags;
 
-use std::io::Write;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
@@ -120,8 +119,7 @@ fn report_usage(error: &clap::Error) -> u8 {
 /// Exits without running library exit handlers, which only free memory. Daemons exit normally, because the database
 /// must be closed.
 fn exit_fast(code: u8) -> ! {
-    // A closed stdout has either been reported already or does not matter.
-    drop(std::io::stdout().flush());
+    output::flush();
     gantry_sys::process::exit_now(i32::from(code))
 }
 

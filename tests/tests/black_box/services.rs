@@ -311,6 +311,40 @@ services:
     delete(cluster, &manifest);
 }
 
+#[test]
+fn control_characters_are_escaped_except_in_the_output_of_containers() {
+    let cluster = &start(1);
+    let services = r#"services:
+  broken: {<<: *base, command: ["\e[31mcanary\x9b"]}
+  talk: {<<: *base, command: [sh, -c, "echo '\e[31mred'; exec sleep 100000"]}
+"#;
+    let _ = apply(cluster, "colors", services);
+    let until_printed = |arguments: &[&str], text: &str| {
+        until(&format!("{arguments:?} prints {text:?}"), || {
+            let output = cluster.gantry(arguments);
+            let printed = output.out + &output.err;
+            if printed.contains(text) {
+                Ok(printed)
+            } else {
+                Err(printed)
+            }
+        })
+    };
+    let commands: [&[&str]; 4] = [
+        &["events"],
+        &["explain", "broken"],
+        &["service", "inspect", "broken", "-o", "json"],
+        &["service", "inspect", "\x1b[31mcanary\u{9b}"],
+    ];
+    for arguments in commands {
+        let printed = until_printed(arguments, "[31mcanary");
+        assert!(!printed.contains(['\x1b', '\u{9b}']), "{printed:?}");
+    }
+    let service = cluster.json(&["service", "inspect", "broken"]).expect("valid JSON");
+    assert!(service.to_string().contains("\\u001b[31mcanary\u{9b}"), "{service}");
+    until_printed(&["logs", "talk"], "\x1b[31mred");
+}
+
 /// Deploys the idle service `talk` and returns its manifest.
 fn deploy_idle_service(cluster: &Cluster) -> String {
     let services = "services:\n  talk: { <<: *base, deploy: { update_config: { monitor: 200ms } } }\n";

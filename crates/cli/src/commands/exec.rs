@@ -1,7 +1,6 @@
 //! `gantry exec`: runs a command in a replica or container, attached to the local terminal.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -200,7 +199,7 @@ async fn relay(
         };
         match event {
             Event::Output(Some(Output::Stdout(bytes))) => output::emit_bytes(&bytes)?,
-            Event::Output(Some(Output::Stderr(bytes))) => std::io::stderr().lock().write_all(&bytes)?,
+            Event::Output(Some(Output::Stderr(bytes))) => output::note_bytes(&bytes)?,
             Event::Output(Some(Output::ExitCode(code))) => return Ok(Some(code)),
             Event::Output(None) => {}
             Event::Resized => {

@@ -1,7 +1,5 @@
 //! `gantry logs`: prints the logs of replicas and containers.
 
-use std::io::Write;
-
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Client, Engine, stream_problem};
@@ -167,7 +165,7 @@ impl Printer {
             Format::Table | Format::Wide | Format::Name => {
                 let bytes = self.line(record, head);
                 if record.stream == STDERR {
-                    std::io::stderr().lock().write_all(&bytes)
+                    output::note_bytes(&bytes)
                 } else {
                     output::emit_bytes(&bytes)
                 }
@@ -197,7 +195,7 @@ impl Printer {
             bytes.push(b'\n');
         }
         if !continues {
-            bytes.extend_from_slice(head.as_bytes());
+            bytes.extend_from_slice(output::escape::for_terminal(head).as_bytes());
         }
         bytes.extend_from_slice(&record.line);
         if record.partial {

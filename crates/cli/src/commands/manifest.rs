@@ -9,7 +9,6 @@ use clap::Args;
 use gantry_compose::limits::DOCUMENT_BYTES_MAX;
 use gantry_compose::{
     Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, Options, STDIN, Severity, Source, load,
-    render,
 };
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode, Name, plural};
@@ -18,7 +17,7 @@ use serde_json::json;
 use super::apply::binds::Project;
 use crate::args::Global;
 use crate::failure::{Failure, file_error};
-use crate::output::{self, Format, style};
+use crate::output::{self, Format};
 
 // Manifest selection options.
 #[derive(Debug, Clone, Default, Args)]
@@ -170,7 +169,7 @@ fn read_with(global: &Global, args: &ManifestArgs, lenient: bool) -> Result<Mani
         name: "command line".to_string(),
         text,
     }));
-    eprint!("{}", render(&warnings, &[], style::on_stderr()));
+    output::diagnostics(&warnings, &[]);
     load_sources(global, &sources, options)
 }
 
@@ -180,7 +179,7 @@ fn read_with(global: &Global, args: &ManifestArgs, lenient: bool) -> Result<Mani
 /// See [`read`].
 pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Result<Manifest, Failure> {
     let loaded = load(sources, &options, &DiskFiles);
-    eprint!("{}", render(&loaded.diagnostics, &loaded.sources, style::on_stderr()));
+    output::diagnostics(&loaded.diagnostics, &loaded.sources);
     if let Some(application) = loaded.application {
         let images = loaded.images;
         let (sockets, paths): (BTreeMap<_, _>, _) = loaded

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::failure::{Failure, file_error};
+use crate::output::screen;
 use crate::terminal;
 
 /// Bytes per message: large enough to make overhead negligible, and well below the 16 MiB message limit.
@@ -194,14 +195,14 @@ impl Progress {
         if now.saturating_sub(self.last_update) >= PROGRESS_INTERVAL && terminal::stderr_is_tty() {
             self.last_update = now;
             self.shown = true;
-            eprint!("\r\x1b[K{} {}", ByteSize(self.bytes), self.verb);
+            screen::replace_line(&format!("{} {}", ByteSize(self.bytes), self.verb));
         }
     }
 
     /// Clears the progress line.
     pub fn end(&mut self) {
         if std::mem::take(&mut self.shown) {
-            eprint!("\r\x1b[K");
+            screen::replace_line("");
         }
     }
 }

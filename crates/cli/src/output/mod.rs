@@ -1,6 +1,10 @@
 //! Output formats: human-readable tables, JSON and YAML for programs, and names for shell scripts.
+//!
+//! **Invariant:** only this module writes to stdout and stderr (`cargo xtask tidy`), and it escapes all text (`escape`). Only bytes
+//! pass unchanged: archives, and the output of containers.
 
 pub mod age;
+pub mod escape;
 pub mod screen;
 pub mod style;
 mod table;
@@ -10,6 +14,7 @@ pub mod yaml;
 use std::io::{self, Write};
 
 use clap::ValueEnum;
+use gantry_diagnostics::{Diagnostic, Source};
 use gantry_model::version::VersionRange;
 use serde_json::Value;
 
@@ -41,15 +46,15 @@ pub fn version(release: &str, versions: VersionRange) -> String {
     format!("{release} ({versions})")
 }
 
-/// Writes text to stdout.
+/// Writes text to stdout, with its control characters escaped.
 ///
 /// # Errors
 /// Fails on a write error. A closed pipe is [`io::ErrorKind::BrokenPipe`].
 pub fn emit(text: &str) -> io::Result<()> {
-    emit_bytes(text.as_bytes())
+    emit_bytes(escape::for_terminal(text).as_bytes())
 }
 
-/// Writes bytes to stdout.
+/// Writes an archive, or the output of a container, to stdout.
 ///
 /// # Errors
 /// See [`emit`].
@@ -59,10 +64,38 @@ pub fn emit_bytes(bytes: &[u8]) -> io::Result<()> {
     stdout.flush()
 }
 
+/// Returns stdout as the destination of an archive.
+pub fn archive_writer() -> io::Stdout {
+    io::stdout()
+}
+
+/// Writes the error output of a container to stderr.
+///
+/// # Errors
+/// See [`emit`].
+pub fn note_bytes(bytes: &[u8]) -> io::Result<()> {
+    io::stderr().lock().write_all(bytes)
+}
+
 /// Prints a line to stderr.
 pub fn note(text: &str) {
+    note_lines(&format!("{text}\n"));
+}
+
+/// Prints any number of complete lines to stderr, with their control characters escaped.
+pub fn note_lines(text: &str) {
     // Ignore errors in case stderr is closed.
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = note_bytes(escape::for_terminal(text).as_bytes());
+}
+
+/// Prints diagnostics to stderr, with their source lines.
+pub fn diagnostics(diagnostics: &[Diagnostic], sources: &[Source]) {
+    note_lines(&style::diagnostics(diagnostics, sources, style::on_stderr()));
+}
+
+/// Writes what stdout has buffered. A closed stdout has either been reported already or does not matter.
+pub fn flush() {
+    drop(io::stdout().flush());
 }
 
 /// Prints a list in the given format. `if_empty` is printed to stderr instead of an empty table.
@@ -211,7 +244,8 @@ pub fn stream_item(
     human: impl FnOnce() -> String,
 ) -> io::Result<()> {
     emit(&match format {
-        Format::Table | Format::Wide => human(),
+        // A newline in a message could pose as another object.
+        Format::Table | Format::Wide => format!("{}\n", human().trim_end_matches('\n').replace('\n', "\\n")),
         Format::Json => format!("{json}\n"),
         Format::Yaml => format!("---\n{}", yaml::to_yaml(json)),
         Format::Name => format!("{name}\n"),
@@ -241,6 +275,13 @@ mod tests {
             json!({"name": "beta-long", "labels": {}}),
         );
         table
+    }
+
+    #[test]
+    fn columns_are_aligned_after_escaping() {
+        let mut table = Table::new(vec![Column::new("NAME"), Column::new("STATUS")]);
+        table.push("a", ["\x1b[2J", "ready"], Value::Null);
+        assert_eq!(table.render(false), "NAME        STATUS\n\\u001b[2J   ready\n");
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! The live area of a terminal: finished lines scroll up, and unfinished ones are redrawn at the bottom.
 
-use std::io::Write;
+use std::io;
+
+use super::{emit_bytes, escape, note_bytes};
 
 /// Row count used when the terminal size is unknown.
 const ROWS_DEFAULT: usize = 24;
@@ -22,19 +24,32 @@ impl Screen {
             text.push_str(&format!("\x1b[{}A\r\x1b[J", self.drawn));
         }
         for line in done {
-            text.push_str(&truncate(line, columns));
+            text.push_str(&truncate(&escape::for_terminal(line), columns));
             text.push('\n');
         }
         let shown = &live[..live.len().min(rows.saturating_sub(1))];
         for line in shown {
-            text.push_str(&truncate(line, columns));
+            text.push_str(&truncate(&escape::for_terminal(line), columns));
             text.push('\n');
         }
         self.drawn = shown.len();
         // Ignore errors in case stderr is closed.
-        let mut stderr = std::io::stderr().lock();
-        let _ = stderr.write_all(text.as_bytes()).and_then(|()| stderr.flush());
+        let _ = note_bytes(text.as_bytes());
     }
+}
+
+/// Replaces the unfinished last line of stderr. An empty text clears it.
+pub fn replace_line(text: &str) {
+    // Ignore errors in case stderr is closed.
+    let _ = note_bytes(format!("\r\x1b[K{}", escape::for_terminal(text)).as_bytes());
+}
+
+/// Clears the terminal on stdout.
+///
+/// # Errors
+/// Fails on a write error.
+pub fn clear() -> io::Result<()> {
+    emit_bytes(b"\x1b[H\x1b[2J")
 }
 
 fn size() -> (usize, usize) {

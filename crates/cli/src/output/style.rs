@@ -5,6 +5,9 @@ use std::io;
 use anstream::{AutoStream, ColorChoice};
 use anstyle::AnsiColor::{self, Blue, Cyan, Green, Magenta, Red, Yellow};
 use anstyle::Style;
+use gantry_diagnostics::{Diagnostic, Source};
+
+use super::escape::{controls, trust_colors};
 
 /// Colors for replica names, distinguishable on both dark and light backgrounds.
 const NAME_COLORS: [AnsiColor; 6] = [Cyan, Yellow, Green, Magenta, Blue, Red];
@@ -54,9 +57,16 @@ pub fn nth_name(text: &str, index: usize, colored: bool) -> String {
     paint(text, if is_bold { style.bold() } else { style }, colored)
 }
 
+/// Renders diagnostics with their source lines.
+pub fn diagnostics(diagnostics: &[Diagnostic], sources: &[Source], colored: bool) -> String {
+    let text = gantry_diagnostics::render(diagnostics, sources, colored);
+    // The renderer has replaced the ESC characters of messages and source lines.
+    if colored { trust_colors(&text) } else { text }
+}
+
 fn paint(text: &str, style: Style, colored: bool) -> String {
     if colored {
-        format!("{style}{text}{style:#}")
+        trust_colors(&format!("{style}{}{style:#}", controls(text)))
     } else {
         text.to_string()
     }

@@ -4,6 +4,7 @@ use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table as Drawn};
 use serde_json::Value;
 
+use super::escape;
 use super::template::camel;
 
 /// Spaces between two columns.
@@ -116,7 +117,7 @@ pub fn columns(lines: impl Iterator<Item = Vec<String>>) -> String {
         .load_preset(NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled);
     for line in lines {
-        drawn.add_row(line);
+        drawn.add_row(line.iter().map(|cell| escape::controls(cell)).collect::<Vec<_>>());
     }
     for column in drawn.column_iter_mut() {
         column.set_padding((0, GAP));

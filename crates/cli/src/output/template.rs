@@ -9,6 +9,7 @@ use gotmpl::{MissingKey, Template, TemplateError, Value};
 use serde_json::{Map, Value as Json, json};
 
 use super::Table;
+use super::escape::trust_colors;
 use super::table::columns;
 
 /// The prefix of a template whose output is aligned in columns with a header.
@@ -40,7 +41,7 @@ impl FormatTemplate {
     /// Leaks the text, which is acceptable because a process has at most one template.
     pub fn new(text: String) -> Self {
         Self {
-            text: Box::leak(text.into_boxed_str()),
+            text: Box::leak(trust_colors(&text).into_boxed_str()),
         }
     }
 

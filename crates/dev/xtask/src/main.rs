@@ -7,6 +7,7 @@ mod headers;
 mod kubernetes_schema;
 mod layers;
 mod package;
+mod printing;
 mod rocksdb;
 mod signing;
 mod sources;
@@ -29,7 +30,7 @@ commands:
               --compression LEVEL  gzip level, or 0 for none; default: 9
   rocksdb DIR
             Compile RocksDB into DIR/librocksdb.a
-  tidy      Check file headers, file lengths, terminology, stored types, the dependencies between crates and import cycles";
+  tidy      Check file headers, file lengths, terminology, stored types, the CLI's printing, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -58,6 +59,7 @@ fn tidy() -> Result<(), String> {
     let mut findings: Vec<_> = sources.iter().flat_map(headers::check).collect();
     findings.extend(sources.iter().flat_map(terms::check));
     findings.extend(sources.iter().flat_map(stored::check));
+    findings.extend(sources.iter().flat_map(printing::check));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));
     if findings.is_empty() {

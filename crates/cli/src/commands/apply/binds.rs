@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
-use gantry_compose::{Diagnostic, Location, Severity, Source, render};
+use gantry_compose::{Diagnostic, Location, Severity, Source};
 use gantry_model::object::{ImageRecord, NodeStatus};
 use gantry_model::spec::{
     Application, Constraint, ContainerSpec, DOCKER_SOCKET, DOCKER_SOCKET_HINT, Delivery, Mount, MountKind,
@@ -31,7 +31,7 @@ use crate::commands::build::temporary::TempDir;
 use crate::commands::manifest::emit_diagnostics;
 use crate::commands::upload::upload;
 use crate::failure::{Failure, Outcome, file_error};
-use crate::output::{self, style};
+use crate::output;
 
 const MISSING_HINT: &str = "create it, or correct the path; Gantry does not create an empty directory in its place";
 
@@ -251,7 +251,7 @@ impl Project {
     }
 
     fn print(&self, diagnostics: &[Diagnostic]) {
-        eprint!("{}", render(diagnostics, &self.sources, style::on_stderr()));
+        output::diagnostics(diagnostics, &self.sources);
     }
 }
 

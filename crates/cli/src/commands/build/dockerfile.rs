@@ -11,7 +11,7 @@ use gantry_model::{ApiError, ErrorCode};
 use super::context::{Contexts, ignore_of, read_ignore};
 use super::session::BuildOutcome;
 use crate::failure::{Failure, file_error};
-use crate::output::style;
+use crate::output::{self, style};
 
 /// Default file names, in search order.
 const NAMES: [&str; 2] = ["Dockerfile", "dockerfile"];
@@ -110,7 +110,7 @@ pub fn plan(text: &DockerfileSource, spec: &BuildSpec, contexts: &Contexts) -> R
     let graph = graph(text, spec, contexts)?;
     for name in &graph.unused_args {
         let word = style::warning("warning:", style::on_stderr());
-        crate::output::note(&format!(
+        output::note(&format!(
             "{word} --build-arg {name} is not used by any ARG in the Dockerfile"
         ));
     }
@@ -132,7 +132,7 @@ pub fn graph(text: &DockerfileSource, spec: &BuildSpec, contexts: &Contexts) -> 
 
 /// Prints the errors and returns a failure that is already reported.
 pub fn report_errors(text: &DockerfileSource, errors: &[Diagnostic]) -> Failure {
-    eprint!("{}", render(text, errors, style::on_stderr()));
+    output::note_lines(&render(text, errors, style::on_stderr()));
     Failure::REPORTED
 }
 
@@ -207,7 +207,7 @@ pub fn finish(text: &DockerfileSource, outcome: BuildOutcome) -> Result<Option<B
     let span = line.map(|line| whole_line(&text.content, line));
     let help = Some(hint).filter(|hint| !hint.is_empty());
     let error = Diagnostic::error(span, message).help(help);
-    eprint!("{}", render(text, &[error], style::on_stderr()));
+    output::note_lines(&render(text, &[error], style::on_stderr()));
     Err(Failure::REPORTED)
 }
 
@@ -235,5 +235,5 @@ pub fn render(text: &DockerfileSource, found: &[Diagnostic], colored: bool) -> S
         text: text.content.clone(),
     };
     let converted: Vec<_> = found.iter().map(|item| item.in_source(&source.name)).collect();
-    gantry_diagnostics::render(&converted, &[source], colored)
+    style::diagnostics(&converted, &[source], colored)
 }

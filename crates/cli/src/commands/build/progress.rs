@@ -3,14 +3,13 @@
 //! **Invariant:** all output goes to stderr and has no effect on the build.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::Write;
 
 use clap::ValueEnum;
 use gantry_model::build::BuildEvent;
 use gantry_model::{ByteSize, DurationMs, Timestamp};
 
 use crate::output::screen::{Screen, sanitize};
-use crate::output::style;
+use crate::output::{self, style};
 use crate::terminal;
 
 /// Number of output lines shown on a terminal for a running command.
@@ -129,7 +128,7 @@ impl Progress {
         self.began.get_or_insert(now);
         if matches!(self.style, Style::Json) {
             let json = serde_json::to_string(&event).expect("event serializes to JSON");
-            print_line(&json);
+            output::note(&json);
         }
         match event {
             BuildEvent::Step { id, title, line } => {
@@ -274,10 +273,10 @@ impl Progress {
     fn plain_line(&mut self, id: u32, line: &str) {
         if let Style::Plain { last } = &mut self.style {
             if last.is_some_and(|last| last != id) {
-                print_line("");
+                output::note("");
             }
             *last = Some(id);
-            print_line(line);
+            output::note(line);
         }
     }
 
@@ -335,9 +334,9 @@ impl Progress {
             && let Some(step) = self.steps.values().find(|step| step.title == failed.title)
             && !step.lines.is_empty()
         {
-            print_line(&format!("------\n > {}:", failed.title));
-            step.lines.iter().for_each(|line| print_line(line));
-            print_line("------");
+            output::note(&format!("------\n > {}:", failed.title));
+            step.lines.iter().for_each(|line| output::note(line));
+            output::note("------");
         }
         if matches!(self.style, Style::Json | Style::Quiet) {
             return;
@@ -355,14 +354,9 @@ impl Progress {
             } else {
                 format!("{rule}: ")
             };
-            print_line(&format!("{word} {rule}{message}{location}"));
+            output::note(&format!("{word} {rule}{message}{location}"));
         }
     }
-}
-
-/// Prints a line to stderr, ignoring errors in case it is closed.
-fn print_line(line: &str) {
-    let _ = writeln!(std::io::stderr().lock(), "{line}");
 }
 
 fn seconds(duration: DurationMs, places: usize) -> String {

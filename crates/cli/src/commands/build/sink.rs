@@ -87,7 +87,7 @@ impl Target {
             Self::Image | Self::Discard => Ok(None),
             Self::Dir(path) => Sink::unpacking(path).map(Some),
             Self::Tar(path) | Self::Oci(path) | Self::Docker(path) if path.as_os_str() == "-" => {
-                Ok(Some(Sink::Stream(Box::new(io::stdout()))))
+                Ok(Some(Sink::Stream(Box::new(crate::output::archive_writer()))))
             }
             Self::Tar(path) | Self::Oci(path) | Self::Docker(path) => {
                 let file = File::create(path).map_err(|error| file_error("be written", path, &error))?;

@@ -7,14 +7,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use gantry_compose::{Model, ModelOptions, Variable, load_model, render};
+use gantry_compose::{Model, ModelOptions, Variable, load_model};
 use gantry_model::{ApiError, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::commands::manifest::{self, DiskFiles, ManifestArgs};
 use crate::failure::{Failure, Outcome, file_error};
-use crate::output::{self, Format, style, yaml};
+use crate::output::{self, Format, yaml};
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 
 // Arguments of `gantry compose config`.
@@ -138,8 +138,8 @@ pub fn run(global: &Global, files: &ManifestArgs, args: &ConfigArgs) -> Outcome 
         json: global.output == Format::Json,
     };
     let (loaded, model) = load_model(&found.sources, &found.options, &DiskFiles, &form);
-    eprint!("{}", render(&found.warnings, &[], style::on_stderr()));
-    eprint!("{}", render(&loaded.diagnostics, &loaded.sources, style::on_stderr()));
+    output::diagnostics(&found.warnings, &[]);
+    output::diagnostics(&loaded.diagnostics, &loaded.sources);
     let model = model.ok_or(Failure::REPORTED)?;
     let services = model.services();
     if let Some(name) = args.selected.iter().find(|name| !services.contains(&name.as_str())) {

@@ -1,7 +1,5 @@
 //! Attaches to a container: forwards its output, input, terminal size, signals and exit code.
 
-use std::io::Write;
-
 use gantry_client::{Engine, stream_problem};
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
@@ -189,7 +187,7 @@ async fn relay(
         };
         match event {
             Event::Output(Some(Output::Stdout(bytes))) => output::emit_bytes(&bytes)?,
-            Event::Output(Some(Output::Stderr(bytes))) => std::io::stderr().lock().write_all(&bytes)?,
+            Event::Output(Some(Output::Stderr(bytes))) => output::note_bytes(&bytes)?,
             Event::Output(Some(Output::ExitCode(code))) => return Ok(AttachOutcome::Exited(code)),
             Event::Output(_) => {}
             // The agent closes the stream without an exit code only after a detach.

@@ -94,7 +94,7 @@ async fn next_round(streams: &mut [Streaming<StatsContainersReply>]) -> Result<O
 
 fn show(global: &Global, table: &Table, is_live: bool) -> Result<(), Failure> {
     if is_live {
-        output::emit("\x1b[H\x1b[2J")?;
+        output::screen::clear()?;
     }
     output::list(global.output, table, "no running containers")?;
     Ok(())

@@ -1,12 +1,11 @@
 //! Layer transfer progress: one updating line per layer on a terminal, otherwise one line per phase.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 
 use gantry_model::ByteSize;
 use gantry_proto::api::TransferProgress;
 
-use crate::output::screen::Screen;
+use crate::output::{self, screen::Screen};
 use crate::terminal;
 
 /// Number of digest characters shown, as in Docker.
@@ -48,8 +47,7 @@ impl Progress {
             let lines: Vec<String> = self.order.iter().map(|what| self.lines[what].1.clone()).collect();
             self.screen.draw(&[], &lines);
         } else if previous.is_none_or(|(phase, _)| phase != step.phase) {
-            // Ignore errors in case stderr is closed.
-            let _ = writeln!(std::io::stderr().lock(), "{line}");
+            output::note(&line);
         }
     }
 

@@ -6,7 +6,6 @@ mod files;
 mod wait;
 
 use gantry_client::Client;
-use gantry_compose::render;
 use gantry_manifests::kubernetes::{Change, Object, Report, Session, parse, validate};
 use gantry_model::{ApiError, ErrorCode, plural};
 use gantry_proto::api::change::Action;
@@ -18,7 +17,7 @@ use super::follow::WaitArgs;
 use super::manifest::{ManifestArgs, emit_diagnostics};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
-use crate::output::{self, style};
+use crate::output;
 
 /// Kubernetes manifests that have passed the offline check.
 pub struct Manifest {
@@ -128,7 +127,7 @@ impl Log {
     /// Prints the diagnostics of a step, and returns its result unless there is an error among them.
     fn flush<T>(&mut self, global: &Global, result: Result<T, ApiError>) -> Result<T, Failure> {
         let new = &self.report.diagnostics()[self.printed..];
-        eprint!("{}", render(new, &self.report.sources, style::on_stderr()));
+        output::diagnostics(new, &self.report.sources);
         self.printed += new.len();
         if self.report.take_truncated() {
             output::note("further diagnostics are omitted");

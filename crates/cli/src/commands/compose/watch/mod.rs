@@ -261,7 +261,7 @@ impl Watcher {
             let message = outputs.message().await.map_err(|status| stream_problem(&status))?;
             match message.and_then(|message| message.output) {
                 Some(Output::Stdout(bytes)) => output::emit_bytes(&bytes)?,
-                Some(Output::Stderr(bytes)) => io::stderr().write_all(&bytes)?,
+                Some(Output::Stderr(bytes)) => output::note_bytes(&bytes)?,
                 Some(Output::ExitCode(0)) => return Ok(()),
                 Some(Output::ExitCode(code)) => break format!("exited with code {code}"),
                 None => break "the connection closed before it exited".to_string(),

@@ -1,4 +1,4 @@
-//! The queue of audit records that are written in batches, and its rate limit.
+//! The queue of audit records that are written in batches, its rate limit, and the records in the server's log.
 //!
 //! **Invariant:** memory is bounded, and a record that exceeds a limit is counted in `suppressed` of a later record of its user.
 
@@ -19,6 +19,25 @@ const USER_INTERVAL: DurationMs = DurationMs::secs(1);
 
 /// The same interval for all anonymous callers together.
 const ANONYMOUS_INTERVAL: DurationMs = DurationMs::secs(10);
+
+/// Writes a record to this server's log, from which an operator can keep it beyond the limits of the replicated log. Each record is
+/// written only by the server that served the call.
+pub fn log(record: &AuditRecord) {
+    tracing::info!(
+        target: "gantry_audit",
+        user = record.user.as_str(),
+        credential = record.credential.as_str(),
+        source = record.source.as_str(),
+        method = record.method.as_str(),
+        verb = record.verb.as_str(),
+        resource = record.resource.as_str(),
+        namespace = record.namespace.as_str(),
+        name = record.name.as_str(),
+        outcome = %record.outcome,
+        suppressed = record.suppressed,
+        "audit"
+    );
+}
 
 /// Records that wait for the next batch. Times are monotonic.
 #[derive(Debug, Default)]

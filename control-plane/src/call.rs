@@ -32,7 +32,7 @@ pub struct Call {
     pub audit: Option<AuditRecord>,
     /// The namespace in the call's audit record; `None` if the call is only audited when it is denied.
     pub audited_namespace: Option<String>,
-    /// The name of the object that the call creates, if that was unknown when it was authorized.
+    /// The name of the object that the call creates or revokes, if that was unknown when it was authorized.
     pub created_name: Mutex<String>,
     /// The replica to which a call of `Engine` is confined, with the namespace in which it was authorized.
     pub replica: Option<(Name, ReplicaId)>,
@@ -87,12 +87,14 @@ impl Call {
         }
     }
 
-    /// Sets the name of the object that the call creates.
-    pub(crate) fn set_created_name(&self, name: &str) {
-        name.clone_into(&mut self.created_name.lock().unwrap_or_else(PoisonError::into_inner));
+    /// Names the target of the current call for its audit record, unless the request's permission has.
+    pub(crate) fn set_target(name: &str) {
+        if let Some(call) = Self::current() {
+            name.clone_into(&mut call.created_name.lock().unwrap_or_else(PoisonError::into_inner));
+        }
     }
 
-    /// Gives a record without a name that of the created object.
+    /// Gives a record without a name that from [`Self::set_target`].
     pub(crate) fn name_target(&self, record: &mut AuditRecord) {
         if record.name.is_empty() {
             let created = self.created_name.lock().unwrap_or_else(PoisonError::into_inner);

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use gantry_auth::{Principal, resource, verb};
 use gantry_env::FreshIds;
 use gantry_leader::admission::resources::require_user;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_leader::is_valid_name;
+use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_pki::{CaDigest, CertificateAuthority, Peer, RetrySecret, Subject, Token, Validity};
@@ -14,11 +16,12 @@ use gantry_proto::api::enrollment_server::Enrollment;
 use gantry_proto::api::{EnrollReply, EnrollRequest, KeyPolicy, RenewRequest, SyncTrustReply};
 use gantry_rpc::status::{from_error, revoked, token_command};
 use gantry_rpc::task;
-use gantry_rpc::{RetryPolicy, require};
-use gantry_state::{Key, Object, Op, State, Transaction};
+use gantry_rpc::{Caller, RetryPolicy, require};
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 use tonic::{Request, Response, Status};
 
 use crate::context::Context;
+use crate::identities::audit_target;
 
 /// The enrollment service of one server.
 #[derive(Clone)]
@@ -28,6 +31,8 @@ pub struct EnrollmentService {
 
 /// A request that presents a join token.
 struct Join<'a> {
+    /// The record of the call, without a name.
+    audit: &'a AuditRecord,
     token: &'a Token,
     /// The name of a new identity.
     name: &'a str,
@@ -90,12 +95,16 @@ impl EnrollmentService {
         Self { context }
     }
 
-    async fn enroll(&self, request: &EnrollRequest) -> Result<EnrollReply, ApiError> {
+    /// `audit` describes the call, and names the token once that is verified.
+    async fn enroll(&self, request: &EnrollRequest, audit: &mut AuditRecord) -> Result<EnrollReply, ApiError> {
         let state = self.context.raft.linearizable().await?;
         let cluster = self.context.cluster(&state)?;
         let token: Token = request.token.parse()?;
         let record = self.verify(&state, &token)?;
+        audit.user = format!("system:bootstrap:{}", record.role);
+        audit.credential = token.id.to_string();
         let join = Join {
+            audit,
             token: &token,
             name: &request.name,
             retry_sha256: RetrySecret::parse(&request.retry_secret).map(|secret| secret.sha256()),
@@ -152,7 +161,7 @@ impl EnrollmentService {
     }
 
     /// Records a certificate before it is handed out, so that a revocation covers its whole lifetime. A single-use token is
-    /// used up in the same transaction.
+    /// used up, and an enrollment is audited, in the same transaction.
     async fn record(&self, subject: &Subject, join: Option<&Join<'_>>, reply: &EnrollReply) -> Result<(), ApiError> {
         let (role, id) = (subject.role, subject.id.as_str());
         let expires_at = Validity::from_pem(&reply.certificate_pem)?.not_after;
@@ -176,7 +185,9 @@ impl EnrollmentService {
                 let user = record.user.as_ref().ok_or_else(|| revoked(role, id))?;
                 transaction.require.push(require_user(state, user)?);
             }
+            let reports = join.map(|join| report_enrollment(&record, join.audit));
             transaction.ops.push(Op::put(record));
+            transaction.ops.extend(reports.unwrap_or_default());
             Ok(Decision {
                 transaction,
                 changes: Vec::new(),
@@ -294,6 +305,22 @@ impl EnrollmentService {
     }
 }
 
+/// Returns the event and the audit record of an enrollment. A node has an event when it joins.
+fn report_enrollment(identity: &IdentityRecord, audit: &AuditRecord) -> Vec<Op> {
+    let mut ops = Vec::new();
+    if identity.role != Role::Agent {
+        let object = format!("{} {}", identity.role, identity.id);
+        let message = format!("{} enrolled with token {}", identity.name, audit.credential);
+        ops.push(Op::Record(NewEvent::new(object, "enrolled", message)));
+    }
+    let record = AuditRecord {
+        name: audit_target(identity),
+        ..audit.clone()
+    };
+    ops.push(Op::Audit(Box::new(record.bounded())));
+    ops
+}
+
 /// Returns the agent that asks to keep its ID. A token alone is not enough: it also needs the key of an earlier certificate.
 fn returning_agent(cluster: &ClusterRecord, token: &TokenRecord, request: &EnrollRequest) -> Result<Subject, ApiError> {
     if token.role != Role::Agent {
@@ -317,10 +344,27 @@ fn returning_agent(cluster: &ClusterRecord, token: &TokenRecord, request: &Enrol
 #[tonic::async_trait]
 impl Enrollment for EnrollmentService {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollReply>, Status> {
-        Self::enroll(self, request.get_ref())
-            .await
-            .map(Response::new)
-            .map_err(|problem| from_error(&problem))
+        let caller = request.extensions().get::<Caller>();
+        let source = caller.map(|caller| caller.remote.ip().to_canonical().to_string());
+        let mut audit = AuditRecord {
+            at: self.context.env.now(),
+            user: Principal::anonymous().name,
+            source: source.unwrap_or_default(),
+            method: "gantry.api.v1.Enrollment/Enroll".to_string(),
+            verb: verb::CREATE.to_string(),
+            resource: resource::IDENTITIES.to_string(),
+            ..AuditRecord::default()
+        };
+        let enrolled = Self::enroll(self, request.get_ref(), &mut audit).await;
+        if let Err(error) = &enrolled {
+            audit.name.clone_from(&request.get_ref().name);
+            audit.outcome = match error.code == ErrorCode::Denied {
+                true => AuditOutcome::Denied,
+                false => AuditOutcome::Failed,
+            };
+            self.context.audit_later(audit.bounded());
+        }
+        enrolled.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<EnrollReply>, Status> {

@@ -7,6 +7,7 @@ use gantry_pki::CA_LIFETIME;
 use gantry_proto::api::RevokeIdentityRequest;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
+use crate::call::Call;
 use crate::config::host_of;
 use crate::context::Context;
 
@@ -24,10 +25,12 @@ pub async fn revoke(
     credential: &str,
     request: &RevokeIdentityRequest,
 ) -> Result<IdentityRecord, ApiError> {
+    Call::set_target(&request.identity);
     let mut revoked = None;
     let decide = |state: &State| {
         let now = context.env.now();
         let record = find(state, &request.identity)?;
+        Call::set_target(&audit_target(record));
         let mut transaction = Transaction::new(now, Vec::new());
         if record.revoked_at.is_none() {
             check_not_member(context, state, record)?;
@@ -52,6 +55,19 @@ pub async fn revoke(
     };
     context.commit(decide).await?;
     Ok(revoked.expect("a successful commit called decide"))
+}
+
+/// Returns how the audit log names an identity: `ID (admin laptop)`, or `ID (user alice/laptop)`. The ID comes first, because the caller
+/// chooses the name, and a long one is truncated.
+pub fn audit_target(record: &IdentityRecord) -> String {
+    let user = record.user.as_ref().map(|user| format!("{}/", user.name));
+    format!(
+        "{} ({} {}{})",
+        record.id,
+        record.role,
+        user.unwrap_or_default(),
+        record.name
+    )
 }
 
 /// Adds the revocation of an identity to `transaction`.

@@ -221,7 +221,8 @@ impl Layer {
         if !credential.is_user() {
             return decide(&self.context.raft.state());
         }
-        if audit == Audit::Read
+        if matches!(audit, Audit::Read | Audit::Secret)
+            && !requirement.reveals_secrets
             && let Ok(allowed) = decide(&self.context.raft.state())
         {
             return Ok(allowed);
@@ -401,8 +402,14 @@ impl Auditor {
             self.record.namespace = permission.scope.namespace().to_string();
         }
         self.record.name.clone_from(&requirement.target);
-        if requirement.is_dry_run {
+        if requirement.is_dry_run || self.audit == Audit::Secret {
             self.audit = Audit::Read;
+        }
+        if requirement.reveals_secrets && self.audit == Audit::Read {
+            self.audit = Audit::Before;
+            if requirement.is_dry_run {
+                self.record.method.push_str(" (dry run)");
+            }
         }
     }
 
@@ -436,7 +443,7 @@ impl Drop for Auditor {
         let outcome = self.outcome.unwrap_or(AuditOutcome::Failed);
         let is_due = match (outcome, self.audit) {
             (AuditOutcome::Denied, _) => true,
-            (_, Audit::Read) | (AuditOutcome::Allowed, Audit::Before) => false,
+            (_, Audit::Read | Audit::Secret) | (AuditOutcome::Allowed, Audit::Before) => false,
             (AuditOutcome::Failed, Audit::Before) => self.outcome.is_some(),
             (_, Audit::Write) => !is_recorded,
         };

@@ -36,6 +36,8 @@ pub struct Requirement {
     pub is_reference: bool,
     /// Whether the call stores nothing.
     pub is_dry_run: bool,
+    /// Whether the response can hold the values of secrets, so that even a read or a dry run is audited.
+    pub reveals_secrets: bool,
     /// Whether the caller needs none of the permissions, because the call concerns only the caller.
     pub is_self_service: bool,
     /// The replica to which a call of `Engine` is confined.
@@ -444,7 +446,10 @@ pub fn get_resource(message: Bytes, _: &Identity) -> Derived {
         api::Kind::Generic => return on_generic(GET, request.generic_type.as_ref(), &request.namespace, &request.name),
         _ => (request.namespace.as_str(), request.name.as_str()),
     };
-    on_kind(GET, request.kind(), namespace, (name, ""))
+    Ok(Requirement {
+        reveals_secrets: request.kind() == api::Kind::Secret,
+        ..on_kind(GET, request.kind(), namespace, (name, ""))?
+    })
 }
 
 macro_rules! collection_reads {
@@ -459,6 +464,7 @@ macro_rules! collection_reads {
             if request.include_secret_values {
                 let get = Attributes::new(GET, SECRETS, Scope::of(&request.namespace));
                 requirement.permissions.push(get.named(&fields.name));
+                requirement.reveals_secrets = true;
             }
             Ok(requirement)
         }

@@ -45,6 +45,8 @@ pub enum Rule {
 pub enum Audit {
     /// Never.
     Read,
+    /// Like `Before` if the request asks for the value of a secret, and otherwise never.
+    Secret,
     /// With its first commit, or else after it returns.
     Write,
     /// Before it is admitted, because its effect is on a node or it reveals a key.
@@ -113,9 +115,9 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Access", "CreateToken") => write(requests::create_user_token),
         ("gantry.api.v1.Access", "ListAuditRecords") => read(requests::list_audit_records),
         ("gantry.api.v1.Access", "ListUsers") => read(requests::list_users),
-        ("gantry.api.v1.Resources", "Get") => read(requests::get_resource),
-        ("gantry.api.v1.Resources", "List") => read(requests::list_resources),
-        ("gantry.api.v1.Resources", "Watch") => stream(Rule::ByRequest(requests::watch_resources), Audit::Read),
+        ("gantry.api.v1.Resources", "Get") => unary(Rule::ByRequest(requests::get_resource), Audit::Secret),
+        ("gantry.api.v1.Resources", "List") => unary(Rule::ByRequest(requests::list_resources), Audit::Secret),
+        ("gantry.api.v1.Resources", "Watch") => stream(Rule::ByRequest(requests::watch_resources), Audit::Secret),
         ("gantry.api.v1.Resources", "Create") => write(requests::create_resource),
         ("gantry.api.v1.Resources", "Update") => write(requests::update_resource),
         ("gantry.api.v1.Resources", "Delete") => write(requests::delete_resource),

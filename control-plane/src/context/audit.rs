@@ -3,14 +3,14 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use gantry_model::audit::AuditRecord;
+use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Op, Outcome, Transaction};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::Context;
-use crate::audit::AuditQueue;
+use crate::audit::{self, AuditQueue};
 
 /// Minimum time between two batches of one server.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,11 +34,18 @@ impl Context {
     /// # Errors
     /// Fails if the write fails.
     pub async fn audit_now(&self, record: AuditRecord) -> Result<(), ApiError> {
-        self.propose_audit(&[record.bounded()]).await
+        let records = [record.bounded()];
+        self.propose_audit(&records).await?;
+        records.iter().for_each(audit::log);
+        Ok(())
     }
 
     /// Queues an audit record for the next batch. Denied and failed calls are rate-limited per user.
     pub fn audit_later(&self, record: AuditRecord) {
+        // A full queue merges records. Those of other calls are logged after their rate limit.
+        if record.outcome == AuditOutcome::Allowed {
+            audit::log(&record);
+        }
         self.pending_audit.queue().push(record, self.env.monotonic());
         self.pending_audit.pushed.notify_one();
     }
@@ -63,6 +70,8 @@ impl Context {
 
     /// Retries while there is no leader. A batch with an unknown outcome is not repeated, which could duplicate it.
     async fn write_audit_batch(&self, batch: &[AuditRecord]) {
+        let rejected = batch.iter().filter(|record| record.outcome != AuditOutcome::Allowed);
+        rejected.for_each(audit::log);
         while let Err(problem) = self.propose_audit(batch).await {
             if problem.code != ErrorCode::Unavailable {
                 tracing::warn!(%problem, records = batch.len(), "failed to write audit records");

@@ -57,8 +57,11 @@ impl Context {
         };
         let span = tracing::debug_span!(target: SPAN_TARGET, "commit");
         let committed = self.commit_with_retries(cost, &mut admit).instrument(span).await?;
-        if let (Some(call), Some(Op::Audit(_))) = (&call, committed.decision.transaction.ops.last()) {
-            call.is_recorded.store(true, Ordering::Relaxed);
+        if let Some(Op::Audit(record)) = committed.decision.transaction.ops.last() {
+            crate::audit::log(record);
+            if let Some(call) = &call {
+                call.is_recorded.store(true, Ordering::Relaxed);
+            }
         }
         Ok(committed)
     }

@@ -259,6 +259,7 @@ fn select_records(
         "" => None,
         token => Some(token.parse().map_err(|_| invalid_page_token())?),
     };
+    let last_sequence = records.last().map_or(0, |record| record.sequence);
     let mut ordered: Vec<&AuditRecord> = records.iter().map(Arc::as_ref).collect();
     let mut direction = Ordering::Greater;
     if request.newest_first {
@@ -268,6 +269,7 @@ fn select_records(
     let matches = matcher(&request.search)?;
     let mut selected = ordered.into_iter().filter(|record| {
         previous.is_none_or(|previous| record.sequence.cmp(&previous) == direction)
+            && record.sequence > request.after_sequence
             && record.at.millis() >= request.since_ms
             && (request.namespace.is_empty() || record.namespace == request.namespace)
             && (request.user.is_empty() || record.user == request.user)
@@ -291,6 +293,7 @@ fn select_records(
     Ok(api::ListAuditRecordsResponse {
         records,
         next_page_token,
+        last_sequence,
     })
 }
 

@@ -16,6 +16,7 @@ use gantry_state::State;
 use tonic::transport::Channel;
 
 use super::version;
+use crate::call::Call;
 use crate::context::{Build, Context};
 use crate::{identities, revocation};
 
@@ -155,6 +156,7 @@ fn replicas_on_down_nodes(state: &State) -> (u64, u64) {
 /// # Errors
 /// Fails if the server is unknown or Raft rejects the change.
 pub async fn change(context: &Context, request: &ChangeServerRequest) -> Result<ClusterStatusReply, ApiError> {
+    Call::set_target(&request.server);
     let raft = &context.raft;
     // Reports a lost quorum as such, and finds a server that has just been added.
     raft.linearizable().await?;
@@ -170,6 +172,7 @@ pub async fn change(context: &Context, request: &ChangeServerRequest) -> Result<
         Action::Demote => raft.demote(find(context, &request.server)?).await?,
         Action::Remove => {
             let removed = find(context, &request.server)?;
+            Call::set_target(&format!("{removed} (server)"));
             remove(context, removed).await?;
             // A server that removes itself may never receive the new membership, and clients save this list.
             let mut reply = status_via_leader(context).await;

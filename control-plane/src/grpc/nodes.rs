@@ -8,6 +8,7 @@ use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Precondition, State, Transaction};
 
+use crate::call::Call;
 use crate::context::Context;
 use crate::find;
 use crate::identities;
@@ -108,6 +109,7 @@ pub async fn remove(context: &Context, request: &RemoveNodeRequest) -> Result<()
 
 fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest) -> Result<Decision, ApiError> {
     let node = find::node(state, &request.node)?;
+    Call::set_target(&format!("{} (agent {})", node.id, node.name));
     let object = format!("node {}", node.name);
     if node.status == NodeStatus::Ready && !request.force {
         return Err(

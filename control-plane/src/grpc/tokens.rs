@@ -10,6 +10,7 @@ use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
 use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, Transaction};
 
+use crate::call::Call;
 use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
 use gantry_leader::admission::Decision;
@@ -34,6 +35,7 @@ pub async fn create(context: &Context, request: &CreateJoinTokenRequest) -> Resu
     let (token, mut record) = Token::create(role, ca.digest(), ttl, context.env.as_ref());
     record.single_use = request.single_use;
     let expires_at_ms = record.expires_at.0;
+    Call::set_target(&format!("{} ({role})", record.id));
     let stored = record.clone();
     context
         .commit(|_| {
@@ -63,6 +65,10 @@ pub async fn revoke(context: &Context, request: &RevokeTokensRequest) -> Result<
     if role.is_none() && request.id.is_empty() {
         return Err(ApiError::new(ErrorCode::Invalid, "token", "requires an ID or a role"));
     }
+    Call::set_target(match role {
+        Some(role) if request.id.is_empty() => role.as_str(),
+        Some(_) | None => request.id.as_str(),
+    });
     let mut revoked = 0;
     context
         .commit(|state| {
@@ -112,6 +118,7 @@ pub async fn create_for_registry(
     }
     let now = context.env.now();
     let secret = RegistrySecret::create(context.env.as_ref());
+    Call::set_target(&format!("{} ({})", secret.id, request.name));
     let token = RegistryToken {
         id: secret.id,
         name: request.name.clone(),
@@ -144,6 +151,7 @@ pub async fn create_for_registry(
 /// # Errors
 /// Fails if no token matches or the write fails.
 pub async fn revoke_for_registry(context: &Context, id_or_name: &str) -> Result<u32, ApiError> {
+    Call::set_target(id_or_name);
     let mut revoked = 0;
     context
         .commit(|state| {

@@ -19,6 +19,7 @@ use super::request::{Request, cost_of, read_body};
 use super::route::Verb;
 use super::scale;
 use super::webhooks::Admission;
+use crate::call::Call;
 use crate::context::Cost;
 
 /// The characters of a generated name: no vowels, and no digits that resemble them.
@@ -262,7 +263,7 @@ fn initialize_metadata(request: &Request, env: &dyn Env, new: &mut Value) -> Res
         let name: String = prefix.chars().take(NAME_PREFIX_MAX).chain((0..5).map(random)).collect();
         new.set("metadata.name", name);
     }
-    request.call.set_created_name(new.text("metadata.name"));
+    Call::set_target(new.text("metadata.name"));
     let metadata = new.at_mut("metadata");
     for field in [
         "resourceVersion",

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use gantry_proto::Convert;
 use gantry_proto::api::access_client::AccessClient;
 use gantry_proto::api::{
-    AuditOutcome, AuditRecord, ExecInput, ExecStart, Kind, ListAuditRecordsRequest, ScaleServiceRequest, exec_input,
+    self, AuditOutcome, AuditRecord, ExecInput, ExecStart, Kind, ListAuditRecordsRequest, ScaleServiceRequest,
+    exec_input,
 };
 use gantry_rpc::Idempotency;
 use tonic::Code;
 
 use crate::agent::IMAGE;
-use crate::client::{code, dry_run, role, user};
+use crate::client::{code, dry_run, resource, role, user};
 use crate::servers::{Cluster, DEADLINE};
 use crate::services::{application, request, with_agents};
 
@@ -126,6 +128,95 @@ async fn writes_failures_and_denials_are_recorded_but_reads_and_dry_runs_are_not
         !visible.is_empty() && visible.iter().all(|record| record.namespace == "shop"),
         "{visible:#?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_of_secret_values_are_recorded_before_they_return() {
+    let cluster = Cluster::start(1).await;
+    let alice = cluster.add_user("alice", "admin", "shop").await;
+    let secret = api::resource::Spec::Secret(api::Secret {
+        data: [("password".to_string(), "hush".into())].into(),
+        ..api::Secret::default()
+    });
+    cluster
+        .admin()
+        .create(resource("shop", "db", secret))
+        .await
+        .expect("created");
+    for client in [alice, cluster.admin()] {
+        let user = client.who_am_i().await.expect("a user").user;
+        let earlier = cluster.audit(&user).await.len();
+        client.get(Kind::Secret, "shop", "db").await.expect("readable");
+        for include_secret_values in [false, true] {
+            let list = api::ListRequest {
+                kind: Kind::Secret.into(),
+                namespace: "shop".into(),
+                include_secret_values,
+                ..Default::default()
+            };
+            client.resources().list(list).await.expect("readable");
+            let watch = api::WatchRequest {
+                kind: Kind::Secret.into(),
+                namespace: "shop".into(),
+                include_secret_values,
+                ..Default::default()
+            };
+            client.resources().watch(watch).await.expect("readable");
+        }
+        let records = cluster.audit(&user).await;
+        let expected = [
+            "Allowed get secrets shop/db",
+            "Allowed list secrets shop/",
+            "Allowed watch secrets shop/",
+        ];
+        assert_eq!(summaries(&records[earlier..]), expected, "{user}");
+        assert!(!format!("{records:?}").contains("hush"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn enrollment_and_revocation_name_the_identity_and_its_token() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let request = api::CreateJoinTokenRequest {
+        role: gantry_model::object::Role::Admin.to_proto(),
+        ..Default::default()
+    };
+    let token = admin
+        .cluster()
+        .create_token(request)
+        .await
+        .expect("created")
+        .into_inner()
+        .token;
+    let joined = cluster.join(&token).await.expect("enrolled");
+    let id = joined.who_am_i().await.expect("an admin").credential;
+    let name = format!("{id} (admin laptop)");
+    let enrolled = cluster.audit("system:bootstrap:admin").await.pop().expect("a record");
+    assert_eq!(
+        [&enrolled.verb, &enrolled.resource, &enrolled.name],
+        ["create", "identities", name.as_str()]
+    );
+    assert!(enrolled.source.starts_with("127."), "{enrolled:?}");
+
+    let revocation = api::RevokeIdentityRequest {
+        identity: "laptop".into(),
+        ..Default::default()
+    };
+    admin.cluster().revoke_identity(revocation).await.expect("revoked");
+    let revocation = api::RevokeTokensRequest {
+        id: enrolled.credential.clone(),
+        ..Default::default()
+    };
+    admin.cluster().revoke_tokens(revocation).await.expect("revoked");
+    let records = cluster.audit(&admin.who_am_i().await.expect("an admin").user).await;
+    let names: Vec<&str> = records.iter().map(|record| record.name.as_str()).collect();
+    let created = format!("{} (admin)", enrolled.credential);
+    assert_eq!(names, [created.as_str(), name.as_str(), enrolled.credential.as_str()]);
+
+    assert!(cluster.join(&token).await.is_err());
+    let refused = cluster.until_denied(ANONYMOUS).await;
+    assert!(refused.iter().any(|record| record.name == "laptop"), "{refused:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

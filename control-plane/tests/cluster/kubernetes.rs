@@ -265,6 +265,29 @@ async fn a_watch_from_a_discarded_version_fails_with_410() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn every_request_that_returns_a_secret_is_audited() {
+    const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+    let cluster = Cluster::start(1).await;
+    let alice = cluster.add_user("alice", "admin", "default").await;
+    let secret = json!({"metadata": {"name": "db"}, "stringData": {"password": "hush"}});
+    cluster.admin().post(SECRETS, &secret).await.expect(201);
+    alice.read(MAPS).await.expect(200);
+    for suffix in ["/db", "/db?dryRun=All", ""] {
+        alice.read(&format!("{SECRETS}{suffix}")).await.expect(200);
+    }
+    let _watch = alice.open_watch(&format!("{SECRETS}?watch=1")).await;
+    let url = format!("{SECRETS}/db?dryRun=All");
+    alice.http("PATCH", &url, &[MERGE], &json!({})).await.expect(200);
+    let records = cluster.audit("alice").await;
+    let calls: Vec<String> = records
+        .iter()
+        .map(|record| format!("{} {}", record.verb, record.name))
+        .collect();
+    assert_eq!(calls, ["get db", "get db", "list ", "watch ", "patch db"]);
+    assert_eq!(records[4].method, "kubernetes/PATCH (dry run)");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn requests_are_authorized_and_audited() {
     let cluster = Cluster::start(1).await;
     let (admin, viewer) = (cluster.admin(), cluster.add_user("bob", "view", "default").await);

@@ -283,6 +283,42 @@ fn quota_rejects_growth_but_allows_shrinking() {
 }
 
 #[test]
+fn audit_records_are_streamed_to_a_follower_and_to_the_log_of_the_server() {
+    let cluster = start(1);
+    let path = cluster.dir().join("followed");
+    let file = std::fs::File::create(&path).expect("a file for the records");
+    let mut follow = cluster.command("h1", &["audit", "--follow", "-o", "json"]);
+    let mut follow = follow
+        .stdin(std::process::Stdio::null())
+        .stdout(file)
+        .spawn()
+        .expect("gantry runs");
+    let followed = || std::fs::read_to_string(&path).unwrap_or_default();
+    for name in ["first-canary", "second-canary"] {
+        let _ = cluster
+            .gantry(&["role", "create", name, "--verb", "get", "--resource", "nodes"])
+            .ok();
+        until("the record is printed", || {
+            followed().contains(name).then_some(()).ok_or_else(followed)
+        });
+    }
+    let listed = cluster.json(&["audit"]).expect("the audit log");
+    let records: Vec<Value> = followed()
+        .lines()
+        .map(|line| serde_json::from_str(line).expect("a record"))
+        .collect();
+    assert_eq!(Value::Array(records), listed, "each record is printed once");
+    let log = std::fs::read_to_string(cluster.lab.dir("h1").join("server.log")).expect("the server has a log");
+    let is_record = |line: &&str| line.contains("gantry_audit") && line.contains("first-canary");
+    assert_eq!(log.lines().filter(is_record).count(), 1, "{log}");
+    assert!(
+        column(&listed, "user").contains(&"system:bootstrap:agent"),
+        "{listed:#}"
+    );
+    follow.kill().and_then(|()| follow.wait()).expect("the follower ends");
+}
+
+#[test]
 fn audit_log_and_events_name_the_user() {
     let cluster = start(1);
     let alice = User::add(&cluster, "alice", "--role edit -n team");

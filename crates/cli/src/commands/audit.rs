@@ -1,21 +1,31 @@
 //! `gantry audit`: shows the audit log.
 
+use std::time::Duration;
+
 use clap::{Args, ValueEnum};
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::Timestamp;
 use gantry_model::audit::AuditRecord;
+use gantry_model::{ApiError, ErrorCode, Timestamp, plural};
 use gantry_proto::api::{AuditOutcome, ListAuditRecordsRequest};
 use gantry_rpc::Idempotency;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Column, Format, Table, age};
+
+const COLUMNS: [&str; 7] = ["TIME", "USER", "VERB", "RESOURCE", "NAMESPACE", "NAME", "OUTCOME"];
+
+/// The interval between requests with `--follow`. The log keeps the latest 2,000 records in any case.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 // Arguments of `gantry audit`.
 #[derive(Debug, Args)]
 pub struct AuditArgs {
+    /// Keep streaming new records, one per line
+    #[arg(short, long)]
+    follow: bool,
     /// Only show the calls of this user
     #[arg(long)]
     user: Option<String>,
@@ -47,16 +57,30 @@ pub async fn run(global: &Global, args: &AuditArgs) -> Outcome {
         Some(OutcomeFilter::Failed) => AuditOutcome::Failed,
         Some(OutcomeFilter::Denied) => AuditOutcome::Denied,
     };
-    let mut request = ListAuditRecordsRequest {
+    let request = ListAuditRecordsRequest {
         namespace: global.namespace(),
         user: args.user.clone().unwrap_or_default(),
         outcome: outcome.into(),
         since_ms: args.since.map_or(0, |since| since.0),
         ..ListAuditRecordsRequest::default()
     };
-    let columns = ["TIME", "USER", "VERB", "RESOURCE", "NAMESPACE", "NAME", "OUTCOME"].map(Column::new);
+    if args.follow {
+        return follow(global, &client, request).await;
+    }
+    let columns = COLUMNS.map(Column::new);
     let wide = ["METHOD", "SOURCE", "CREDENTIAL"].map(Column::wide);
     let mut table = Table::new(columns.into_iter().chain(wide).collect());
+    let (records, _) = list(&client, request).await?;
+    for record in records {
+        table.push(record.sequence.to_string(), cells(&record), json!(record));
+    }
+    output::list(global.output, &table, "no audit records found")?;
+    Ok(())
+}
+
+/// Returns the records of all pages, and the sequence number up to which they cover the log.
+async fn list(client: &Client, mut request: ListAuditRecordsRequest) -> Result<(Vec<AuditRecord>, u64), ApiError> {
+    let mut records = Vec::new();
     loop {
         let page = client
             .access(Idempotency::Idempotent, &request, |mut access, request| async move {
@@ -64,16 +88,62 @@ pub async fn run(global: &Global, args: &AuditArgs) -> Outcome {
             })
             .await?;
         for message in page.records {
-            let record = AuditRecord::try_from(message)?;
-            table.push(record.sequence.to_string(), cells(&record), json!(record));
+            records.push(AuditRecord::try_from(message)?);
         }
         if page.next_page_token.is_empty() {
-            break;
+            return Ok((records, page.last_sequence));
         }
         request.page_token = page.next_page_token;
     }
-    output::list(global.output, &table, "no audit records found")?;
-    Ok(())
+}
+
+/// Prints each record once, also across a change of leader or a time without a quorum.
+async fn follow(global: &Global, client: &Client, mut request: ListAuditRecordsRequest) -> Outcome {
+    let is_complete =
+        request.namespace.is_empty() && request.user.is_empty() && request.outcome() == AuditOutcome::Unspecified;
+    loop {
+        match list(client, request.clone()).await {
+            Ok((_, last_sequence)) if last_sequence < request.after_sequence => {
+                output::note("warning: the cluster was restored, so its audit log is printed again");
+                request.after_sequence = 0;
+            }
+            Ok((records, last_sequence)) => {
+                let received = records.iter().filter(|record| !record.summary).count() as u64;
+                let missed = (last_sequence - request.after_sequence).saturating_sub(received);
+                if is_complete && request.after_sequence > 0 && missed > 0 {
+                    let missed = plural(missed, "record");
+                    output::note(&format!("warning: missed {missed}; see the logs of the servers"));
+                }
+                for record in &records {
+                    let name = record.sequence.to_string();
+                    output::stream_item(global.output, &name, (&json!(record), &Value::Null), || {
+                        line(global, record)
+                    })?;
+                }
+                request.after_sequence = last_sequence;
+            }
+            Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+                output::note(&format!("warning: {error}; retrying"));
+            }
+            Err(error) => return Err(error.into()),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the cells of a record as a line of a stream.
+fn line(global: &Global, record: &AuditRecord) -> String {
+    let cells = cells(record);
+    let shown = if global.output == Format::Wide {
+        cells.len()
+    } else {
+        COLUMNS.len()
+    };
+    let cells = cells
+        .iter()
+        .take(shown)
+        .map(|cell| if cell.is_empty() { "-" } else { cell.as_str() });
+    cells.collect::<Vec<_>>().join("  ")
 }
 
 fn cells(record: &AuditRecord) -> [String; 10] {

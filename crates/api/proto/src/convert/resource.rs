@@ -100,6 +100,7 @@ impl From<AuditRecord> for api::AuditRecord {
             name: record.name,
             outcome: api::AuditOutcome::from(record.outcome).into(),
             suppressed: record.suppressed,
+            summary: record.summary,
         }
     }
 }
@@ -127,6 +128,7 @@ impl TryFrom<api::AuditRecord> for AuditRecord {
             name: message.name,
             outcome,
             suppressed: message.suppressed,
+            summary: message.summary,
         })
     }
 }

@@ -18,6 +18,7 @@ mod config;
 mod core;
 mod datapath;
 mod descriptor;
+mod dialer;
 mod disk;
 mod drivers;
 mod dynamic_info;
@@ -237,20 +238,22 @@ impl Agent {
         let engine = engine(&config, &shared, &standalone, &volumes, &node_info.name, &shutdown).await?;
         let node = (Arc::clone(&shared), engine.clone());
         let drivers = (volumes, containers.clone(), standalone.clone());
+        let dialer = dialer::restricted(Arc::clone(&shared), servers.clone(), local_link(&config.bridge));
         let moves = Moves::new(
             member.id,
             node,
             drivers,
-            (Arc::new(images.clone()), channels),
+            (Arc::new(images.clone()), channels, dialer.clone()),
             shutdown.clone(),
         );
-        let registries = Registries::new(images.clone(), Arc::new(System), node_info.name.clone())?;
+        let registries = Registries::new(images.clone(), dialer.clone(), Arc::new(System), node_info.name.clone())?;
         let builder = grpc::build::builder(grpc::build::BuilderDeps {
             data_dir: &config.data_dir,
             run_dir: &config.run_dir,
             containers: &standalone,
             images: &images,
             registries: &registries,
+            dialer,
             engine: &engine,
         })
         .await?;
@@ -449,17 +452,25 @@ impl Agent {
             node: self.node_info.name,
             shutdown: scope.clone(),
         };
-        let mut routes = tonic::service::Routes::builder();
-        routes.add_service(NodeAgentServer::new(service.clone()).with_limits());
-        routes.add_service(UpgradeServer::new(upgrade));
-        routes.add_service(RecoveryServer::new(recovery));
-        routes.add_service(EngineServer::new(service.clone()).with_limits());
-        let (routes, credentials) = (
-            gantry_rpc::check_compatibility(routes.routes(), versions),
-            self.credentials,
-        );
+        let upgrade = UpgradeServer::new(upgrade);
+        let recovery = RecoveryServer::new(recovery);
+        let routes_of = |service: NodeService| {
+            let mut routes = tonic::service::Routes::builder();
+            routes.add_service(NodeAgentServer::new(service.clone()).with_limits());
+            routes.add_service(upgrade.clone());
+            routes.add_service(recovery.clone());
+            routes.add_service(EngineServer::new(service).with_limits());
+            gantry_rpc::check_compatibility(routes.routes(), versions)
+        };
+        let routes = routes_of(service.clone());
+        // Only root is served on the socket.
+        let local_routes = routes_of(NodeService {
+            registries: service.registries.for_root(),
+            ..service.clone()
+        });
+        let credentials = self.credentials;
         let (own, remote) = (scope.clone(), scope.clone());
-        tasks.spawn_boxed(self.socket.serve(routes.clone(), own));
+        tasks.spawn_boxed(self.socket.serve(local_routes, own));
         tasks.spawn_boxed(async move {
             gantry_rpc::serve_with_options(listener, credentials, routes, options, remote).await;
             Ok(())

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use gantry_build::{Builder, BuilderConfig, Cancel};
+use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
 use gantry_image_store::{ImageError, Selector};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
@@ -44,6 +45,8 @@ pub(crate) struct BuilderDeps<'a> {
     pub(crate) containers: &'a Containers,
     pub(crate) images: &'a NodeImages,
     pub(crate) registries: &'a Registries,
+    /// Opens the connections of `ADD`.
+    pub(crate) dialer: Dialer,
     /// Provides the network for `RUN` steps.
     pub(crate) engine: &'a Engine,
 }
@@ -57,6 +60,7 @@ pub(crate) async fn builder(deps: BuilderDeps<'_>) -> Result<Arc<Builder>, ApiEr
         store: Arc::clone(deps.images.store()),
         images: Arc::new(BaseImageProvider::new(deps.images.clone(), deps.registries.clone())),
         networks: Arc::new(LocalNetworks::new(deps.engine)),
+        dialer: deps.dialer,
         env: Arc::new(System),
         layout,
         cgroup_parent,
@@ -82,7 +86,10 @@ pub(super) async fn open(
             "expected a start message first",
         ));
     };
-    let request = BuildRequest::from_proto(start)?;
+    let request = BuildRequest {
+        is_local: service.registries.is_for_root(),
+        ..BuildRequest::from_proto(start)?
+    };
     let cancel = Cancel::new().map_err(|error| error.into_api_error("build"))?;
     let (output, responses) = mpsc::channel(STREAM_BUFFER);
     let remote = RemoteClient::new(

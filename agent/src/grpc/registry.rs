@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gantry_dialer::Dialer;
 use gantry_env::Env;
 use gantry_image_spec::Platform;
 use gantry_image_store::{ImageInfo, Lease, Store};
@@ -36,23 +37,41 @@ const ALL_PLATFORMS: &str = "all";
 #[derive(Clone)]
 pub(crate) struct Registries {
     options: Options,
-    env: Arc<dyn Env>,
+    dialer: Dialer,
     client: Client,
+    /// The client for root on the node.
+    root_client: Client,
     images: NodeImages,
     node: String,
 }
 
 impl Registries {
     /// Creates a client for the store of `images`, using the host's registry configuration.
-    pub(crate) fn new(images: NodeImages, env: Arc<dyn Env>, node: String) -> Result<Self, ApiError> {
+    pub(crate) fn new(images: NodeImages, dialer: Dialer, env: Arc<dyn Env>, node: String) -> Result<Self, ApiError> {
         let options = Options::read(Path::new(SETTINGS))?;
+        let client = Client::new(options.clone(), dialer.clone(), env);
         Ok(Self {
-            client: Client::new(options.clone(), Arc::clone(&env)),
+            root_client: client.reconfigured(options.clone(), Dialer::unrestricted()),
+            client,
             options,
-            env,
+            dialer,
             images,
             node,
         })
+    }
+
+    /// Returns a client for requests of root on this node, who can reach every address anyway.
+    pub(crate) fn for_root(&self) -> Self {
+        Self {
+            dialer: Dialer::unrestricted(),
+            client: self.root_client.clone(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether [`Self::for_root`] has returned this client.
+    pub(crate) const fn is_for_root(&self) -> bool {
+        !self.dialer.is_restricted()
     }
 
     /// Pulls images into the store. The final response lists them.
@@ -88,7 +107,7 @@ impl Registries {
         let client = if plain_http {
             let mut options = self.options.clone();
             options.plain_http.insert(reference.registry().to_string());
-            Client::new(options, Arc::clone(&self.env))
+            self.client.reconfigured(options, self.dialer.clone())
         } else {
             self.client.clone()
         };

@@ -22,6 +22,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use gantry_dialer::Dialer;
 use gantry_model::volume_move::{
     CopyState, MoveAction, MoveAssignment, MoveReport, MoveRole, Origin, Transfer, next_action,
 };
@@ -58,6 +59,8 @@ pub(crate) struct Moves {
     images: Arc<dyn Images>,
     store: MoveStore,
     channels: Channels,
+    /// Connects to backup repositories.
+    dialer: Dialer,
     /// The standby copies for which this node holds a freeze, each until its token is cancelled.
     frozen: watch::Sender<BTreeMap<MoveId, CancellationToken>>,
     /// Until when the users of each standby copy are not frozen again.
@@ -97,7 +100,7 @@ impl Moves {
         node: NodeId,
         (shared, engine): (Arc<Shared>, Engine),
         (volumes, replicas, standalone): (LocalVolumes, Containers, Containers),
-        (images, channels): (Arc<dyn Images>, Channels),
+        (images, channels, dialer): (Arc<dyn Images>, Channels, Dialer),
         shutdown: CancellationToken,
     ) -> Self {
         Self {
@@ -110,6 +113,7 @@ impl Moves {
             standalone,
             images,
             channels,
+            dialer,
             frozen: watch::Sender::default(),
             freeze_pauses: watch::Sender::default(),
             restores: Arc::default(),

@@ -6,6 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use gantry_dialer::Dialer;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{BackupObstacle, VolumeSnapshot};
 use gantry_proto::internal::{SnapshotList, VolumeRepository};
@@ -34,7 +35,7 @@ pub(super) fn identity_of(snapshot: &Snapshot) -> Option<&str> {
 }
 
 /// [`Repository::open`] or [`Repository::open_or_create`].
-type Open = fn(&Location, &Credentials) -> Result<Repository, Error>;
+type Open = fn(&Location, &Credentials, &Dialer) -> Result<Repository, Error>;
 
 /// A repository with the snapshots that have a volume's name.
 pub(super) struct History {
@@ -111,6 +112,7 @@ impl Moves {
         // A hung directory or server must not block the other repositories for long.
         let permit = self.opening.clone().acquire_owned();
         let permit = tokio::time::timeout(super::RETRY_DELAY.to_std(), permit).await;
+        let dialer = self.dialer.clone();
         let checked = move || {
             let _permit = permit;
             match &location {
@@ -119,7 +121,7 @@ impl Moves {
                     value: location.to_string(),
                     expected: "a path without '..', outside the volume and the agent's data directory",
                 }),
-                Location::Directory(_) | Location::S3 { .. } => open(&location, &credentials),
+                Location::Directory(_) | Location::S3 { .. } => open(&location, &credentials, &dialer),
             }
         };
         in_repository(name, checked).await
@@ -179,6 +181,7 @@ fn to_problem(volume: &str, error: &Error) -> ApiError {
         | Error::MissingCredential { .. }
         | Error::WrongPassword { .. }
         | Error::Denied { .. }
+        | Error::Refused { .. }
         | Error::AmbiguousSnapshot { .. }
         | Error::WrongContent { .. } => ErrorCode::Invalid,
         Error::NoRepository { .. } | Error::NoSnapshot { .. } => ErrorCode::NotFound,

@@ -22,6 +22,7 @@ pub(crate) fn node() -> NodeAssignment {
         subnet: net([10, 128, 0, 0], 24),
         replica_pool: net([10, 128, 0, 0], 10),
         service_pool: net([10, 96, 0, 0], 12),
+        allowed_addresses: Vec::new(),
         encryption: Default::default(),
         key_epoch: Default::default(),
         labels: BTreeMap::new(),

@@ -4,6 +4,7 @@
 
 mod audit;
 mod commit;
+mod dialer;
 mod instruments;
 mod isolation;
 mod peer_addresses;

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use gantry_leader::admission::{Decision, unchanged};
+use gantry_model::net::AddressRange;
 use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
@@ -73,6 +74,23 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
             .hint("specify at least 1 copy, or images would be lost"));
     }
     config.image_copies = request.image_copies.unwrap_or(config.image_copies);
+    edit_allowed_addresses(&mut config.allowed_addresses, request)
+}
+
+fn edit_allowed_addresses(allowed: &mut Vec<AddressRange>, request: &UpdateClusterRequest) -> Result<(), ApiError> {
+    for text in &request.disallow_addresses {
+        let removed: AddressRange = text.parse().map_err(invalid)?;
+        if !allowed.contains(&removed) {
+            return Err(invalid(format!("{removed} is not an entry of the allowed addresses"))
+                .hint("list the entries with `gantry cluster update`, and remove one as it is written there"));
+        }
+        allowed.retain(|range| *range != removed);
+    }
+    for text in &request.allow_addresses {
+        allowed.push(text.parse().map_err(invalid)?);
+    }
+    allowed.sort_unstable();
+    allowed.dedup();
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use instant_acme::{
     Account, AuthorizationStatus, ChallengeType, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
 };
 
+use super::acme_client::AcmeClient;
 use crate::context::Context;
 use crate::term_state::TermHandle;
 
@@ -108,7 +109,8 @@ impl AcmeOrder<'_> {
 
     /// Returns the namespace's ACME account, creating it if necessary.
     async fn account(&self) -> Result<Account, ApiError> {
-        let builder = Account::builder().map_err(|error| self.failed("create a client", &error))?;
+        let client = AcmeClient::new(self.context.dialer()).map_err(|error| self.failed("create a client", &error))?;
+        let builder = Account::builder_with_http(Box::new(client));
         let state = self.context.raft.state();
         if let Some(stored) = certificate::account(&state, self.due) {
             let credentials = serde_json::from_slice(stored).map_err(|error| self.problem(&error.to_string()))?;

@@ -1,6 +1,7 @@
 //! The leader's tasks for one term: the controller, the fan-out of changes, image pulls, certificate renewal and key rotation. The
 //! state that they share with the sessions is in `term_state`.
 
+mod acme_client;
 mod announcement;
 mod certificates;
 mod collector;

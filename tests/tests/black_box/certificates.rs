@@ -38,6 +38,9 @@ fn deploy(agents: usize) -> (Cluster, Pebble, String) {
         agents,
         lease_s: 5,
     });
+    let _ = cluster
+        .gantry(&["cluster", "update", "--allow-address", "10.77.0.1:14000"])
+        .ok();
     let pebble = Pebble::start(&cluster);
     pebble.install_in_server(&cluster);
     let tar = web_rootfs(cluster.dir(), Path::new(env!("CARGO_BIN_EXE_load")));
@@ -56,6 +59,23 @@ fn failed_validation_is_explained() {
         let output = cluster.gantry(&["explain", "lost"]).ok();
         let is_explained = output.contains("no certificate for lost.test") && output.contains("retrying in");
         if is_explained { Ok(()) } else { Err(output) }
+    });
+}
+
+#[test]
+fn an_acme_server_on_loopback_is_refused() {
+    let cluster = Cluster::start(ClusterSpec {
+        servers: 1,
+        agents: 1,
+        lease_s: 20,
+    });
+    cluster.import_busybox(&["web:v1"]);
+    let manifest = cluster.manifest("compose.yaml", &SHOP.replace("10.77.0.1", "127.0.0.1"));
+    let _ = cluster.gantry(&["apply", "-f", &manifest]).ok();
+    until("the service reports the refusal", || {
+        let output = cluster.gantry(&["explain", "lost"]).ok();
+        let is_refused = output.contains("gantry cluster update --allow-address 127.0.0.1:14000");
+        if is_refused { Ok(()) } else { Err(output) }
     });
 }
 

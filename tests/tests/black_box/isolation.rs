@@ -184,6 +184,12 @@ fn add_does_not_follow_a_redirect_to_the_nodes_loopback() {
     let server = ["busybox", "httpd", "-f", "-p", "8099", "-h", "/run/gantry/www"];
     let _server = cluster.lab.spawn(NODE, "httpd.log", &server);
     let site = format!("http://{}:8099", gantry_tests::Lab::address(NODE));
+    let _ = gantry(
+        &cluster,
+        "cluster update --allow-address",
+        &[&gantry_tests::Lab::address(NODE)],
+    )
+    .ok();
     until("a download from the node's public address works", || {
         let result = build(&cluster, "", &format!("ADD {site}/marker /marker"));
         if result.code == 0 { Ok(()) } else { Err(result.err) }
@@ -208,6 +214,12 @@ fn a_container_holds_no_writable_inode_of_the_node() {
 fn add_checks_every_submodule_of_a_repository() {
     let cluster = start();
     let site = format!("git://{}", gantry_tests::Lab::address(NODE));
+    let _ = gantry(
+        &cluster,
+        "cluster update --allow-address",
+        &[&gantry_tests::Lab::address(NODE)],
+    )
+    .ok();
     let script = format!(
         r#"mkdir /run/gantry/git; cd /run/gantry/git
         create() {{
@@ -296,7 +308,10 @@ fn add_cannot_connect_to_control_ports() {
         format!("http://{leader}:7600/marker"),
         format!("git://{node}:7601/a.git"),
     ] {
-        assert_refused(&build(&cluster, "", &format!("ADD {url} /marker")), "is a control port");
+        assert_refused(
+            &build(&cluster, "", &format!("ADD {url} /marker")),
+            "is an address of a node or server",
+        );
     }
 }
 

@@ -31,6 +31,7 @@ mod networks;
 mod nodes;
 mod operations;
 mod options;
+mod outbound;
 mod power;
 mod probes;
 mod pulls;

@@ -63,6 +63,15 @@ fn pull_outlasts_a_registry_outage_and_a_failover_and_a_failed_one_changes_nothi
         agents: 1,
         lease_s: 10,
     });
+    let allow = [
+        "cluster",
+        "update",
+        "--allow-address",
+        "127.0.0.1:5000",
+        "--allow-address",
+        "[::1]:5000",
+    ];
+    let _ = gantry(cluster, &allow).ok();
     let config = registry_config(cluster);
     let serve = ["docker-registry", "serve", &config];
     let registry = cluster.lab.spawn(NODE, "registry.log", &serve);

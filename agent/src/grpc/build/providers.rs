@@ -37,6 +37,13 @@ impl BaseImageProvider {
         }
     }
 
+    fn registries(&self, is_local: bool) -> Registries {
+        match is_local {
+            true => self.registries.for_root(),
+            false => self.registries.clone(),
+        }
+    }
+
     fn find_local(&self, wanted: &BaseImageRequest<'_>) -> Option<Digest> {
         let store = self.images.store();
         let target = store.target(wanted.reference)?;
@@ -66,8 +73,8 @@ impl BaseImageProvider {
     /// threads.
     fn pull(
         &self,
-        reference: &str,
-        platform: String,
+        registries: &Registries,
+        (reference, platform): (&str, String),
         auth: &BTreeMap<String, RegistryAuth>,
         progress: &dyn Fn(&str, u64, u64),
     ) -> Result<ImportImageReply, ApiError> {
@@ -80,7 +87,7 @@ impl BaseImageProvider {
         };
         let stream = {
             let _runtime = self.runtime.enter();
-            self.registries.pull(request)?
+            registries.pull(request)?
         };
         let mut steps = stream.into_inner();
         while let Some(step) = steps.blocking_recv() {
@@ -101,8 +108,8 @@ impl BaseImageProvider {
 impl BaseImages for BaseImageProvider {
     fn cache(&self, wanted: &CacheRequest<'_>) -> Result<Vec<Digest>, ApiError> {
         let _ = self.pull(
-            &wanted.reference.to_string(),
-            "all".to_string(),
+            &self.registries(wanted.is_local),
+            (&wanted.reference.to_string(), "all".to_string()),
             wanted.auth,
             &|_, _, _| {},
         )?;
@@ -118,14 +125,20 @@ impl BaseImages for BaseImageProvider {
         if let Some(digest) = self.runtime.block_on(self.fetch_from_cluster(wanted)) {
             return Ok(digest);
         }
+        let registries = self.registries(wanted.is_local);
         let reference = if wanted.untagged {
             let keychain = Keychain::new(wanted.auth.clone());
             self.runtime
-                .block_on(self.registries.untagged(wanted.reference, &keychain))?
+                .block_on(registries.untagged(wanted.reference, &keychain))?
         } else {
             wanted.reference.to_string()
         };
-        let pulled = self.pull(&reference, wanted.platform.to_string(), wanted.auth, progress)?;
+        let pulled = self.pull(
+            &registries,
+            (&reference, wanted.platform.to_string()),
+            wanted.auth,
+            progress,
+        )?;
         let image = pulled.images.first().and_then(|image| image.digest.parse().ok());
         image.ok_or_else(|| {
             let object = format!("image {}", wanted.reference.familiar());

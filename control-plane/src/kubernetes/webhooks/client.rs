@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
+use gantry_dialer::{Scheme, Target};
 use gantry_kube_objects::Json;
 use gantry_kube_objects::webhook::Webhook;
 use gantry_kube_translate::network::endpoints_of;
@@ -27,7 +28,6 @@ use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
@@ -100,8 +100,8 @@ impl Client {
             let stream = connect_to_service(context, config.at("service"), port).await?;
             return send(connector.connect(name, stream).await.map_err(reason)?, &url, body).await;
         }
-        let stream = TcpStream::connect((host.to_string(), port)).await.map_err(reason)?;
-        stream.set_nodelay(true).map_err(reason)?;
+        let target = Target::new(Scheme::Https, host, port);
+        let stream = context.dialer().connect(&target).await.map_err(reason)?;
         send(connector.connect(name, stream).await.map_err(reason)?, &url, body).await
     }
 }

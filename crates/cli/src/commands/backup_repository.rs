@@ -1,5 +1,6 @@
 //! Stores backups of the cluster in a restic repository, with the credentials in restic's environment variables.
 
+use gantry_dialer::Dialer;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_volume_backup::{Credentials, Error, Location, Repository};
 
@@ -12,7 +13,7 @@ const FILE_NAME: &str = "cluster.backup";
 /// Saves a backup, creating the repository if necessary, and returns the ID of the snapshot.
 pub async fn save(location: &Location, file: Vec<u8>) -> Result<String, ApiError> {
     with_credentials(location, move |location, credentials| {
-        let repository = Repository::open_or_create(location, credentials)?;
+        let repository = Repository::open_or_create(location, credentials, &Dialer::unrestricted())?;
         Ok(repository.backup_file(SERIES, FILE_NAME, file.as_slice())?.id)
     })
     .await
@@ -22,7 +23,8 @@ pub async fn save(location: &Location, file: Vec<u8>) -> Result<String, ApiError
 pub async fn load(location: &Location, snapshot: Option<&str>) -> Result<Vec<u8>, ApiError> {
     let selector = snapshot.unwrap_or("latest").to_string();
     with_credentials(location, move |location, credentials| {
-        let (repository, mut file) = (Repository::open(location, credentials)?, Vec::new());
+        let repository = Repository::open(location, credentials, &Dialer::unrestricted())?;
+        let mut file = Vec::new();
         repository.dump_file(&repository.find(SERIES, &selector)?, &mut file)?;
         Ok(file)
     })

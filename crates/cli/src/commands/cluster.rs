@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use gantry_client::{Client, Config, Context};
 use gantry_control_plane::{InitConfig, SERVER_PORT, init};
 use gantry_env::System;
-use gantry_model::net::Ipv4Net;
+use gantry_model::net::{AddressRange, Ipv4Net};
 use gantry_model::object::{ClusterConfig, IngressNodes, Role};
 use gantry_model::spec::{Rebalance, Strategy};
 use gantry_model::version::VersionRange;
@@ -141,6 +141,12 @@ pub struct UpdateArgs {
     /// Nodes that run the HTTP ingress and receive its TLS keys: all, or labeled (gantry.ingress=true)
     #[arg(long, value_name = "NODES")]
     ingress_nodes: Option<IngressNodes>,
+    /// Let pulls, builds, backups, webhooks and ACME connect to a loopback, link-local, node or pool address: IP, IP:PORT or a CIDR
+    #[arg(long, value_name = "ADDRESS")]
+    allow_address: Vec<AddressRange>,
+    /// Remove an entry that --allow-address has added
+    #[arg(long, value_name = "ADDRESS")]
+    disallow_address: Vec<AddressRange>,
     /// Agent heartbeat interval
     #[arg(long, value_name = "DURATION")]
     heartbeat: Option<DurationMs>,
@@ -295,6 +301,7 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
             max_token_ttl: ClusterConfig::default().max_token_ttl,
             election_timeout: None,
             previous_lease: None,
+            allowed_addresses: Vec::new(),
         },
     };
     let report = init(&config, &System)?;
@@ -422,11 +429,19 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         version: args.cluster_version,
         image_copies: args.image_copies,
         ingress_nodes: args.ingress_nodes.as_ref().map(Convert::to_proto),
+        allow_addresses: args.allow_address.iter().map(ToString::to_string).collect(),
+        disallow_addresses: args.disallow_address.iter().map(ToString::to_string).collect(),
+    };
+    // A repeated removal fails.
+    let idempotency = match args.disallow_address.is_empty() {
+        true => Idempotency::Idempotent,
+        false => Idempotency::NonIdempotent,
     };
     let client = Client::open(global).await?;
     let reply = client
-        .call(Idempotency::Idempotent, |mut cluster| async move {
-            cluster.update_cluster(request).await
+        .call(idempotency, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.update_cluster(request).await }
         })
         .await?;
     let config = ClusterConfig::from_proto(reply).map_err(ApiError::from)?;

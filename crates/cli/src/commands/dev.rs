@@ -1,6 +1,6 @@
 //! `gantry dev`: a single-process cluster for development.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub struct DevArgs {
     run_dir: PathBuf,
     /// Address for the server and the agent to listen on
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1")]
-    address: std::net::IpAddr,
+    address: IpAddr,
     #[command(flatten)]
     node: NodeArgs,
     #[command(flatten)]
@@ -136,6 +136,11 @@ fn create_cluster(global: &Global, server_dir: &Path, address: &str) -> Result<(
         name: "dev".to_string(),
         config: ClusterConfig {
             version: gantry_rpc::supported_versions()?.max,
+            // A developer's registry and object store usually run on the same machine.
+            allowed_addresses: vec![
+                IpAddr::V4(Ipv4Addr::LOCALHOST).into(),
+                IpAddr::V6(Ipv6Addr::LOCALHOST).into(),
+            ],
             ..ClusterConfig::default()
         },
     };

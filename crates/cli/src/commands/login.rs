@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::Args;
+use gantry_dialer::Dialer;
 use gantry_env::System;
 use gantry_model::build::RegistryAuth;
 use gantry_model::{ApiError, ErrorCode};
@@ -95,7 +96,7 @@ async fn check(args: &LoginArgs, auth: &RegistryAuth) -> Result<(), ApiError> {
         options.plain_http.insert(args.registry.clone());
     }
     let keychain = Keychain::of(&args.registry, auth.clone());
-    let client = Client::new(options, Arc::new(System));
+    let client = Client::new(options, Dialer::unrestricted(), Arc::new(System));
     let checked = client.check_login(&args.registry, &keychain).await;
     checked.map_err(|error| {
         let problem = ApiError::from(error);

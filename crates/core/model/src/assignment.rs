@@ -116,6 +116,9 @@ pub struct NodeAssignment {
     /// The volumes of services that a recovery has yet to reconcile. `volume prune` keeps them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unverified_volumes: Vec<String>,
+    /// See [`crate::object::ClusterConfig::allowed_addresses`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_addresses: Vec<crate::net::AddressRange>,
 }
 
 /// A replica assigned to this node.

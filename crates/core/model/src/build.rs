@@ -51,6 +51,9 @@ pub struct BuildRequest {
     /// Credentials by registry host, as base64 of `user:password`, or an identity token.
     #[serde(default)]
     pub registry_auth: BTreeMap<String, RegistryAuth>,
+    /// Whether root on the node requested the build, which may then pull from any address. Only the agent sets it.
+    #[serde(skip)]
+    pub is_local: bool,
 }
 
 /// The output type of a build.

@@ -5,6 +5,7 @@
 //! omitted while it is unused, and a field never changes its name or meaning; see [`version`].
 //! Out of scope: YAML (`compose`), protobuf (`proto`), storage (`state`).
 
+mod address_range;
 mod api_error;
 pub mod assignment;
 pub mod assignment_digest;

@@ -7,6 +7,12 @@ use std::str::FromStr;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+pub use crate::address_range::{AddressRange, AddressRangeError};
+
+/// The prefix of the IPv6 addresses of replicas and services, which their IPv4 address follows. It is never visible externally,
+/// because outgoing traffic is masqueraded.
+pub const MAPPED_IPV6_PREFIX: [u16; 6] = [0xfd67, 0x616e, 0x7472, 0x7900, 0, 0];
+
 /// A network such as `10.128.3.0/24`; the host bits are zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ipv4Net(ipnet::Ipv4Net);

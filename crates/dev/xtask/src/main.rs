@@ -2,6 +2,7 @@
 //!
 //! Depends only on the standard library, so that it builds in seconds from an empty cache.
 
+mod connections;
 mod cycles;
 mod headers;
 mod kubernetes_schema;
@@ -30,7 +31,8 @@ commands:
               --compression LEVEL  gzip level, or 0 for none; default: 9
   rocksdb DIR
             Compile RocksDB into DIR/librocksdb.a
-  tidy      Check file headers, file lengths, terminology, stored types, the CLI's printing, the dependencies between crates and import cycles";
+  tidy      Check file headers, file lengths, terminology, stored types, the CLI's printing, connections, the
+            dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -60,6 +62,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(terms::check));
     findings.extend(sources.iter().flat_map(stored::check));
     findings.extend(sources.iter().flat_map(printing::check));
+    findings.extend(sources.iter().flat_map(connections::check));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));
     if findings.is_empty() {

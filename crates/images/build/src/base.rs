@@ -74,6 +74,7 @@ impl BuildJob<'_> {
             fresh: self.request.spec.pull,
             untagged: self.namespace().is_some(),
             auth: &self.request.registry_auth,
+            is_local: self.request.is_local,
         };
         let digest = config
             .images

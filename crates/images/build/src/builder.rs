@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gantry_cgroup::Layout;
+use gantry_dialer::Dialer;
 use gantry_env::Env;
 use gantry_image_store::Store;
 use gantry_model::DurationMs;
@@ -43,6 +44,8 @@ pub struct BuilderConfig {
     pub images: Arc<dyn BaseImages>,
     /// Provider of networks for `RUN`.
     pub networks: Arc<dyn Networks>,
+    /// Opens the connections of `ADD`, unless the build may use the node's network.
+    pub dialer: Dialer,
     /// Time and randomness.
     pub env: Arc<dyn Env>,
     /// The node's cgroup layout.

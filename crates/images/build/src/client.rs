@@ -74,6 +74,8 @@ pub struct CacheRequest<'a> {
     pub reference: &'a ImageReference,
     /// The client's credentials by registry host.
     pub auth: &'a BTreeMap<String, RegistryAuth>,
+    /// Whether root on the node requested the build.
+    pub is_local: bool,
 }
 
 /// A request for an image that a build needs.
@@ -89,6 +91,8 @@ pub struct BaseImageRequest<'a> {
     pub untagged: bool,
     /// The client's credentials by registry host.
     pub auth: &'a BTreeMap<String, RegistryAuth>,
+    /// Whether root on the node requested the build.
+    pub is_local: bool,
 }
 
 /// Provides networks for `RUN`.

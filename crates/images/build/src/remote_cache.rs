@@ -232,6 +232,7 @@ impl ImportedCache {
         let wanted = CacheRequest {
             reference,
             auth: &request.registry_auth,
+            is_local: request.is_local,
         };
         let images = config.images.cache(&wanted)?;
         for image in &images {

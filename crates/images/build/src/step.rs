@@ -12,7 +12,6 @@ use gantry_dockerfile::{
 use gantry_image_store::{GcNode, UpperLayer, Workspace};
 use gantry_model::{Digest, Timestamp};
 
-use crate::add::policy::AddressPolicy;
 use crate::add::{archive, download, git};
 use crate::cache::CacheRecord;
 use crate::copy::{Copier, CopyOptions, ExcludeRules, Owner, ensure_dir};
@@ -334,7 +333,7 @@ impl BuildJob<'_> {
                         source,
                         &commit,
                         &dir,
-                        AddressPolicy::of(&self.request.spec),
+                        &crate::add::dialer(self.builder, &self.request.spec),
                         self.cancel,
                     )?;
                     let tree = RootTree::new(
@@ -400,7 +399,11 @@ impl BuildJob<'_> {
         if let Some(commit) = commits.get(&uri) {
             return git::verify_commit(source, commit.clone());
         }
-        let commit = git::resolve_commit(source, AddressPolicy::of(&self.request.spec), self.cancel)?;
+        let commit = git::resolve_commit(
+            source,
+            &crate::add::dialer(self.builder, &self.request.spec),
+            self.cancel,
+        )?;
         commits.insert(uri, commit.clone());
         Ok(commit)
     }

@@ -5,6 +5,7 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
 use gantry_image_store::Store;
 use gantry_model::{ApiError, DurationMs, ImageReference};
@@ -34,7 +35,7 @@ async fn transfer(action: &str, store: &str, reference: &str) -> Result<String, 
     let reference: ImageReference = reference
         .parse()
         .map_err(|error| ApiError::new(gantry_model::ErrorCode::Invalid, "reference", format!("{error}")))?;
-    let client = Client::new(Options::default(), Arc::new(System));
+    let client = Client::new(Options::default(), Dialer::unrestricted(), Arc::new(System));
     let keychain = Keychain::default();
     let begin = System.monotonic();
     let digest = match action {

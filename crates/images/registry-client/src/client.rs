@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use gantry_dialer::Dialer;
 use gantry_env::Env;
 use gantry_image_spec::INDEX_OCI;
 use gantry_image_store::Descriptor;
@@ -55,12 +56,21 @@ struct TagList {
 }
 
 impl Client {
-    /// Creates a client. Connections are opened lazily.
+    /// Creates a client. `dialer` opens every connection when it is needed, also to token services and after redirects.
     #[must_use]
-    pub fn new(options: Options, env: Arc<dyn Env>) -> Self {
+    pub fn new(options: Options, dialer: Dialer, env: Arc<dyn Env>) -> Self {
         Self {
-            transport: Arc::new(Transport::new(options, env)),
+            transport: Arc::new(Transport::new(options, dialer, env)),
             in_flight: Arc::default(),
+        }
+    }
+
+    /// Returns a client with connections of its own, which still does not fetch a blob at the same time as this one.
+    #[must_use]
+    pub fn reconfigured(&self, options: Options, dialer: Dialer) -> Self {
+        Self {
+            in_flight: Arc::clone(&self.in_flight),
+            ..Self::new(options, dialer, Arc::clone(&self.transport.env))
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use gantry_dialer::{ConnectError, Connector, Dialer, with_sources};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::header::{ACCEPT, AUTHORIZATION, USER_AGENT};
@@ -15,29 +16,27 @@ use hyper::{Method, Request, Response};
 use percent_encoding::percent_decode_str;
 use url::{Position, Url};
 
-use crate::connect::{AddressGuard, ConnectError, Connector, HttpClient};
 use crate::endpoint::TlsPolicy;
 use crate::limits::{REDIRECTS_MAX, STALL_TIMEOUT};
 use crate::options::Options;
 use crate::payload::Payload;
-use crate::proxy::Proxies;
 use crate::tls;
-use crate::transport::{redirect_target, with_sources};
+use crate::transport::{HttpClient, redirect_target};
 
 /// An HTTP client that trusts only the system's CAs and sends no stored credentials.
 #[derive(Debug)]
 pub struct Downloader {
     client: HttpClient,
-    proxies: Proxies,
+    dialer: Dialer,
     user_agent: String,
 }
 
 impl Downloader {
-    /// Creates a client. The guard applies to every connection, including those for redirects.
+    /// Creates a client. The dialer opens every connection, including those for redirects.
     ///
     /// # Errors
     /// Fails if TLS cannot be configured.
-    pub fn new(proxies: Proxies, guard: Option<AddressGuard>) -> io::Result<Self> {
+    pub fn new(dialer: Dialer) -> io::Result<Self> {
         let options = Options {
             certs_dirs: Vec::new(),
             ..Options::default()
@@ -45,13 +44,12 @@ impl Downloader {
         let config = tls::client_config("", TlsPolicy::Verified, &options);
         let connector = Connector {
             tls: Arc::new(config.map_err(|cause| io::Error::other(cause.to_string()))?),
-            proxies: proxies.clone(),
+            dialer: dialer.clone(),
             timeout: STALL_TIMEOUT,
-            guard,
         };
         Ok(Self {
             client: connector.into_client(),
-            proxies,
+            dialer,
             user_agent: options.user_agent,
         })
     }
@@ -59,7 +57,7 @@ impl Downloader {
     /// Sends a request and follows redirects, unless `is_cancelled`. Returns the last response, whatever its status.
     ///
     /// # Errors
-    /// Fails if a URL is invalid or refused by the guard, or a request fails or times out.
+    /// Fails if a URL is invalid, or a request fails or times out. The kind is `PermissionDenied` if the dialer refuses an address.
     pub async fn get(
         &self,
         url: &str,
@@ -123,10 +121,13 @@ impl Downloader {
         let mut request = request
             .body(Payload::EMPTY.open(Arc::default()))
             .map_err(io::Error::other)?;
-        self.proxies.authorize(&mut request);
+        self.dialer.proxies().authorize(&mut request);
         let response = tokio::time::timeout(STALL_TIMEOUT, self.client.request(request)).await;
         let response = response.map_err(|_| io::Error::other("request timed out"))?;
         response.map_err(|error| match ConnectError::of(&error) {
+            Some(ConnectError::Refused(refusal)) => {
+                io::Error::new(io::ErrorKind::PermissionDenied, refusal.to_string())
+            }
             Some(connect) => io::Error::other(connect.to_string()),
             None => io::Error::other(with_sources(&error)),
         })

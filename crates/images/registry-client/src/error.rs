@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use gantry_dialer::Refusal;
 use gantry_image_store::ImageError;
 use gantry_model::{ApiError, ByteSize, Digest, ErrorCode};
 use hyper::StatusCode;
@@ -60,6 +61,9 @@ pub enum Cause {
         /// The resolver or OS error.
         reason: String,
     },
+    /// The registry, its token service or the target of a redirect is at an address that users may not reach.
+    #[error("{0}")]
+    Refused(Refusal),
     /// The host's certificate is untrusted, or the host requires a client certificate.
     #[error("TLS connection to {host} failed: {reason}")]
     Tls {
@@ -243,6 +247,7 @@ impl Cause {
             | Self::TooLarge { .. }
             | Self::RedirectLoop { .. }
             | Self::UnsafeRedirect { .. }
+            | Self::Refused(_)
             | Self::Helper { .. }
             | Self::Configuration { .. }
             | Self::NoPlatform { .. }
@@ -269,6 +274,7 @@ impl Cause {
             | Self::SizeMismatch { .. }
             | Self::TooLarge { .. }
             | Self::UnsafeRedirect { .. }
+            | Self::Refused(_)
             | Self::Configuration { .. } => ErrorCode::Invalid,
             Self::Store(error) => error.code(),
         }
@@ -322,7 +328,7 @@ impl Cause {
             Self::NoPlatform { .. } => {
                 "select an available platform with --platform, or build the image for this platform".to_string()
             }
-            Self::Store(_) => String::new(),
+            Self::Refused(_) | Self::Store(_) => String::new(),
         }
     }
 }

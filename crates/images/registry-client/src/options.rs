@@ -25,6 +25,8 @@ pub struct Options {
     pub insecure: BTreeSet<String>,
     /// Registries that are accessed only over plain HTTP.
     pub plain_http: BTreeSet<String>,
+    /// The registries and mirrors (`host` or `host:port`) in the operator's configuration file. They may be at any address.
+    pub configured: BTreeSet<String>,
     /// PEM files with CA certificates that are trusted in addition to the system's.
     pub ca_files: Vec<PathBuf>,
     /// Directories with one subdirectory per registry, containing `ca.crt` (any `*.crt`), `client.cert` and
@@ -48,6 +50,7 @@ impl Default for Options {
             mirrors: BTreeMap::new(),
             insecure: BTreeSet::new(),
             plain_http: BTreeSet::new(),
+            configured: BTreeSet::new(),
             ca_files: Vec::new(),
             certs_dirs: vec!["/etc/docker/certs.d".into(), "/etc/gantry/certs.d".into()],
             downloads_max: limits::DOWNLOADS_MAX,

@@ -49,6 +49,9 @@ impl Options {
     fn with(mut self, settings: Settings) -> Self {
         for (name, registry) in settings.registries {
             let name = registry_key(&name);
+            self.configured.insert(name.clone());
+            self.configured
+                .extend(registry.mirrors.iter().map(|mirror| registry_key(mirror)));
             if registry.insecure {
                 self.insecure.insert(name.clone());
             }
@@ -90,6 +93,7 @@ mod tests {
         )
         .expect("valid settings");
         assert_eq!(options.mirrors["docker.io"], ["m"]);
+        assert!(options.configured.iter().eq(["docker.io", "m", "old:5000"]));
         assert!(options.insecure.contains("old:5000") && options.plain_http.is_empty());
         assert_eq!((options.downloads_max, options.uploads_max), (1, 5));
     }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use gantry_dialer::{ConnectError, Connector, Dialer, with_sources};
 use gantry_env::Env;
 use gantry_model::DurationMs;
 use http_body_util::BodyExt;
@@ -23,20 +24,20 @@ use url::Url;
 use crate::auth::{Auth, Scope};
 use crate::backoff::Backoff;
 use crate::challenge::Challenge;
-use crate::connect::{ConnectError, Connector, HttpClient};
 use crate::endpoint::{Endpoint, TlsPolicy, tls_policy_for};
 use crate::error::{Cause, RequestTarget, Result};
 use crate::headers;
 use crate::limits::{ERROR_BYTES_MAX, REDIRECTS_MAX, RESPONSE_BYTES_MAX};
 use crate::options::{Keychain, Options};
 use crate::payload::{Payload, RequestBody};
-use crate::proxy::Proxies;
 use crate::tls;
 
 /// A failed mirror is skipped for this long.
 const MIRROR_COOLDOWN: DurationMs = DurationMs(60_000);
 /// Maximum characters of a registry's error message that are shown.
 const MESSAGE_CHARS_MAX: usize = 300;
+
+pub(crate) type HttpClient = gantry_dialer::HttpClient<RequestBody>;
 
 /// A request.
 #[derive(Debug, Clone)]
@@ -75,7 +76,7 @@ pub(crate) struct Transport {
     pub(crate) options: Options,
     pub(crate) env: Arc<dyn Env>,
     auth: Auth,
-    proxies: Proxies,
+    dialer: Dialer,
     /// Mirrors that are being skipped, each with the monotonic time at which it is tried again.
     failed_mirrors: Mutex<HashMap<String, DurationMs>>,
     clients: Mutex<HashMap<(String, TlsPolicy), HttpClient>>,
@@ -95,12 +96,12 @@ impl std::fmt::Debug for Transport {
 }
 
 impl Transport {
-    pub(crate) fn new(options: Options, env: Arc<dyn Env>) -> Self {
+    pub(crate) fn new(options: Options, dialer: Dialer, env: Arc<dyn Env>) -> Self {
         Self {
+            dialer: dialer.with_registries(options.configured.iter().cloned()),
             options,
             env,
             auth: Auth::default(),
-            proxies: Proxies::from_env(),
             failed_mirrors: Mutex::default(),
             clients: Mutex::default(),
             has_tls: Mutex::default(),
@@ -338,7 +339,7 @@ impl Transport {
         bytes_sent: &Arc<AtomicU64>,
         url: &Url,
     ) -> Result<Response<Incoming>, Cause> {
-        self.proxies.authorize(&mut request);
+        self.dialer.proxies().authorize(&mut request);
         let reply = client.request(request);
         tokio::pin!(reply);
         let mut before = bytes_sent.load(Ordering::Relaxed);
@@ -368,11 +369,10 @@ impl Transport {
         let config = tls::client_config(&key.0, tls_policy, &self.options)?;
         let connector = Connector {
             tls: Arc::new(config),
-            proxies: self.proxies.clone(),
+            dialer: self.dialer.clone(),
             timeout: self.options.timing.connect,
-            guard: None,
         };
-        let client = connector.into_client();
+        let client: HttpClient = connector.into_client();
         lock(&self.clients).insert(key, client.clone());
         Ok(client)
     }
@@ -484,22 +484,20 @@ pub(crate) fn redirect_target<'a>(method: &Method, response: &'a Response<Incomi
 }
 
 fn request_error(error: &legacy::Error, url: &Url) -> Cause {
+    let host = host_of(url);
     match ConnectError::of(error) {
-        Some(connect) => connect.cause(&host_of(url)),
         None => Cause::ConnectionLost(with_sources(error)),
+        Some(ConnectError::Refused(refusal)) => Cause::Refused(refusal.clone()),
+        Some(ConnectError::PlainHttp) => Cause::PlainHttp { host },
+        Some(ConnectError::Tls(reason)) => Cause::Tls {
+            host,
+            reason: reason.clone(),
+        },
+        Some(other) => Cause::Connect {
+            host,
+            reason: other.to_string(),
+        },
     }
-}
-
-/// Formats an error and its sources on one line.
-pub(crate) fn with_sources(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        text.push_str(": ");
-        text.push_str(&inner.to_string());
-        source = inner.source();
-    }
-    text
 }
 
 #[derive(Deserialize)]

@@ -14,20 +14,18 @@ use std::sync::Arc;
 
 use gantry_model::NodeId;
 use gantry_model::assignment::FrontendAssignment;
-use gantry_model::net::Ipv4Net;
+use gantry_model::net::{Ipv4Net, MAPPED_IPV6_PREFIX};
 use gantry_model::spec::{PolicyPeer, PolicyRule};
 
 use crate::{NodeNetwork, Peer};
 
-/// Prefix of mapped addresses. It is never visible externally, because outgoing traffic is masqueraded.
-const PREFIX: [u16; 6] = [0xfd67, 0x616e, 0x7472, 0x7900, 0, 0];
-/// Prefix length in bits.
+/// Length of the prefix of mapped addresses, in bits.
 const PREFIX_BITS: u8 = 96;
 
 /// Returns the mapped IPv6 address of an IPv4 address.
 #[must_use]
 pub fn mapped_ipv6(address: Ipv4Addr) -> Ipv6Addr {
-    let [a, b, c, d, e, f] = PREFIX;
+    let [a, b, c, d, e, f] = MAPPED_IPV6_PREFIX;
     let [high, low] = [u32::from(address) >> 16, u32::from(address) & 0xffff].map(|half| half as u16);
     Ipv6Addr::new(a, b, c, d, e, f, high, low)
 }

@@ -27,6 +27,7 @@ fn node() -> Assignment {
         subnet: net("10.128.1.0/24"),
         replica_pool: net("10.128.0.0/10"),
         service_pool: net("10.192.0.0/16"),
+        allowed_addresses: Vec::new(),
         encryption: Default::default(),
         key_epoch: Default::default(),
         labels: BTreeMap::new(),

@@ -26,6 +26,8 @@ pub enum Error {
     Denied { location: String, reason: String },
     #[error("cannot reach {location}: {reason}; check the address and the server")]
     Unreachable { location: String, reason: String },
+    #[error("cannot reach {location}: {reason}")]
+    Refused { location: String, reason: String },
     #[error("request for {object} in {location} failed: {reason}")]
     Request {
         location: String,

@@ -45,6 +45,8 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
+use gantry_dialer::Dialer;
+
 pub use error::{Error, Result};
 pub use location::{Credentials, Location};
 
@@ -150,10 +152,10 @@ impl Repository {
     /// Opens an existing repository. Deriving the key takes 32 MiB for a moment, or what restic chose for its own.
     ///
     /// # Errors
-    /// [`Error::NoRepository`], [`Error::WrongPassword`], [`Error::MissingCredential`], [`Error::Denied`] and
-    /// [`Error::Unreachable`], among others.
-    pub fn open(location: &Location, credentials: &Credentials) -> Result<Self> {
-        store::Store::open(location, credentials).map(|store| Self { store })
+    /// [`Error::NoRepository`], [`Error::WrongPassword`], [`Error::MissingCredential`], [`Error::Denied`],
+    /// [`Error::Refused`] and [`Error::Unreachable`], among others.
+    pub fn open(location: &Location, credentials: &Credentials, dialer: &Dialer) -> Result<Self> {
+        store::Store::open(location, credentials, dialer).map(|store| Self { store })
     }
 
     /// Opens a repository, and first creates it and its directory or bucket if necessary. Concurrent callers get the
@@ -161,8 +163,8 @@ impl Repository {
     ///
     /// # Errors
     /// As for [`Repository::open`].
-    pub fn open_or_create(location: &Location, credentials: &Credentials) -> Result<Self> {
-        store::Store::open_or_create(location, credentials).map(|store| Self { store })
+    pub fn open_or_create(location: &Location, credentials: &Credentials, dialer: &Dialer) -> Result<Self> {
+        store::Store::open_or_create(location, credentials, dialer).map(|store| Self { store })
     }
 
     /// Returns the random ID that the repository got when it was created.

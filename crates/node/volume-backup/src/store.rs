@@ -2,6 +2,7 @@
 
 use std::io::Read;
 
+use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -38,23 +39,23 @@ struct Config {
 }
 
 impl Store {
-    pub fn open(location: &Location, credentials: &Credentials) -> Result<Self> {
-        let backend = connect(location, credentials)?;
+    pub fn open(location: &Location, credentials: &Credentials, dialer: &Dialer) -> Result<Self> {
+        let backend = connect(location, credentials, dialer)?;
         let config = read_config(&*backend, location)?;
         let key = unlock(&*backend, location, &credentials.password, &config)?;
         Self::new(backend, key, config)
     }
 
     /// Every creator writes a key file and then tries to write `config`. The key that opens `config` is the valid one.
-    pub fn open_or_create(location: &Location, credentials: &Credentials) -> Result<Self> {
-        match Self::open(location, credentials) {
+    pub fn open_or_create(location: &Location, credentials: &Credentials, dialer: &Dialer) -> Result<Self> {
+        match Self::open(location, credentials, dialer) {
             Err(Error::NoRepository { .. }) => {}
             result => return result,
         }
-        let backend = connect(location, credentials)?;
+        let backend = connect(location, credentials, dialer)?;
         backend.prepare()?;
         if !backend.list(Section::Snapshots)?.is_empty() {
-            return Self::open(location, credentials).map_err(|error| match error {
+            return Self::open(location, credentials, dialer).map_err(|error| match error {
                 Error::NoRepository { .. } => Error::damaged(Name::Config, "the file is missing, but snapshots exist"),
                 error => error,
             });
@@ -75,7 +76,7 @@ impl Store {
             return Self::new(backend, key, sealed);
         }
         backend.delete(key_name)?;
-        Self::open(location, credentials)
+        Self::open(location, credentials, dialer)
     }
 
     fn new(backend: Box<dyn Backend>, key: Key, config: Vec<u8>) -> Result<Self> {
@@ -136,14 +137,14 @@ impl Store {
     }
 }
 
-fn connect(location: &Location, credentials: &Credentials) -> Result<Box<dyn Backend>> {
+fn connect(location: &Location, credentials: &Credentials, dialer: &Dialer) -> Result<Box<dyn Backend>> {
     if credentials.password.is_empty() {
         return Err(Error::MissingCredential {
             location: location.to_string(),
             name: "password",
         });
     }
-    backend::connect(location, credentials)
+    backend::connect(location, credentials, dialer)
 }
 
 fn read_config(backend: &dyn Backend, location: &Location) -> Result<Vec<u8>> {
@@ -203,7 +204,8 @@ pub mod tests {
     /// Returns an empty store without key files.
     pub fn temporary() -> (tempfile::TempDir, Store) {
         let directory = tempfile::tempdir().unwrap();
-        let backend = backend::connect(&Location::Directory(directory.path().into()), &Credentials::default()).unwrap();
+        let location = Location::Directory(directory.path().into());
+        let backend = backend::connect(&location, &Credentials::default(), &Dialer::unrestricted()).unwrap();
         backend.prepare().unwrap();
         (
             directory,

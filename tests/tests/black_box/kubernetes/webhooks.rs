@@ -21,6 +21,9 @@ issue expired TRUE -1 '-key key.pem'
 /// Starts a cluster with the type `Backup`, and the webhooks next to its server.
 fn start(agents: usize) -> Option<Kubernetes> {
     let cluster = Kubernetes::start(agents)?;
+    let _ = cluster
+        .gantry(&["cluster", "update", "--allow-address", "127.0.0.1"])
+        .ok();
     let _ = cluster.run("sh", &["-ec", CERTIFICATES], "").ok();
     let _ = cluster.manifest("webhooks.py", include_str!("webhooks.py"));
     let dir = cluster.dir().display();
@@ -101,6 +104,22 @@ fn webhooks_patch_and_deny_custom_resources_tokens_and_evictions() {
     let arguments = ["create", "--raw", path, "-f", "-"];
     let _ = cluster.run("kubectl", &arguments, &eviction.to_string()).ok();
     let _ = kubectl("wait --for=delete pod/evicted").ok();
+}
+
+#[test]
+fn the_url_of_a_webhook_needs_an_allowed_address() {
+    let Some(cluster) = start(0) else { return };
+    configure(
+        &cluster,
+        "Validating",
+        &[webhook(&cluster, "a", "8441/validate", "root")],
+    );
+    let _ = create_backup(&cluster, "daily", &json!({})).ok();
+    let _ = cluster
+        .gantry(&["cluster", "update", "--disallow-address", "127.0.0.1"])
+        .ok();
+    let refusal = create_backup(&cluster, "weekly", &json!({})).fails_with(1);
+    assert_contains(&refusal, "gantry cluster update --allow-address 127.0.0.1:8441");
 }
 
 #[test]

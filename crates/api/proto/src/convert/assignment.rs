@@ -15,7 +15,7 @@ oneof! { assignment::AssignmentKey => internal::AssignmentKey, kind: internal::a
 
 message! { assignment::NodeAssignment => internal::NodeAssignment {
     id, name, subnet, replica_pool, service_pool, encryption, key_epoch, labels, attached, user_defined, internal,
-    static_addresses, refused_addresses, volume_moves, recovery as recovery_ms, unverified_volumes,
+    static_addresses, refused_addresses, volume_moves, recovery as recovery_ms, unverified_volumes, allowed_addresses,
 } }
 
 message! { KeyEpoch => internal::KeyEpoch { number, is_settled } }

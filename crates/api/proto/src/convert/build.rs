@@ -6,7 +6,7 @@ use crate::api;
 
 message! { build::BuildRequest => api::BuildRequest {
     spec, dockerfile, dockerfile_name, tags, annotations, source_date_epoch, contexts, push, output, registry_auth,
-} }
+} except { is_local: false } }
 
 message! { spec::BuildSpec => api::BuildSpec {
     context, dockerfile, dockerfile_inline, target, args, labels, tags, platforms, network, pull, no_cache,

@@ -45,6 +45,7 @@ message! { ClusterConfig => api::ClusterConfig {
     max_token_ttl as max_token_ttl_ms,
     certificate_lifetime as certificate_lifetime_ms, placement, rebalance, image_copies, ingress_nodes, encryption,
     tunnel_key_lifetime as tunnel_key_lifetime_ms, election_timeout as election_timeout_ms, previous_lease as previous_lease_ms,
+    allowed_addresses,
 } }
 enumeration! { IngressNodes => api::IngressNodes { All, Labeled } }
 enumeration! { Encryption => api::Encryption { CrossSubnet, Always, Never } }

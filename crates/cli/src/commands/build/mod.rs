@@ -209,6 +209,7 @@ async fn request(
         push: job.push,
         output: job.target.kind(),
         registry_auth: registry_auth(&hosts).await,
+        is_local: false,
     })
 }
 

@@ -7,8 +7,10 @@ use gantry_client::{Client, Engine};
 use gantry_compose::ImageSource;
 use gantry_manifests::pulls::{self, ClusterImages};
 use gantry_model::container::PullPolicy;
+use gantry_model::object::TagRecord;
 use gantry_model::spec::{Application, BuildSpec};
 use gantry_model::{ApiError, ImageReference, Name};
+use gantry_proto::api::Empty;
 
 use super::options::ProjectOptions;
 use super::selection::{self, Services};
@@ -302,15 +304,31 @@ async fn push_one(global: &Global, options: &ProjectOptions, client: &Client, im
     Ok(())
 }
 
-/// Returns a ready node that has the image.
+/// Returns a ready node that has the image, or `None` for the default: the local agent, which may push to any address, is preferred.
 async fn holder(client: &Client, image: &str) -> Result<Option<String>, ApiError> {
     let reference = image.parse::<ImageReference>().ok().map(|one| one.to_string());
     let ((records, tags), nodes) = tokio::try_join!(client.images(), client.nodes())?;
     let tag = tags.iter().find(|tag| Some(&tag.reference) == reference.as_ref());
+    if let Some(tag) = tag
+        && is_on_local_agent(tag).await
+    {
+        return Ok(None);
+    }
     let record = tag.and_then(|tag| records.iter().find(|one| one.digest == tag.digest));
     let mut ready = nodes
         .into_iter()
         .filter(|node| node.status == gantry_model::object::NodeStatus::Ready);
     let node = ready.find(|node| record.is_some_and(|one| one.nodes.contains(&node.id)));
     Ok(node.map(|node| node.name))
+}
+
+async fn is_on_local_agent(tag: &TagRecord) -> bool {
+    let Some(engine) = Engine::local().await else {
+        return false;
+    };
+    let listed = engine.client().list_images(engine.request(Empty {})).await;
+    let images = listed.map(|reply| reply.into_inner().items).unwrap_or_default();
+    images
+        .iter()
+        .any(|image| image.digest == tag.digest && image.references.contains(&tag.reference))
 }

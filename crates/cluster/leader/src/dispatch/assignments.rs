@@ -175,6 +175,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         subnet: node.subnet,
         replica_pool: cluster.config.replica_pool,
         service_pool: cluster.config.service_pool,
+        allowed_addresses: cluster.config.allowed_addresses.clone(),
         encryption: cluster.config.encryption,
         key_epoch: cluster.tunnels.epoch,
         static_addresses: node

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterKeys, IngressNodes, KeyPolicy, Recovery, RootCertificate};
-use crate::net::Ipv4Net;
+use crate::net::{AddressRange, Ipv4Net};
 use crate::spec::{Rebalance, Strategy};
 use crate::version::ClusterVersion;
 use crate::{DurationMs, Encryption, KeyEpoch, Timestamp};
@@ -114,6 +114,9 @@ pub struct ClusterConfig {
     /// The [inherited lease](Self::inherited_lease) of earlier settings, while it is longer and nodes may still hold it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_lease: Option<DurationMs>,
+    /// The loopback, link-local, node and pool addresses that users may make servers and agents connect to, in ascending order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_addresses: Vec<AddressRange>,
 }
 
 /// The default and shortest time without a heartbeat after which servers may replace their leader.
@@ -164,12 +167,19 @@ impl ClusterConfig {
 
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 9] {
+    pub fn changeable(&self) -> [(&'static str, String); 10] {
+        let allowed: Vec<String> = self.allowed_addresses.iter().map(ToString::to_string).collect();
+        let allowed = if allowed.is_empty() {
+            "none".to_string()
+        } else {
+            allowed.join(",")
+        };
         [
             ("placement", self.placement.to_string()),
             ("rebalance", self.rebalance.to_string()),
             ("image-copies", self.image_copies.to_string()),
             ("ingress-nodes", self.ingress_nodes.to_string()),
+            ("allow-address", allowed),
             ("heartbeat", self.heartbeat.to_string()),
             ("lease", self.lease.to_string()),
             ("election-timeout", self.election_timeout().to_string()),
@@ -216,6 +226,7 @@ impl Default for ClusterConfig {
             max_token_ttl: max_token_ttl_default(),
             election_timeout: None,
             previous_lease: None,
+            allowed_addresses: Vec::new(),
         }
     }
 }

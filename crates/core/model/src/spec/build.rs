@@ -82,7 +82,7 @@ pub struct BuildSpec {
 }
 
 impl BuildSpec {
-    /// Whether `RUN` may use the node's network, and `ADD` its loopback and link-local addresses. As in Buildx, building with
+    /// Whether `RUN` may use the node's network, and `ADD` any address. As in Buildx, building with
     /// `--network host` implies the entitlement.
     #[must_use]
     pub fn allows_host_network(&self) -> bool {

@@ -53,6 +53,8 @@ impl ClusterRecord {
             at.key("max_token_ttl")
                 .within(config.max_token_ttl, TOKEN_LIFETIME_MIN..=DURATION_MAX);
             at.key("image_copies").within(config.image_copies, 1..=u32::MAX);
+            at.key("allowed_addresses")
+                .list(&config.allowed_addresses, crate::limits::RULES_MAX, |_, _| {});
         })
     }
 }

@@ -3,18 +3,20 @@
 //! Files with an `ETag` or `Last-Modified` header are revalidated with a conditional request (RFC 9110, section 13).
 
 use std::fs::File;
+use std::io;
 use std::sync::Arc;
 
+use gantry_dialer::Dialer;
 use gantry_dockerfile::redact_credentials;
 use gantry_model::Digest;
 use gantry_model::spec::BuildSpec;
-use gantry_registry_client::{AddressGuard, Downloader, Proxies};
+use gantry_registry_client::Downloader;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::policy::{AddressPolicy, resolve_remote};
+use super::ENTITLEMENT_HINT;
 use crate::builder::Builder;
 use crate::cancel::Cancel;
 use crate::contents::Contents;
@@ -95,17 +97,16 @@ impl CachedDownload {
 
 /// Downloads a file for a build. With `no_cache` the request is unconditional.
 pub(crate) fn fetch(url: &str, spec: &BuildSpec, builder: &Builder, cancel: &Cancel) -> Result<Download> {
-    let (fresh, policy) = (spec.no_cache, AddressPolicy::of(spec));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(BuildError::io("start", "the download"))?;
     let cached = builder.cache.download(url).filter(|cached| {
         // Opening the file marks it as used, which protects it from eviction.
-        !fresh
+        !spec.no_cache
             && builder.contents.has(cached.digest, cached.size)
             && builder.contents.open_content(cached.digest).is_ok()
     });
     runtime.block_on(async {
-        let mut response = get(url, cached.as_ref(), policy, (Proxies::from_env(), cancel)).await?;
+        let mut response = get(url, cached.as_ref(), super::dialer(builder, spec), cancel).await?;
         if let Some(cached) = cached.filter(|_| response.status() == StatusCode::NOT_MODIFIED) {
             return Ok(cached.download(&builder.contents));
         }
@@ -118,7 +119,7 @@ pub(crate) fn fetch(url: &str, spec: &BuildSpec, builder: &Builder, cancel: &Can
     })
 }
 
-/// Downloads at most `max_bytes` bytes into memory. Used for URL build contexts.
+/// Downloads at most `max_bytes` bytes into memory. The CLI uses it for URL build contexts, so any address is allowed.
 ///
 /// # Errors
 /// Returns an error if the request fails or the response is too large.
@@ -127,7 +128,7 @@ pub fn download(url: &str, max_bytes: u64) -> Result<Vec<u8>> {
     let runtime = runtime.map_err(BuildError::io("start", "the download"))?;
     let cancel = Cancel::new()?;
     runtime.block_on(async {
-        let mut response = get(url, None, AddressPolicy::Any, (Proxies::from_env(), &cancel)).await?;
+        let mut response = get(url, None, Dialer::unrestricted(), &cancel).await?;
         let mut bytes = Vec::new();
         while let Some(data) = next(url, &mut response).await? {
             if (bytes.len() + data.len()) as u64 > max_bytes {
@@ -150,22 +151,21 @@ fn failed(url: &str, reason: impl std::fmt::Display) -> BuildError {
 async fn get(
     url: &str,
     cached: Option<&CachedDownload>,
-    policy: AddressPolicy,
-    (proxies, cancel): (Proxies, &Cancel),
+    dialer: Dialer,
+    cancel: &Cancel,
 ) -> Result<Response<Incoming>> {
-    let guard = match policy {
-        AddressPolicy::Any => None,
-        AddressPolicy::Remote => Some(resolve_remote as AddressGuard),
-    };
     let mut headers = Vec::new();
     if let Some(cached) = cached {
         headers.extend(cached.etag.as_deref().map(|etag| ("if-none-match", etag)));
         headers.extend(cached.last_modified.as_deref().map(|time| ("if-modified-since", time)));
     }
-    let downloader = Downloader::new(proxies, guard).map_err(|error| failed(url, error))?;
+    let downloader = Downloader::new(dialer).map_err(|error| failed(url, error))?;
     let response = downloader.get(url, &headers, || cancel.is_set()).await;
     cancel.check()?;
-    let response = response.map_err(|error| failed(url, error))?;
+    let response = response.map_err(|error| match error.kind() {
+        io::ErrorKind::PermissionDenied => failed(url, format!("{error}; {ENTITLEMENT_HINT}")),
+        _ => failed(url, error),
+    })?;
     match response.status() {
         StatusCode::OK => Ok(response),
         StatusCode::NOT_MODIFIED if cached.is_some() => Ok(response),
@@ -204,8 +204,13 @@ async fn receive(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use gantry_dialer::{AddressPolicy, Proxies};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
+
+    fn proxied(proxy: &str) -> Dialer {
+        Dialer::restricted(|| Some(AddressPolicy::default())).with_proxies(Proxies::new(Some(proxy), None, None))
+    }
 
     #[tokio::test]
     async fn proxy_receives_the_absolute_url() {
@@ -219,11 +224,9 @@ mod tests {
             client.write_all(answer).await.expect("write response");
             String::from_utf8_lossy(&asked[..length]).into_owned()
         });
-        let (proxies, cancel) = (Proxies::new(Some(&proxy), None, None), Cancel::new().expect("a pipe"));
+        let cancel = Cancel::new().expect("a pipe");
         let url = "http://files.invalid/tool.tgz?x=1#part";
-        let mut response = get(url, None, AddressPolicy::Remote, (proxies, &cancel))
-            .await
-            .expect("proxy responds");
+        let mut response = get(url, None, proxied(&proxy), &cancel).await.expect("proxy responds");
         assert_eq!(
             next(url, &mut response).await.expect("read").as_deref(),
             Some(&b"hi"[..])
@@ -256,9 +259,9 @@ mod tests {
             }
             requests
         });
-        let (proxies, cancel) = (Proxies::new(Some(&proxy), None, None), Cancel::new().expect("a pipe"));
+        let cancel = Cancel::new().expect("a pipe");
         let url = "http://user:s%65cret@files.invalid/a";
-        let result = get(url, None, AddressPolicy::Any, (proxies, &cancel)).await;
+        let result = get(url, None, proxied(&proxy), &cancel).await;
         let error = result.expect_err("the file is missing").to_string();
         assert!(error.contains("404") && !error.contains("cret"), "{error}");
         let requests = server.await.expect("no panic");

@@ -1,15 +1,14 @@
 //! Git sources for `ADD`, fetched with the node's `git`.
 
-use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use gantry_dialer::{ConnectError, Dialer, Scheme, Target};
 use gantry_dockerfile::{GitSource, redact_credentials};
-use gantry_registry_client::Proxies;
 use url::Url;
 
-use super::policy::{AddressPolicy, resolve_remote};
+use super::ENTITLEMENT_HINT;
 use crate::cancel::Cancel;
 use crate::error::{BuildError, Result};
 
@@ -17,12 +16,12 @@ use crate::error::{BuildError, Result};
 const POLL: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// Resolves the source to its current commit.
-pub(crate) fn resolve_commit(git: &GitSource, policy: AddressPolicy, cancel: &Cancel) -> Result<String> {
+pub(crate) fn resolve_commit(git: &GitSource, dialer: &Dialer, cancel: &Cancel) -> Result<String> {
     if let Some(commit) = git.reference.as_deref().filter(|reference| is_commit(reference)) {
         return verify_commit(git, commit.to_string());
     }
     let wanted = git.reference.as_deref().unwrap_or("HEAD");
-    let listed = Runner::new(&git.remote, policy, cancel)?.run(
+    let listed = Runner::new(&git.remote, dialer, cancel)?.run(
         None,
         &["ls-remote", "--", &git.remote, wanted, &format!("{wanted}^{{}}")],
     )?;
@@ -67,10 +66,10 @@ pub(crate) fn check_out(
     git: &GitSource,
     commit: &str,
     dir: &Path,
-    policy: AddressPolicy,
+    dialer: &Dialer,
     cancel: &Cancel,
 ) -> Result<PathBuf> {
-    let mut runner = Runner::new(&git.remote, policy, cancel)?;
+    let mut runner = Runner::new(&git.remote, dialer, cancel)?;
     runner.run(Some(dir), &["init", "--quiet"])?;
     runner.run(Some(dir), &["remote", "add", "origin", &git.remote])?;
     // Some servers do not allow fetching a single commit; fall back to fetching all refs.
@@ -106,25 +105,25 @@ pub(crate) fn check_out(
     })
 }
 
-/// Runs `git` so that it connects only where the policy allows.
+/// Runs `git` so that it connects only where the dialer would.
 struct Runner<'a> {
-    policy: AddressPolicy,
+    dialer: &'a Dialer,
     /// Arguments of `git -c`.
     settings: Vec<String>,
     cancel: &'a Cancel,
 }
 
 impl<'a> Runner<'a> {
-    fn new(remote: &str, policy: AddressPolicy, cancel: &'a Cancel) -> Result<Self> {
+    fn new(remote: &str, dialer: &'a Dialer, cancel: &'a Cancel) -> Result<Self> {
         let mut settings = vec!["protocol.file.allow=user".to_string()];
-        if policy == AddressPolicy::Remote {
+        if dialer.is_restricted() {
             // Git offers no way to check the target of a redirect.
             settings.push("http.followRedirects=false".to_string());
             // SSH would authenticate with the keys of the agent's user.
             settings.push("protocol.ssh.allow=never".to_string());
         }
         let mut runner = Self {
-            policy,
+            dialer,
             settings,
             cancel,
         };
@@ -132,15 +131,15 @@ impl<'a> Runner<'a> {
         Ok(runner)
     }
 
-    /// Checks a remote against the policy, and pins HTTP connections to the addresses that were checked.
+    /// Checks a remote, and pins connections to the addresses that were checked.
     fn admit(&mut self, remote: &str) -> Result<()> {
-        if self.policy == AddressPolicy::Any {
+        if !self.dialer.is_restricted() {
             return Ok(());
         }
-        let pin = check_remote(remote).map_err(|error| BuildError::Tool {
+        let pin = check_remote(remote, self.dialer).map_err(|reason| BuildError::Tool {
             tool: "git",
             what: redact_credentials(remote),
-            reason: error.to_string(),
+            reason,
         })?;
         self.settings.extend(pin);
         Ok(())
@@ -181,7 +180,7 @@ impl<'a> Runner<'a> {
             .env("LC_ALL", "C")
             .env("GIT_CONFIG_NOSYSTEM", "1")
             .env("GIT_CONFIG_GLOBAL", "/dev/null");
-        if self.policy == AddressPolicy::Remote {
+        if self.dialer.is_restricted() {
             // Hides the `.netrc` of the agent's user.
             command.env("HOME", "/dev/null").env_remove("NETRC");
         }
@@ -211,7 +210,7 @@ impl<'a> Runner<'a> {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         let mut reason = String::from_utf8_lossy(&output.stderr).trim().to_string();
-        if self.policy == AddressPolicy::Remote && reason.contains("returned error: 30") {
+        if self.dialer.is_restricted() && reason.contains("returned error: 30") {
             reason.push_str("; use the URL that it redirects to, or build with --allow network.host");
         }
         if reason.contains("transport 'ssh' not allowed") {
@@ -221,32 +220,43 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// Checks the host of a remote, and returns the setting that pins its addresses if it is an HTTP URL.
-fn check_remote(remote: &str) -> io::Result<Option<String>> {
+/// Checks the host of a remote. Returns the setting that keeps Git from resolving its name again, if it has one.
+fn check_remote(remote: &str, dialer: &Dialer) -> std::result::Result<Option<String>, String> {
     let unsupported =
-        || io::Error::other("cannot determine its host; build with --allow network.host if you trust the Dockerfile");
+        || "cannot determine its host; build with --allow network.host if you trust the Dockerfile".to_string();
     let url = parse_remote(remote).ok_or_else(unsupported)?;
-    let (host, port) = (
-        url.host_str().ok_or_else(unsupported)?,
-        url.port_or_known_default().unwrap_or(0),
-    );
-    let is_http = matches!(url.scheme(), "http" | "https");
-    let proxies = if is_http {
-        Proxies::from_env()
-    } else {
-        Proxies::default()
+    let host = url.host_str().ok_or_else(unsupported)?;
+    let (scheme, default_port) = match url.scheme() {
+        "http" => (Scheme::Http, 80),
+        "https" => (Scheme::Https, 443),
+        "git" => (Scheme::Other, 9418),
+        _ => (Scheme::Other, 22),
     };
-    let addresses = resolve_remote((host, port), url.scheme() == "https", &proxies)?;
-    let literal = |address: &SocketAddr| match address.ip() {
-        IpAddr::V4(address) => address.to_string(),
-        IpAddr::V6(address) => format!("[{address}]"),
-    };
-    Ok(addresses
-        .filter(|_| is_http && url.domain().is_some())
-        .map(|addresses| {
+    let port = url.port().unwrap_or(default_port);
+    let resolved = dialer.resolve(&Target::new(scheme, host, port));
+    let mut addresses = resolved.map_err(|error| match error {
+        ConnectError::Refused(refusal) => format!("{refusal}; {ENTITLEMENT_HINT}"),
+        other => other.to_string(),
+    })?;
+    // Only the proxy can resolve the name. If Git bypasses the proxy, it must reach nothing.
+    if addresses.is_empty() {
+        addresses.push(SocketAddr::from((Ipv4Addr::BROADCAST, port)));
+    }
+    Ok(match url.scheme() {
+        "http" | "https" if url.domain().is_some() => {
+            let literal = |address: &SocketAddr| match address.ip() {
+                IpAddr::V4(address) => address.to_string(),
+                IpAddr::V6(address) => format!("[{address}]"),
+            };
             let addresses: Vec<String> = addresses.iter().map(literal).collect();
-            format!("http.curloptResolve={host}:{port}:{}", addresses.join(","))
-        }))
+            Some(format!("http.curloptResolve={host}:{port}:{}", addresses.join(",")))
+        }
+        "git" => {
+            let authority = remote.split('/').nth(2).unwrap_or_default();
+            Some(format!("url.git://{}/.insteadOf=git://{authority}/", addresses[0]))
+        }
+        _ => None,
+    })
 }
 
 /// Parses a URL or `user@host:path`. Returns `None` for anything in which Git, curl or ssh could see another host.
@@ -267,7 +277,30 @@ fn parse_remote(remote: &str) -> Option<Url> {
 
 #[cfg(test)]
 mod tests {
+    use gantry_dialer::{AddressPolicy, Proxies};
+
     use super::*;
+
+    fn restricted() -> Dialer {
+        let policy = AddressPolicy {
+            allowed: vec!["127.0.0.9:9418".parse().unwrap()],
+            ..AddressPolicy::default()
+        };
+        Dialer::restricted(move || Some(policy.clone())).with_proxies(Proxies::new(Some("proxy.invalid"), None, None))
+    }
+
+    #[test]
+    fn git_is_pinned_to_the_checked_address() {
+        for (remote, setting) in [
+            ("git://127.9/a", "url.git://127.0.0.9:9418/.insteadOf=git://127.9/"),
+            (
+                "http://git.invalid/a",
+                "http.curloptResolve=git.invalid:80:255.255.255.255",
+            ),
+        ] {
+            assert_eq!(check_remote(remote, &restricted()), Ok(Some(setting.to_string())));
+        }
+    }
 
     #[test]
     fn rejects_remotes_on_the_node() {
@@ -279,18 +312,19 @@ mod tests {
             "/srv/a.git",
             "file:///srv/a.git",
         ] {
-            let error = check_remote(remote).expect_err(remote);
-            assert!(error.to_string().contains("network.host"), "{remote}: {error}");
+            let error = check_remote(remote, &restricted()).expect_err(remote);
+            assert!(error.contains("network.host"), "{remote}: {error}");
         }
-        for remote in ["https://user:secret@192.0.2.1/a.git", "git@192.0.2.1:a/b.git"] {
-            assert_eq!(check_remote(remote).expect(remote), None);
+        for remote in ["https://user:secret@203.0.113.1/a.git", "git@203.0.113.1:a/b.git"] {
+            assert_eq!(check_remote(remote, &restricted()).expect(remote), None);
         }
     }
 
     #[test]
     fn ssh_keys_of_the_node_are_not_used() {
         let cancel = Cancel::new().expect("a cancellation token");
-        let runner = Runner::new("https://192.0.2.1/a.git", AddressPolicy::Remote, &cancel).expect("a remote address");
+        let dialer = restricted();
+        let runner = Runner::new("https://203.0.113.1/a.git", &dialer, &cancel).expect("a remote address");
         let refused = runner.run(None, &["ls-remote", "--", "ssh://git@127.0.0.1:1/a.git"]);
         let error = refused.expect_err("SSH is disabled").to_string();
         assert!(error.contains("to use the node's SSH keys"), "{error}");

@@ -3,4 +3,20 @@
 pub(crate) mod archive;
 pub(crate) mod download;
 pub(crate) mod git;
-pub(crate) mod policy;
+
+use gantry_dialer::Dialer;
+use gantry_model::spec::BuildSpec;
+
+use crate::builder::Builder;
+
+/// The alternative to allowing a refused address in the whole cluster.
+const ENTITLEMENT_HINT: &str =
+    "a user with host access who trusts the Dockerfile can instead build with --allow network.host";
+
+/// Returns the dialer for the sources of a build, which are fetched from the node's network.
+pub(crate) fn dialer(builder: &Builder, spec: &BuildSpec) -> Dialer {
+    match spec.allows_host_network() {
+        true => Dialer::unrestricted(),
+        false => builder.config.dialer.clone(),
+    }
+}

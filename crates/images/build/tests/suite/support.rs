@@ -13,6 +13,7 @@ use gantry_build::{
     BaseImageRequest, BaseImages, Builder, BuilderConfig, CacheRequest, Cancel, Client, Contents, HostNetwork,
 };
 use gantry_cgroup::{Group, Layout};
+use gantry_dialer::{AddressPolicy, Dialer};
 use gantry_env::System;
 use gantry_image_store::{ConfigDocument, Store};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult, ContextEntry, ContextEntryKind};
@@ -265,6 +266,7 @@ impl Lab {
             store: Arc::clone(&store),
             images: Arc::new(LocalImages(Arc::clone(&store))),
             networks: Arc::new(HostNetwork),
+            dialer: Dialer::restricted(|| Some(AddressPolicy::default())),
             env: Arc::new(System),
             layout: layout.clone(),
             cgroup_parent: parent.clone(),

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
+use gantry_dialer::Dialer;
 use gantry_env::System;
 use gantry_image_store::{Descriptor, Store};
 use gantry_model::ImageReference;
@@ -73,7 +74,7 @@ impl TestClient {
     fn with(registry: &Registry, options: Options) -> Self {
         let dir = TempDir::new().expect("create temp dir");
         Self {
-            client: Client::new(options, Arc::new(System)),
+            client: Client::new(options, Dialer::unrestricted(), Arc::new(System)),
             store: Arc::new(Store::open(dir.path().join("images")).expect("a fresh store")),
             keychain: registry.keychain(),
             _dir: dir,

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use gantry_dialer::Dialer;
 use gantry_model::ErrorCode;
 use gantry_registry_client::{Client, Options, Platforms, PullRequest};
 use serde_json::Value;
@@ -199,7 +200,7 @@ async fn real_registry_errors_are_reported() {
         ca_files: vec![other.own_certs_dir().join("ca.crt")],
         ..Options::default()
     };
-    let client = Client::new(untrusting, Arc::new(gantry_env::System));
+    let client = Client::new(untrusting, Dialer::unrestricted(), Arc::new(gantry_env::System));
     let request = PullRequest {
         reference: &name,
         platforms: Platforms::Host,

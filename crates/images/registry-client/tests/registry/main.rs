@@ -10,6 +10,7 @@ mod transfer;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use gantry_dialer::Dialer;
 use gantry_env::System;
 use gantry_image_store::Store;
 use gantry_model::ImageReference;
@@ -51,7 +52,7 @@ fn plain(registries: &[&fake::FakeRegistry]) -> Options {
 }
 
 fn client(options: Options) -> Client {
-    Client::new(options, Arc::new(System))
+    Client::new(options, Dialer::unrestricted(), Arc::new(System))
 }
 
 fn store() -> (TempDir, Arc<Store>) {

@@ -90,6 +90,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
         subnet: subnet(own),
         replica_pool: "10.128.0.0/10".parse().expect("valid CIDR"),
         service_pool: "10.192.0.0/16".parse().expect("valid CIDR"),
+        allowed_addresses: Vec::new(),
         encryption: Default::default(),
         key_epoch: Default::default(),
         labels: BTreeMap::new(),

@@ -374,6 +374,7 @@ impl Node {
             subnet: format!("10.128.{number}.0/24").parse().expect("valid CIDR"),
             replica_pool: "10.128.0.0/10".parse().expect("valid CIDR"),
             service_pool: "10.192.0.0/16".parse().expect("valid CIDR"),
+            allowed_addresses: Vec::new(),
             encryption: Default::default(),
             key_epoch: Default::default(),
             labels: BTreeMap::new(),

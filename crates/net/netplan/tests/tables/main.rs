@@ -32,6 +32,7 @@ fn network() -> NodeNetwork {
         subnet: "10.128.1.0/24".parse().expect("a network"),
         replica_pool: "10.128.0.0/10".parse().expect("a network"),
         service_pool: "10.192.0.0/16".parse().expect("a network"),
+        allowed_addresses: Vec::new(),
         encryption: Default::default(),
         key_epoch: Default::default(),
         labels: BTreeMap::new(),

@@ -6,6 +6,8 @@ mod s3;
 use std::fmt;
 use std::ops::Range;
 
+use gantry_dialer::Dialer;
+
 use crate::id::Id;
 use crate::{Credentials, Location, Result};
 
@@ -71,13 +73,18 @@ pub trait Backend: Send + Sync {
     fn list(&self, section: Section) -> Result<Vec<(Id, u64)>>;
 }
 
-pub fn connect(location: &Location, credentials: &Credentials) -> Result<Box<dyn Backend>> {
+pub fn connect(location: &Location, credentials: &Credentials, dialer: &Dialer) -> Result<Box<dyn Backend>> {
     Ok(match location {
         Location::Directory(path) => Box::new(directory::Directory(path.clone())),
         Location::S3 {
             endpoint,
             bucket,
             prefix,
-        } => Box::new(s3::Bucket::new(location, [endpoint, bucket, prefix], credentials)?),
+        } => Box::new(s3::Bucket::new(
+            location,
+            [endpoint, bucket, prefix],
+            credentials,
+            dialer,
+        )?),
     })
 }

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
+use gantry_dialer::{ConnectError, Dialer, Target};
 use gantry_env::{Backoff, System};
 use instant_xml::FromXml;
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{S3Action, UrlStyle};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
-use ureq::{Agent, http};
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
+use ureq::{Agent, Proxy, http};
 
 use super::{Backend, FILE_BYTES_MAX, Name, Section};
 use crate::id::Id;
@@ -21,6 +24,9 @@ const DEFAULT_REGION: &str = "us-east-1";
 
 /// How long a signed URL is valid. It is the clock skew that S3 allows, and each attempt gets a new one.
 const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
+
+/// The capacity of [`ResolvedSocketAddrs`].
+const ADDRESSES_MAX: usize = 16;
 
 const ATTEMPTS_MAX: u32 = 6;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,8 +65,49 @@ struct Rejection {
     message: Option<String>,
 }
 
+/// Makes `ureq` connect only to the addresses that the dialer has checked.
+#[derive(Debug)]
+struct CheckedResolver {
+    dialer: Dialer,
+    target: Target,
+}
+
+impl CheckedResolver {
+    fn proxy_url(&self) -> Option<&str> {
+        self.dialer.proxies().url_for(&self.target)
+    }
+}
+
+impl Resolver for CheckedResolver {
+    /// `uri` is that of the proxy, if there is one, and otherwise that of the target, because redirects are not followed.
+    fn resolve(
+        &self,
+        uri: &http::Uri,
+        config: &ureq::config::Config,
+        timeout: NextTimeout,
+    ) -> std::result::Result<ResolvedSocketAddrs, ureq::Error> {
+        let checked = self.dialer.resolve(&self.target).map_err(|error| match error {
+            ConnectError::Tcp(error) => ureq::Error::Io(error),
+            other => ureq::Error::Other(other.into()),
+        })?;
+        if self.proxy_url().is_some() {
+            return DefaultResolver::default().resolve(uri, config, timeout);
+        }
+        let mut addresses = self.empty();
+        for address in checked.into_iter().take(ADDRESSES_MAX) {
+            addresses.push(address);
+        }
+        Ok(addresses)
+    }
+}
+
 impl Bucket {
-    pub fn new(location: &Location, [endpoint, name, prefix]: [&str; 3], credentials: &Credentials) -> Result<Self> {
+    pub fn new(
+        location: &Location,
+        [endpoint, name, prefix]: [&str; 3],
+        credentials: &Credentials,
+        dialer: &Dialer,
+    ) -> Result<Self> {
         let present = |value: &Option<String>| value.clone().filter(|value| !value.is_empty());
         let missing = |name| Error::MissingCredential {
             location: location.to_string(),
@@ -71,13 +118,22 @@ impl Bucket {
         let region = present(&credentials.region).unwrap_or_else(|| DEFAULT_REGION.into());
         let url = endpoint.parse().ok();
         let api = url.and_then(|url| rusty_s3::Bucket::new(url, UrlStyle::Path, name.to_string(), region).ok());
+        let invalid = || Error::Invalid {
+            what: "S3 endpoint",
+            value: endpoint.into(),
+            expected: "a host name or address, and an optional port",
+        };
+        let uri = endpoint.parse::<http::Uri>().map_err(|_| invalid())?;
+        let resolver = CheckedResolver {
+            dialer: dialer.clone(),
+            target: Target::of(&uri).map_err(|_| invalid())?,
+        };
         Ok(Self {
-            agent: Self::agent(endpoint),
-            api: api.ok_or_else(|| Error::Invalid {
-                what: "S3 endpoint",
-                value: endpoint.into(),
-                expected: "a host name or address, and an optional port",
+            agent: Self::agent(endpoint, resolver).map_err(|error| Error::Unreachable {
+                location: location.to_string(),
+                reason: error.to_string(),
             })?,
+            api: api.ok_or_else(invalid)?,
             credentials: rusty_s3::Credentials::new(key, secret),
             location: location.to_string(),
             prefix: if prefix.is_empty() {
@@ -88,7 +144,7 @@ impl Bucket {
         })
     }
 
-    fn agent(endpoint: &str) -> Agent {
+    fn agent(endpoint: &str, resolver: CheckedResolver) -> std::result::Result<Agent, ureq::Error> {
         let roots = if endpoint.starts_with("https:") {
             rustls_native_certs::load_native_certs().certs
         } else {
@@ -102,8 +158,9 @@ impl Bucket {
             .tls_config(tls.build())
             .http_status_as_error(false)
             .max_redirects(0)
+            .proxy(resolver.proxy_url().map(Proxy::new).transpose()?)
             .timeout_connect(Some(CONNECT_TIMEOUT));
-        config.build().new_agent()
+        Ok(Agent::with_parts(config.build(), DefaultConnector::default(), resolver))
     }
 
     fn key(&self, name: Name) -> String {
@@ -127,6 +184,14 @@ impl Bucket {
                 }
                 Ok((status, body)) if last || !matches!(status, 408 | 409 | 429 | 500..) => {
                     return Err(self.rejection(request.file, status, &body));
+                }
+                Err(ureq::Error::Other(error))
+                    if matches!(error.downcast_ref::<ConnectError>(), Some(ConnectError::Refused(_))) =>
+                {
+                    return Err(Error::Refused {
+                        location: self.location.clone(),
+                        reason: error.to_string(),
+                    });
                 }
                 Err(error) if last => {
                     return Err(Error::Unreachable {

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::os::fd::AsFd;
 use std::sync::atomic::Ordering;
 
+use gantry_dialer::Dialer;
 use gantry_volume_backup::{Coverage, Credentials, Error, Location, Repository, Result};
 use nix::unistd::setfsuid;
 
@@ -28,19 +29,19 @@ fn assert_io_error<T: std::fmt::Debug>(result: Result<T>, kind: ErrorKind) {
 /// Checks concurrent creation, and the errors for a missing repository and a wrong password.
 pub fn create_concurrently(location: &Location) {
     assert!(matches!(
-        Repository::open(location, &credentials()),
+        Repository::open(location, &credentials(), &Dialer::unrestricted()),
         Err(Error::NoRepository { .. })
     ));
     std::thread::scope(|scope| {
         for series in ["a", "b", "c"] {
             scope.spawn(move || {
-                let repository = Repository::open_or_create(location, &credentials()).unwrap();
+                let repository = Repository::open_or_create(location, &credentials(), &Dialer::unrestricted()).unwrap();
                 repository.backup_file(series, "file", series.as_bytes()).unwrap();
             });
         }
     });
     assert_eq!(
-        Repository::open(location, &credentials())
+        Repository::open(location, &credentials(), &Dialer::unrestricted())
             .unwrap()
             .snapshots(None)
             .unwrap()
@@ -52,7 +53,7 @@ pub fn create_concurrently(location: &Location) {
         ..credentials()
     };
     assert!(matches!(
-        Repository::open_or_create(location, &wrong),
+        Repository::open_or_create(location, &wrong, &Dialer::unrestricted()),
         Err(Error::WrongPassword { .. })
     ));
 }

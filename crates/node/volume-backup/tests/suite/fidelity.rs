@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use gantry_dialer::Dialer;
 use gantry_volume_backup::{Error, Repository};
 
 use crate::support::{Fixture, SERIES, available, credentials, describe};
@@ -56,7 +57,8 @@ fn a_version_1_repository_from_restic_is_usable() {
     };
     fixture.top.shell("rm -r repository; seq 100000 >disk/volume/file");
     fixture.restic("init --repository-version 1");
-    fixture.repository = Repository::open_or_create(&fixture.location, &credentials()).unwrap();
+    fixture.repository =
+        Repository::open_or_create(&fixture.location, &credentials(), &Dialer::unrestricted()).unwrap();
     fixture.assert_restores_volume(&fixture.backup());
     fixture.restic("check --read-data");
 }

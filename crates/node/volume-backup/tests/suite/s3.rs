@@ -2,6 +2,7 @@
 
 use std::process::{Command, Stdio};
 
+use gantry_dialer::Dialer;
 use gantry_volume_backup::{Credentials, Error, Location, Repository};
 use nix::sched::{CloneFlags, unshare};
 
@@ -49,7 +50,7 @@ fn a_repository_on_s3_supports_all_operations() {
         ..credentials()
     };
     assert!(matches!(
-        Repository::open_or_create(&location("backups"), &wrong),
+        Repository::open_or_create(&location("backups"), &wrong, &Dialer::unrestricted()),
         Err(Error::Denied { reason, .. }) if reason.contains("SignatureDoesNotMatch")
     ));
 

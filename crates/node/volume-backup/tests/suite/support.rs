@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::AtomicBool;
 
+use gantry_dialer::Dialer;
 use gantry_volume_backup::{BackupRequest, Credentials, Freeze, Location, Repository, Result, Snapshot};
 use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -88,7 +89,7 @@ impl Fixture {
             ));
         }
         top.shell("mkdir disk/volume disk/scratch");
-        let repository = Repository::open_or_create(&location, &credentials()).unwrap();
+        let repository = Repository::open_or_create(&location, &credentials(), &Dialer::unrestricted()).unwrap();
         let (volume, scratch) = (top.join("disk/volume"), top.join("disk/scratch"));
         Some(Self {
             volume,

@@ -7,9 +7,16 @@ use hyper::header::PROXY_AUTHORIZATION;
 use hyper::{Request, Uri};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 
+use crate::{Scheme, Target};
+
 /// The proxy configuration.
-#[derive(Debug, Clone)]
-pub struct Proxies(Arc<Matcher>);
+#[derive(Clone)]
+pub struct Proxies {
+    matcher: Arc<Matcher>,
+    /// The URLs of the proxies, which may include passwords.
+    http: Arc<str>,
+    https: Arc<str>,
+}
 
 impl Default for Proxies {
     fn default() -> Self {
@@ -36,21 +43,29 @@ impl Proxies {
     #[must_use]
     pub fn new(http: Option<&str>, https: Option<&str>, no_proxy: Option<&str>) -> Self {
         let rules: Vec<&str> = no_proxy.unwrap_or_default().split(',').map(no_proxy_rule).collect();
+        let http = http.and_then(proxy_url).unwrap_or_default();
+        let https = https.and_then(proxy_url).unwrap_or_default();
         let matcher = Matcher::builder()
-            .http(http.and_then(proxy_url).unwrap_or_default())
-            .https(https.and_then(proxy_url).unwrap_or_default())
+            .http(http.clone())
+            .https(https.clone())
             .no(rules.join(","));
-        Self(Arc::new(matcher.build()))
+        Self {
+            matcher: Arc::new(matcher.build()),
+            http: http.into(),
+            https: https.into(),
+        }
     }
 
-    /// Returns whether requests to a host use a proxy.
+    /// Returns the URL of the proxy for a target, including its credentials.
     #[must_use]
-    pub fn is_proxied(&self, is_tls: bool, host: &str) -> bool {
-        self.proxy_for(is_tls, host).is_some()
+    pub fn url_for(&self, target: &Target) -> Option<&str> {
+        let is_tls = target.scheme == Scheme::Https;
+        let url = if is_tls { &self.https } else { &self.http };
+        self.proxy_for_target(target).map(|_| &**url)
     }
 
     /// Adds the proxy's credentials to a plain HTTP request that goes through it. A TLS tunnel sends them in `CONNECT`.
-    pub(crate) fn authorize<B>(&self, request: &mut Request<B>) {
+    pub fn authorize<B>(&self, request: &mut Request<B>) {
         let uri = request.uri();
         let host = uri.host().filter(|_| uri.scheme_str() == Some("http"));
         let proxy = host.and_then(|host| self.proxy_for(false, host.trim_matches(['[', ']'])));
@@ -59,8 +74,16 @@ impl Proxies {
         }
     }
 
+    pub(crate) fn proxy_for_target(&self, target: &Target) -> Option<Intercept> {
+        match target.scheme {
+            Scheme::Http => self.proxy_for(false, &target.host),
+            Scheme::Https => self.proxy_for(true, &target.host),
+            Scheme::Other => None,
+        }
+    }
+
     /// Returns the proxy for a name or an address without brackets. Loopback hosts are never proxied.
-    pub(crate) fn proxy_for(&self, is_tls: bool, host: &str) -> Option<Intercept> {
+    fn proxy_for(&self, is_tls: bool, host: &str) -> Option<Intercept> {
         if host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
             return None;
         }
@@ -70,7 +93,7 @@ impl Proxies {
         } else {
             format!("{scheme}://{host}")
         };
-        self.0.intercept(&uri.parse::<Uri>().ok()?)
+        self.matcher.intercept(&uri.parse::<Uri>().ok()?)
     }
 }
 

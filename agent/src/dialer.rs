@@ -1,0 +1,30 @@
+//! The dialer for the addresses that users make an agent connect to.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use gantry_dialer::{AddressPolicy, Dialer};
+use gantry_rpc::ServerPool;
+
+use crate::shared::Shared;
+
+/// Returns a dialer that follows the node's assignments. `bridge` is that of its standalone containers.
+pub(crate) fn restricted(shared: Arc<Shared>, servers: ServerPool, bridge: String) -> Dialer {
+    Dialer::restricted(move || {
+        let view = shared.cluster_view.load_full();
+        let node = view.node.as_ref()?;
+        let mut virtual_ips = Vec::new();
+        for (_, network) in view.services.values().flat_map(|service| service.networks.iter()) {
+            virtual_ips.extend(network.vip.map(IpAddr::V4));
+            virtual_ips.extend(network.vip_ipv6.map(IpAddr::V6));
+        }
+        Some(AddressPolicy {
+            pools: vec![node.replica_pool, node.service_pool],
+            virtual_ips,
+            bridge: Some(bridge.clone()),
+            nodes: view.peers.values().map(|peer| peer.address).collect(),
+            servers: servers.addresses().to_vec(),
+            allowed: node.allowed_addresses.clone(),
+        })
+    })
+}

@@ -1,0 +1,27 @@
+//! The dialer for the addresses that users make a server connect to.
+
+use gantry_dialer::{AddressPolicy, Dialer};
+use gantry_model::system_ports::host_of;
+
+use super::Context;
+
+impl Context {
+    /// Returns a dialer that follows the replicated state.
+    pub(crate) fn dialer(&self) -> Dialer {
+        let raft = self.raft.clone();
+        Dialer::restricted(move || {
+            let state = raft.state();
+            let config = &state.cluster()?.config;
+            let nodes = state.nodes().filter_map(|node| host_of(&node.address).parse().ok());
+            let servers = raft.members().servers.into_iter().map(|server| server.address);
+            Some(AddressPolicy {
+                pools: vec![config.replica_pool, config.service_pool],
+                virtual_ips: Vec::new(),
+                bridge: None,
+                nodes: nodes.collect(),
+                servers: servers.collect(),
+                allowed: config.allowed_addresses.clone(),
+            })
+        })
+    }
+}

@@ -1,0 +1,22 @@
+//! Connects to the addresses that users supply: registries, `ADD` sources, backup repositories, webhooks and ACME servers.
+//!
+//! Servers and agents connect from their machine's network, which no network policy restricts and which local services trust.
+//!
+//! **Invariant:** a name is resolved once per connection, every address is checked, and only those addresses are connected to.
+//! A redirect opens another connection, and is therefore checked too.
+//!
+//! An HTTP proxy resolves the name again, so it needs rules of its own. `cargo xtask tidy` rejects new connection code elsewhere.
+
+mod dialer;
+mod error;
+mod http;
+mod policy;
+mod proxy;
+mod target;
+
+pub use dialer::Dialer;
+pub use error::{ConnectError, with_sources};
+pub use http::{Connector, HttpClient, Stream};
+pub use policy::{AddressClass, AddressPolicy, Refusal};
+pub use proxy::Proxies;
+pub use target::{Scheme, Target};

@@ -46,6 +46,8 @@ pub struct AgentConfig {
     pub runs_server: bool,
     /// User namespace mode for containers whose spec does not set one.
     pub userns: UserNamespace,
+    /// The limit on processes and threads of build steps, and of containers whose spec does not set one.
+    pub default_pids_limit: u32,
     /// CPU that replicas may not reserve.
     pub reserve_cpu: MilliCpu,
     /// Memory that replicas may not reserve.
@@ -114,6 +116,7 @@ impl Default for AgentConfig {
             local_pool: None,
             runs_server: false,
             userns: UserNamespace::Node,
+            default_pids_limit: gantry_model::limits::PIDS_DEFAULT,
             reserve_cpu: MilliCpu::ZERO,
             reserve_memory: RESERVE_MEMORY_DEFAULT,
             eviction: EvictionConfig::default(),

@@ -253,6 +253,7 @@ impl Agent {
             containers: &standalone,
             images: &images,
             registries: &registries,
+            pids_limit: config.default_pids_limit,
             dialer,
             engine: &engine,
         })

@@ -53,6 +53,7 @@ struct Inner {
     cgroup_parent: String,
     /// Default user namespace mode.
     userns: UserNamespace,
+    default_pids_limit: u32,
     user_ids: Arc<UserRanges>,
     freezer: Freezer,
     /// Held from device allocation until the container is running.
@@ -79,6 +80,7 @@ impl Containers {
                 layout,
                 cgroup_parent: config.cgroup_parent.clone(),
                 userns: config.userns,
+                default_pids_limit: config.default_pids_limit,
                 user_ids: Arc::default(),
                 device_lock: Mutex::default(),
                 handles: Mutex::default(),
@@ -97,6 +99,7 @@ impl Containers {
                 layout: inner.layout.clone(),
                 cgroup_parent: inner.cgroup_parent.clone(),
                 userns: inner.userns,
+                default_pids_limit: inner.default_pids_limit,
                 user_ids: Arc::clone(&inner.user_ids),
                 freezer: inner.freezer.clone(),
                 device_lock: Mutex::default(),
@@ -346,7 +349,10 @@ impl Inner {
             .user_ids
             .allocate(container.userns, &self.dir(replica))
             .map_err(|source| io("save the user ID range in", &self.dir(replica), source))?;
+        let mut resources = launch.resources.clone();
+        resources.pids_limit.get_or_insert(self.default_pids_limit);
         let mut input = self.input(launch, &container, &image, log);
+        input.resources = &resources;
         input.options.user_ids = user_ids;
         input.log.forward = forward;
         devices.add_to(&mut input);

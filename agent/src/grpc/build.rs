@@ -45,6 +45,8 @@ pub(crate) struct BuilderDeps<'a> {
     pub(crate) containers: &'a Containers,
     pub(crate) images: &'a NodeImages,
     pub(crate) registries: &'a Registries,
+    /// The limit on processes and threads of a `RUN` step.
+    pub(crate) pids_limit: u32,
     /// Opens the connections of `ADD`.
     pub(crate) dialer: Dialer,
     /// Provides the network for `RUN` steps.
@@ -66,6 +68,7 @@ pub(crate) async fn builder(deps: BuilderDeps<'_>) -> Result<Arc<Builder>, ApiEr
         cgroup_parent,
         shim,
         parallelism: None,
+        pids_limit: deps.pids_limit,
     };
     let opened = blocking(move || Builder::open(config)).await;
     opened

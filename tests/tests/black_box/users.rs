@@ -224,6 +224,8 @@ fn host_access_requires_a_grant_for_the_namespace() {
         "privileged: true",
         "network_mode: host",
         "pid: host",
+        "pids_limit: -1",
+        "pids_limit: 16385",
         "cap_add: [SYS_ADMIN]",
         "devices: ['/dev/null:/dev/other']",
         "volumes: ['/etc:/host']",
@@ -246,7 +248,7 @@ fn host_access_requires_a_grant_for_the_namespace() {
     let _ = admin(&cluster, "namespace update team --pod-security restricted").ok();
     let _ = alice.run("delete -f /srv/team/compose.yaml --wait").ok();
     assert_fails(alice.apply("team", ""), "restricted");
-    let hardened = "user: '1000', cap_drop: [ALL], security_opt: ['no-new-privileges:true']";
+    let hardened = "pids_limit: 16384, user: '1000', cap_drop: [ALL], security_opt: ['no-new-privileges:true']";
     let _ = alice.apply("team", hardened).ok();
 }
 

@@ -7,6 +7,7 @@ use clap::Args;
 use gantry_agent::{AGENT_PORT, AgentConfig, EvictionConfig, IngressConfig, Join};
 use gantry_client::AGENT_RUN_DIR;
 use gantry_control_plane::SERVER_PORT;
+use gantry_model::limits::{PIDS_DEFAULT, PIDS_UNLIMITED};
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{GenericResource, UserNamespace};
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu};
@@ -68,6 +69,9 @@ pub struct NodeArgs {
     /// Default user namespace mode: host, or auto for a separate unprivileged id range per container
     #[arg(long, value_name = "MODE", default_value = "host", value_parser = userns)]
     userns: UserNamespace,
+    /// Limit on the processes and threads of pods, build steps and other containers that set none (-1 for unlimited)
+    #[arg(long, value_name = "COUNT", allow_negative_numbers = true, value_parser = pids_limit, default_value_t = PIDS_DEFAULT)]
+    default_pids_limit: u32,
     /// CPU reserved for the system and unavailable to replica reservations
     #[arg(long, value_name = "CORES", default_value_t = AgentConfig::default().reserve_cpu)]
     reserve_cpu: MilliCpu,
@@ -126,6 +130,14 @@ fn userns(text: &str) -> Result<UserNamespace, String> {
     container::userns(text).map_err(|ApiError { reason, hint, .. }| format!("{reason}: {hint}"))
 }
 
+fn pids_limit(text: &str) -> Result<u32, String> {
+    match text.parse::<u32>() {
+        Ok(count) if count > 0 => Ok(count),
+        _ if text == "-1" => Ok(PIDS_UNLIMITED),
+        _ => Err("expected a positive number, or -1 for unlimited".to_string()),
+    }
+}
+
 fn generic(text: &str) -> Result<GenericResource, String> {
     let (kind, count) = label(text).map_err(|_| "expected KIND=COUNT, such as gpu=2")?;
     let value = count.parse().map_err(|_| format!("invalid count '{count}'"))?;
@@ -142,6 +154,7 @@ impl NodeArgs {
             bridge: self.bridge,
             local_pool: self.local_pool,
             userns: self.userns,
+            default_pids_limit: self.default_pids_limit,
             reserve_cpu: self.reserve_cpu,
             reserve_memory: self.reserve_memory,
             eviction: EvictionConfig {

@@ -56,6 +56,8 @@ pub struct BuilderConfig {
     pub shim: PathBuf,
     /// Maximum number of concurrent steps; defaults to the number of CPUs.
     pub parallelism: Option<usize>,
+    /// The limit on processes and threads of a `RUN` step.
+    pub pids_limit: u32,
 }
 
 impl fmt::Debug for BuilderConfig {

@@ -22,7 +22,7 @@ impl Limits {
                 mems: resources.cpuset_mems.clone(),
             },
             memory: memory(resources),
-            pids: resources.pids_limit.map(|limit| Limit::Max(u64::from(limit))),
+            pids: resources.pids_limit.map(pids),
             io: io(resources)?,
             hugetlb: resources
                 .hugetlb_limits
@@ -31,6 +31,14 @@ impl Limits {
                 .collect(),
             ..Self::default()
         })
+    }
+}
+
+/// The kernel rejects a limit above its own, `PID_MAX_LIMIT`.
+fn pids(limit: u32) -> Limit {
+    match limit {
+        0..=4_194_304 => Limit::Max(u64::from(limit)),
+        _ => Limit::Unlimited,
     }
 }
 

@@ -116,6 +116,33 @@ fn cgroup_limits_apply() {
 }
 
 #[test]
+fn containers_and_build_steps_have_a_default_limit_on_processes() {
+    let cluster = &start();
+    let read = "cat /sys/fs/cgroup/pids.max 2>/dev/null || cat /sys/fs/cgroup/pids/pids.max";
+    assert_eq!(stdout(cluster, &[], read), "4096\n");
+    assert_eq!(stdout(cluster, &["--pids-limit", "20000"], read), "20000\n");
+    assert_eq!(stdout(cluster, &["--pids-limit=-1"], read), "max\n");
+
+    let dockerfile = format!("FROM {IMAGE}\nRUN ({read}) > /limit\n");
+    let dockerfile = cluster.lab.write(NODE, "limited/Dockerfile", &dockerfile);
+    let context = dockerfile.trim_end_matches("/Dockerfile");
+    let _ = cluster.gantry_on(NODE, &["build", "-t", "limited:v1", context]).ok();
+    let step_limit = cluster.gantry_on(NODE, &["run", "--rm", "limited:v1", "cat", "/limit"]);
+    assert_eq!(step_limit.ok(), "4096\n");
+
+    let service = format!("image: '{IMAGE}', command: [sleep, '600'], stop_grace_period: 0s");
+    let manifest = format!("name: shop\nservices:\n  web: {{ {service} }}\n  db: {{ {service}, pids_limit: 8000 }}\n");
+    let _ = cluster
+        .gantry(&["apply", "-f", &cluster.manifest("shop.yaml", &manifest)])
+        .ok();
+    for (service, limit) in [("web", "4096\n"), ("db", "8000\n")] {
+        let _ = cluster.until_ready(service, 1);
+        let replica = format!("{service}.1");
+        assert_eq!(cluster.gantry(&["exec", &replica, "--", "sh", "-c", read]).ok(), limit);
+    }
+}
+
+#[test]
 fn device_write_rate_is_limited() {
     let cluster = &start();
     let disk = cluster.lab.exec(NODE, &["findmnt", "-no", "SOURCE", "/"]).out;

@@ -250,7 +250,7 @@ pub struct Resources {
     /// Memory limit, enforced by the OOM killer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_limit: Option<ByteSize>,
-    /// Maximum number of processes and threads.
+    /// Maximum number of processes and threads, or [`crate::limits::PIDS_UNLIMITED`]; the agent's default when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pids_limit: Option<u32>,
     /// CPU reserved on the node.

@@ -1,5 +1,6 @@
 //! Reservations and limits: `deploy.resources` and the legacy service-level keys.
 
+use gantry_model::limits::PIDS_UNLIMITED;
 use gantry_model::spec::{GenericResource, Resources, SwapLimit};
 use gantry_model::{ByteSize, MilliCpu, go_duration};
 
@@ -164,10 +165,10 @@ fn non_zero(size: ByteSize) -> Option<ByteSize> {
     (size > ByteSize::ZERO).then_some(size)
 }
 
-/// −1 and 0 mean unlimited.
+/// −1 means unlimited, and 0 the default.
 fn pids(at: &Cursor<'_>) -> Option<Option<u32>> {
     let value = integer(at, -1, i64::from(u32::MAX))?;
-    Some(u32::try_from(value).ok().filter(|value| *value > 0))
+    Some(Some(u32::try_from(value).unwrap_or(PIDS_UNLIMITED)).filter(|value| *value > 0))
 }
 
 fn generic(at: &Cursor<'_>) -> Vec<GenericResource> {

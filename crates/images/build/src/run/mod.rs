@@ -55,13 +55,17 @@ pub(crate) fn run(
     let hostname = run.hostname.as_deref().unwrap_or(HOSTNAME);
     let bundle = workspace.path()?.join("bundle");
     let log = workspace.path()?.join("log");
+    let resources = Resources {
+        pids_limit: Some(work.builder.config.pids_limit),
+        ..Resources::default()
+    };
     let input = LaunchInput {
         id: work.container_id(step),
         bundle: bundle.clone(),
         layers: lower.clone(),
         container: &container,
         image: &image,
-        resources: &Resources::default(),
+        resources: &resources,
         hostname: hostname.to_string(),
         network: attached.as_deref().map_or(host_network, NetworkAttachment::network),
         mounts: std::mem::take(&mut prepared.mounts),

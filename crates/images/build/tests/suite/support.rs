@@ -273,6 +273,7 @@ impl Lab {
             shim,
             // Fixed, so that concurrency tests also work with one CPU.
             parallelism: Some(2),
+            pids_limit: gantry_model::limits::PIDS_DEFAULT,
         });
         let lab = Self {
             builder: builder.expect("builder"),

@@ -1,6 +1,7 @@
 //! The `HostConfig` and `Healthcheck` sections of `docker inspect`, in Docker's units.
 
 use gantry_model::container::{Container, RunSpec};
+use gantry_model::limits::PIDS_UNLIMITED;
 use gantry_model::spec::{
     HealthCheck, HealthTest, Mount, MountKind, NamespaceMode, RestartCondition, SwapLimit, UserNamespace,
 };
@@ -52,7 +53,7 @@ pub(super) fn config(found: &Container) -> Value {
         "CpuShares": resources.cpu_shares.unwrap_or_default(),
         "CpusetCpus": resources.cpuset_cpus.clone().unwrap_or_default(),
         "CpusetMems": resources.cpuset_mems.clone().unwrap_or_default(),
-        "PidsLimit": resources.pids_limit,
+        "PidsLimit": resources.pids_limit.filter(|limit| *limit != PIDS_UNLIMITED),
         "OomKillDisable": resources.oom_kill_disable,
         "OomScoreAdj": container.oom_score_adj.unwrap_or_default(),
         "Ulimits": container.ulimits.iter().map(|(name, limit)| json!({ "Name": name, "Soft": limit.soft, "Hard": limit.hard })).collect::<Vec<_>>(),

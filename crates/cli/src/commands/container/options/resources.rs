@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use gantry_model::limits::PIDS_UNLIMITED;
 use gantry_model::spec::{BlockIo, ContainerSpec, MEMORY_LIMIT_MIN, Resources, SwapLimit, Ulimit};
 use gantry_model::{ApiError, ByteSize, MilliCpu};
 
@@ -197,7 +198,8 @@ impl ResourceOptions {
 
     fn pids(&self) -> Result<Option<u32>, ApiError> {
         match self.pids_limit {
-            None | Some(-1 | 0) => Ok(None),
+            None | Some(0) => Ok(None),
+            Some(-1) => Ok(Some(PIDS_UNLIMITED)),
             Some(count) => u32::try_from(count).map(Some).map_err(|_| {
                 invalid(
                     "--pids-limit",

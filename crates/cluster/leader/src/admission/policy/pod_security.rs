@@ -4,6 +4,7 @@
 //! not compile until it is handled here. Bind a field to `_` only if no value of it gives access to the host or to another namespace.
 
 use gantry_model::Name;
+use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
 use gantry_model::resource::{FrontendSpec, PodSecurityLevel};
 use gantry_model::spec::{
     Acme, BackupPolicy, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks,
@@ -670,11 +671,11 @@ impl<'a> Checker<'a> {
             cpu_rt_runtime_us,
             cpu_rt_period_us,
             oom_kill_disable,
+            pids_limit,
             block_io,
             // These limit the container, or reserve what nodes offer to every service.
             cpu_limit: _,
             memory_limit: _,
-            pids_limit: _,
             cpu_reservation: _,
             memory_reservation: _,
             generic_reservations: _,
@@ -691,6 +692,9 @@ impl<'a> Checker<'a> {
             "real-time CPU",
         );
         self.reject_if(*oom_kill_disable, "disabled OOM killer");
+        if pids_limit.is_some_and(|limit| limit > PIDS_UNPRIVILEGED_MAX) {
+            self.reject(format!("more than {PIDS_UNPRIVILEGED_MAX} processes"));
+        }
         // Throttling a device gives no access to it.
         let BlockIo {
             weight: _,

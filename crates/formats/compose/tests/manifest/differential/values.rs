@@ -105,6 +105,12 @@ fn service_values(
         &service["deploy"]["resources"]["limits"],
         &service["deploy"]["resources"]["reservations"],
     );
+    let unlimited = json!(gantry_model::limits::PIDS_UNLIMITED);
+    let pids_limit = if service["pids_limit"] == -1 {
+        &unlimited
+    } else {
+        &service["pids_limit"]
+    };
     for (key, given, scale) in [
         ("memory_limit", [&limits["memory"], &service["mem_limit"]], 1.0),
         (
@@ -112,7 +118,7 @@ fn service_values(
             [&reserved["memory"], &service["mem_reservation"]],
             1.0,
         ),
-        ("pids_limit", [&limits["pids"], &service["pids_limit"]], 1.0),
+        ("pids_limit", [&limits["pids"], pids_limit], 1.0),
         ("cpu_reservation", [&reserved["cpus"], &Value::Null], 1000.0),
         ("cpu_limit", [&limits["cpus"], &service["cpus"]], 1000.0),
     ] {

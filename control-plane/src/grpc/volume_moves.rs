@@ -72,21 +72,32 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
     }
     let (id, mut reply) = (MoveId(context.env.random_u64()), api::AdoptVolumeReply::default());
     let decide = |state: &State| {
-        let (record, now) = (
-            find_volume(state, &request.namespace, &request.volume)?,
-            context.env.now(),
-        );
+        let unconfirmed = find_unconfirmed(state, &request.namespace, &request.volume);
+        let record = match &unconfirmed {
+            Some(record) => record,
+            None => find_volume(state, &request.namespace, &request.volume)?,
+        };
+        let now = context.env.now();
         let summary = |one: &Located<'_>| api::CopySummary {
             name: one.name.to_string(),
             node: one.node.name.clone(),
             copy: Some(one.copy.to_proto()),
             used_at_ms: one.used_at().0,
             size_bytes: one.size().map(|size| size.0),
-            is_bound: one.is_bound(record),
+            is_bound: unconfirmed.is_none() && one.is_bound(record),
             is_unreachable: !state.is_ready(one.node.id),
         };
         reply.copies = copies::of(state, record).iter().map(summary).collect();
         reply.dispute = copies::dispute(state, record).unwrap_or_default();
+        reply.is_confirmed = unconfirmed.is_some() && (is_choice || request.empty);
+        if reply.is_confirmed {
+            if request.node.is_empty() || !request.copy.is_empty() {
+                let reason = "no replica has created it, so only the volume on a node can be chosen";
+                return Err(ApiError::new(ErrorCode::Invalid, record.describe(), reason)
+                    .hint("pass only --node; to start empty, delete the volume with `gantry volume rm`"));
+            }
+            return volume_adoption::confirm(state, now, record, find::node(state, &request.node)?);
+        }
         if request.empty {
             return volume_adoption::start_empty(state, now, &record.key);
         }
@@ -106,10 +117,28 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
         volume_adoption::adopt(state, now, id, &choice)
     };
     context.commit(decide).await?;
-    if is_choice {
+    if is_choice && !reply.is_confirmed {
         reply.started = Some(get(context, id).await?);
     }
     Ok(reply)
+}
+
+/// Finds a volume, by its name on the nodes, whose replica waits for an operator to confirm its node.
+fn find_unconfirmed(state: &State, namespace: &str, name: &str) -> Option<VolumeRecord> {
+    let (namespace, name) = find::qualify(namespace, name);
+    for service in find::services_within(state, namespace) {
+        for replica in state.replicas_of(service.id) {
+            let is_pending = replica.node.is_none() && replica.is_active();
+            let Some(revision) = state.revision_of(service.id, replica.revision).filter(|_| is_pending) else {
+                continue;
+            };
+            let records = gantry_reconcile::unconfirmed_volumes(state, service, &revision.spec, replica.slot);
+            if let Some(record) = records.into_iter().find(|record| record.name == name) {
+                return Some(record);
+            }
+        }
+    }
+    None
 }
 
 /// Serves `Cluster.GetVolumeMove`.

@@ -350,7 +350,10 @@ impl<'a> PlanBuilder<'a> {
         if self.holding_move(replica).is_some() {
             return;
         }
-        if let Some(explanation) = copies::hold(self.view.state, replica).map(Arc::new) {
+        let state = self.view.state;
+        let hold = copies::hold(state, replica)
+            .or_else(|| volumes::await_confirmation(state, self.service, self.spec_of(replica.revision), replica.slot));
+        if let Some(explanation) = hold.map(Arc::new) {
             self.requeue_at(self.view.now.after(DISPUTE_POLL_INTERVAL));
             // A replica that this plan creates is explained by the next.
             if replica.explanation.as_ref() != Some(&explanation) && self.view.state.replica(replica.id).is_some() {

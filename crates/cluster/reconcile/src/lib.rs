@@ -108,4 +108,4 @@ pub use rollback::{rollback_to, rollback_warning};
 pub use service::{reconcile, request_for};
 pub use status::{Assessment, assess};
 pub use strategy::available_at;
-pub use volumes::{check_volumes, demand_of_new_slot};
+pub use volumes::{check_volumes, demand_of_new_slot, unconfirmed_volumes};

@@ -3,10 +3,11 @@
 //! **Invariant:** a pinned replica is placed only on the node that has its data. If one user of a volume is pinned, all are.
 //! Out of scope: recording where data is (`state`), choosing a node for new data (`scheduler`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::explain::Explanation;
 use gantry_model::limits::VOLUME_GROUP_MAX;
-use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot};
+use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot, VolumeRecord};
 use gantry_model::spec::{LocalKind, Mode, PortMode, ServiceAffinityRule, ServiceSpec, VOLUME_SLOT, VolumeRule};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ServiceId};
@@ -324,6 +325,74 @@ pub(crate) fn demand(
         description: describe_slot(&own, spec),
     };
     (Vec::from_iter(preferred.or_else(|| predecessor?.node)), demand)
+}
+
+/// Returns the records that a slot would get only because a node reports a volume that no replica has created. Its replica waits for
+/// an operator, since volume names are predictable and the node would receive its secrets.
+///
+/// There are none without secrets, for external volumes, if no other node is eligible, or if a recovery may have lost the records.
+#[must_use]
+pub fn unconfirmed_volumes(state: &State, service: &Service, spec: &ServiceSpec, slot: Slot) -> Vec<VolumeRecord> {
+    if !spec.has_local_data() || matches!(slot, Slot::Node(_)) || state.recovery().is_some() {
+        return Vec::new();
+    }
+    let group = Group::of(state, service, spec);
+    let has_secrets = |spec: &ServiceSpec| {
+        spec.template.pod.is_some() || spec.containers().any(|container| !container.secrets.is_empty())
+    };
+    if !group.specs().any(has_secrets) {
+        return Vec::new();
+    }
+    let is_eligible = |node: &Node| group.specs().all(|spec| meets_constraints(node, spec).is_ok());
+    let unconfirmed = |claim: VolumeClaim| {
+        let mut external = group.specs().flat_map(|spec| spec.external_volumes.iter());
+        let is_known = claim.kind != LocalKind::Named
+            || state.volumes(&claim.name).any(|record| record.name == claim.name)
+            || external.any(|name| name.replace(VOLUME_SLOT, &slot.to_string()) == claim.name);
+        if is_known {
+            return None;
+        }
+        let holder = group.locate(&claim)?;
+        let has_choice = state.nodes().any(|node| node.id != holder && is_eligible(node));
+        has_choice.then(|| VolumeRecord {
+            key: claim.key,
+            kind: claim.kind,
+            name: claim.name,
+            node: holder,
+            user: state.data_user(service),
+            pinned: claim.pinned,
+            used: true,
+            lost: None,
+            directory: None,
+            deleted_at: None,
+            backup: None,
+            lineages: BTreeMap::new(),
+            is_missing: false,
+        })
+    };
+    group.claims(slot).into_iter().filter_map(unconfirmed).collect()
+}
+
+/// Explains why a slot's replica is not placed, if it has [`unconfirmed_volumes`].
+pub(crate) fn await_confirmation(
+    state: &State,
+    service: &Service,
+    spec: &ServiceSpec,
+    slot: Slot,
+) -> Option<Explanation> {
+    let record = unconfirmed_volumes(state, service, spec, slot).pop()?;
+    let node = &state.node(record.node)?.name;
+    let name = &record.name;
+    Some(Explanation {
+        summary: format!(
+            "node {node} reports volume {name}, which no replica has created, and would receive the secrets"
+        ),
+        hint: format!(
+            "if that is your data, run '{} --node {node}'; otherwise 'gantry volume rm {name} --node {node}', or remove the node",
+            copies::list_command(&record)
+        ),
+        rejections: Vec::new(),
+    })
 }
 
 /// What node-local data requires of every further slot of a service. Only shared volumes restrict a slot that has no data yet.

@@ -74,8 +74,11 @@ pub async fn adopt(global: &Global, args: &AdoptArgs) -> Outcome {
     };
     let client = Client::open(global).await?;
     let reply = client.adopt_volume(&request).await?;
-    if args.empty {
-        let text = || format!("volume {}: its replicas start on a new, empty volume\n", args.volume);
+    if args.empty || reply.is_confirmed {
+        let text = || match args.empty {
+            true => format!("volume {}: its replicas start on a new, empty volume\n", args.volume),
+            false => format!("volume {}: its replicas start on node {}\n", args.volume, request.node),
+        };
         return Ok(output::object(
             global.output,
             &args.volume,

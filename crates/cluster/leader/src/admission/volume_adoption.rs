@@ -1,15 +1,15 @@
 //! An operator's choice among the copies of a volume.
 
-use gantry_model::object::VolumeRecord;
+use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{ApiError, ErrorCode, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located};
 use gantry_reconcile::moves::{MoveGroup, describe};
-use gantry_state::{Op, State};
+use gantry_state::{Key, Object, Op, State, Transaction};
 
-use super::Decision;
 use super::volume_moves::{check_fenced, decision, find_volume};
+use super::{Decision, unchanged};
 use crate::moves::{adoption, writes};
 
 /// A request to make a copy the volume.
@@ -167,6 +167,26 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
     let event = adoption::warning(record, "continues empty, as an operator has chosen");
     transaction.ops.push(Op::Record(event));
     Ok(decision(transaction))
+}
+
+/// Binds one of the [`gantry_reconcile::unconfirmed_volumes`] to a node, so that its replicas start there.
+///
+/// # Errors
+/// Fails if the node does not report the volume.
+pub fn confirm(state: &State, now: Timestamp, record: &VolumeRecord, node: &Node) -> Result<Decision, ApiError> {
+    if !node.facts.volumes.contains_key(&record.name) {
+        return Err(refused(
+            record,
+            &format!("node {} has no volume of this name", node.name),
+        ));
+    }
+    let confirmed = VolumeRecord {
+        node: node.id,
+        ..record.clone()
+    };
+    let transaction = Transaction::new(now, vec![Op::put(Object::Volume(Box::new(confirmed)))]);
+    let transaction = transaction.requiring(unchanged(state, Key::Volume(record.key.clone())));
+    Ok(decision(transaction.requiring(unchanged(state, Key::Node(node.id)))))
 }
 
 fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {

@@ -12,7 +12,7 @@ use gantry_model::{ApiError, ByteSize, ErrorCode, Name, Timestamp, TokenId, Uid}
 use gantry_reconcile::claims::unclaimed;
 use gantry_state::{Claimant, Key, Object, Op, Precondition, State, Transaction};
 
-use super::{TransactionBuilder, data, frontends, networks, owners, unchanged, volume_deletion};
+use super::{TransactionBuilder, data, frontends, network_policies, networks, owners, unchanged, volume_deletion};
 
 /// Maximum number of cluster-scoped resources of one kind, and of generic resources in a namespace.
 const CLUSTER_RESOURCES_MAX: usize = 10_000;
@@ -157,6 +157,7 @@ fn write(state: &State, env: &dyn Env, resource: Resource) -> Result<Admitted, A
         data::rotate(&mut builder, namespace, |_| true)?;
         data::check_mounts(&builder)?;
     } else {
+        network_policies::check_budget(&mut builder, &resource)?;
         builder.require.push(unchanged(state, Key::Resource(resource.key())));
         let claimant = Claimant::of_resource(&resource).into_iter();
         builder.require.extend(claimant.flat_map(|one| unclaimed(state, one)));

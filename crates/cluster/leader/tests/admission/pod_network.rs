@@ -206,6 +206,28 @@ fn a_rule_that_allows_everything_needs_no_policy_and_a_malformed_policy_allows_n
 }
 
 #[test]
+fn the_native_api_keeps_policies_within_the_budget_of_their_namespace() {
+    for (port, policy_max, fitting, limit) in [
+        (json!(80), 1024, 2, "2048 combinations"),
+        (json!("main"), 64, 4, "256 named ports"),
+    ] {
+        let mut cluster = Cluster::new();
+        let mut store = |number: usize, ports: usize| {
+            let mut written = policy(json!({"ingress": [{"ports": vec![json!({ "port": port }); ports]}]}));
+            written.metadata.name = name(&format!("policy-{number}"));
+            cluster.store(&written, false)
+        };
+        for number in 0..fitting {
+            store(number, policy_max).expect("it fits");
+        }
+        let error = store(fitting, 1).expect_err("the namespace is full");
+        assert!(error.reason.contains(limit), "{error}");
+        store(0, policy_max - 1).expect("it shrinks");
+        store(fitting, 1).expect("there is room");
+    }
+}
+
+#[test]
 fn projected_files_count_toward_the_memory_quota() {
     for (entries, mib) in [(0, 0), (3, 3), (100, 16)] {
         let (mut cluster, mut spec) = (Cluster::new(), pod("db", 5432));

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::{GenericType, Kind, ResourceKey};
 use crate::net::Ipv4Net;
 
-/// Maximum number of combinations of an address range or selector and a port. Each becomes a packet rule of every selected workload.
+/// Maximum number of combinations of an address range or selector and a port. Each takes at most one packet rule.
 const COMBINATIONS_MAX: usize = 1024;
 
 /// The `spec` of a NetworkPolicy.
@@ -131,21 +131,34 @@ impl NetworkPolicy {
         }
         let Document { spec } = serde_json::from_slice(json).map_err(|error| error.to_string())?;
         let mut combinations = 0;
-        for rule in spec.ingress.iter().chain(&spec.egress) {
-            let mut peers = 0;
-            for peer in &rule.peers {
-                peers += peer
-                    .ip_block
-                    .as_ref()
-                    .map_or(Ok(0), |block| block.nets().map(|nets| nets.len()))?
-                    .max(1);
-            }
-            combinations += peers.max(1) * rule.ports.len().max(1);
+        for rule in spec.rules() {
+            combinations += rule.combinations()?;
             if combinations > COMBINATIONS_MAX {
                 return Err(too_large());
             }
         }
         Ok(spec)
+    }
+
+    /// Iterates over the ingress and egress rules.
+    pub fn rules(&self) -> impl Iterator<Item = &NetworkPolicyRule> {
+        self.ingress.iter().chain(&self.egress)
+    }
+
+    /// Returns the number of labels, expressions and values in its selectors, and of exceptions in its address ranges.
+    #[must_use]
+    pub fn terms(&self) -> usize {
+        let peers = || self.rules().flat_map(|rule| &rule.peers);
+        let selectors = peers().flat_map(|peer| peer.pod_selector.iter().chain(&peer.namespace_selector));
+        let terms = selectors.chain([&self.pod_selector]).map(|selector| {
+            let expressions = selector
+                .match_expressions
+                .iter()
+                .map(|expression| 1 + expression.values.len());
+            selector.match_labels.len() + expressions.sum::<usize>()
+        });
+        let exceptions = peers().flat_map(|peer| &peer.ip_block).map(|block| block.except.len());
+        terms.chain(exceptions).sum()
     }
 
     /// Returns the policy that takes the place of one that cannot be parsed: it allows nothing for all pods.
@@ -169,6 +182,21 @@ impl NetworkPolicy {
     pub fn egress_rules(&self) -> Option<&[NetworkPolicyRule]> {
         let is_implied = self.policy_types.is_empty() && !self.egress.is_empty();
         (is_implied || self.policy_types.iter().any(|one| one == "Egress")).then_some(self.egress.as_slice())
+    }
+}
+
+impl NetworkPolicyRule {
+    /// Returns the number of combinations of an address range or selector and a port.
+    ///
+    /// # Errors
+    /// Fails like [`IpBlock::nets`].
+    pub fn combinations(&self) -> Result<usize, String> {
+        let mut peers = 0;
+        for peer in &self.peers {
+            let nets = peer.ip_block.as_ref().map(IpBlock::nets).transpose()?;
+            peers += nets.map_or(0, |nets| nets.len()).max(1);
+        }
+        Ok(peers.max(1) * self.ports.len().max(1))
     }
 }
 

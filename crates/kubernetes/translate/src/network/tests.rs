@@ -237,7 +237,7 @@ fn lists_are_limited_in_total_before_they_are_translated() {
 
 #[test]
 fn network_policies_are_limited_singly_and_per_namespace() {
-    let ports = |count: usize| json!({"spec": {"egress": [{"ports": vec![json!({"port": "web"}); count]}]}});
+    let ports = |count: usize| json!({"spec": {"egress": [{"ports": vec![json!({"port": 80}); count]}]}});
     let terms = |count: usize| {
         let term = json!({"key": "app", "operator": "NotIn", "values": vec!["web"; count - 1]});
         json!({"spec": {"podSelector": {"matchExpressions": [term]}}})

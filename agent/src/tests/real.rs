@@ -397,6 +397,7 @@ fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         target_overrides: Vec::new(),
         external_name: None,
         pod_policies: Vec::new(),
+        node_access: Default::default(),
         one_off_of: None,
         hosts: Vec::new(),
     }))
@@ -665,6 +666,7 @@ fn missing_image_is_fetched_from_another_node() {
             port: source.address().port(),
             tunnel_key: None,
             second_tunnel_key: None,
+            runs_ingress: false,
             zone: None,
             attached: Vec::new(),
         });

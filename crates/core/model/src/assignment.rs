@@ -13,7 +13,9 @@ use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
 use crate::object::{DataRecord, ServiceNetwork, Slot};
 use crate::phase::Desired;
-use crate::spec::{Balance, EndpointMode, IngressRule, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec};
+use crate::spec::{
+    Balance, EndpointMode, IngressRule, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec,
+};
 use crate::volume_move::MoveAssignment;
 use crate::{
     ByteSize, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId, SmallMap,
@@ -231,6 +233,28 @@ pub struct FrontendAssignment {
     /// What the network policies allow the service's pods. The first entry is for all pods that no other lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pod_policies: Vec<PodPolicy>,
+    /// The exceptions to the isolation between its replicas and the nodes.
+    #[serde(default, skip_serializing_if = "NodeAccess::is_default")]
+    pub node_access: NodeAccess,
+}
+
+/// The exceptions to the isolation between a frontend's replicas and the nodes. The default makes none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NodeAccess {
+    /// For a service with a policy, the container ports that every node publishes. Each node applies the policy to the clients that it
+    /// forwards, and may then connect to these ports from its own address.
+    pub published_targets: BTreeSet<PolicyPorts>,
+    /// For a service with a policy, whether an ingress rule leads to it, so that the ingress nodes may connect.
+    pub is_routed: bool,
+}
+
+impl NodeAccess {
+    /// Returns whether there is no exception.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The container port that has a name in one endpoint.
@@ -253,10 +277,10 @@ pub struct TargetOverride {
 pub struct PodPolicy {
     /// The addresses of the pods.
     pub addresses: Vec<Ipv4Addr>,
-    /// The connections that they accept; all if absent.
-    pub ingress: Option<Vec<PolicyRule>>,
-    /// The connections that they may open, with the destinations as peers; all if absent.
-    pub egress: Option<Vec<PolicyRule>>,
+    /// The connections that they accept, as lists of rules that other pods may have too; all if there is no list.
+    pub ingress: Vec<Vec<PolicyRule>>,
+    /// Likewise the connections that they may open, with the destinations as peers.
+    pub egress: Vec<Vec<PolicyRule>>,
 }
 
 /// A delta for a frontend whose only change is in its replicas. Replicas change one at a time, and a service may have
@@ -382,13 +406,14 @@ impl FrontendAssignment {
             target_overrides,
             external_name,
             pod_policies,
+            node_access,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
             && (&self.ports, &self.policy, &self.ingress) == (ports, policy, ingress)
             && (&self.vip_ports, &self.has_selector, &self.one_off_of) == (vip_ports, has_selector, one_off_of)
             && (&self.target_overrides, &self.external_name) == (target_overrides, external_name)
-            && self.pod_policies == *pod_policies
+            && (&self.pod_policies, &self.node_access) == (pod_policies, node_access)
     }
 
     /// Applies a delta.
@@ -549,6 +574,9 @@ pub struct PeerAssignment {
     /// The peer's standalone containers that are attached to cluster networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attached: Vec<AttachedContainer>,
+    /// Whether the peer runs the ingress.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_ingress: bool,
 }
 
 #[cfg(test)]

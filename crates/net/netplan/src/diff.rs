@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_model::net::Ipv4Net;
 
+use crate::policy::{PEER_SET, POLICY_CHAIN};
 use crate::{Command, MatchKey, Plan, Rule, SetKind, StaleFlows};
 
 /// The changes that turn one plan into another.
@@ -36,17 +37,20 @@ impl Change {
         *self == Self::default()
     }
 
-    /// Returns the transactions to commit in order. New load-balancer chains are committed before the elements that
-    /// jump to them.
+    /// Returns the transactions to commit in order. New chains of policies and load balancers are committed before
+    /// the elements that jump to them.
     ///
     /// A packet sees the rules as of its arrival, but map elements as of the lookup. With a single transaction, a new
-    /// element could send it to a chain whose rules it cannot see yet, and the connection would be refused. `nft` 1.0.6
-    /// needs the split too: it rejects a rule for an existing port map in a batch with other commands.
+    /// element could send it to a chain whose rules it cannot see yet, and the connection would be refused, or escape
+    /// its policy. `nft` 1.0.6 needs the split too: it rejects a rule for an existing port map in a batch with other commands.
     #[must_use]
     pub fn transactions(&self) -> Vec<Transaction> {
-        let (chains, rest) = split_new_chains(&self.commands);
-        let (chains_ipv6, rest_ipv6) = split_new_chains(&self.commands_ipv6);
-        let all = [(chains, chains_ipv6), (rest, rest_ipv6)].map(|(ipv4, ipv6)| Transaction { ipv4, ipv6 });
+        let (policies, rest) = split_new_policies(&self.commands);
+        let (policies_ipv6, rest_ipv6) = split_new_policies(&self.commands_ipv6);
+        let (chains, rest) = split_new_chains(&rest);
+        let (chains_ipv6, rest_ipv6) = split_new_chains(&rest_ipv6);
+        let all = [(policies, policies_ipv6), (chains, chains_ipv6), (rest, rest_ipv6)];
+        let all = all.map(|(ipv4, ipv6)| Transaction { ipv4, ipv6 });
         all.into_iter().filter(|one| *one != Transaction::default()).collect()
     }
 }
@@ -58,6 +62,26 @@ pub struct Transaction {
     pub ipv4: Vec<Command>,
     /// Commands for the IPv6 table.
     pub ipv6: Vec<Command>,
+}
+
+/// Splits commands into new chains and sets of policies, and the rest. A new table is not split, because its policies need the rest.
+fn split_new_policies(commands: &[Command]) -> (Vec<Command>, Vec<Command>) {
+    let mut new_names: BTreeSet<&str> = BTreeSet::new();
+    for command in commands {
+        match command {
+            Command::AddChain(_, Some(_)) => return (Vec::new(), commands.to_vec()),
+            Command::AddChain(name, None) if name.starts_with(POLICY_CHAIN) => new_names.insert(name),
+            Command::AddSet(name, _) if name.starts_with(PEER_SET) => new_names.insert(name),
+            _ => continue,
+        };
+    }
+    commands.iter().cloned().partition(|command| match command {
+        Command::AddChain(name, _)
+        | Command::AddRules(name, _)
+        | Command::AddSet(name, _)
+        | Command::AddElements(name, _) => new_names.contains(name.as_str()),
+        _ => false,
+    })
 }
 
 /// Splits commands into new load-balancer chains and the rest. A chain whose map is also new stays with the map.

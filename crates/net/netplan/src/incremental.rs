@@ -18,7 +18,7 @@ use gantry_model::{ReplicaId, ServiceId};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use crate::isolation::{peer_set, peers_set};
+use crate::policy::SHARED_CHAIN;
 use crate::ruleset::differing;
 use crate::{LocalReplica, NodeNetwork, Plan, Ruleset, Zone};
 
@@ -81,8 +81,7 @@ impl NodeNetwork {
         // Apply service changes first, then replica changes. Each step yields the plan of the intermediate state.
         for (old, new) in updated_services(&before.services, &self.services)? {
             plan.address_ref_counts.update((old, new))?;
-            let policies = [peer_set(new.id), peers_set(&new.namespace)];
-            if policies.iter().any(|set| plan.ruleset.sets.contains_key(set)) {
+            if plan.policy_peers.contains(&new.id) {
                 return None;
             }
             let networks = networks(new).collect();
@@ -263,7 +262,8 @@ fn apply_diff(plan: &mut Plan, old: Plan, new: Plan) -> Option<()> {
 fn apply_ruleset_diff(whole: &mut Ruleset, old: &Ruleset, new: &Ruleset) -> Option<()> {
     whole.lb_table.change(&old.lb_table, &new.lb_table)?;
     for (name, before, after) in differing(&old.chains, &new.chains) {
-        if whole.chains.get(name) != before {
+        // A part does not know who else uses a shared chain, or all of its peers.
+        if whole.chains.get(name) != before || name.starts_with(SHARED_CHAIN) {
             return None;
         }
         match after {
@@ -413,6 +413,7 @@ mod tests {
             target_overrides: Vec::new(),
             external_name: None,
             pod_policies: Vec::new(),
+            node_access: Default::default(),
             one_off_of: None,
             hosts: Vec::new(),
         }

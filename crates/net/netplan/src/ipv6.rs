@@ -94,8 +94,9 @@ fn of_ipv6(service: &FrontendAssignment) -> Option<FrontendAssignment> {
     }
     part.policy = part.policy.as_deref().map(without_nets);
     for policy in &mut part.pod_policies {
-        policy.ingress = policy.ingress.as_deref().map(without_nets);
-        policy.egress = policy.egress.as_deref().map(without_nets);
+        for list in policy.ingress.iter_mut().chain(&mut policy.egress) {
+            *list = without_nets(list);
+        }
     }
     Some(part)
 }

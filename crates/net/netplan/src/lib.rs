@@ -22,6 +22,7 @@ mod isolation;
 mod mtu;
 mod network;
 mod plan;
+mod policy;
 mod render;
 mod rules;
 mod ruleset;

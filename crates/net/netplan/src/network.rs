@@ -66,6 +66,8 @@ pub struct Peer {
     pub zone: Option<String>,
     /// Its standalone containers that are attached to a network.
     pub attached: Vec<AttachedContainer>,
+    /// Whether it runs the ingress.
+    pub runs_ingress: bool,
 }
 
 impl Peer {
@@ -78,6 +80,7 @@ impl Peer {
             keys: [None; 2],
             zone: None,
             attached: Vec::new(),
+            runs_ingress: false,
         }
     }
 }
@@ -188,6 +191,7 @@ impl From<&PeerAssignment> for Peer {
             keys: [peer.tunnel_key, peer.second_tunnel_key],
             zone: peer.zone.clone(),
             attached: peer.attached.clone(),
+            runs_ingress: peer.runs_ingress,
         }
     }
 }

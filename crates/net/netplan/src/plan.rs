@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::PortSpec;
-use gantry_model::{Encryption, KeyEpoch, Name, NodeId, ReplicaId, TunnelKey};
+use gantry_model::{Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 
 use crate::incremental::AddressRefCounts;
 use crate::rules::{Family, Rules};
@@ -48,6 +49,8 @@ pub struct Plan {
     pub warnings: Vec<Warning>,
     /// Address reference counts for incremental planning.
     pub(crate) address_ref_counts: AddressRefCounts,
+    /// The services on whose addresses the rules of policies depend, also for incremental planning.
+    pub(crate) policy_peers: Arc<BTreeSet<ServiceId>>,
 }
 
 /// The gateway of the local replicas.
@@ -133,6 +136,7 @@ impl NodeNetwork {
             host_listeners: self.host.listeners.clone(),
             warnings,
             address_ref_counts: AddressRefCounts::of(self.services.values()),
+            policy_peers: Arc::new(rules.policy_peers),
         }
     }
 

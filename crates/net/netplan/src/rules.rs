@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::net::Ipv4Net;
@@ -18,7 +19,7 @@ use gantry_model::object::ServiceNetwork;
 use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
 
 use crate::host::{self, HAS_SOCKET};
-use crate::isolation::{self, BASE_SETS, CONFINED, FIXED, NODES, POLICED, Table};
+use crate::isolation::{self, BASE_SETS, CONFINED, FIXED, LIMITED, NODES, POLICED, Table};
 use crate::tunnel;
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
 
@@ -45,6 +46,8 @@ pub(crate) struct Rules {
     pub(crate) warnings: Vec<Warning>,
     /// Virtual IPs outside the service pool.
     pub(crate) fixed: BTreeSet<Ipv4Addr>,
+    /// The services on whose addresses the rules of policies depend.
+    pub(crate) policy_peers: BTreeSet<ServiceId>,
     family: Family,
     service_pool: Ipv4Net,
     /// The subnet of the local replicas.
@@ -66,6 +69,7 @@ impl Rules {
             loopback_ports: false,
             warnings: Vec::new(),
             fixed: BTreeSet::new(),
+            policy_peers: BTreeSet::new(),
             family,
             service_pool: network.service_pool,
             subnet: network.subnet,
@@ -76,7 +80,7 @@ impl Rules {
             let pair = Key::Pair(replica.address, replica.address);
             rules.add_element(HAIRPIN, pair, None);
         }
-        isolation::isolate(network, &mut rules);
+        rules.policy_peers = isolation::isolate(network, &mut rules);
         network.host.add_sets(&mut rules, family);
         if family == Family::Ipv4 {
             rules.add_static_containers(network);
@@ -420,13 +424,26 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
                 text("iifname \"gv*\" fib saddr . iif oif missing drop"),
             ],
         ),
+        // Egress policies have base chains of their own, so that the other chains still check what they accept.
+        chain(
+            "in_egress_policy",
+            Some("type filter hook input priority -11"),
+            &[format!("ct state new iifname \"gv*\" ip saddr vmap @{LIMITED}")],
+        ),
+        chain(
+            "forward_egress_policy",
+            Some("type filter hook forward priority -11"),
+            &[
+                text("ct state established,related accept"),
+                format!("ip saddr vmap @{LIMITED}"),
+            ],
+        ),
         chain(
             "in",
             Some("type filter hook input priority -10"),
             &[
                 format!("ip saddr @{CONFINED} goto confine"),
                 text("ct state new iifname \"gv*\" jump control"),
-                text("ct state new iifname \"gv*\" jump egress_policy"),
                 text("ct state new iifname \"gl*\" jump control"),
                 text("ct state new ip daddr . meta l4proto . th dport @closed_at goto closed_port"),
                 text("ct state new iifname . meta l4proto . th dport @closed_by goto closed_port"),
@@ -454,7 +471,6 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
                 // Containers may use the control port numbers among themselves.
                 format!("iifname \"gv*\" oifname != \"gl*\" ip daddr != {replicas} jump control"),
                 format!("iifname \"gl*\" oifname != \"gl*\" ip daddr != {replicas} jump control"),
-                text("jump egress_policy"),
                 text("jump egress"),
                 text("jump ingress"),
                 format!("ip daddr vmap @{POLICED}"),

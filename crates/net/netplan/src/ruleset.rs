@@ -139,6 +139,10 @@ impl Ruleset {
         let removed = lb_table.chains_removed.iter();
         commands.extend(removed.map(|lb_chain| Command::FlushChain(lb_chain.chain())));
         for (name, before, after) in &sets {
+            // A packet in flight still follows the old rules, so a deleted set keeps its elements. A map must release its chains.
+            if after.is_none() && before.is_some_and(|set| matches!(set.kind, SetKind::Keys(_))) {
+                continue;
+            }
             let (before, after) = (elements(*before), elements(*after));
             let removed = before.iter().filter(|(key, value)| after.get(*key) != Some(*value));
             push_some(&mut commands, removed.map(|(key, _)| *key), |keys| {

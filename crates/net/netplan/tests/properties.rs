@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use gantry_model::assignment::{Assignment, Endpoint, FrontendAssignment, NodeAssignment, PeerAssignment};
+use gantry_model::assignment::{
+    Assignment, Endpoint, FrontendAssignment, NodeAccess, NodeAssignment, PeerAssignment, PodPolicy,
+};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
-use gantry_model::spec::{Balance, EndpointMode, PortMode, PortSpec, Protocol};
+use gantry_model::spec::{Balance, EndpointMode, PolicyPeer, PolicyRule, PortMode, PortSpec, Protocol};
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
 use gantry_netplan::{
     Command, Key, LbAlgorithm, LocalReplica, MatchKey, NodeNetwork, Plan, Rule, Ruleset, Target, diff, render_commands,
@@ -51,6 +53,7 @@ fn peer(id: u64) -> Assignment {
         port: 7700,
         tunnel_key: None,
         second_tunnel_key: None,
+        runs_ingress: false,
         zone: None,
         attached: Vec::new(),
     })
@@ -91,6 +94,20 @@ prop_compose! {
 }
 
 prop_compose! {
+    fn arb_pod_policy()(ingress in btree_set(0usize..3, 0..3), egress in btree_set(0usize..3, 0..2)) -> PodPolicy {
+        let list = |index: usize| {
+            let peer = PolicyPeer::parse(["svc1", "ns1/svc2", "192.0.2.0/24"][index], &Name::new("ns0").expect("a name"));
+            vec![PolicyRule { from: vec![peer.expect("a peer")], ports: Vec::new() }]
+        };
+        PodPolicy {
+            addresses: Vec::new(),
+            ingress: ingress.into_iter().map(list).collect(),
+            egress: egress.into_iter().map(list).collect(),
+        }
+    }
+}
+
+prop_compose! {
     fn arb_service()(
         id in 1u64..8,
         dnsrr: bool,
@@ -98,6 +115,8 @@ prop_compose! {
         networks in btree_set(0u8..3, 0..3),
         internal in 0u8..12,
         policed in 0u8..24,
+        pod_policies in vec(arb_pod_policy(), 0..2),
+        is_published: bool,
         ports in vec(arb_port(), 0..3),
         endpoints in btree_map(1u64..40, arb_endpoint(), 0..5),
     ) -> FrontendAssignment {
@@ -124,13 +143,17 @@ prop_compose! {
             members: BTreeMap::new(),
             policy: None,
             ingress: None,
-vip_ports: Vec::new(),
-has_selector: false,
-target_overrides: Vec::new(),
-external_name: None,
-pod_policies: Vec::new(),
-one_off_of: None,
-hosts: Vec::new(),
+            vip_ports: Vec::new(),
+            has_selector: false,
+            target_overrides: Vec::new(),
+            external_name: None,
+            pod_policies,
+            node_access: NodeAccess {
+                published_targets: is_published.then(|| "80".parse().expect("a port")).into_iter().collect(),
+                is_routed: sticky,
+            },
+            one_off_of: None,
+            hosts: Vec::new(),
         }
     }
 }
@@ -268,7 +291,10 @@ impl Kernel {
                 }
                 Command::DeleteSet(name) => {
                     let set = self.sets.remove(name).expect("the set exists");
-                    assert!(set.is_empty());
+                    assert!(
+                        set.values().all(|value| *value == Value::None),
+                        "map {name} is not empty"
+                    );
                 }
             }
         }
@@ -351,7 +377,8 @@ proptest! {
             let led_to: BTreeSet<&String> = transaction.ipv4.iter().flat_map(referenced_chains).collect();
             for command in &transaction.ipv4 {
                 if let Command::AddRules(chain, rules) = command
-                    && matches!(rules[..], [Rule::LoadBalance(_)])
+                    && (matches!(rules[..], [Rule::LoadBalance(_)])
+                        || chain.starts_with("policy_") && !before.ruleset.chains.contains_key(chain))
                 {
                     prop_assert!(!led_to.contains(chain), "{chain} is created in the same transaction as its references");
                 }

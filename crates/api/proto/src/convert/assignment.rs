@@ -21,7 +21,7 @@ message! { assignment::NodeAssignment => internal::NodeAssignment {
 message! { KeyEpoch => internal::KeyEpoch { number, is_settled } }
 
 message! { assignment::PeerAssignment => internal::PeerAssignment {
-    id, name, subnet, address, port, tunnel_key, second_tunnel_key, zone, attached,
+    id, name, subnet, address, port, tunnel_key, second_tunnel_key, zone, attached, runs_ingress,
 } }
 
 list!(assignment::PeerAssignment => internal::PeerList);
@@ -30,8 +30,10 @@ oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(inde
 
 message! { assignment::FrontendAssignment => internal::FrontendAssignment {
     id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, policy, ingress, vip_ports,
-    has_selector, hosts, one_off_of, target_overrides, external_name, pod_policies,
+    has_selector, hosts, one_off_of, target_overrides, external_name, pod_policies, node_access,
 } }
+
+message! { assignment::NodeAccess => internal::NodeAccess { published_targets, is_routed } }
 
 message! { assignment::TargetOverride => internal::TargetOverride { replica, protocol, name, port } }
 

@@ -67,7 +67,7 @@ pub fn common_assignment_with(state: &State, key: &AssignmentKey, policies: &mut
             let assignment = frontends::assignment(state, frontend, own.unwrap_or_default());
             Some(Assignment::Frontend(Arc::new(assignment)))
         }
-        AssignmentKey::Peer(id) => state.node(*id).and_then(peer_assignment).map(Assignment::Peer),
+        AssignmentKey::Peer(id) => peer_assignment(state, state.node(*id)?).map(Assignment::Peer),
         AssignmentKey::Data(id) => state.data(*id).cloned().map(Assignment::Data),
         AssignmentKey::Node | AssignmentKey::Replica(_) => None,
     }
@@ -113,9 +113,9 @@ pub fn changes_status(change: &Change) -> bool {
 }
 
 /// Whether a node's change is visible to its peers.
-pub fn changes_peer(change: &Change) -> bool {
+pub fn changes_peer(state: &State, change: &Change) -> bool {
     let peer = |object: &Option<Arc<Object>>| match object.as_deref() {
-        Some(Object::Node(node)) => peer_assignment(node),
+        Some(Object::Node(node)) => peer_assignment(state, node),
         _ => None,
     };
     peer(&change.before) != peer(&change.after)
@@ -245,7 +245,7 @@ pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationM
     Some(fenced.map(|one| one.spec.stop_grace()).fold(timeout, DurationMs::min))
 }
 
-fn peer_assignment(node: &Node) -> Option<PeerAssignment> {
+fn peer_assignment(state: &State, node: &Node) -> Option<PeerAssignment> {
     let address: SocketAddr = node.address.parse().ok()?;
     Some(PeerAssignment {
         id: node.id,
@@ -257,6 +257,7 @@ fn peer_assignment(node: &Node) -> Option<PeerAssignment> {
         second_tunnel_key: node.facts.second_tunnel_key,
         zone: node.zone().cloned(),
         attached: node.facts.attached.clone(),
+        runs_ingress: ingress::selection(state).includes(node),
     })
 }
 

@@ -10,11 +10,11 @@ use gantry_model::assignment::{Endpoint, FrontendAssignment, PodPolicy, ReplicaH
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{Node, Replica, Rollout, Service};
 use gantry_model::placeholder::Placeholders;
-use gantry_model::spec::{PortMode, PortSpec, ServiceSpec};
+use gantry_model::spec::{PortSpec, ServiceSpec};
 use gantry_model::{LONG_NAME_LENGTH_MAX, Name, ServiceId};
 use gantry_state::{Backend, Frontend, State};
 
-use super::{ingress, network_policy, targets};
+use super::{ingress, network_policy, node_access, targets};
 
 /// Returns what a node's data path needs to know of a frontend, whose owner has `pod_policies`.
 pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPolicy>) -> FrontendAssignment {
@@ -72,6 +72,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPo
         vip_ports,
         target_overrides,
         external_name: frontend.external_name.map(str::to_string),
+        node_access: node_access::of(state, frontend, &pod_policies),
         pod_policies,
         has_selector: owner.is_none(),
         one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
@@ -162,9 +163,7 @@ pub(super) fn may_be_policed(service: &Service) -> bool {
 }
 
 fn publishes(frontend: Frontend<'_>) -> bool {
-    let retained = frontend.owner().into_iter().flat_map(Service::retained);
-    let mut ports = frontend.published.iter().chain(retained.flat_map(|one| &one.ports));
-    ports.any(|port| port.mode == PortMode::Ingress)
+    node_access::published_everywhere(frontend).next().is_some()
 }
 
 /// Whether the frontend sends traffic to a replica that it selects, provided that the replica's node is ready.

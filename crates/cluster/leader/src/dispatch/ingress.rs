@@ -1,10 +1,10 @@
 //! Computes a frontend's HTTP ingress configuration and the secrets it needs.
 
 use gantry_model::assignment::{FrontendIngress, PreviousRoute, TargetOverride, TrafficSplit};
-use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service};
+use gantry_model::object::{IngressNodes, Replica, Rollout, RolloutKind, RolloutState, Service};
 use gantry_model::spec::{DataKind, IngressRule, PortMapping, Protocol, RolloutStrategy, UpstreamProtocol};
 use gantry_model::{DataId, NodeId, ServiceId};
-use gantry_state::{Claimant, Frontend, State};
+use gantry_state::{Change, Claimant, Frontend, Object, State};
 
 /// Returns a frontend's ingress configuration, or `None` if no rule leads to it. `mappings` are its ports with resolved targets.
 pub fn of(
@@ -160,9 +160,22 @@ fn split(state: &State, service: &Service) -> Option<TrafficSplit> {
 
 /// Returns whether a node runs the ingress. No other node receives its certificates and keys.
 pub fn runs_on(state: &State, node: NodeId) -> bool {
+    state.node(node).is_some_and(|node| selection(state).includes(node))
+}
+
+/// Returns the cluster's choice of ingress nodes.
+pub fn selection(state: &State) -> IngressNodes {
     let selection = state.cluster().map(|cluster| cluster.config.ingress_nodes);
-    let node = state.node(node);
-    node.is_some_and(|node| selection.unwrap_or_default().includes(node))
+    selection.unwrap_or_default()
+}
+
+/// Returns whether a change alters the cluster's choice of ingress nodes.
+pub fn changes_selection(change: &Change) -> bool {
+    matches!(
+        (change.before.as_deref(), change.after.as_deref()),
+        (Some(Object::Cluster(before)), Some(Object::Cluster(after)))
+            if before.config.ingress_nodes != after.config.ingress_nodes
+    )
 }
 
 /// Certificates and keys of the rules that lead to a frontend.

@@ -11,6 +11,7 @@ mod hashes;
 mod ingress;
 mod members;
 mod network_policy;
+mod node_access;
 mod peers;
 mod referrers;
 mod sent;

@@ -38,18 +38,20 @@ struct Cached {
 }
 
 impl PolicyCache {
-    /// Returns the policy of the current revision, followed by those of earlier revisions that differ; nothing if no policy applies.
+    /// Returns the policy of the current revision, followed by those of earlier revisions that differ; nothing if no policy applies
+    /// or no pod has an address.
     pub(super) fn of(&mut self, state: &State, service: &Service) -> Vec<PodPolicy> {
         let policies = is_pod(service).then(|| self.resolve(state, &service.namespace));
-        let Some(policies) = policies.flatten() else {
+        let has_pods = || state.replicas_of(service.id).any(|replica| replica.holds_resources());
+        let Some(policies) = policies.flatten().filter(|_| has_pods()) else {
             return Vec::new();
         };
         let mut all: Vec<PodPolicy> = Vec::new();
         for group in groups(state, service) {
             let labels = &group.spec.template.labels;
             let selecting: Vec<&Resolved> = policies.iter().filter(|one| one.selector.matches(labels)).collect();
-            let ingress = union(selecting.iter().filter_map(|one| one.ingress_of(&group)));
-            let egress = union(selecting.iter().filter_map(|one| one.egress.clone()));
+            let ingress = union(selecting.iter().flat_map(|policy| policy.ingress_of(&group)));
+            let egress = union(selecting.iter().filter_map(|policy| policy.egress.clone()));
             let addresses = match all.first() {
                 None => Vec::new(),
                 Some(current) if (&current.ingress, &current.egress) == (&ingress, &egress) => continue,
@@ -100,12 +102,13 @@ fn parse(state: &State, key: &ResourceKey) -> Option<NetworkPolicy> {
     }
 }
 
-/// Returns the rules of all policies; `None` if there is no policy or a rule allows everything.
-fn union(policies: impl Iterator<Item = Vec<PolicyRule>>) -> Option<Vec<PolicyRule>> {
-    let mut policies = policies.peekable();
-    policies.peek()?;
-    let rules: Vec<PolicyRule> = policies.flatten().collect();
-    (!rules.contains(&PolicyRule::default())).then_some(rules)
+/// Returns the distinct lists of rules; none if a rule allows everything.
+fn union(lists: impl Iterator<Item = Vec<PolicyRule>>) -> Vec<Vec<PolicyRule>> {
+    let lists: BTreeSet<Vec<PolicyRule>> = lists.collect();
+    if lists.iter().any(|rules| rules.contains(&PolicyRule::default())) {
+        return Vec::new();
+    }
+    lists.into_iter().collect()
 }
 
 /// The namespaces that have network policies, and what these resolved to, unless they have not been followed yet.

@@ -94,6 +94,7 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         target_overrides,
         external_name,
         pod_policies,
+        node_access,
     } = service;
     (id, namespace, name, members, hosts, one_off_of).hash(hasher);
     // Cluster-assigned IDs need no collision-resistant hash.
@@ -127,6 +128,9 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
             serde_json::to_vec(&(target_overrides, external_name, pod_policies)),
             hasher,
         );
+    }
+    if !node_access.is_default() {
+        hash_json(serde_json::to_vec(node_access), hasher);
     }
 }
 

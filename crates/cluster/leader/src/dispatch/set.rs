@@ -205,7 +205,7 @@ mod tests {
                 ..Pending::default()
             };
             pending.keys.extend(self.sent.keys());
-            for change in changes.iter().filter(|change| changes_peer(change)) {
+            for change in changes.iter().filter(|change| changes_peer(state, change)) {
                 if let Key::Node(id) = change.key {
                     pending.keys.insert(AssignmentKey::Peer(id));
                 }

@@ -15,6 +15,7 @@ use gantry_state::{Change, Claimant, Key, NewEvent, State};
 use super::assignments::{changes_peer, common_assignment_with};
 use super::cache::Cache;
 use super::frontends::is_routed_everywhere;
+use super::ingress;
 use super::members::{Members, Networks};
 use super::network_policy::PolicyCache;
 use super::peers::Peers;
@@ -176,9 +177,12 @@ impl SharedAssignments {
     /// services.
     pub fn changed(&mut self, state: &State, change: &Change) {
         if let Key::Node(id) = change.key
-            && changes_peer(change)
+            && changes_peer(state, change)
         {
             self.update_peer(state, id);
+        }
+        if ingress::changes_selection(change) {
+            state.nodes().for_each(|node| self.update_peer(state, node.id));
         }
         if let Key::Revision(service, number) = change.key {
             self.revisions.remove(&(service, number));

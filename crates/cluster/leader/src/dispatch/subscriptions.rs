@@ -207,6 +207,7 @@ impl Subscriptions {
             self.shared.changed(&state, change);
             self.note(&state, change, &mut fanout);
             note_credentials(&state, change, &mut fanout);
+            note_node_access(&state, change, &mut fanout);
         }
         let before = std::mem::replace(&mut self.state, state);
         self.reconfigure(&before, &mut fanout);
@@ -273,7 +274,7 @@ impl Subscriptions {
                     .attach(node_in(&change.before), node_in(&change.after));
                 pending.networks |= membership_changed;
                 pending.left |= membership_changed;
-                if change.before.is_some() && changes_peer(change) {
+                if change.before.is_some() && changes_peer(state, change) {
                     fanout.all_nodes.insert(AssignmentKey::Peer(node.id));
                 }
                 if changes_status(change) {
@@ -434,6 +435,15 @@ fn note_credentials(state: &State, change: &Change, fanout: &mut ChangeFanout) {
         for (replica, node) in replicas.filter_map(|one| Some((one.id, one.node?))) {
             fanout.of(node).keys.insert(AssignmentKey::Replica(replica));
         }
+    }
+}
+
+/// Resends the assignments that depend on the choice of ingress nodes.
+fn note_node_access(state: &State, change: &Change, fanout: &mut ChangeFanout) {
+    if ingress::changes_selection(change) {
+        fanout
+            .all_nodes
+            .extend(state.nodes().map(|node| AssignmentKey::Peer(node.id)));
     }
 }
 

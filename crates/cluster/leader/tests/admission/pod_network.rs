@@ -112,18 +112,18 @@ fn a_policy_follows_the_labels_of_each_replica() {
     cluster.store(&stored, false).expect("it is valid");
     assert_eq!(
         cluster.db_policies()[0]["ingress"],
-        json!([]),
+        json!([[]]),
         "a rule without matching peers allows nothing"
     );
 
     cluster.run_pod(2, "web", pod("web", 80), true);
     assert_eq!(
         cluster.db_policies()[0]["ingress"],
-        json!([{"from": ["shop/web"], "ports": ["5432/tcp"]}])
+        json!([[{"from": ["shop/web"], "ports": ["5432/tcp"]}]])
     );
     cluster.run_pod(3, "web", pod("other", 80), true);
     assert_eq!(
-        cluster.db_policies()[0]["ingress"][0]["from"],
+        cluster.db_policies()[0]["ingress"][0][0]["from"],
         json!(["10.128.1.12/32"])
     );
 
@@ -131,7 +131,7 @@ fn a_policy_follows_the_labels_of_each_replica() {
     let policies = cluster.db_policies();
     assert_eq!(
         (&policies[0]["ingress"], &policies[1]["addresses"]),
-        (&Value::Null, &json!(["10.128.1.11"]))
+        (&json!([]), &json!(["10.128.1.11"]))
     );
 }
 
@@ -156,13 +156,13 @@ fn nodes_get_the_new_policy_when_a_peer_appears_or_its_namespace_is_labeled() {
         !cluster.pending_after(&applied.transaction, NodeId(1)).contains(&key),
         "a pod that no rule matches changes no policy"
     );
-    assert_eq!(cluster.db_policies()[0]["ingress"], json!([]));
+    assert_eq!(cluster.db_policies()[0]["ingress"], json!([[]]));
 
     let mut namespace = Resource::new(None, name("bank"), Spec::Namespace(NamespaceSpec::default()));
     namespace.metadata.labels.insert("team".to_string(), "a".to_string());
     let created = resources::create(&cluster.state, &cluster.env, &namespace).expect("it is valid");
     assert!(cluster.pending_after(&created.transaction, NodeId(1)).contains(&key));
-    assert_eq!(cluster.db_policies()[0]["ingress"], json!([{"from": ["bank/api"]}]));
+    assert_eq!(cluster.db_policies()[0]["ingress"], json!([[{"from": ["bank/api"]}]]));
 
     let bank = Application {
         namespace: name("bank"),
@@ -181,7 +181,7 @@ fn a_named_egress_port_yields_a_rule_for_each_number() {
     cluster
         .store(&policy(json!({"egress": [rule]})), false)
         .expect("it is valid");
-    let rules = &cluster.db_policies()[0]["egress"];
+    let rules = &cluster.db_policies()[0]["egress"][0];
     assert_eq!(rules[0]["ports"], json!(["53/tcp"]));
     assert_eq!(rules[1], json!({"from": ["10.128.1.12/32"], "ports": ["80/tcp"]}));
     assert_eq!(rules[2]["ports"], json!(["5432/tcp"]));
@@ -201,8 +201,43 @@ fn a_rule_that_allows_everything_needs_no_policy_and_a_malformed_policy_allows_n
         .expect("the native API does not read the body");
     assert_eq!(
         cluster.db_policies(),
-        json!([{"addresses": [], "ingress": [], "egress": []}])
+        json!([{"addresses": [], "ingress": [[]], "egress": [[]]}])
     );
+}
+
+#[test]
+fn a_workload_without_pods_carries_no_policy() {
+    let mut cluster = Cluster::with_db();
+    cluster.apply(&application(&[("idle", pod("idle", 80))]));
+    cluster.store(&policy(json!({})), false).expect("it is valid");
+    let policies = |service| cluster.assigned(cluster.service(service).id).pod_policies.len();
+    assert_eq!(["db", "idle"].map(policies), [1, 0]);
+}
+
+#[test]
+fn nodes_are_exempt_from_a_policy_only_for_published_ports_and_routes() {
+    let mut cluster = Cluster::with_db();
+    cluster.store(&policy(json!({})), false).expect("it is valid");
+    let id = cluster.service("db").id;
+    assert!(cluster.assigned(id).node_access.is_default());
+
+    let frontend = json!({"frontend": {
+        "selector": {"app": "db"}, "networks": [{"name": POD_NETWORK}],
+        "ports": [{"protocol": "tcp", "port": 80, "target": 80, "target_name": "main"}],
+        "published": [{"target": 80, "published": 30080, "protocol": "tcp", "mode": "ingress"}],
+    }});
+    cluster
+        .store(&resource("shop/front", frontend), false)
+        .expect("it is valid");
+    let access = cluster.assigned(id).node_access;
+    assert_eq!(json!(access.published_targets), json!(["5432/tcp"]));
+    assert!(!access.is_routed);
+
+    let rule = json!({"frontend": "front", "rule": {"host": "db.test", "path": "/", "port": 80}});
+    let route = resource("shop/site", json!({"route": {"rules": [rule]}}));
+    let created = resources::create(&cluster.state, &cluster.env, &route).expect("it is valid");
+    let pending = cluster.pending_after(&created.transaction, NodeId(1));
+    assert!(pending.contains(&AssignmentKey::Frontend(id)) && cluster.assigned(id).node_access.is_routed);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::net::Ipv4Net;
 use crate::{Name, QualifiedName};
 
 /// One rule of a policy.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyRule {
     /// Allowed peers; any peer when empty.

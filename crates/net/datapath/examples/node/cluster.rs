@@ -75,6 +75,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         target_overrides: Vec::new(),
         external_name: None,
         pod_policies: Vec::new(),
+        node_access: Default::default(),
         one_off_of: None,
         hosts: Vec::new(),
     }

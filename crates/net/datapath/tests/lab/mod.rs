@@ -716,6 +716,7 @@ pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> FrontendAssignmen
         target_overrides: Vec::new(),
         external_name: None,
         pod_policies: Vec::new(),
+        node_access: Default::default(),
         one_off_of: None,
         hosts: Vec::new(),
     }

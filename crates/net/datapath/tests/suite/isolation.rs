@@ -81,7 +81,7 @@ fn sides(lab: &mut Lab, layout: &[(&'static str, &'static [&'static str])]) -> V
 }
 
 /// Returns whether the client can connect. Asserts that a failure is an immediate rejection.
-fn reaches(client: &Replica, to: SocketAddr) -> bool {
+pub fn reaches(client: &Replica, to: SocketAddr) -> bool {
     let (took, answer) = client.run(move || timed(request_tcp(to)));
     match answer {
         Ok(_) => true,
@@ -600,7 +600,7 @@ fn spoofed_frames_do_not_affect_the_node_or_other_replicas() {
     assert_eq!(seen(), before, "no route, address or neighbor entry changed");
 }
 
-fn rule(from: &[&str], ports: &[&str]) -> PolicyRule {
+pub fn rule(from: &[&str], ports: &[&str]) -> PolicyRule {
     let own = Name::new("shop").expect("valid name");
     PolicyRule {
         from: from
@@ -618,6 +618,7 @@ fn service_policy_allows_only_listed_peers() {
     let mut sides = sides(&mut lab, &layout);
     let mut db = sides.remove(0);
     db.service.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
+    db.service.node_access.published_targets = ["80".parse().expect("valid port")].into();
     let outside_only = format!("{OUTSIDE}");
     struct Case {
         policy: Option<Vec<PolicyRule>>,

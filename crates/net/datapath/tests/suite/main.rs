@@ -14,6 +14,7 @@ mod ipv6;
 mod isolation;
 mod local;
 mod names;
+mod policies;
 mod rules;
 mod scale;
 mod tunnels;

@@ -87,6 +87,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         target_overrides: Vec::new(),
         external_name: None,
         pod_policies: Vec::new(),
+        node_access: Default::default(),
         one_off_of: None,
         hosts: Vec::new(),
     }
@@ -166,11 +167,19 @@ fn a_policy_admits_the_one_off_commands_of_its_peers() {
     for (id, namespace, of) in [(8, "shop", "app"), (9, "shop", "web"), (10, "blog", "app")] {
         let mut job = service(id, namespace, &format!("{of}-run"), &["back"]);
         job.one_off_of = Some(name(of));
+        job.endpoints = vec![endpoint(REMOTE, id as u8)];
         network.add_service(job);
     }
-    let rules = rules_of(&network, "t");
-    let is_admitted = |id| rules.contains(&format!("ip saddr @peer_{} return", ServiceId(id)));
-    assert_eq!([8, 9, 10].map(is_admitted), [true, false, false], "{rules}");
+    assert_eq!(
+        policy_peers(&network.plan()),
+        [Key::Address(endpoint(REMOTE, 8).address)]
+    );
+}
+
+/// Returns the elements of all sets of peers.
+fn policy_peers(plan: &gantry_netplan::Plan) -> Vec<Key> {
+    let sets = plan.ruleset.sets.iter().filter(|(name, _)| name.starts_with("peers_"));
+    sets.flat_map(|(_, set)| set.elements.keys().copied()).collect()
 }
 
 #[test]

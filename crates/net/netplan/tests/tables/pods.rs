@@ -155,15 +155,16 @@ fn pods_of_an_earlier_revision_keep_their_own_policy() {
     let (local, remote) = (endpoint(LOCAL, 2).address, endpoint(REMOTE, 3).address);
     db.pod_policies = vec![
         PodPolicy {
-            egress: Some(vec![outside]),
+            egress: vec![vec![outside]],
             ..PodPolicy::default()
         },
         PodPolicy {
             addresses: vec![remote],
-            ingress: Some(Vec::new()),
-            egress: None,
+            ingress: vec![Vec::new()],
+            egress: Vec::new(),
         },
     ];
+    db.node_access.published_targets = ["80".parse().expect("a port")].into();
     network.add_service(db);
     let sets = network.plan().ruleset.sets;
     let keys = |set: &str| sets[set].elements.keys().copied().collect::<Vec<_>>();
@@ -171,7 +172,7 @@ fn pods_of_an_earlier_revision_keep_their_own_policy() {
         [keys("limited"), keys("policed")],
         [[Key::Address(local)], [Key::Address(remote)]]
     );
-    assert!(rules_of(&network, "t").contains("ip daddr 192.0.2.0/24 return"));
+    assert!(rules_of(&network, "t").contains("ip daddr 192.0.2.0/24 accept"));
 }
 
 #[test]
@@ -190,21 +191,52 @@ fn many_peers_share_one_set_that_follows_their_endpoints() {
             .push(PolicyPeer::Service(gantry_model::QualifiedName { namespace, name }));
     }
     db.pod_policies = vec![PodPolicy {
-        ingress: Some(vec![rule]),
+        ingress: vec![vec![rule]],
         ..PodPolicy::default()
     }];
     network.add_service(db);
-    assert_eq!(rules_of(&network, "t").matches("ip saddr @peer_").count(), 1);
+    assert_eq!(rules_of(&network, "t").matches("ip saddr @peers_").count(), 1);
 
     let before = network.clone();
     network.add_service(peer(10, 20));
-    let sets = network.plan_after(&before, &before.plan()).ruleset.sets;
-    let (_, shared) = sets
-        .iter()
-        .find(|(set, _)| set.starts_with("peer_all_"))
-        .expect("it is in the rule");
+    let plan = network.plan_after(&before, &before.plan());
     let expected: Vec<Key> = (11..=20)
         .map(|host| Key::Address(endpoint(REMOTE, host).address))
         .collect();
-    assert_eq!(shared.elements.keys().copied().collect::<Vec<_>>(), expected);
+    assert_eq!(policy_peers(&plan), expected);
+}
+
+/// A rule with 32 addresses and 32 ports.
+fn large_policy(first_port: u16) -> Vec<PolicyRule> {
+    let peer = |host| PolicyPeer::parse(&format!("192.0.2.{host}"), &name("shop")).expect("a peer");
+    let ports = (first_port..first_port + 32).map(|port| port.to_string().parse().expect("a port"));
+    vec![PolicyRule {
+        from: (0..32).map(peer).collect(),
+        ports: ports.collect(),
+    }]
+}
+
+#[test]
+fn policies_cost_shared_rules_and_only_where_their_pods_are() {
+    let count = |network: &NodeNetwork| rules_of(network, "t").matches("add rule").count();
+    let added_rules = |workloads: u8, node: Option<NodeId>| {
+        let mut network = network();
+        let empty = count(&network);
+        for id in 10..10 + workloads {
+            let mut workload = service(id.into(), "shop", &format!("web{id}"), &[POD_NETWORK]);
+            workload.networks.values_mut().for_each(|network| network.vip = None);
+            workload.endpoints = Vec::from_iter(node.map(|node| endpoint(node, id)));
+            workload.pod_policies = vec![PodPolicy {
+                ingress: vec![large_policy(1000), large_policy(2000)],
+                ..PodPolicy::default()
+            }];
+            network.add_service(workload);
+        }
+        count(&network) - empty
+    };
+    assert_eq!(added_rules(8, None), 0);
+    assert_eq!(added_rules(8, Some(REMOTE)), 0);
+    // Each policy has a rule and a jump to it, and each workload three rules.
+    assert_eq!(added_rules(1, Some(LOCAL)), 4 + 3);
+    assert_eq!(added_rules(8, Some(LOCAL)), 4 + 8 * 3);
 }

@@ -96,14 +96,26 @@ pub(super) fn groups<'a>(state: &'a State, service: &'a Service) -> Vec<Group<'a
 }
 
 impl Resolved {
-    /// Returns the ingress rules for the pods of a group; `None` if the policy does not restrict incoming connections.
-    pub(super) fn ingress_of(&self, group: &Group<'_>) -> Option<Vec<PolicyRule>> {
-        let rules = self.ingress.as_ref()?.iter();
-        Some(
-            rules
-                .filter_map(|(from, ports)| rule_of(from, ports, Some(group)))
-                .collect(),
-        )
+    /// Returns the ingress rules for the pods of a group; no list if the policy does not restrict incoming connections. Rules with
+    /// named ports form a second list, so that all selected pods share the first.
+    pub(super) fn ingress_of(&self, group: &Group<'_>) -> Vec<Vec<PolicyRule>> {
+        let Some(rules) = &self.ingress else {
+            return Vec::new();
+        };
+        let mut numbered = Vec::new();
+        let mut named = Vec::new();
+        for (from, ports) in rules {
+            let has_name = ports
+                .iter()
+                .any(|port| matches!(port.port, Some(PortReference::Name(_))));
+            let list = if has_name { &mut named } else { &mut numbered };
+            list.extend(rule_of(from, ports, Some(group)));
+        }
+        if numbered.is_empty() || named.is_empty() {
+            numbered.append(&mut named);
+            return vec![numbered];
+        }
+        vec![numbered, named]
     }
 }
 

@@ -1,0 +1,60 @@
+//! Computes the exceptions to the isolation between a frontend's replicas and the nodes.
+
+use std::collections::BTreeSet;
+
+use gantry_model::assignment::{NodeAccess, PodPolicy};
+use gantry_model::object::Service;
+use gantry_model::spec::{PolicyPorts, PortMode, PortSpec};
+use gantry_state::{Frontend, State};
+
+use super::ingress;
+
+/// Returns the exceptions for a frontend, whose owner has `pod_policies`.
+pub(super) fn of(state: &State, frontend: Frontend<'_>, pod_policies: &[PodPolicy]) -> NodeAccess {
+    let mut access = NodeAccess::default();
+    let has_policy = |service: &&Service| {
+        service.spec.policy.is_some() || pod_policies.iter().any(|policy| !policy.ingress.is_empty())
+    };
+    if let Some(service) = frontend.owner().filter(has_policy) {
+        for entry in state.frontends_selecting(service.id).into_iter().chain([frontend]) {
+            access.is_routed |= ingress::has_rules(state, entry);
+            let targets = published_everywhere(entry).flat_map(|port| targets(state, service, entry, port));
+            access.published_targets.extend(targets);
+        }
+    }
+    access
+}
+
+/// Iterates over the ports that every node publishes for the frontend, including those of outgoing revisions.
+pub(super) fn published_everywhere(frontend: Frontend<'_>) -> impl Iterator<Item = &PortSpec> {
+    let retained = frontend.owner().into_iter().flat_map(Service::retained);
+    let ports = frontend
+        .published
+        .iter()
+        .chain(retained.flat_map(|exposure| &exposure.ports));
+    ports.filter(|port| port.mode == PortMode::Ingress)
+}
+
+/// Returns the container ports of the service to which a published port of the frontend may lead.
+fn targets(state: &State, service: &Service, frontend: Frontend<'_>, port: &PortSpec) -> BTreeSet<PolicyPorts> {
+    let protocol = port.protocol;
+    let single = |number| PolicyPorts {
+        first: number,
+        last: number,
+        protocol,
+    };
+    let mappings = frontend.vip_ports.iter();
+    let target_name = mappings
+        .filter(|mapping| mapping.name == port.name && mapping.protocol == protocol)
+        .find_map(|mapping| mapping.target_name.as_ref());
+    let Some(target_name) = target_name else {
+        return [single(port.target)].into();
+    };
+    state
+        .revisions_of(service.id)
+        .filter_map(|revision| revision.spec.template.pod.as_deref())
+        .flat_map(|pod| pod.ports.iter())
+        .filter(|named| named.name == *target_name && named.protocol == protocol)
+        .map(|named| single(named.port))
+        .collect()
+}

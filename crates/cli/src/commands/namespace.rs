@@ -16,12 +16,12 @@ use crate::output::{self, Column, Table};
 pub enum Command {
     /// List namespaces that contain resources
     Ls,
-    /// Show the Pod Security level and the quota of a namespace
+    /// Show the settings of a namespace
     Inspect {
         /// Namespace name
         name: Name,
     },
-    /// Update the Pod Security level or the quota of a namespace
+    /// Update the settings of a namespace
     Update(UpdateArgs),
 }
 
@@ -44,6 +44,9 @@ pub struct UpdateArgs {
     /// Maximum total memory of all replicas
     #[arg(long, value_name = "BYTES")]
     max_memory: Option<ByteSize>,
+    /// Allow replicas to connect to link-local addresses, such as a cloud's metadata service
+    #[arg(long)]
+    allow_link_local: bool,
     /// Restore the default of a setting
     #[arg(long, value_enum, value_name = "SETTING", value_delimiter = ',')]
     unset: Vec<Setting>,
@@ -56,6 +59,7 @@ enum Setting {
     MaxReplicas,
     MaxCpus,
     MaxMemory,
+    AllowLinkLocal,
 }
 
 impl UpdateArgs {
@@ -68,6 +72,7 @@ impl UpdateArgs {
                 Setting::MaxReplicas => quota.replicas = None,
                 Setting::MaxCpus => quota.cpu = None,
                 Setting::MaxMemory => quota.memory = None,
+                Setting::AllowLinkLocal => spec.allows_link_local = false,
             }
         }
         spec.pod_security = self.pod_security.or(spec.pod_security);
@@ -75,6 +80,7 @@ impl UpdateArgs {
         quota.replicas = self.max_replicas.or(quota.replicas);
         quota.cpu = self.max_cpus.or(quota.cpu);
         quota.memory = self.max_memory.or(quota.memory);
+        spec.allows_link_local |= self.allow_link_local;
     }
 }
 
@@ -111,13 +117,19 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
 }
 
 fn show(global: &Global, resource: &Resource) -> Outcome {
-    let Spec::Namespace(NamespaceSpec { pod_security, quota }) = &resource.spec else {
+    let Spec::Namespace(NamespaceSpec {
+        pod_security,
+        quota,
+        allows_link_local,
+    }) = &resource.spec
+    else {
         return Err(ApiError::new(ErrorCode::Internal, resource.key().to_string(), "is not a namespace").into());
     };
     let name = resource.metadata.name.as_str();
     let json = serde_json::json!({
         "name": name,
         "pod_security": pod_security,
+        "allows_link_local": allows_link_local,
         "quota": {
             "services": quota.services, "replicas": quota.replicas,
             "cpu_millis": quota.cpu.map(|cpu| cpu.0), "memory_bytes": quota.memory.map(|memory| memory.0),
@@ -129,6 +141,7 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
         ("max-replicas", quota.replicas.map(|count| count.to_string())),
         ("max-cpus", quota.cpu.map(|cpu| cpu.to_string())),
         ("max-memory", quota.memory.map(|memory| memory.to_string())),
+        ("link-local", allows_link_local.then(|| "allowed".to_string())),
     ];
     let lines = settings.map(|(key, value)| format!("{key:<14}{}\n", value.as_deref().unwrap_or("not set")));
     output::object(global.output, name, &json, || lines.concat())?;

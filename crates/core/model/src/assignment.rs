@@ -247,6 +247,8 @@ pub struct NodeAccess {
     pub published_targets: BTreeSet<PolicyPorts>,
     /// For a service with a policy, whether an ingress rule leads to it, so that the ingress nodes may connect.
     pub is_routed: bool,
+    /// Whether the replicas of a service may connect to link-local and metadata addresses.
+    pub allows_link_local: bool,
 }
 
 impl NodeAccess {

@@ -27,7 +27,7 @@ use gantry_model::spec::PolicyRule;
 
 use crate::network::LocalReplica;
 use crate::policy::{DIRECT, PEER_SET, Policies, Side};
-use crate::{Command, Key, NodeNetwork, Plan, SetKind, render_commands, tunnel};
+use crate::{Command, Key, NodeNetwork, Plan, SetKind, link_local, render_commands, tunnel};
 
 /// Map from a local replica's address to its egress chain.
 pub(crate) const FROM: &str = "from";
@@ -306,7 +306,8 @@ impl<'a, T: Table> Isolation<'a, T> {
 
 /// Returns whether a set is an allow list, so that adding addresses only accepts more traffic.
 fn is_allow_list(name: &str) -> bool {
-    [NODES, INGRESS_NODES].contains(&name) || ["net_", PEER_SET].iter().any(|kind| name.starts_with(kind))
+    [NODES, INGRESS_NODES, link_local::CLIENTS].contains(&name)
+        || ["net_", PEER_SET].iter().any(|kind| name.starts_with(kind))
 }
 
 /// Renders commands that add the plan's allow list entries to the active table.

@@ -19,6 +19,7 @@ mod host;
 mod incremental;
 mod ipv6;
 mod isolation;
+mod link_local;
 mod mtu;
 mod network;
 mod plan;

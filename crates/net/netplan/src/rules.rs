@@ -20,8 +20,8 @@ use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
 
 use crate::host::{self, HAS_SOCKET};
 use crate::isolation::{self, BASE_SETS, CONFINED, FIXED, LIMITED, NODES, POLICED, Table};
-use crate::tunnel;
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
+use crate::{link_local, tunnel};
 
 /// Published ports without a ready replica.
 const CLOSED: &str = "closed";
@@ -63,7 +63,7 @@ impl Rules {
         let mut rules = Self {
             ruleset: Ruleset {
                 sets: empty_sets(),
-                chains: base_chains(network),
+                chains: base_chains(network, family),
                 lb_table: LbTable::new(),
             },
             loopback_ports: false,
@@ -81,6 +81,7 @@ impl Rules {
             rules.add_element(HAIRPIN, pair, None);
         }
         rules.policy_peers = isolation::isolate(network, &mut rules);
+        link_local::add(network, &mut rules);
         network.host.add_sets(&mut rules, family);
         if family == Family::Ipv4 {
             rules.add_static_containers(network);
@@ -354,7 +355,7 @@ fn empty_sets() -> BTreeMap<String, Arc<Set>> {
 }
 
 /// Returns the chains that depend only on the pools.
-fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
+fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Chain>> {
     let (subnet, gateway) = (network.subnet, network.gateway);
     let (replicas, vips) = (network.replica_pool, network.service_pool);
     let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
@@ -456,7 +457,11 @@ fn base_chains(network: &NodeNetwork) -> BTreeMap<String, Arc<Chain>> {
             &[format!("{HAS_SOCKET} accept"), text("goto refuse")],
         ),
         chain("api", None, &network.host.api_rules()),
-        chain("control", None, &network.host.control_rules()),
+        chain(
+            "control",
+            None,
+            &[network.host.control_rules(), vec![link_local::jump(family)]].concat(),
+        ),
         chain(
             "forward",
             Some("type filter hook forward priority -10"),

@@ -151,6 +151,7 @@ prop_compose! {
             node_access: NodeAccess {
                 published_targets: is_published.then(|| "80".parse().expect("a port")).into_iter().collect(),
                 is_routed: sticky,
+                allows_link_local: dnsrr,
             },
             one_off_of: None,
             hosts: Vec::new(),

@@ -287,6 +287,7 @@ fn encode_namespace(namespace: &NamespaceSpec) -> api::Namespace {
         Some(PodSecurityLevel::Restricted) => api::PodSecurityLevel::Restricted,
     };
     api::Namespace {
+        allows_link_local: namespace.allows_link_local,
         pod_security: level.into(),
         quota: Some(api::Quota {
             services: namespace.quota.services,
@@ -307,6 +308,7 @@ fn decode_namespace(message: api::Namespace) -> Result<NamespaceSpec, ApiError> 
     };
     let quota = message.quota.unwrap_or_default();
     Ok(NamespaceSpec {
+        allows_link_local: message.allows_link_local,
         pod_security,
         quota: Quota {
             services: quota.services,
@@ -387,6 +389,7 @@ mod tests {
     fn resources_round_trip() {
         for spec in [
             Spec::Namespace(NamespaceSpec {
+                allows_link_local: true,
                 pod_security: Some(PodSecurityLevel::Restricted),
                 quota: Quota {
                     cpu: Some(MilliCpu(0)),
@@ -429,7 +432,7 @@ mod tests {
         assert!(
             decode_namespace(api::Namespace {
                 pod_security: 9,
-                quota: None
+                ..api::Namespace::default()
             })
             .is_err()
         );

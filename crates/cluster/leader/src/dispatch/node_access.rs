@@ -2,16 +2,22 @@
 
 use std::collections::BTreeSet;
 
+use gantry_model::Name;
 use gantry_model::assignment::{NodeAccess, PodPolicy};
 use gantry_model::object::Service;
+use gantry_model::resource::{Kind, Spec};
 use gantry_model::spec::{PolicyPorts, PortMode, PortSpec};
-use gantry_state::{Frontend, State};
+use gantry_state::{Change, Frontend, Key, Object, State};
 
 use super::ingress;
 
 /// Returns the exceptions for a frontend, whose owner has `pod_policies`.
 pub(super) fn of(state: &State, frontend: Frontend<'_>, pod_policies: &[PodPolicy]) -> NodeAccess {
-    let mut access = NodeAccess::default();
+    let settings = state.namespace(frontend.namespace);
+    let mut access = NodeAccess {
+        allows_link_local: frontend.owner().is_some() && settings.is_some_and(|settings| settings.allows_link_local),
+        ..NodeAccess::default()
+    };
     let has_policy = |service: &&Service| {
         service.spec.policy.is_some() || pod_policies.iter().any(|policy| !policy.ingress.is_empty())
     };
@@ -23,6 +29,23 @@ pub(super) fn of(state: &State, frontend: Frontend<'_>, pod_policies: &[PodPolic
         }
     }
     access
+}
+
+/// Returns the namespace whose exceptions a change of its settings alters, if any.
+pub(super) fn changed_namespace(change: &Change) -> Option<Name> {
+    let Key::Resource(key) = &change.key else {
+        return None;
+    };
+    let settings = |object: Option<&Object>| match object {
+        Some(Object::Resource(resource)) => match &resource.spec {
+            Spec::Namespace(settings) => settings.allows_link_local,
+            _ => Default::default(),
+        },
+        _ => Default::default(),
+    };
+    let is_changed =
+        key.kind == Kind::Namespace && settings(change.before.as_deref()) != settings(change.after.as_deref());
+    Name::new(key.name.as_str()).ok().filter(|_| is_changed)
 }
 
 /// Iterates over the ports that every node publishes for the frontend, including those of outgoing revisions.

@@ -23,6 +23,7 @@ use super::assignments::{changes_peer, changes_set, changes_status, data_keys};
 use super::frontends::may_be_policed;
 use super::ingress;
 use super::network_policy::PolicyNamespaces;
+use super::node_access;
 use super::shared::SharedAssignments;
 use crate::{EVENT_QUARANTINED, record_once};
 
@@ -438,8 +439,13 @@ fn note_credentials(state: &State, change: &Change, fanout: &mut ChangeFanout) {
     }
 }
 
-/// Resends the assignments that depend on the choice of ingress nodes.
+/// Resends the assignments that depend on the settings of a namespace or on the choice of ingress nodes.
 fn note_node_access(state: &State, change: &Change, fanout: &mut ChangeFanout) {
+    if let Some(namespace) = node_access::changed_namespace(change) {
+        fanout
+            .services
+            .extend(state.services_in(&namespace).map(|service| service.id));
+    }
     if ingress::changes_selection(change) {
         fanout
             .all_nodes

@@ -18,7 +18,11 @@ impl Cluster {
         let resource = Resource::new(
             None,
             name("shop"),
-            Spec::Namespace(NamespaceSpec { pod_security, quota }),
+            Spec::Namespace(NamespaceSpec {
+                pod_security,
+                quota,
+                ..NamespaceSpec::default()
+            }),
         );
         self.commit(&Transaction::new(Timestamp(1), vec![Op::put(resource)]));
     }

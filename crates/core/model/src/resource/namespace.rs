@@ -27,6 +27,9 @@ pub struct NamespaceSpec {
     /// Limits on the namespace's total usage.
     #[serde(default)]
     pub quota: Quota,
+    /// Whether its replicas may connect to link-local addresses, and to the other addresses of cloud metadata services.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allows_link_local: bool,
 }
 
 /// A level of the Kubernetes Pod Security Standards, ordered from the most permissive to the strictest.

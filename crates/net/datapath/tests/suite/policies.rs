@@ -1,13 +1,17 @@
-//! Tests the policies of pods against the real kernel. Needs root.
+//! Tests the policies of pods and namespaces against the real kernel. Needs root.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use gantry_model::assignment::{FrontendAssignment, NodeAccess, PodPolicy};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 
 use crate::isolation::{reaches, rule};
-use crate::lab::{Lab, Replica, request_tcp, service, underlay_address, vip};
+use crate::lab::{
+    Lab, Machine, OUTSIDE, Replica, eventually, request_tcp, service, underlay_address, underlay_ipv6, vip,
+};
 
 fn address_of(replica: &Replica) -> SocketAddr {
     SocketAddr::from((replica.address, 80))
@@ -122,4 +126,47 @@ fn changing_policies_drops_no_allowed_connection_and_admits_no_other() {
         assert!(refused > 0 && served == 0, "denied: {refused} refused, {served} served");
     });
     assert_eq!(handle(&lab), table, "the table was not replaced");
+}
+
+/// Gives the machine the address, and answers there on ports 53 and 80.
+fn serve_marker(machine: &Machine, address: IpAddr) {
+    let options = if address.is_ipv6() { "nodad" } else { "" };
+    machine.ip(&format!("addr add {address} dev eth0 {options}"));
+    for port in [53, 80] {
+        let listener = machine.run(move || TcpListener::bind((address, port)));
+        let listener = listener.expect("the port is free");
+        machine.spawn(move || async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let _ = stream.write_all(b"marker 192.0.2.1").await;
+            }
+        });
+    }
+}
+
+#[test]
+fn link_local_and_metadata_addresses_are_refused_unless_allowed_or_for_dns() {
+    let mut lab = Lab::start(1);
+    lab.enable_ipv6();
+    let [allowed, other] = [11, 12].map(|id| lab.nodes[0].replica(id));
+    let mut trusted = service(1, "trusted", &[&allowed]);
+    trusted.networks.values_mut().for_each(|network| network.ipv6 = true);
+    trusted.node_access.allows_link_local = true;
+    lab.publish(&trusted);
+    let node = &lab.nodes[0].machine;
+    node.ip(&format!("route add default via {OUTSIDE}"));
+    node.ip(&format!("-6 route add default via {}", underlay_ipv6(OUTSIDE)));
+    for (machine, address) in [
+        (&lab.outside, "169.254.169.254"),
+        (&lab.outside, "100.100.100.200"),
+        (&lab.outside, "fd00:ec2::254"),
+        (node, "169.254.170.23"),
+    ] {
+        let address: IpAddr = address.parse().expect("valid address");
+        serve_marker(machine, address);
+        eventually("the allowed replica connects", || {
+            allowed.run(move || request_tcp(SocketAddr::new(address, 80))).is_ok()
+        });
+        assert!(reaches(&other, SocketAddr::new(address, 53)), "DNS at {address}");
+        assert!(!reaches(&other, SocketAddr::new(address, 80)), "{address}");
+    }
 }

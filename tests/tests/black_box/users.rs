@@ -115,6 +115,79 @@ fn deploy(cluster: &Cluster, namespace: &str, keys: &str) -> String {
     replicas[0]["id"].as_str().expect("a replica has an id").to_string()
 }
 
+#[test]
+fn only_a_cluster_admin_opens_link_local_addresses_and_loopback_ports() {
+    let cluster = start(1);
+    let on_node = |script: &str| cluster.lab.exec("h2", &["sh", "-ec", script]);
+    let _ =
+        on_node("ip addr add 169.254.169.254 dev lo; mkdir /run/gantry/www; echo marker > /run/gantry/www/index.html")
+            .ok();
+    let server = [
+        "busybox",
+        "httpd",
+        "-f",
+        "-p",
+        "169.254.169.254:80",
+        "-h",
+        "/run/gantry/www",
+    ];
+    let _server = cluster.lab.spawn("h2", "httpd.log", &server);
+    let owner = User::add(&cluster, "alice", "--role admin -n team");
+    let site = |namespace: &str, service: &str, port: u16| {
+        let command = "[sh, -c, 'echo page > /tmp/index.html; exec httpd -f -p 8080 -h /tmp']";
+        let keys = format!("image: 'busybox:1', command: {command}, stop_grace_period: 0s, ports: ['{port}:8080']");
+        let text = format!("name: {namespace}\nservices:\n  {service}: {{ {keys} }}\n");
+        format!(
+            "apply --wait -f {}",
+            cluster.lab.write("h1", &format!("{namespace}/compose.yaml"), &text)
+        )
+    };
+    let _ = owner.run(&site("team", "web", 5000)).ok();
+    let _ = admin(&cluster, &site("shop", "site", 8080)).ok();
+    let until_prints = |expected: &str, run: &dyn Fn() -> CommandOutput| {
+        until(expected, || {
+            let output = run();
+            let text = output.out + &output.err;
+            text.contains(expected).then_some(()).ok_or(text)
+        });
+    };
+
+    let from_node = |target: &str| on_node(&format!("busybox wget -qO- http://{target}/"));
+    until_prints("page", &|| from_node("127.0.0.1:8080"));
+    until_prints("page", &|| from_node("10.77.0.2:5000"));
+    assert_fails(from_node("127.0.0.1:5000"), "refused");
+
+    let fetch = "wget -qO- http://169.254.169.254/";
+    let from_replica = |service: &str| admin(&cluster, &format!("exec -n {service} -- {fetch}"));
+    until_prints("marker", &|| from_node("169.254.169.254"));
+    assert_fails(from_replica("team web"), "refused");
+    assert_denied(owner.run("namespace update team --allow-link-local"));
+    let _ = admin(&cluster, "namespace update team --allow-link-local").ok();
+    until_prints("marker", &|| from_replica("team web"));
+    assert_fails(from_replica("shop site"), "refused");
+
+    let context = cluster.dir().join("image");
+    std::fs::create_dir(&context).expect("the context is created");
+    let dockerfile = format!("FROM busybox:1\nRUN {fetch} 2>&1 | grep refused\n");
+    std::fs::write(context.join("Dockerfile"), dockerfile).expect("the Dockerfile is written");
+    let _ = cluster
+        .gantry_on("h2", &["build", "-t", "built:1", &context.to_string_lossy()])
+        .ok();
+    let standalone = format!("run --rm busybox:1 {fetch}");
+    assert_fails(
+        cluster.gantry_on("h2", &standalone.split(' ').collect::<Vec<_>>()),
+        "refused",
+    );
+
+    let _ = admin(
+        &cluster,
+        "namespace update team --unset allow-link-local --pod-security privileged",
+    )
+    .ok();
+    until_prints("refused", &|| from_replica("team web"));
+    until_prints("page", &|| from_node("127.0.0.1:5000"));
+}
+
 #[track_caller]
 fn assert_fails(output: CommandOutput, expected: &str) {
     assert!(

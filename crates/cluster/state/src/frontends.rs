@@ -61,6 +61,8 @@ pub struct Frontend<'a> {
     pub requested: &'a [PortSpec],
     /// The published ports as allocated.
     pub published: &'a [PortSpec],
+    /// Those that a user with host access has published.
+    pub loopback_ports: &'a BTreeSet<u16>,
     /// Whether replicas that are not ready are endpoints too.
     pub includes_unready: bool,
     /// The name that its name on the pod network is an alias of.
@@ -161,6 +163,7 @@ impl<'a> Claimant<'a> {
                 vip_ports: &[],
                 requested: &service.spec.ports,
                 published: &service.ports,
+                loopback_ports: &service.metadata.loopback_ports,
                 includes_unready: false,
                 external_name: None,
             }),
@@ -175,6 +178,7 @@ impl<'a> Claimant<'a> {
                 vip_ports: &spec.ports,
                 requested: &spec.published,
                 published: &spec.status.published,
+                loopback_ports: &spec.status.loopback_ports,
                 includes_unready: spec.includes_unready,
                 external_name: spec.external_name.as_deref(),
             }),
@@ -217,6 +221,14 @@ impl<'a> Frontend<'a> {
             Backend::Service(service) => Some(service),
             Backend::Selector(_) => None,
         }
+    }
+
+    /// Iterates over the published ports, including those of its service's outgoing revisions.
+    pub fn open_ports(self) -> impl Iterator<Item = &'a PortSpec> {
+        let retained = self.owner().into_iter().flat_map(Service::retained);
+        self.published
+            .iter()
+            .chain(retained.flat_map(|exposure| &exposure.ports))
     }
 
     /// Returns the ports that nothing else may publish; see [`PortSpec::is_exclusive`].

@@ -249,6 +249,8 @@ pub struct NodeAccess {
     pub is_routed: bool,
     /// Whether the replicas of a service may connect to link-local and metadata addresses.
     pub allows_link_local: bool,
+    /// The published ports that also answer on a node's loopback addresses.
+    pub loopback_ports: BTreeSet<u16>,
 }
 
 impl NodeAccess {

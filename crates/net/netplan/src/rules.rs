@@ -29,6 +29,8 @@ const CLOSED: &str = "closed";
 const CLOSED_AT: &str = "closed_at";
 /// The same for ports bound to an interface.
 const CLOSED_BY: &str = "closed_by";
+/// Ports that are published on every address, including loopback addresses.
+const LOOPBACK: &str = "loopback";
 /// Local replicas, each paired with itself.
 const HAIRPIN: &str = "hairpin";
 
@@ -219,11 +221,11 @@ impl Rules {
             Key::LinkPort(..) => CLOSED_BY,
             Key::Address(_) | Key::Ipv6(_) | Key::Port(..) | Key::Pair(..) => CLOSED,
         };
-        self.loopback_ports |= match key {
-            Key::AddressPort(address, ..) => address.is_loopback(),
-            Key::LinkPort(..) => false,
-            Key::Address(_) | Key::Ipv6(_) | Key::Port(..) | Key::Pair(..) => true,
-        };
+        if matches!(key, Key::Port(..)) && service.node_access.loopback_ports.contains(&published) {
+            self.add_element(LOOPBACK, key, None);
+            self.loopback_ports = true;
+        }
+        self.loopback_ports |= matches!(key, Key::AddressPort(address, ..) if address.is_loopback());
         if to.is_empty() {
             self.add_element(closed, key, None);
             return;
@@ -344,6 +346,7 @@ fn empty_sets() -> BTreeMap<String, Arc<Set>> {
         (CLOSED, SetKind::Keys("inet_proto . inet_service")),
         (CLOSED_AT, SetKind::Keys("ipv4_addr . inet_proto . inet_service")),
         (CLOSED_BY, SetKind::Keys("ifname . inet_proto . inet_service")),
+        (LOOPBACK, SetKind::Keys("inet_proto . inet_service")),
         (HAIRPIN, SetKind::Keys("ipv4_addr . ipv4_addr")),
     ];
     let targets = MatchKey::ALL.map(|by| (by.targets(), SetKind::Targets(by)));
@@ -388,6 +391,8 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
                 host::skip_wildcard_listeners(),
                 host::skip_bound_listeners(),
                 format!("fib daddr type local {}", lookup(MatchKey::AddressPort)),
+                // Local programs trust these addresses.
+                format!("ip daddr 127.0.0.0/8 meta l4proto . th dport != @{LOOPBACK} return"),
                 format!("fib daddr type local {}", lookup(MatchKey::LinkPort)),
                 format!("fib daddr type local {}", lookup(MatchKey::Port)),
                 text("jump api"),

@@ -152,6 +152,7 @@ prop_compose! {
                 published_targets: is_published.then(|| "80".parse().expect("a port")).into_iter().collect(),
                 is_routed: sticky,
                 allows_link_local: dnsrr,
+                loopback_ports: [8000, 8001].into(),
             },
             one_off_of: None,
             hosts: Vec::new(),

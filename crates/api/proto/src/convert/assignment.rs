@@ -33,7 +33,7 @@ message! { assignment::FrontendAssignment => internal::FrontendAssignment {
     has_selector, hosts, one_off_of, target_overrides, external_name, pod_policies, node_access,
 } }
 
-message! { assignment::NodeAccess => internal::NodeAccess { published_targets, is_routed, allows_link_local } }
+message! { assignment::NodeAccess => internal::NodeAccess { published_targets, is_routed, allows_link_local, loopback_ports } }
 
 message! { assignment::TargetOverride => internal::TargetOverride { replica, protocol, name, port } }
 

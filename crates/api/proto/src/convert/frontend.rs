@@ -8,6 +8,6 @@ message! { FrontendSpec => api::Frontend {
     selector, networks, endpoint_mode, balance, ports, published, includes_unready, external_name, status,
 } }
 message! { FrontendNetwork => api::FrontendNetwork { name, aliases, address } }
-message! { FrontendStatus => api::FrontendStatus { networks, published } }
+message! { FrontendStatus => api::FrontendStatus { networks, published, loopback_ports } }
 message! { RouteSpec => api::Route { rules, certificates } }
 message! { RouteRule => api::RouteRule { frontend, rule } }

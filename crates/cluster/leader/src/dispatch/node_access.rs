@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gantry_model::Name;
 use gantry_model::assignment::{NodeAccess, PodPolicy};
 use gantry_model::object::Service;
-use gantry_model::resource::{Kind, Spec};
+use gantry_model::resource::{Kind, PodSecurityLevel, Spec};
 use gantry_model::spec::{PolicyPorts, PortMode, PortSpec};
 use gantry_state::{Change, Frontend, Key, Object, State};
 
@@ -16,6 +16,7 @@ pub(super) fn of(state: &State, frontend: Frontend<'_>, pod_policies: &[PodPolic
     let settings = state.namespace(frontend.namespace);
     let mut access = NodeAccess {
         allows_link_local: frontend.owner().is_some() && settings.is_some_and(|settings| settings.allows_link_local),
+        loopback_ports: loopback_ports(frontend, settings.and_then(|settings| settings.pod_security)),
         ..NodeAccess::default()
     };
     let has_policy = |service: &&Service| {
@@ -38,7 +39,7 @@ pub(super) fn changed_namespace(change: &Change) -> Option<Name> {
     };
     let settings = |object: Option<&Object>| match object {
         Some(Object::Resource(resource)) => match &resource.spec {
-            Spec::Namespace(settings) => settings.allows_link_local,
+            Spec::Namespace(settings) => (settings.allows_link_local, settings.pod_security),
             _ => Default::default(),
         },
         _ => Default::default(),
@@ -50,12 +51,16 @@ pub(super) fn changed_namespace(change: &Change) -> Option<Name> {
 
 /// Iterates over the ports that every node publishes for the frontend, including those of outgoing revisions.
 pub(super) fn published_everywhere(frontend: Frontend<'_>) -> impl Iterator<Item = &PortSpec> {
-    let retained = frontend.owner().into_iter().flat_map(Service::retained);
-    let ports = frontend
-        .published
-        .iter()
-        .chain(retained.flat_map(|exposure| &exposure.ports));
-    ports.filter(|port| port.mode == PortMode::Ingress)
+    frontend.open_ports().filter(|port| port.mode == PortMode::Ingress)
+}
+
+/// Returns the published ports that answer on loopback addresses in a namespace with this level.
+fn loopback_ports(frontend: Frontend<'_>, level: Option<PodSecurityLevel>) -> BTreeSet<u16> {
+    match level {
+        Some(PodSecurityLevel::Privileged) => frontend.open_ports().filter_map(|port| port.published).collect(),
+        Some(PodSecurityLevel::Baseline | PodSecurityLevel::Restricted) => BTreeSet::new(),
+        None => frontend.loopback_ports.clone(),
+    }
 }
 
 /// Returns the container ports of the service to which a published port of the frontend may lead.

@@ -445,6 +445,8 @@ fn note_node_access(state: &State, change: &Change, fanout: &mut ChangeFanout) {
         fanout
             .services
             .extend(state.services_in(&namespace).map(|service| service.id));
+        let stored = state.stored_claimants(Kind::Frontend, &namespace);
+        fanout.services.extend(stored.iter().map(|frontend| frontend.id));
     }
     if ingress::changes_selection(change) {
         fanout

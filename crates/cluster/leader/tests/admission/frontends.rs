@@ -128,6 +128,19 @@ impl Cluster {
 }
 
 #[test]
+fn only_the_ports_of_an_admins_frontend_answer_on_loopback() {
+    let mut cluster = Cluster::with_two_colors();
+    for (qualified, port, has_host_access) in [("shop/first", 30080, ADMIN), ("shop/second", 30081, EDITOR)] {
+        let written = frontend(qualified, ("app", "web"), Some(port));
+        let id = cluster.store(&written, has_host_access).expect("it is valid");
+        let loopback_ports = cluster.assigned(id).node_access.loopback_ports;
+        assert_eq!(loopback_ports.contains(&port), has_host_access);
+        let again = resources::update(&cluster.state, &cluster.env, &written, 0).expect("it is valid");
+        assert!(again.transaction.ops.is_empty());
+    }
+}
+
+#[test]
 fn selector_spans_services_and_can_change_without_changing_the_address() {
     let mut cluster = Cluster::with_two_colors();
     let all = frontend("shop/web", ("app", "web"), None);

@@ -241,6 +241,24 @@ fn nodes_are_exempt_from_a_policy_only_for_published_ports_and_routes() {
 }
 
 #[test]
+fn only_the_ports_that_an_admin_published_answer_on_loopback() {
+    let mut cluster = Cluster::new();
+    let mut publish = |numbers: &[u16], has_host_access: bool| {
+        let port = |number: &u16| json!({"target": 80, "published": number, "protocol": "tcp", "mode": "ingress"});
+        let mut web = spec();
+        web.ports = from_value(numbers.iter().map(port).collect()).expect("valid ports");
+        let applied = admission::apply(&cluster.state, &cluster.env, &application(&[("web", web)]), false);
+        let mut transaction = applied.expect("it is valid").transaction;
+        check_write(&cluster.state, &mut transaction, has_host_access).expect("it is allowed");
+        cluster.commit(&transaction);
+        Vec::from_iter(cluster.assigned(cluster.service("web").id).node_access.loopback_ports)
+    };
+    assert_eq!(publish(&[8080], true), [8080]);
+    assert_eq!(publish(&[8080, 5000], false), [8080]);
+    assert_eq!(publish(&[8080, 5000, 9090], true), [8080, 9090]);
+}
+
+#[test]
 fn the_native_api_keeps_policies_within_the_budget_of_their_namespace() {
     for (port, policy_max, fitting, limit) in [
         (json!(80), 1024, 2, "2048 combinations"),

@@ -245,6 +245,7 @@ impl<'a> AddressAllocator<'a> {
         let (object, existing) = (claimant.object(), self.state.frontend(claimant.id));
         let attachments: Vec<NetworkAttachment> = spec.networks.iter().map(FrontendNetwork::attachment).collect();
         Ok(FrontendStatus {
+            loopback_ports: existing.map(|stored| stored.loopback_ports.clone()).unwrap_or_default(),
             published: self.ports(&object, claimant.id, &spec.published)?,
             networks: self.attach_all(
                 &object,

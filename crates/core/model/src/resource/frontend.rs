@@ -2,7 +2,7 @@
 //!
 //! The frontend and route of a service follow its revisions, so they are stored in its record and only served as resources.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
@@ -71,6 +71,9 @@ pub struct FrontendStatus {
     /// The published ports, with automatically allocated numbers filled in.
     #[serde(default)]
     pub published: Vec<PortSpec>,
+    /// Those that a user with host access has published. They also answer on the nodes' loopback addresses.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub loopback_ports: BTreeSet<u16>,
 }
 
 /// Rules that every node's HTTP ingress applies.
@@ -148,6 +151,7 @@ impl Service {
                 status: FrontendStatus {
                     networks: self.networks.clone(),
                     published: self.ports.clone(),
+                    loopback_ports: self.metadata.loopback_ports.clone(),
                 },
             };
             self.owned(1, Spec::Frontend(Box::new(frontend)))

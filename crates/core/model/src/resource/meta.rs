@@ -1,6 +1,6 @@
 //! The metadata of every resource. The resource version is not part of it: it is the store's revision of the last write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +68,9 @@ pub struct RecordMeta {
     /// Replaces the grace period of the replicas that the latest write of a service stops, removes, replaces or scales in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_timeout: Option<crate::DurationMs>,
+    /// The ports of a service that a user with host access has published. They also answer on the nodes' loopback addresses.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub loopback_ports: BTreeSet<u16>,
 }
 
 static_default!(RecordMeta);

@@ -42,6 +42,7 @@ impl Service {
             finalizers: requested.finalizers.clone(),
             deleted_at: self.metadata.deleted_at,
             stop_timeout: self.metadata.stop_timeout,
+            loopback_ports: self.metadata.loopback_ports.clone(),
         };
         self.metadata = metadata.into();
     }

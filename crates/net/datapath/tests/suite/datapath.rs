@@ -247,7 +247,9 @@ fn published_port_is_reachable_on_every_node_and_on_loopback() {
     web.ports = vec![
         port(8080, Protocol::Tcp, PortMode::Ingress),
         port(5353, Protocol::Udp, PortMode::Ingress),
+        port(5000, Protocol::Tcp, PortMode::Ingress),
     ];
+    web.node_access.loopback_ports = [8080, 5353].into();
     lab.publish(&web);
     for number in [1, 2] {
         let (tcp, udp) = (at(underlay_address(number), 8080), at(underlay_address(number), 5353));
@@ -273,6 +275,12 @@ fn published_port_is_reachable_on_every_node_and_on_loopback() {
             node.run(move || request_udp(local)).expect("UDP at 127.0.0.1").0,
             far.name
         );
+        let request = |address| node.run(move || request_tcp(at(address, 5000)));
+        request(underlay_address(number)).expect("the port is published");
+        for address in [Ipv4Addr::LOCALHOST, Ipv4Addr::new(127, 0, 1, 1), Ipv4Addr::UNSPECIFIED] {
+            let refused = request(address).expect_err("it is not a loopback port");
+            assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+        }
     }
 }
 
@@ -449,6 +457,7 @@ fn published_ports_do_not_expose_loopback_services() {
     let far = lab.nodes[1].replica(21);
     let mut web = service(1, "web", &[&far]);
     web.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
+    web.node_access.loopback_ports = [8080].into();
     lab.publish(&web);
     let own = lab.nodes[0]
         .machine
@@ -580,6 +589,7 @@ fn teardown_leaves_no_trace() {
     let one = lab.nodes[0].replica(11);
     let mut web = service(1, "web", &[&one]);
     web.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
+    web.node_access.loopback_ports = [8080].into();
     lab.publish(&web);
     assert_ne!(
         lab.nodes[0].machine.command(settings),

@@ -15,6 +15,7 @@ const PUBLISHED: u16 = 8080;
 fn publish(lab: &mut Lab, replica: &Replica) {
     let mut web = service(1, "web", &[replica]);
     web.ports = vec![port(PUBLISHED, Protocol::Tcp, PortMode::Ingress)];
+    web.node_access.loopback_ports = [PUBLISHED].into();
     lab.publish(&web);
 }
 

@@ -308,6 +308,7 @@ fn host_addresses_bind_ports() {
             host_ip: Some(host_ip),
             ..port(8080, PortMode::Ingress)
         }];
+        web.node_access.loopback_ports = [8080].into();
         network.add_service(web);
         let plan = network.plan();
         let mut keys = plan.ruleset.lb_table.iter().map(|(key, _)| key);

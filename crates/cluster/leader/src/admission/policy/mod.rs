@@ -3,6 +3,7 @@
 //! **Invariant:** the checks read the transaction, not the request, so they cover every method that writes a service.
 
 mod exposure;
+mod loopback;
 mod ownership;
 mod pod_security;
 mod protected;
@@ -101,6 +102,7 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
         }
     }
     transaction.ops.extend(rewritten);
+    loopback::record(state, transaction, has_host_access);
     Ok(())
 }
 

@@ -62,13 +62,7 @@ fn traefik_labels_leave_port_80_to_the_projects_own_proxy() {
 #[test]
 fn only_ingress_nodes_receive_tls_keys() {
     let cluster = Cluster::start_with(Lab::up(3), SHAPE, &["--ingress-nodes", "labeled"]);
-    cluster.import_busybox(&["busybox:1"]);
-    let created = Command::new("openssl")
-        .current_dir(cluster.dir())
-        .args("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2".split(' '))
-        .args("-subj /CN=safe.test -keyout key.pem -out chain.pem".split(' '))
-        .output();
-    assert!(created.is_ok_and(|output| output.status.success()));
+    let manifest = prepare_site(&cluster);
     let label = |node: &str, label: &str| cluster.gantry(&["node", "update", node, "--label-add", label]);
     assert!(
         label("h2", "gantry.ingress=yes")
@@ -76,7 +70,6 @@ fn only_ingress_nodes_receive_tls_keys() {
             .contains("true or false")
     );
     let _ = label("h2", "gantry.ingress=true").ok();
-    let manifest = cluster.manifest("compose.yaml", WITH_TLS);
     let _ = cluster.gantry(&["apply", "-f", &manifest, "--wait"]).ok();
     until_ingress_nodes_are(&cluster, &["h2"]);
 
@@ -87,18 +80,58 @@ fn only_ingress_nodes_receive_tls_keys() {
     until_ingress_nodes_are(&cluster, &["h3"]);
 }
 
+#[test]
+fn a_node_that_joins_later_gets_tls_keys_only_from_an_admin() {
+    let cluster = Cluster::start_on(Lab::up(3), ClusterSpec { agents: 1, ..SHAPE });
+    let _ = cluster.gantry(&["apply", "-f", &prepare_site(&cluster), "--wait"]).ok();
+    until_ingress_nodes_are(&cluster, &["h2"]);
+
+    cluster.start_agent("h3");
+    cluster.until_nodes_ready(2);
+    let events = cluster.gantry(&["events"]).ok();
+    assert!(
+        events.contains("gantry node update h3 --label-add gantry.ingress=true"),
+        "{events}"
+    );
+    until("h3 has applied its assignments", || {
+        let rules = cluster.lab.exec("h3", &["nft", "list", "table", "ip", "gantry"]);
+        (rules.code == 0).then_some(()).ok_or(rules.err)
+    });
+    until_ingress_is(&cluster, "h3", false);
+
+    let _ = cluster
+        .gantry(&["node", "update", "h3", "--label-add", "gantry.ingress=true"])
+        .ok();
+    until_ingress_is(&cluster, "h3", true);
+}
+
+/// Imports the image, creates a certificate, and returns the path of a manifest that serves it.
+fn prepare_site(cluster: &Cluster) -> String {
+    cluster.import_busybox(&["busybox:1"]);
+    let created = Command::new("openssl")
+        .current_dir(cluster.dir())
+        .args("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2".split(' '))
+        .args("-subj /CN=safe.test -keyout key.pem -out chain.pem".split(' '))
+        .output();
+    assert!(created.is_ok_and(|output| output.status.success()));
+    cluster.manifest("compose.yaml", WITH_TLS)
+}
+
 /// Waits until exactly these nodes serve requests and store the private key.
 fn until_ingress_nodes_are(cluster: &Cluster, expected: &[&str]) {
     for node in cluster.agents() {
-        let is_expected = expected.contains(&node.as_str());
-        until(&format!("ingress on {node}: {is_expected}"), || {
-            let search = ["grep", "-rqs", "--include=secrets.json", "private-key", "/run/gantry"];
-            let has_key = cluster.lab.exec(&node, &search).code == 0;
-            let page = cluster.fetch(&node, 80);
-            if has_key == is_expected && page.is_ok() == is_expected {
-                return Ok(());
-            }
-            Err(format!("has the key: {has_key}, page: {page:?}"))
-        });
+        until_ingress_is(cluster, &node, expected.contains(&node.as_str()));
     }
+}
+
+fn until_ingress_is(cluster: &Cluster, node: &str, is_expected: bool) {
+    until(&format!("ingress on {node}: {is_expected}"), || {
+        let search = ["grep", "-rqs", "--include=secrets.json", "private-key", "/run/gantry"];
+        let has_key = cluster.lab.exec(node, &search).code == 0;
+        let page = cluster.fetch(node, 80);
+        if has_key == is_expected && page.is_ok() == is_expected {
+            return Ok(());
+        }
+        Err(format!("has the key: {has_key}, page: {page:?}"))
+    });
 }

@@ -483,7 +483,7 @@ fn replicas_follow_a_changed_placement_strategy() {
     let shown = update(&["--rebalance", "off"]).ok();
     assert_eq!(
         shown,
-        "placement        binpack\nrebalance        off\nimage-copies     2\ningress-nodes    all\nallow-address    none\n\
+        "placement        binpack\nrebalance        off\nimage-copies     2\ningress-nodes    auto\nallow-address    none\n\
          heartbeat        500ms\nlease            20s\nelection-timeout 750ms\nmax-token-ttl    8760h\ncluster-version  4\n"
     );
 

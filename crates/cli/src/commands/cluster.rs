@@ -106,7 +106,8 @@ pub struct InitArgs {
     /// Number of nodes that store each tagged image
     #[arg(long, value_name = "NODES", default_value_t = ClusterConfig::default().image_copies)]
     image_copies: u32,
-    /// Nodes that run the HTTP ingress and receive its TLS keys: all, or labeled (gantry.ingress=true)
+    /// Nodes that run the HTTP ingress and receive its TLS keys: auto (all but those that join while a rule has TLS), all, or
+    /// labeled (gantry.ingress=true)
     #[arg(long, value_name = "NODES", default_value_t = ClusterConfig::default().ingress_nodes)]
     ingress_nodes: IngressNodes,
     /// Default placement strategy: binpack or spread
@@ -138,7 +139,8 @@ pub struct UpdateArgs {
     /// Number of nodes that store each tagged image
     #[arg(long, value_name = "NODES")]
     image_copies: Option<u32>,
-    /// Nodes that run the HTTP ingress and receive its TLS keys: all, or labeled (gantry.ingress=true)
+    /// Nodes that run the HTTP ingress and receive its TLS keys: auto (all but those that join while a rule has TLS), all, or
+    /// labeled (gantry.ingress=true)
     #[arg(long, value_name = "NODES")]
     ingress_nodes: Option<IngressNodes>,
     /// Let pulls, builds, backups, webhooks and ACME connect to a loopback, link-local, node or pool address: IP, IP:PORT or a CIDR

@@ -1,12 +1,15 @@
 //! Registers a new or returning node when its agent opens a session.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use gantry_model::net::Ipv4Net;
-use gantry_model::object::{Availability, ClusterConfig, ClusterRecord, Node, NodeFacts, NodeStatus};
+use gantry_model::object::{
+    Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeFacts, NodeStatus,
+};
 use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp};
-use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
+use gantry_state::{Claimant, Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 use crate::declared::{self, record_once};
 use crate::duplicate::is_unconfirmed_move;
@@ -43,6 +46,8 @@ struct Registration<'a> {
     counted: Option<ClusterRecord>,
     joined: BTreeMap<NodeId, Ipv4Net>,
     names: BTreeMap<&'a str, NodeId>,
+    /// The result of [`withholds_ingress_keys`].
+    withholds_keys: OnceCell<bool>,
 }
 
 /// Rejects a node address inside the replica or service pool, where it would be unreachable.
@@ -97,6 +102,7 @@ impl<'a> Registration<'a> {
             counted: None,
             joined: BTreeMap::new(),
             names: BTreeMap::new(),
+            withholds_keys: OnceCell::new(),
         }
     }
 
@@ -208,11 +214,25 @@ impl<'a> Registration<'a> {
             joined_at: at,
             keeps_volumes: false,
         };
+        if *self.withholds_keys.get_or_init(|| withholds_ingress_keys(self.state)) {
+            self.exclude_from_ingress(&mut node);
+        }
         declared::validate(self.state, &mut node, at);
         static_addresses::grant(self.state, &mut node, &mut self.transaction);
         self.transaction.ops.extend(compare_report(self.state, &mut node));
         self.transaction.ops.push(Op::put(node));
         Ok(())
+    }
+
+    fn exclude_from_ingress(&mut self, node: &mut Node) {
+        node.labels.insert(LABEL_INGRESS.to_string(), false.to_string());
+        let name = &node.name;
+        let message = format!(
+            "does not run the ingress, which would give it the cluster's TLS keys: \
+             to include it, run `gantry node update {name} --label-add {LABEL_INGRESS}=true`"
+        );
+        let event = NewEvent::new(format!("node {name}"), "warning", message);
+        self.transaction.ops.push(Op::Record(event));
     }
 
     fn finish(mut self) -> Transaction {
@@ -226,6 +246,15 @@ impl<'a> Registration<'a> {
         }
         self.transaction
     }
+}
+
+/// Returns whether a new node needs an admin's consent to run the ingress. The first node does not, or nothing would serve the rules.
+fn withholds_ingress_keys(state: &State) -> bool {
+    let is_auto = state
+        .cluster()
+        .is_some_and(|cluster| cluster.config.ingress_nodes == IngressNodes::Auto);
+    let mut rules = state.all_claimants().flat_map(Claimant::rules);
+    is_auto && state.nodes().next().is_some() && rules.any(|rule| rule.tls.is_some())
 }
 
 fn cluster(state: &State) -> Result<&ClusterRecord, ApiError> {

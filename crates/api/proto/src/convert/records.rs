@@ -47,7 +47,7 @@ message! { ClusterConfig => api::ClusterConfig {
     tunnel_key_lifetime as tunnel_key_lifetime_ms, election_timeout as election_timeout_ms, previous_lease as previous_lease_ms,
     allowed_addresses,
 } }
-enumeration! { IngressNodes => api::IngressNodes { All, Labeled } }
+enumeration! { IngressNodes => api::IngressNodes { Auto, All, Labeled } }
 enumeration! { Encryption => api::Encryption { CrossSubnet, Always, Never } }
 
 impl Convert<String> for RepositoryPattern {

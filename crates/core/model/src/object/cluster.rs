@@ -220,7 +220,7 @@ impl Default for ClusterConfig {
             placement: Strategy::Binpack,
             rebalance: Rebalance::Conservative,
             image_copies: image_copies_default(),
-            ingress_nodes: IngressNodes::All,
+            ingress_nodes: IngressNodes::default(),
             encryption: Encryption::default(),
             tunnel_key_lifetime: tunnel_key_lifetime_default(),
             max_token_ttl: max_token_ttl_default(),

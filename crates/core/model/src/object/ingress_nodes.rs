@@ -14,8 +14,10 @@ pub const LABEL_INGRESS: &str = "gantry.ingress";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IngressNodes {
-    /// Every node without the label `gantry.ingress=false`.
+    /// Like `All`, but a node gets that label if it joins while a rule has TLS. A join token thus yields no existing key.
     #[default]
+    Auto,
+    /// Every node without the label `gantry.ingress=false`.
     All,
     /// Only nodes with the label `gantry.ingress=true`.
     Labeled,
@@ -26,13 +28,14 @@ impl IngressNodes {
     #[must_use]
     pub fn includes(self, node: &Node) -> bool {
         let label = node.labels.get(LABEL_INGRESS);
-        label.map_or(self == Self::All, |value| value == "true")
+        label.map_or(self != Self::Labeled, |value| value == "true")
     }
 }
 
 impl fmt::Display for IngressNodes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(match self {
+            Self::Auto => "auto",
             Self::All => "all",
             Self::Labeled => "labeled",
         })
@@ -44,9 +47,10 @@ impl FromStr for IngressNodes {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
+            "auto" => Ok(Self::Auto),
             "all" => Ok(Self::All),
             "labeled" => Ok(Self::Labeled),
-            _ => Err(format!("invalid ingress nodes '{text}': expected all or labeled")),
+            _ => Err(format!("invalid ingress nodes '{text}': expected auto, all or labeled")),
         }
     }
 }

@@ -94,6 +94,7 @@ impl NodeDynamicInfo {
         NodeFacts {
             tunnel_key: first,
             second_tunnel_key: second,
+            has_kernel_wireguard: self.tunnels.is_in_kernel,
             tunnel_renewed_in: self.tunnels.rotated_in,
             attached: self.attached.values().cloned().collect(),
             volumes: self.volumes.clone(),

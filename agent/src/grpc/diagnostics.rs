@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 use gantry_env::{Env, System};
-use gantry_model::NodeId;
+use gantry_model::{Encryption, NodeId};
 use gantry_netplan::PeerTransport;
 use gantry_proto::api::degraded_path::Transport;
 use gantry_proto::api::{DegradedPath, FailedConnection, MemberReport};
@@ -50,11 +50,17 @@ impl Diagnostics {
             })
         });
         let degraded_paths = paths.take(PATHS_MAX).collect();
+        let is_auto = view
+            .node
+            .as_ref()
+            .is_some_and(|node| node.encryption == Encryption::Auto);
         MemberReport {
             finished_at_ms: System.now().0,
             has_session: shared.has_session.load(Ordering::Relaxed),
             failed_connections,
             degraded_paths,
+            unencrypted_paths: problems.unencrypted_paths as u64,
+            lacks_kernel_wireguard: is_auto && !shared.drivers.network.tunnels().is_in_kernel,
             firewall_problems: problems.firewall,
             ..common
         }

@@ -666,6 +666,7 @@ fn missing_image_is_fetched_from_another_node() {
             port: source.address().port(),
             tunnel_key: None,
             second_tunnel_key: None,
+            has_kernel_wireguard: false,
             runs_ingress: false,
             zone: None,
             attached: Vec::new(),

@@ -33,6 +33,7 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         network::ports(survey),
         network::mtu(survey),
         network::firewall(survey),
+        network::encryption(survey),
         members::backup(survey),
         volumes::volumes(survey),
     ]

@@ -1,4 +1,4 @@
-//! Checks the connections between members: ports, MTU and host firewalls.
+//! Checks the connections between members: ports, MTU, host firewalls and encryption.
 //!
 //! **Invariant:** a failed connection counts only if its target responds to another member. One that responds to none is reported
 //! once, by `members`.
@@ -127,6 +127,20 @@ pub fn firewall(survey: &Survey) -> Check {
                 problem.as_str(),
             );
         }
+    }
+    check
+}
+
+pub fn encryption(survey: &Survey) -> Check {
+    const REASON: &str = "its kernel has no WireGuard, so replica traffic within its subnet is not encrypted";
+    const REMEDY: &str = "install the wireguard kernel module, and reboot the node";
+    let mut reports = survey.node_reports();
+    reports.retain(|(_, report)| report.unencrypted_paths > 0);
+    let summary =
+        nodes_checked(survey).map(|checked| format!("{checked}, sending unencrypted traffic: {}", reports.len()));
+    let mut check = Check::new("encryption", summary);
+    for (name, _) in reports.iter().filter(|(_, report)| report.lacks_kernel_wireguard) {
+        check.add(Status::Warning, name, REASON, REMEDY);
     }
     check
 }

@@ -144,6 +144,17 @@ fn problems_of_one_member_are_found() {
 }
 
 #[test]
+fn unencrypted_traffic_is_a_warning_unless_the_admin_chose_it() {
+    for (paths, lacks_module, expected) in [(1, true, "encryption warning"), (1, false, ""), (0, true, "")] {
+        let found = after(|reply| {
+            alpha(reply).unencrypted_paths = paths;
+            alpha(reply).lacks_kernel_wireguard = lacks_module;
+        });
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
 fn paths_to_a_member_that_is_down_are_not_blamed() {
     assert_eq!(after(|reply| cut_path(reply, Transport::Direct)), "ports warning");
     assert_eq!(after(|reply| cut_path(reply, Transport::Wireguard)), "ports error");

@@ -116,8 +116,8 @@ pub struct InitArgs {
     /// Default policy for moving replicas to new or recovered nodes: off, conservative or aggressive
     #[arg(long, value_name = "POLICY", default_value_t = ClusterConfig::default().rebalance)]
     rebalance: Rebalance,
-    /// When to encrypt replica traffic between nodes: cross-subnet (only between nodes on different networks), always
-    /// or never
+    /// When to encrypt replica traffic between nodes: auto (between networks, and within one if the kernels have
+    /// WireGuard), cross-subnet (only between networks), always or never
     #[arg(long, value_name = "MODE", default_value_t = ClusterConfig::default().encryption)]
     encryption: Encryption,
     /// Rotation interval for traffic encryption keys

@@ -572,6 +572,9 @@ pub struct PeerAssignment {
     /// Public key of the peer's second encrypted link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_tunnel_key: Option<TunnelKey>,
+    /// Whether those links are the kernel's rather than userspace ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_kernel_wireguard: bool,
     /// The peer's zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,

@@ -70,8 +70,10 @@ impl KeyEpoch {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Encryption {
-    /// Traffic between nodes on different subnets, if both support encryption.
+    /// As `CrossSubnet`, and within a subnet if both nodes have WireGuard in their kernel. The userspace one is too slow for a default.
     #[default]
+    Auto,
+    /// Traffic between nodes on different subnets, if both support encryption.
     CrossSubnet,
     /// All traffic. Nodes that cannot encrypt do not reach each other's replicas.
     Always,
@@ -82,6 +84,7 @@ pub enum Encryption {
 impl fmt::Display for Encryption {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.pad(match self {
+            Self::Auto => "auto",
             Self::CrossSubnet => "cross-subnet",
             Self::Always => "always",
             Self::Never => "never",
@@ -93,10 +96,10 @@ impl FromStr for Encryption {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let all = [Self::CrossSubnet, Self::Always, Self::Never];
+        let all = [Self::Auto, Self::CrossSubnet, Self::Always, Self::Never];
         all.into_iter()
             .find(|one| one.to_string() == text)
-            .ok_or_else(|| format!("invalid encryption mode '{text}': expected cross-subnet, always or never"))
+            .ok_or_else(|| format!("invalid encryption mode '{text}': expected auto, cross-subnet, always or never"))
     }
 }
 
@@ -114,9 +117,14 @@ mod tests {
 
     #[test]
     fn encryption_modes_round_trip() {
-        for setting in [Encryption::CrossSubnet, Encryption::Always, Encryption::Never] {
+        for setting in [
+            Encryption::Auto,
+            Encryption::CrossSubnet,
+            Encryption::Always,
+            Encryption::Never,
+        ] {
             assert_eq!(setting.to_string().parse(), Ok(setting));
         }
-        assert!("auto".parse::<Encryption>().is_err());
+        assert!("sometimes".parse::<Encryption>().is_err());
     }
 }

@@ -85,6 +85,8 @@ pub struct Report {
 pub struct NetworkProblems {
     /// Paths to other nodes.
     pub paths: Vec<DegradedPath>,
+    /// The number of nodes to which replica traffic is sent without encryption.
+    pub unencrypted_paths: usize,
     /// Rules of the host firewall, each with a hint.
     pub firewall: Vec<String>,
 }
@@ -167,6 +169,7 @@ impl NodeDatapath {
     pub fn problems(&self) -> NetworkProblems {
         NetworkProblems {
             paths: self.tunnels.degraded_paths(),
+            unencrypted_paths: self.tunnels.unencrypted_paths(),
             firewall: self.firewall.report().blocking_rules,
         }
     }

@@ -28,6 +28,8 @@ pub(crate) const WIREGUARD_OVERHEAD: u32 = 80;
 pub struct TunnelStatus {
     /// Public keys. `None` if the kernel supports neither WireGuard nor TUN.
     pub keys: [Option<TunnelKey>; 2],
+    /// Whether the links are the kernel's rather than userspace ones.
+    pub is_in_kernel: bool,
     /// The epoch in which the spare link's key was rotated. Set once all other nodes are reachable with that key.
     pub rotated_in: Option<u64>,
 }
@@ -91,7 +93,11 @@ impl EncryptedLinks {
             }
         }
         let key = self.on_device(links, index, Device::ensure_key).await?;
-        self.update_status(|status| status.keys[index] = Some(key));
+        let is_in_kernel = links.find(name).await?.is_some_and(|link| !link.is_tun);
+        self.update_status(|status| {
+            status.keys[index] = Some(key);
+            status.is_in_kernel = is_in_kernel;
+        });
         Ok(())
     }
 

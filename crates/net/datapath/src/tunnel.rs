@@ -171,6 +171,13 @@ impl Tunnels {
         self.limits.load_full().unwrap_or_default()
     }
 
+    /// Returns the number of nodes to which replica traffic is sent without encryption.
+    pub(crate) fn unencrypted_paths(&self) -> usize {
+        let targets = self.probe_targets.borrow();
+        let is_plain = |transport: &&PeerTransport| matches!(transport, PeerTransport::Direct | PeerTransport::Vxlan);
+        targets.transports.values().filter(is_plain).count()
+    }
+
     /// Returns the paths in which the probes have found a problem.
     pub(crate) fn degraded_paths(&self) -> Vec<DegradedPath> {
         let (reachability, limits) = (self.reachability.load_full(), self.limits());
@@ -246,6 +253,7 @@ impl Tunnels {
                 is_same_subnet: !links.is_behind_router(end.node).await?.unwrap_or(may_be_routed),
                 drops_direct: reachability.direct_broken.contains(&end.subnet),
                 can_encrypt,
+                is_in_kernel: self.status().is_in_kernel && plan.kernel_wireguard.contains(&end.subnet),
                 supports_vxlan: end.node.is_ipv4(),
             };
             transports.insert(end, PeerTransport::choose(plan.encryption, between));

@@ -66,6 +66,29 @@ fn no_plaintext_between_nodes_when_encryption_applies() {
 }
 
 #[test]
+fn the_default_encrypts_within_a_subnet_if_the_kernel_has_wireguard() {
+    let mut lab = Lab::start(2);
+    for node in &mut lab.nodes {
+        node.network.encryption = Encryption::default();
+    }
+    lab.exchange_keys();
+    let client = lab.nodes[0].replica(11);
+    let server = lab.nodes[1].replica(21);
+    let has_module = lab.outside.try_command("ip link add probe type wireguard");
+    let has_module = has_module.expect("ip runs").status.success();
+    if has_module {
+        lab.drop_plaintext();
+    }
+    let _repairing: Vec<_> = lab.nodes.iter().map(Node::repair_drift).collect();
+    let to = SocketAddr::from((server.address, 80));
+    eventually("the other replica responds", || {
+        client.run(move || request_tcp(to)).is_ok()
+    });
+    let unencrypted_paths = lab.nodes[0].datapath.problems().unencrypted_paths;
+    assert_eq!(unencrypted_paths, usize::from(!has_module));
+}
+
+#[test]
 fn node_without_keys_is_unreachable_when_encryption_is_required() {
     let mut lab = Lab::start(2);
     let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));

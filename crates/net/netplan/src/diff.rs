@@ -117,6 +117,7 @@ pub fn diff(old: &Plan, new: &Plan) -> Change {
     let links = (old.gateway, old.service_pool, old.replica_pool, old.loopback_ports)
         != (new.gateway, new.service_pool, new.replica_pool, new.loopback_ports)
         || (old.encryption, old.key_epoch, &old.keys) != (new.encryption, new.key_epoch, &new.keys)
+        || old.kernel_wireguard != new.kernel_wireguard
         || old.fixed != new.fixed
         || old.has_ipv6() != new.has_ipv6();
     Change {

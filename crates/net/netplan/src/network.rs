@@ -62,6 +62,8 @@ pub struct Peer {
     pub address: IpAddr,
     /// Public keys of its WireGuard links, if any.
     pub keys: [Option<TunnelKey>; 2],
+    /// Whether those links are the kernel's rather than userspace ones.
+    pub has_kernel_wireguard: bool,
     /// Its zone.
     pub zone: Option<String>,
     /// Its standalone containers that are attached to a network.
@@ -78,6 +80,7 @@ impl Peer {
             subnet,
             address,
             keys: [None; 2],
+            has_kernel_wireguard: false,
             zone: None,
             attached: Vec::new(),
             runs_ingress: false,
@@ -189,6 +192,7 @@ impl From<&PeerAssignment> for Peer {
             subnet: peer.subnet,
             address: peer.address,
             keys: [peer.tunnel_key, peer.second_tunnel_key],
+            has_kernel_wireguard: peer.has_kernel_wireguard,
             zone: peer.zone.clone(),
             attached: peer.attached.clone(),
             runs_ingress: peer.runs_ingress,

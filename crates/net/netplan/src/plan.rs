@@ -25,6 +25,8 @@ pub struct Plan {
     pub routes: BTreeMap<Ipv4Net, IpAddr>,
     /// WireGuard keys for those subnets, where available.
     pub keys: BTreeMap<Ipv4Net, [Option<TunnelKey>; 2]>,
+    /// The subnets of the nodes that have WireGuard in their kernel.
+    pub kernel_wireguard: BTreeSet<Ipv4Net>,
     /// Which traffic to other nodes is encrypted.
     pub encryption: Encryption,
     /// The current key epoch.
@@ -120,6 +122,12 @@ impl NodeNetwork {
             service_pool: self.service_pool,
             replica_pool: self.replica_pool,
             keys: self.keys(&routes),
+            kernel_wireguard: self
+                .peers
+                .values()
+                .filter(|peer| peer.has_kernel_wireguard)
+                .map(|peer| peer.subnet)
+                .collect(),
             encryption: self.encryption,
             key_epoch: self.key_epoch,
             fixed: rules.fixed,

@@ -24,6 +24,8 @@ pub struct PeerPath {
     pub drops_direct: bool,
     /// Both nodes have a WireGuard key.
     pub can_encrypt: bool,
+    /// Both nodes have WireGuard in their kernel.
+    pub is_in_kernel: bool,
     /// The nodes' address family supports VXLAN.
     pub supports_vxlan: bool,
 }
@@ -33,6 +35,7 @@ impl PeerTransport {
     #[must_use]
     pub fn choose(encryption: Encryption, path: PeerPath) -> Self {
         let wants_encryption = match encryption {
+            Encryption::Auto => (path.is_in_kernel || !path.is_same_subnet) && path.can_encrypt,
             Encryption::CrossSubnet => !path.is_same_subnet && path.can_encrypt,
             Encryption::Always => true,
             Encryption::Never => false,
@@ -58,11 +61,12 @@ mod tests {
 
     #[test]
     fn chooses_cheapest_allowed_transport() {
-        use Encryption::{Always, CrossSubnet, Never};
+        use Encryption::{Always, Auto, CrossSubnet, Never};
         let path = |is_same_subnet, drops_direct, can_encrypt, supports_vxlan| PeerPath {
             is_same_subnet,
             drops_direct,
             can_encrypt,
+            is_in_kernel: false,
             supports_vxlan,
         };
         let same_subnet = path(true, false, true, true);
@@ -99,6 +103,19 @@ mod tests {
         ] {
             let chosen = [CrossSubnet, Always, Never].map(|encryption| PeerTransport::choose(encryption, path));
             assert_eq!(chosen, expected, "{case}");
+            assert_eq!(PeerTransport::choose(Auto, path), expected[0], "{case}, in userspace");
+            let in_kernel = PeerTransport::choose(
+                Auto,
+                PeerPath {
+                    is_in_kernel: true,
+                    ..path
+                },
+            );
+            assert_eq!(
+                in_kernel,
+                expected[usize::from(path.can_encrypt)],
+                "{case}, in the kernel"
+            );
         }
     }
 }

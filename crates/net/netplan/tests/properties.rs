@@ -53,6 +53,7 @@ fn peer(id: u64) -> Assignment {
         port: 7700,
         tunnel_key: None,
         second_tunnel_key: None,
+        has_kernel_wireguard: false,
         runs_ingress: false,
         zone: None,
         attached: Vec::new(),

@@ -234,11 +234,14 @@ fn a_follower_with_a_stalled_disk_is_lagging_and_a_dead_one_unreachable() {
 
 #[test]
 fn doctor_finds_network_faults_and_its_bundle_has_no_secrets() {
-    let cluster = Cluster::start(ClusterSpec {
+    let shape = ClusterSpec {
         servers: 1,
         agents: 2,
         lease_s: 5,
-    });
+    };
+    // The tunnel is VXLAN on every kernel.
+    let cluster = Cluster::start_with(Lab::up(3), shape, &["--encryption", "cross-subnet"]);
+    let _ = until_doctor_finds(&cluster, &[("encryption", "sending unencrypted traffic: 2")]);
     let all_ok = [
         "quorum",
         "servers",

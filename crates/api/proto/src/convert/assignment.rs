@@ -21,7 +21,7 @@ message! { assignment::NodeAssignment => internal::NodeAssignment {
 message! { KeyEpoch => internal::KeyEpoch { number, is_settled } }
 
 message! { assignment::PeerAssignment => internal::PeerAssignment {
-    id, name, subnet, address, port, tunnel_key, second_tunnel_key, zone, attached, runs_ingress,
+    id, name, subnet, address, port, tunnel_key, second_tunnel_key, zone, attached, runs_ingress, has_kernel_wireguard,
 } }
 
 list!(assignment::PeerAssignment => internal::PeerList);

@@ -48,7 +48,7 @@ message! { ClusterConfig => api::ClusterConfig {
     allowed_addresses,
 } }
 enumeration! { IngressNodes => api::IngressNodes { Auto, All, Labeled } }
-enumeration! { Encryption => api::Encryption { CrossSubnet, Always, Never } }
+enumeration! { Encryption => api::Encryption { Auto, CrossSubnet, Always, Never } }
 
 impl Convert<String> for RepositoryPattern {
     fn to_proto(&self) -> String {

@@ -255,6 +255,7 @@ fn peer_assignment(state: &State, node: &Node) -> Option<PeerAssignment> {
         port: address.port(),
         tunnel_key: node.facts.tunnel_key,
         second_tunnel_key: node.facts.second_tunnel_key,
+        has_kernel_wireguard: node.facts.has_kernel_wireguard,
         zone: node.zone().cloned(),
         attached: node.facts.attached.clone(),
         runs_ingress: ingress::selection(state).includes(node),

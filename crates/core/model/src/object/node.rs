@@ -96,6 +96,9 @@ pub struct NodeFacts {
     /// Public key of the second encrypted link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub second_tunnel_key: Option<TunnelKey>,
+    /// Whether the encrypted links are the kernel's rather than userspace ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_kernel_wireguard: bool,
     /// The epoch in which the standby link got a new key; set once that link reaches all other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel_renewed_in: Option<u64>,

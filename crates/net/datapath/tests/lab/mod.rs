@@ -375,7 +375,8 @@ impl Node {
             replica_pool: "10.128.0.0/10".parse().expect("valid CIDR"),
             service_pool: "10.192.0.0/16".parse().expect("valid CIDR"),
             allowed_addresses: Vec::new(),
-            encryption: Default::default(),
+            // Unlike the default, this does not depend on the kernel.
+            encryption: gantry_model::Encryption::CrossSubnet,
             key_epoch: Default::default(),
             labels: BTreeMap::new(),
             attached: Default::default(),
@@ -642,6 +643,8 @@ impl Lab {
         for node in &mut self.nodes {
             for (id, mut peer) in node.network.peers.clone() {
                 peer.keys = keys[id.0 as usize - 1];
+                // All nodes share one kernel.
+                peer.has_kernel_wireguard = node.datapath.tunnels().is_in_kernel;
                 node.network.peers.insert(id, peer);
             }
         }

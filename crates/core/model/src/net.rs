@@ -1,7 +1,7 @@
 //! IPv4 networks (parsing, membership, address and subnet indexing) and network interface names.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use serde::de::Error as _;
@@ -12,6 +12,26 @@ pub use crate::address_range::{AddressRange, AddressRangeError};
 /// The prefix of the IPv6 addresses of replicas and services, which their IPv4 address follows. It is never visible externally,
 /// because outgoing traffic is masqueraded.
 pub const MAPPED_IPV6_PREFIX: [u16; 6] = [0xfd67, 0x616e, 0x7472, 0x7900, 0, 0];
+
+/// The addresses of cloud metadata services that are not link-local, from each provider's documentation.
+pub const METADATA_ADDRESSES: [IpAddr; 9] = [
+    // Alibaba Cloud
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    // Azure's WireServer
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    // Oracle Cloud
+    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)),
+    // AWS, for instances and for pods
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
+    // Google Cloud
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+    // Akamai
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1)),
+    // Scaleway
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42)),
+];
 
 /// A network such as `10.128.3.0/24`; the host bits are zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

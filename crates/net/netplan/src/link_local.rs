@@ -3,29 +3,33 @@
 //! **Invariant:** the rules see the destination after translation, so the API address is not affected. Neither is DNS, which some
 //! clouds serve at the address of their metadata service.
 
+use std::net::IpAddr;
+
+use gantry_model::net::METADATA_ADDRESSES;
+
 use crate::isolation::{ADDRESSES, Table, all_members, workloads};
 use crate::rules::Family;
 use crate::{Key, NodeNetwork};
 
-/// The chain for a container's new connections to [`DESTINATIONS_IPV4`] or [`DESTINATIONS_IPV6`].
+/// The chain for a container's new connections to link-local addresses and [`METADATA_ADDRESSES`].
 pub(crate) const CHAIN: &str = "link_local";
 /// The local replicas whose namespace allows those connections.
 pub(crate) const CLIENTS: &str = "link_local_clients";
 
-/// The link-local range (RFC 3927), and the metadata services of Alibaba Cloud, Azure (WireServer) and Oracle Cloud outside it.
-const DESTINATIONS_IPV4: &str = "169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192";
-/// The link-local range (RFC 4291), and the metadata services of AWS (instances and pods), Google Cloud, Oracle Cloud, Akamai and
-/// Scaleway.
-const DESTINATIONS_IPV6: &str =
-    "fe80::/10, fd00:ec2::254, fd00:ec2::23, fd20:ce::254, fd00:c1::a9fe:a9fe, fd00:a9fe:a9fe::1, fd00:42::42";
-
 /// Returns the rule that leads to [`CHAIN`].
 pub(crate) fn jump(family: Family) -> String {
-    let destinations = match family {
-        Family::Ipv4 => DESTINATIONS_IPV4,
-        Family::Ipv6 => DESTINATIONS_IPV6,
+    // RFC 3927 and RFC 4291.
+    let link_local = match family {
+        Family::Ipv4 => "169.254.0.0/16",
+        Family::Ipv6 => "fe80::/10",
     };
-    format!("ip daddr {{ {destinations} }} jump {CHAIN}")
+    let is_in_family = |address: &&IpAddr| address.is_ipv6() == (family == Family::Ipv6);
+    let metadata: Vec<String> = METADATA_ADDRESSES
+        .iter()
+        .filter(is_in_family)
+        .map(ToString::to_string)
+        .collect();
+    format!("ip daddr {{ {link_local}, {} }} jump {CHAIN}", metadata.join(", "))
 }
 
 /// Adds [`CHAIN`] and [`CLIENTS`] to the table.

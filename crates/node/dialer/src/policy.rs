@@ -2,9 +2,9 @@
 
 use std::fmt;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use gantry_model::net::{AddressRange, Ipv4Net, MAPPED_IPV6_PREFIX};
+use gantry_model::net::{AddressRange, Ipv4Net, MAPPED_IPV6_PREFIX, METADATA_ADDRESSES};
 use ipnet::IpNet;
 use nix::sys::socket::SockaddrStorage;
 
@@ -13,14 +13,6 @@ const BRIDGE_PREFIX: &str = "gantry";
 
 /// The well-known prefix of NAT64 (RFC 6052), which an IPv4 address follows.
 const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
-
-/// The metadata services that are not link-local: those of Alibaba Cloud, Azure, AWS and Google Cloud.
-const METADATA: [IpAddr; 4] = [
-    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
-    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
-    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
-    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
-];
 
 /// The addresses of a cluster, which are refused, and the exceptions.
 #[derive(Debug, Clone, Default)]
@@ -119,7 +111,7 @@ impl AddressPolicy {
         let is_on_bridge = surroundings.bridges.iter().any(|network| network.contains(&address));
         if is_loopback {
             Some(AddressClass::Loopback)
-        } else if is_link_local || METADATA.contains(&address) {
+        } else if is_link_local || METADATA_ADDRESSES.contains(&address) {
             Some(AddressClass::LinkLocal)
         } else if self.nodes.contains(&address) || surroundings.members.contains(&address) {
             Some(AddressClass::Member)

@@ -410,6 +410,7 @@ pub fn list_users(message: Bytes, _: &Identity) -> Derived {
     let _: api::ListUsersRequest = decode(message)?;
     let mut requirement = Requirement::new(LIST, Kind::User.plural(), Scope::Cluster);
     requirement.add(LIST, Kind::RoleBinding.plural(), Scope::Cluster);
+    requirement.add(LIST, gantry_auth::resource::CLUSTER_ROLE_BINDINGS, Scope::Cluster);
     Ok(requirement)
 }
 
@@ -418,7 +419,13 @@ fn on_resource(verb: &str, kind: Kind, namespace: &str, name: &str) -> Requireme
     if kind == Kind::Namespace && verb == GET {
         permission.scope = Scope::of(name);
     }
-    Requirement::of(permission)
+    let mut requirement = Requirement::of(permission);
+    // Without a namespace, a collection has the cluster's own objects and those of all namespaces.
+    if matches!(kind, Kind::Role | Kind::RoleBinding) && namespace.is_empty() && [LIST, WATCH].contains(&verb) {
+        let in_namespaces = Attributes::new(verb, kind.plural(), Scope::Cluster);
+        requirement.permissions.push(in_namespaces.named(name));
+    }
+    requirement
 }
 
 /// A permission on generic objects, in their own API group.

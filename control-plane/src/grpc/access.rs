@@ -27,7 +27,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 const SEARCH_BYTES_MAX: usize = 256;
 
 /// The resources that a binding in a namespace never grants, except for shared reads.
-const CLUSTER_SCOPED: [&str; 15] = [
+const CLUSTER_SCOPED: [&str; 17] = [
     resource::NODES,
     resource::NODES_PROXY,
     resource::IMAGES_CONTENT,
@@ -39,6 +39,8 @@ const CLUSTER_SCOPED: [&str; 15] = [
     resource::IDENTITIES,
     resource::USERS_TOKEN,
     resource::GROUPS,
+    resource::CLUSTER_ROLES,
+    resource::CLUSTER_ROLE_BINDINGS,
     resource::HOST_ACCESS,
     Kind::Namespace.plural(),
     Kind::User.plural(),

@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn pages_merge_built_in_roles_and_stay_in_the_namespace() {
-        assert_eq!(pages(""), ["admin edit", "ops view", "a b"]);
+        assert_eq!(pages(""), ["admin cluster-admin", "edit ops", "view a", "b"]);
         assert_eq!(pages("team"), ["a"]);
     }
 }

@@ -602,7 +602,7 @@ async fn every_method_admits_exactly_the_expected_callers() {
         ("shop-admin", ADMIN, "admin", SHOP),
         ("cluster-view", CLUSTER_VIEW, "view", ""),
         ("cluster-edit", CLUSTER_EDIT, "edit", ""),
-        ("cluster-admin", CLUSTER_ADMIN, "admin", ""),
+        ("cluster-admin", CLUSTER_ADMIN, "cluster-admin", ""),
     ] {
         callers.push((name, caller, cluster.add_user(name, role, namespace).await));
     }

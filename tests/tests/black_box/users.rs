@@ -556,7 +556,7 @@ fn grpcurl_discovers_and_calls_the_api() {
 #[test]
 fn python_examples_onboard_a_team_and_deploy_its_service() {
     let cluster = start(1);
-    add_user(&cluster, "ops", "--role admin");
+    add_user(&cluster, "ops", "--role cluster-admin");
     let variables = token_variables(&cluster, &bearer_token(&cluster, "ops"));
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
     let example = Path::new(&package).join("../deploy/examples/api/run");

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use gantry_model::resource::{API_GROUP, ResourceKey, Rule, WILDCARD};
+use gantry_model::resource::{API_GROUP, Kind, ResourceKey, Rule, WILDCARD};
 
 /// The verbs.
 pub mod verb {
@@ -104,6 +104,10 @@ pub mod resource {
     pub const USERS_TOKEN: &str = "users/token";
     /// Groups, which are only used with the verb `bind`.
     pub const GROUPS: &str = "groups";
+    /// The roles that have no namespace.
+    pub const CLUSTER_ROLES: &str = "clusterroles";
+    /// The role bindings that have no namespace.
+    pub const CLUSTER_ROLE_BINDINGS: &str = "clusterrolebindings";
     /// The audit log.
     pub const AUDIT: &str = "audit";
     /// The exemption from the default Pod Security level.
@@ -138,10 +142,32 @@ pub mod resource {
         KEYS,
         USERS_TOKEN,
         GROUPS,
+        CLUSTER_ROLES,
+        CLUSTER_ROLE_BINDINGS,
         AUDIT,
         HOST_ACCESS,
     ];
 }
+
+/// The native resources on which a permission can amount to full access.
+const FULL_ACCESS: [&str; 8] = [
+    resource::BACKUPS,
+    resource::BINARIES,
+    resource::HOST_ACCESS,
+    resource::JOIN_TOKENS,
+    resource::KEYS,
+    resource::NODES_PROXY,
+    resource::REGISTRY_TOKENS,
+    resource::USERS_TOKEN,
+];
+
+/// The native resources on which a permission other than reading can.
+const FULL_ACCESS_IF_WRITTEN: [&str; 4] = [
+    resource::CLUSTER,
+    resource::GROUPS,
+    resource::SERVERS,
+    Kind::Namespace.plural(),
+];
 
 /// The bindings that can grant a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -211,7 +237,12 @@ impl Attributes {
         } else {
             ""
         });
-        let mut attributes = Self::new(verb, key.kind.plural(), scope).named(&key.name);
+        let plural = match (key.kind, &scope) {
+            (Kind::Role, Scope::Cluster) => resource::CLUSTER_ROLES,
+            (Kind::RoleBinding, Scope::Cluster) => resource::CLUSTER_ROLE_BINDINGS,
+            (kind, _) => kind.plural(),
+        };
+        let mut attributes = Self::new(verb, plural, scope).named(&key.name);
         if let Some(generic_type) = &key.generic_type {
             attributes.api_group = generic_type.group.to_string();
             attributes.resource = generic_type.kind.to_string();
@@ -238,15 +269,37 @@ impl Attributes {
 
     /// Returns whether the rule grants this permission. A wildcard in `self` is only matched by a wildcard.
     pub(crate) fn is_granted_by(&self, rule: &Rule) -> bool {
-        let has = |items: &[String], item: &str| items.iter().any(|own| own == WILDCARD || own == item);
+        self.is_granted_for_some_name_by(rule)
+            && (rule.resource_names.is_empty() || rule.resource_names.contains(&self.name))
+    }
+
+    /// Like [`Self::is_granted_by`], whichever names the rule is restricted to.
+    ///
+    /// A rule that was written for Kubernetes, such as one that reads everything, must not yield full access by accident. A
+    /// permission that amounts to it therefore needs a rule that names its group and resource, or that is full access itself.
+    pub(crate) fn is_granted_for_some_name_by(&self, rule: &Rule) -> bool {
+        let names = |items: &[String], item: &str| items.iter().any(|own| own == item);
+        let has = |items: &[String], item: &str| names(items, WILDCARD) || names(items, item);
+        if !has(&rule.verbs, &self.verb) || !has(&rule.api_groups, &self.api_group) {
+            return false;
+        }
+        if self.amounts_to_full_access() {
+            let is_full_access =
+                names(&rule.verbs, WILDCARD) && names(&rule.resources, WILDCARD) && rule.resource_names.is_empty();
+            return is_full_access || (names(&rule.api_groups, API_GROUP) && names(&rule.resources, &self.resource));
+        }
         let has_subresource = self.resource.split_once('/').is_some_and(|(_, subresource)| {
             let mut resources = rule.resources.iter();
             resources.any(|own| own.strip_prefix("*/") == Some(subresource))
         });
-        has(&rule.verbs, &self.verb)
-            && has(&rule.api_groups, &self.api_group)
-            && (has(&rule.resources, &self.resource) || has_subresource)
-            && (rule.resource_names.is_empty() || rule.resource_names.contains(&self.name))
+        has(&rule.resources, &self.resource) || has_subresource
+    }
+
+    fn amounts_to_full_access(&self) -> bool {
+        let resource = self.resource.as_str();
+        let is_read = [verb::GET, verb::LIST, verb::WATCH].contains(&self.verb.as_str());
+        self.api_group == API_GROUP
+            && (FULL_ACCESS.contains(&resource) || (!is_read && FULL_ACCESS_IF_WRITTEN.contains(&resource)))
     }
 }
 

@@ -1,8 +1,12 @@
 //! Decides requests against one snapshot of the roles and bindings.
 
+use std::collections::BTreeMap;
+
 use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec};
 use gantry_model::{ApiError, ErrorCode, Name};
 
+use crate::built_in::aggregation_labels;
+use crate::principal::GROUP_TASKS;
 use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, resource};
 
 /// The resources whose commands take a namespace.
@@ -23,7 +27,9 @@ const NAMESPACED: [&str; 10] = [
 #[derive(Debug, Default)]
 pub struct Authorizer<'a> {
     roles: Vec<(Option<&'a Name>, &'a Name, &'a RoleSpec)>,
-    bindings: Vec<(Option<&'a Name>, &'a RoleBindingSpec)>,
+    /// The cluster roles that have labels, which can add their rules to built-in roles.
+    labeled: Vec<(&'a BTreeMap<String, String>, &'a RoleSpec)>,
+    pub(crate) bindings: Vec<(Option<&'a Name>, &'a RoleBindingSpec)>,
 }
 
 impl<'a> Authorizer<'a> {
@@ -33,7 +39,12 @@ impl<'a> Authorizer<'a> {
         for Resource { metadata, spec } in resources {
             let namespace = metadata.namespace.as_ref();
             match spec {
-                Spec::Role(role) => authorizer.roles.push((namespace, &metadata.name, role)),
+                Spec::Role(role) => {
+                    authorizer.roles.push((namespace, &metadata.name, role));
+                    if namespace.is_none() && !metadata.labels.is_empty() {
+                        authorizer.labeled.push((&metadata.labels, role));
+                    }
+                }
                 Spec::RoleBinding(binding) => authorizer.bindings.push((namespace, binding)),
                 _ => {}
             }
@@ -78,24 +89,40 @@ impl<'a> Authorizer<'a> {
         namespaces
     }
 
-    /// Returns the role that a binding in `namespace` refers to.
+    /// Returns the rules of the role that a binding in `namespace` refers to; `None` if the role does not exist.
     #[must_use]
-    pub fn role(&self, namespace: Option<&Name>, reference: &RoleRef) -> Option<&'a RoleSpec> {
-        let (namespace, built_in) = match reference {
-            RoleRef::Role(_) => (Some(namespace?), None),
-            RoleRef::ClusterRole(name) => (None, built_in_role(name.as_str())),
+    pub fn role_rules(&self, namespace: Option<&Name>, reference: &RoleRef) -> Option<Vec<&'a Rule>> {
+        let namespace = match reference {
+            RoleRef::Role(_) => Some(namespace?),
+            RoleRef::ClusterRole(name) => match self.built_in_rules(name.as_str()) {
+                Some(rules) => return Some(rules),
+                None => None,
+            },
         };
-        if built_in.is_some() {
-            return built_in;
-        }
         let mut roles = self.roles.iter();
-        let stored = roles.find(|(own, name, _)| *own == namespace && *name == reference.name());
-        stored.map(|(_, _, role)| *role)
+        let &(_, _, role) = roles.find(|(own, name, _)| *own == namespace && *name == reference.name())?;
+        Some(role.rules.iter().collect())
+    }
+
+    /// Returns the rules of a built-in role, followed by those of the cluster roles that are aggregated to it.
+    #[must_use]
+    pub fn built_in_rules(&self, name: &str) -> Option<Vec<&'a Rule>> {
+        let mut rules: Vec<&'a Rule> = built_in_role(name)?.rules.iter().collect();
+        for &(labels, role) in &self.labeled {
+            let mut keys = aggregation_labels(name).iter();
+            if keys.any(|key| labels.get(*key).is_some_and(|value| value == "true")) {
+                rules.extend(&role.rules);
+            }
+        }
+        Some(rules)
     }
 
     /// Returns the rules that the principal's bindings grant in `scope`.
     #[must_use]
     pub fn rules(&self, principal: &Principal, scope: &Scope) -> Vec<&'a Rule> {
+        if principal.is_in(GROUP_TASKS) {
+            return self.built_in_rules("edit").unwrap_or_default();
+        }
         let mut rules = Vec::new();
         for &(namespace, binding) in &self.bindings {
             let is_in_scope = namespace.is_none_or(|own| match scope {
@@ -103,11 +130,8 @@ impl<'a> Authorizer<'a> {
                 Scope::Namespace(requested) => own.as_str() == requested.as_str(),
                 Scope::Shared => true,
             });
-            if is_in_scope
-                && applies(binding, principal)
-                && let Some(role) = self.role(namespace, &binding.role)
-            {
-                rules.extend(&role.rules);
+            if is_in_scope && applies(binding, principal) {
+                rules.extend(self.role_rules(namespace, &binding.role).unwrap_or_default());
             }
         }
         rules

@@ -1,22 +1,24 @@
 //! The built-in cluster roles. They are compiled in, so an upgrade can extend them to new resources.
+//!
+//! **Invariant:** in the API groups of Kubernetes, each grants what the role of its name does in Kubernetes 1.34 with metrics-server.
 
 use std::sync::LazyLock;
 
 use gantry_model::resource::{Kind, RoleSpec, Rule, WILDCARD};
 
 use crate::resource::{
-    BUILDS, CLUSTER, CONFIGS, EVENTS, IMAGES, IMAGES_CONTENT, METRICS, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC,
+    AUDIT, BUILDS, CLUSTER, CONFIGS, EVENTS, IMAGES, IMAGES_CONTENT, METRICS, NETWORKS, NODES, REPLICAS, REPLICAS_EXEC,
     REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE, VOLUMES_SNAPSHOTS,
 };
 use crate::verb::{CREATE, DELETE, DELETE_COLLECTION, GET, IMPERSONATE, LIST, PATCH, UPDATE, WATCH};
 
-/// What `view` reads through the Kubernetes API: API groups with their resources. Source: the role of that name in Kubernetes 1.34.
+/// What `view` reads through the Kubernetes API: API groups with their resources.
 const KUBERNETES_READ: &[(&str, &str)] = &[
     (
         "",
-        "configmaps endpoints events limitranges namespaces namespaces/status persistentvolumeclaims persistentvolumeclaims/status \
-         pods pods/log pods/status replicationcontrollers replicationcontrollers/scale replicationcontrollers/status resourcequotas \
-         resourcequotas/status serviceaccounts services services/status",
+        "bindings configmaps endpoints events limitranges namespaces namespaces/status persistentvolumeclaims \
+         persistentvolumeclaims/status pods pods/log pods/status replicationcontrollers replicationcontrollers/scale \
+         replicationcontrollers/status resourcequotas resourcequotas/status serviceaccounts services services/status",
     ),
     (
         "apps",
@@ -29,15 +31,26 @@ const KUBERNETES_READ: &[(&str, &str)] = &[
     ),
     ("batch", "cronjobs cronjobs/status jobs jobs/status"),
     ("discovery.k8s.io", "endpointslices"),
-    ("events.k8s.io", "events"),
-    ("metrics.k8s.io", "pods"),
+    (
+        "extensions",
+        "daemonsets daemonsets/status deployments deployments/scale deployments/status ingresses ingresses/status \
+         networkpolicies replicasets replicasets/scale replicasets/status replicationcontrollers/scale",
+    ),
+    ("metrics.k8s.io", "nodes pods"),
     ("networking.k8s.io", "ingresses ingresses/status networkpolicies"),
     ("policy", "poddisruptionbudgets poddisruptionbudgets/status"),
+    (
+        "resource.k8s.io",
+        "resourceclaims resourceclaims/status resourceclaimtemplates",
+    ),
 ];
 
 /// What `edit` also reads.
 const KUBERNETES_READ_PRIVATE: &[(&str, &str)] = &[
-    ("", "pods/attach pods/exec pods/portforward secrets"),
+    (
+        "",
+        "pods/attach pods/exec pods/portforward pods/proxy secrets services/proxy",
+    ),
     ("coordination.k8s.io", "leases"),
 ];
 
@@ -45,19 +58,25 @@ const KUBERNETES_READ_PRIVATE: &[(&str, &str)] = &[
 const KUBERNETES_WRITE: &[(&str, &str)] = &[
     (
         "",
-        "configmaps events persistentvolumeclaims pods pods/attach pods/exec pods/portforward replicationcontrollers \
-         replicationcontrollers/scale secrets serviceaccounts services",
+        "configmaps events persistentvolumeclaims pods pods/attach pods/exec pods/portforward pods/proxy replicationcontrollers \
+         replicationcontrollers/scale secrets serviceaccounts services services/proxy",
     ),
     (
         "apps",
-        "daemonsets deployments deployments/scale replicasets replicasets/scale statefulsets statefulsets/scale",
+        "daemonsets deployments deployments/rollback deployments/scale replicasets replicasets/scale statefulsets \
+         statefulsets/scale",
     ),
     ("autoscaling", "horizontalpodautoscalers"),
     ("batch", "cronjobs jobs"),
     ("coordination.k8s.io", "leases"),
-    ("events.k8s.io", "events"),
+    (
+        "extensions",
+        "daemonsets deployments deployments/rollback deployments/scale ingresses networkpolicies replicasets \
+         replicasets/scale replicationcontrollers/scale",
+    ),
     ("networking.k8s.io", "ingresses networkpolicies"),
     ("policy", "poddisruptionbudgets"),
+    ("resource.k8s.io", "resourceclaims resourceclaimtemplates"),
 ];
 
 static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {
@@ -106,6 +125,26 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
 });
 
 static ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
+    let mut rules = EDIT.rules.clone();
+    rules.extend([
+        Rule::new(
+            &[GET, LIST, WATCH, CREATE, UPDATE, DELETE],
+            &[Kind::Role.plural(), Kind::RoleBinding.plural()],
+        ),
+        Rule::new(&[LIST], &[AUDIT]),
+    ]);
+    rules.extend(in_groups(
+        &[GET, LIST, WATCH, CREATE, UPDATE, PATCH, DELETE, DELETE_COLLECTION],
+        &[("rbac.authorization.k8s.io", "rolebindings roles")],
+    ));
+    rules.extend(in_groups(
+        &[CREATE],
+        &[("authorization.k8s.io", "localsubjectaccessreviews")],
+    ));
+    RoleSpec { rules }
+});
+
+static CLUSTER_ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
     let everything = Rule {
         api_groups: vec![WILDCARD.to_string()],
         ..Rule::new(&[WILDCARD], &[WILDCARD])
@@ -130,6 +169,20 @@ pub fn built_in_role(name: &str) -> Option<&'static RoleSpec> {
         "view" => Some(&*VIEW),
         "edit" => Some(&*EDIT),
         "admin" => Some(&*ADMIN),
+        "cluster-admin" => Some(&*CLUSTER_ADMIN),
         _ => None,
+    }
+}
+
+/// Returns the labels that, with the value `true`, add the rules of a cluster role to the built-in role with this name.
+pub(crate) fn aggregation_labels(name: &str) -> &'static [&'static str] {
+    const VIEW_LABEL: &str = "rbac.authorization.k8s.io/aggregate-to-view";
+    const EDIT_LABEL: &str = "rbac.authorization.k8s.io/aggregate-to-edit";
+    const ADMIN_LABEL: &str = "rbac.authorization.k8s.io/aggregate-to-admin";
+    match name {
+        "view" => &[VIEW_LABEL],
+        "edit" => &[VIEW_LABEL, EDIT_LABEL],
+        "admin" => &[VIEW_LABEL, EDIT_LABEL, ADMIN_LABEL],
+        _ => &[],
     }
 }

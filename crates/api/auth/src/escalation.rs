@@ -1,6 +1,6 @@
 //! Prevents privilege escalation: a caller can only grant permissions that it has, unless it has `escalate` or `bind`.
 
-use gantry_model::resource::{Kind, Resource, RoleRef, RoleSpec, Rule, Spec};
+use gantry_model::resource::{Kind, Resource, RoleRef, Rule, Spec};
 use gantry_model::{ApiError, Name};
 
 use crate::authorizer::denied;
@@ -15,20 +15,19 @@ impl Authorizer<'_> {
     pub fn check_escalation(&self, principal: &Principal, written: &Resource) -> Result<(), ApiError> {
         let namespace = written.metadata.namespace.as_ref();
         let scope = Scope::of(namespace.map_or("", Name::as_str));
-        let on_role =
-            |verb: &str, name: &Name| Attributes::new(verb, Kind::Role.plural(), scope.clone()).named(name.as_str());
         match &written.spec {
             Spec::Role(role) => {
-                let escalate = on_role(verb::ESCALATE, &written.metadata.name);
-                self.check_grant(principal, Some(role), &escalate)
+                let escalate = Attributes::of_key(verb::ESCALATE, &written.key());
+                self.check_grant(principal, Some(role.rules.iter().collect()), &escalate)
             }
             Spec::RoleBinding(binding) => {
-                let mut bind = on_role(verb::BIND, binding.role.name());
                 // A permission to bind a role by name must not extend to a cluster role of the same name, or the reverse.
-                if matches!(binding.role, RoleRef::ClusterRole(_)) {
-                    bind.resource = CLUSTER_ROLES.to_string();
-                }
-                self.check_grant(principal, self.role(namespace, &binding.role), &bind)
+                let plural = match binding.role {
+                    RoleRef::Role(_) => Kind::Role.plural(),
+                    RoleRef::ClusterRole(_) => resource::CLUSTER_ROLES,
+                };
+                let bind = Attributes::new(verb::BIND, plural, scope).named(binding.role.name().as_str());
+                self.check_grant(principal, self.role_rules(namespace, &binding.role), &bind)
             }
             Spec::User(user) => user.groups.iter().try_for_each(|group| {
                 let bind = Attributes::new(verb::BIND, resource::GROUPS, Scope::Cluster);
@@ -63,7 +62,7 @@ impl Authorizer<'_> {
     fn check_grant(
         &self,
         principal: &Principal,
-        role: Option<&RoleSpec>,
+        role: Option<Vec<&Rule>>,
         exemption: &Attributes,
     ) -> Result<(), ApiError> {
         if self.allows(principal, exemption) {
@@ -73,16 +72,13 @@ impl Authorizer<'_> {
             return Err(denied(principal, exemption).hint("create the role first"));
         };
         let held = self.rules(principal, &exemption.scope);
-        let mut granted = role.rules.iter().flat_map(|rule| expand(rule, &exemption.scope));
+        let mut granted = role.into_iter().flat_map(|rule| expand(rule, &exemption.scope));
         match granted.find(|permission| !held.iter().any(|rule| permission.is_granted_by(rule))) {
             Some(missing) => Err(denied(principal, &missing).hint("a user can only grant permissions that they have")),
             None => Ok(()),
         }
     }
 }
-
-/// The resource of the verb `bind` for cluster roles.
-const CLUSTER_ROLES: &str = "clusterroles";
 
 /// Returns every single permission that a rule grants.
 fn expand(rule: &Rule, scope: &Scope) -> Vec<Attributes> {

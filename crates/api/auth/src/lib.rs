@@ -7,6 +7,7 @@
 mod attributes;
 mod authorizer;
 mod built_in;
+mod editors;
 mod escalation;
 mod principal;
 #[cfg(test)]

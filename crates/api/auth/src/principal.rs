@@ -9,6 +9,9 @@ pub const GROUP_MASTERS: &str = "system:masters";
 /// The group of all users. Bindings apply only to its members, so never to nodes or anonymous callers.
 pub const GROUP_AUTHENTICATED: &str = "system:authenticated";
 
+/// The group of the leader's tasks, which has the role `edit` in every namespace and nothing else.
+pub(crate) const GROUP_TASKS: &str = "system:tasks";
+
 /// A caller. Only the names of users contain no colon, so a user cannot be mistaken for another kind of caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
@@ -39,6 +42,12 @@ impl Principal {
     #[must_use]
     pub fn server(id: &str) -> Self {
         Self::new(format!("system:server:{id}"), &[GROUP_MASTERS])
+    }
+
+    /// A task of the leader that writes what follows from the objects of users. It has the permissions of an editor.
+    #[must_use]
+    pub fn task(name: &str) -> Self {
+        Self::new(format!("system:{name}"), &[GROUP_TASKS])
     }
 
     /// An agent.

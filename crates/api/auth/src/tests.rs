@@ -2,7 +2,7 @@
 
 use gantry_model::Name;
 use gantry_model::resource::{
-    BUILT_IN_ROLES, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserSpec,
+    BUILT_IN_ROLES, Kind, Resource, ResourceKey, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserSpec,
 };
 
 use crate::{Attributes, Authorizer, GROUP_AUTHENTICATED, Principal, Scope, built_in_role};
@@ -75,28 +75,144 @@ fn built_in_roles_grant_only_their_permissions_in_their_namespace() {
     ];
     for (request, expected) in cases {
         assert_eq!(
-            BUILT_IN_ROLES.map(|role| allows(&[bind("team", role)], request)),
+            ["admin", "edit", "view"].map(|role| allows(&[bind("team", role)], request)),
             expected,
             "{request}"
         );
         assert!(!allows(&[], request), "{request}");
-        assert!(allows(&[bind("", "admin")], request), "{request}");
+        assert!(allows(&[bind("", "cluster-admin")], request), "{request}");
     }
     assert!(BUILT_IN_ROLES.iter().all(|role| built_in_role(role).is_some()));
 }
 
+/// Requests that each amount to full access.
+const FULL_ACCESS: [&str; 11] = [
+    "get keys cluster",
+    "create backups cluster",
+    "update binaries cluster",
+    "create jointokens cluster",
+    "create registrytokens cluster",
+    "create users/token cluster",
+    "get nodes/proxy cluster",
+    "use hostaccess cluster",
+    "update namespaces cluster",
+    "update servers cluster",
+    "update cluster cluster",
+];
+
+/// Returns the cluster role `custom` with one rule, and its cluster-wide binding to alice.
+fn cluster_rule(api_group: &str, verbs: &[&str], resources: &[&str]) -> [Resource; 2] {
+    let rule = Rule {
+        api_groups: vec![api_group.to_string()],
+        ..Rule::new(verbs, resources)
+    };
+    let subject = Subject::User("alice".to_string());
+    [
+        role("", vec![rule]),
+        binding("", RoleRef::ClusterRole(name("custom")), subject),
+    ]
+}
+
 #[test]
-fn cluster_wide_edit_is_not_root_on_nodes() {
-    let policy = [bind("", "edit")];
-    assert!(allows(&policy, "update services other"));
-    for request in [
-        "get nodes/proxy cluster",
-        "use hostaccess cluster",
-        "update namespaces cluster",
-        "create jointokens cluster",
-        "create users/token cluster",
+fn only_cluster_admin_has_access_to_the_cluster_itself() {
+    let cluster_binding = Attributes::of_key("create", &ResourceKey::new(Kind::RoleBinding, "", "new"));
+    let webhook = Attributes {
+        api_group: "admissionregistration.k8s.io".to_string(),
+        ..Attributes::new("create", "mutatingwebhookconfigurations", Scope::Cluster)
+    };
+    for (role, expected) in [("edit", false), ("admin", false), ("cluster-admin", true)] {
+        let policy = [bind("", role)];
+        assert!(allows(&policy, "update services other"));
+        for request in FULL_ACCESS.into_iter().chain(["delete nodes cluster"]) {
+            assert_eq!(allows(&policy, request), expected, "{role}: {request}");
+        }
+        for attributes in [&cluster_binding, &webhook] {
+            let is_allowed = Authorizer::new(&policy).allows(&alice(), attributes);
+            assert_eq!(is_allowed, expected, "{role}: {attributes}");
+        }
+    }
+}
+
+#[test]
+fn no_wildcard_short_of_full_access_grants_what_amounts_to_it() {
+    for request in FULL_ACCESS {
+        let words: Vec<&str> = request.split(' ').collect();
+        let verb = words[0];
+        let resource = words[1];
+        for policy in [
+            cluster_rule("*", &[verb], &["*"]),
+            cluster_rule("gantry", &[verb], &["*"]),
+            cluster_rule("*", &["*"], &[resource]),
+            cluster_rule("gantry", &["*"], &["*/token", "*/proxy"]),
+        ] {
+            assert!(!allows(&policy, request), "{request}: {policy:?}");
+        }
+        for policy in [
+            cluster_rule("gantry", &[verb], &[resource]),
+            cluster_rule("*", &["*"], &["*"]),
+        ] {
+            assert!(allows(&policy, request), "{request}: {policy:?}");
+        }
+    }
+    let reader = cluster_rule("*", &["get"], &["*"]);
+    assert!(allows(&reader, "get namespaces cluster") && allows(&reader, "get secrets team"));
+    let key_reader = role("", vec![Rule::new(&["get"], &["keys"])]);
+    assert!(
+        Authorizer::new(&reader)
+            .check_escalation(&alice(), &key_reader)
+            .is_err()
+    );
+}
+
+#[test]
+fn a_labeled_cluster_role_extends_its_built_in_role_and_the_higher_ones() {
+    for (namespace, expected) in [("", [false, true, true]), ("team", [false; 3])] {
+        let mut widgets = role(namespace, vec![Rule::new(&["create"], &["widgets"])]);
+        let label = "rbac.authorization.k8s.io/aggregate-to-edit";
+        widgets.metadata.labels.insert(label.to_string(), "true".to_string());
+        let is_extended = |role| allows(&[widgets.clone(), bind("team", role)], "create widgets team");
+        assert_eq!(["view", "edit", "admin"].map(is_extended), expected);
+    }
+}
+
+#[test]
+fn the_tasks_of_the_leader_have_only_the_permissions_of_an_editor() {
+    let is_allowed = |verb, resource, scope| {
+        Authorizer::default().allows(&Principal::task("collector"), &Attributes::new(verb, resource, scope))
+    };
+    assert!(is_allowed("delete", "services", Scope::of("team")));
+    assert!(!is_allowed("create", "rolebindings", Scope::of("team")));
+    assert!(!is_allowed("use", "hostaccess", Scope::Cluster));
+}
+
+#[test]
+fn the_editors_of_a_namespace_include_those_who_can_act_as_a_service_account_that_edits_it() {
+    let editors = |policy: &[Resource]| Vec::from_iter(Authorizer::new(policy).editors(&name("team")));
+    let operator = |namespace: &str| {
+        let account = Subject::User("system:serviceaccount:tools:operator".to_string());
+        binding(namespace, RoleRef::ClusterRole(name("edit")), account)
+    };
+    let one_config = Rule {
+        resource_names: vec!["script".to_string()],
+        ..Rule::new(&["update"], &["configs"])
+    };
+    for policy in [
+        vec![bind("team", "edit")],
+        vec![bind("team", "cluster-admin")],
+        vec![bind("", "admin")],
+        vec![role("team", vec![one_config]), bind("team", "custom")],
+        vec![operator("team"), bind("tools", "edit")],
+        vec![operator(""), bind("tools", "edit")],
     ] {
-        assert!(!allows(&policy, request), "{request}");
+        assert_eq!(editors(&policy), ["user alice"], "{policy:?}");
+    }
+    for policy in [
+        vec![bind("team", "view"), bind("", "view")],
+        vec![bind("other", "edit")],
+        vec![bind("", "cluster-admin")],
+        vec![operator(""), bind("tools", "view")],
+    ] {
+        assert_eq!(editors(&policy), [""; 0], "{policy:?}");
     }
 }
 
@@ -177,5 +293,6 @@ fn a_user_can_grant_only_what_they_have() {
         )
     };
     assert!(!may_write(&[bind("team", "admin")], member()));
-    assert!(may_write(&[bind("", "admin")], member()));
+    assert!(!may_write(&[bind("", "admin")], member()));
+    assert!(may_write(&[bind("", "cluster-admin")], member()));
 }

@@ -65,10 +65,7 @@ async fn can_i(global: &Global, client: &Client, args: CanIArgs) -> Outcome {
 }
 
 fn is_known_resource(name: &str) -> bool {
-    // Cluster roles are of the kind `Role`, but the verb `bind` distinguishes them.
-    [WILDCARD, "clusterroles"].contains(&name)
-        || resource::ALL.contains(&name)
-        || Kind::ALL.iter().any(|kind| kind.plural() == name)
+    name == WILDCARD || resource::ALL.contains(&name) || Kind::ALL.iter().any(|kind| kind.plural() == name)
 }
 
 async fn whoami(global: &Global, client: &Client) -> Outcome {

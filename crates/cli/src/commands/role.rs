@@ -168,7 +168,7 @@ pub(super) async fn new_binding(
     };
     if !is_local && !BUILT_IN_ROLES.contains(&role.as_str()) && role_exists(client, "", &role).await? == Some(false) {
         let error = ApiError::new(ErrorCode::NotFound, format!("role {role}"), "does not exist");
-        return Err(error.hint("use view, edit or admin, or list roles with `gantry role ls`"));
+        return Err(error.hint("use view, edit, admin or cluster-admin, or list roles with `gantry role ls`"));
     }
     let role = if is_local {
         RoleRef::Role(role)

@@ -46,7 +46,7 @@ pub enum Command {
 pub struct AddArgs {
     /// User name
     name: Name,
-    /// Role to grant in the namespace given with -n, or else in the whole cluster: view, edit, admin or a custom role
+    /// Role to grant in the namespace given with -n, or else in the whole cluster: view, edit, admin, cluster-admin or a custom role
     #[arg(long)]
     role: Name,
     /// Add the user to a group

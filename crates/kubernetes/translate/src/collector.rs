@@ -11,7 +11,7 @@ use gantry_model::Uid;
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_state::{Key, Object, State, Transaction};
 
-use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations, storage};
+use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, handler, namespaces, operations, storage};
 
 /// Keeps an object until its dependents are gone.
 pub(crate) const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
@@ -171,7 +171,8 @@ fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
             propagation: Some(Propagation::Background),
             ..DeleteOptions::default()
         };
-        return operations::delete(write, resource, &old.value, &options).ok().map(drop);
+        // The deletion was authorized with that of its namespace or definition, or when the object got its owners.
+        return handler::of(resource).delete(write, resource, &old.value, &options).ok();
     }
     let admitted = resources::delete(write.state(), write.env, &key, 0).ok()?;
     write.add(admitted.transaction).ok()

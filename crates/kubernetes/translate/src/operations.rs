@@ -59,6 +59,7 @@ pub fn put(
     crate::storage::authorize(write, resource, old, new)?;
     let new = unversioned(new);
     if old.is_none_or(|old| unversioned(old) != new) {
+        crate::policy::authorize(write, resource, &key)?;
         handler.put(write, resource, subresource, old, &new)?;
     }
     // An update that removes the last finalizer deletes the object.
@@ -80,6 +81,7 @@ pub fn delete(
     old: &Value,
     options: &DeleteOptions,
 ) -> Result<Option<Object>, Status> {
+    crate::policy::authorize(write, resource, &ObjectKey::of(old))?;
     handler::of(resource).delete(write, resource, old, options)?;
     // kubectl waits until the returned uid is gone, so a successor of the same name must not be returned.
     let remains = |found: &Object| {

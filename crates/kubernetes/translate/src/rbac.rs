@@ -3,10 +3,10 @@
 //! **Invariant:** an object is rendered from what the authorizer evaluates. Its document only supplies the submitted spelling.
 
 use gantry_auth::verb::{BIND, ESCALATE};
-use gantry_auth::{Attributes, Authorizer, Scope, built_in_role};
+use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::Name;
-use gantry_model::resource::{Kind, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject};
+use gantry_model::resource::{BUILT_IN_ROLES, Kind, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject};
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
@@ -16,14 +16,6 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 
 /// The start of the user name of a service account, which continues with `NAMESPACE:NAME`.
 pub const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
-
-/// The built-in cluster roles, each with the native role that it stands for.
-const BUILT_IN: [(&str, &str); 4] = [
-    ("admin", "admin"),
-    ("cluster-admin", "admin"),
-    ("edit", "edit"),
-    ("view", "view"),
-];
 
 pub(crate) struct Roles;
 
@@ -35,31 +27,32 @@ impl Handler for Roles {
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let built_in = built_in(key).map(|_| built_in_entry(resource, &key.name));
+        let built_in = is_built_in(key).then(|| built_in_entry(resource, &key.name));
         built_in.or_else(|| document::find(state, resource, key))
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
         let mut entries = document::list(state, resource, namespace);
         if !resource.is_namespaced {
-            entries.retain(|entry| built_in(&entry.key).is_none());
-            entries.extend(BUILT_IN.map(|(name, _)| built_in_entry(resource, name)));
+            entries.retain(|entry| !is_built_in(&entry.key));
+            entries.extend(BUILT_IN_ROLES.map(|name| built_in_entry(resource, name)));
         }
         entries
     }
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        if let Some(role) = built_in(&entry.key) {
+        if is_built_in(&entry.key) {
+            let rules = Authorizer::new(state.rbac()).built_in_rules(&entry.key.name)?;
             let metadata = json!({"name": entry.key.name, "uid": uid::of_view(1, &entry.key.name)});
             let mut object = Object::constant(state, resource, metadata);
-            object.value.set("rules", render_rules(role));
+            object.value.set("rules", render_rules(rules));
             return Some(object);
         }
         let (mut object, Spec::Role(role)) = (document::render(state, resource, entry)?, spec(state, entry)?) else {
             return None;
         };
         if parse_role(&object.value) != *role {
-            object.value.set("rules", render_rules(role));
+            object.value.set("rules", render_rules(&role.rules));
         }
         Some(object)
     }
@@ -74,12 +67,6 @@ impl Handler for Roles {
     ) -> Result<(), Status> {
         let key = ObjectKey::of(new);
         check_not_built_in(resource, &key)?;
-        let labels = new.string_map("metadata.labels");
-        if let Some(label) = labels.keys().find(|label| label.contains("/aggregate-to-")) {
-            write.warn(format!(
-                "metadata.labels[{label}] has no effect; cluster roles are not aggregated"
-            ));
-        }
         let spec = Spec::Role(parse_role(new));
         check_escalation(write, resource, &key, &spec, (ESCALATE, &resource.plural, &key.name))?;
         document::put_as(write, resource, new.clone(), spec)
@@ -182,9 +169,8 @@ fn check_escalation(
     allowed.map_err(|error| status_of(resource, &key.name, &error))
 }
 
-fn built_in(key: &ObjectKey) -> Option<&'static RoleSpec> {
-    let (_, native) = BUILT_IN.iter().find(|(name, _)| *name == key.name)?;
-    built_in_role(native).filter(|_| key.namespace.is_empty())
+fn is_built_in(key: &ObjectKey) -> bool {
+    key.namespace.is_empty() && BUILT_IN_ROLES.contains(&key.name.as_str())
 }
 
 fn built_in_entry(resource: &ResourceType, name: &str) -> Entry {
@@ -194,10 +180,10 @@ fn built_in_entry(resource: &ResourceType, name: &str) -> Entry {
 }
 
 fn check_not_built_in(resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
-    match built_in(key) {
-        Some(_) => Err(Status::forbidden(resource, &key.name, "the role is built in")),
-        None => Ok(()),
+    if is_built_in(key) {
+        return Err(Status::forbidden(resource, &key.name, "the role is built in"));
     }
+    Ok(())
 }
 
 fn spec<'a>(state: &'a State, entry: &Entry) -> Option<&'a Spec> {
@@ -217,23 +203,21 @@ fn parse_role(role: &Value) -> RoleSpec {
     RoleSpec { rules: rules.collect() }
 }
 
-fn render_rules(role: &RoleSpec) -> Value {
+fn render_rules<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Value {
     let render = |rule: &Rule| {
         let mut value = json!({"verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": rule.resources});
         value.set_or_omit("resourceNames", rule.resource_names.clone());
         value
     };
-    role.rules.iter().map(render).collect()
+    rules.into_iter().map(render).collect()
 }
 
 fn parse_role_ref(binding: &Value) -> Option<RoleRef> {
-    let name = binding.text("roleRef.name");
-    let native = |name| document::native_name(ResourceType::named("Role"), name).ok();
-    if binding.text("roleRef.kind") == "Role" {
-        return native(name).map(RoleRef::Role);
-    }
-    let built_in = BUILT_IN.iter().find(|(known, _)| *known == name);
-    native(built_in.map_or(name, |(_, role)| *role)).map(RoleRef::ClusterRole)
+    let name = document::native_name(ResourceType::named("Role"), binding.text("roleRef.name")).ok()?;
+    Some(match binding.text("roleRef.kind") {
+        "Role" => RoleRef::Role(name),
+        _ => RoleRef::ClusterRole(name),
+    })
 }
 
 fn parse_subjects(binding: &Value) -> Vec<Subject> {

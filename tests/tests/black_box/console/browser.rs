@@ -42,7 +42,7 @@ fn run_specs(files: &[&str]) {
     });
     cluster.import_busybox(&[IMAGE]);
     let (admin, viewer) = (
-        add_user(&cluster, "alice", "admin"),
+        add_user(&cluster, "alice", "cluster-admin"),
         add_user(&cluster, "victor", "view"),
     );
     let mut proxy = Proxy::start(&cluster, &[]);

@@ -11,7 +11,7 @@ pub const API_GROUP: &str = "gantry";
 pub const WILDCARD: &str = "*";
 
 /// The cluster roles that are compiled in and cannot be stored.
-pub const BUILT_IN_ROLES: [&str; 3] = ["admin", "edit", "view"];
+pub const BUILT_IN_ROLES: [&str; 4] = ["admin", "cluster-admin", "edit", "view"];
 
 /// A set of permissions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,6 +21,7 @@ use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, doc
 
 pub(crate) use budget::eviction_blocker;
 pub(crate) use limits::{limit_claim, limit_template, show_defaults};
+pub(crate) use quota::authorize;
 pub use usage::record_usage;
 
 /// The kinds that have a replica count.

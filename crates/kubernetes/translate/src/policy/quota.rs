@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::active;
 use crate::pod::amount;
-use crate::{Write, status_of};
+use crate::{ObjectKey, Write, status_of};
 
 /// The keys of `spec.hard` that the native quota has.
 const NATIVE_KEYS: [&str; 3] = ["pods", "limits.cpu", "limits.memory"];
@@ -48,7 +48,17 @@ pub(super) fn warn(write: &mut Write<'_>, quota: &Value) {
     }
 }
 
-/// Sets each native limit that a quota has, or that `former` had, to the lowest. That needs the native permission.
+/// Checks that the caller may write or delete an object that limits its namespace. Other kinds need nothing.
+pub(crate) fn authorize(write: &Write<'_>, resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
+    if !matches!(resource.built_in_kind(), "LimitRange" | "ResourceQuota") {
+        return Ok(());
+    }
+    let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(&key.namespace);
+    let allowed = Authorizer::new(write.state().rbac()).authorize(write.principal, &update);
+    allowed.map_err(|error| status_of(resource, &key.name, &error))
+}
+
+/// Sets each native limit that a quota has, or that `former` had, to the lowest.
 pub(super) fn apply(write: &mut Write<'_>, resource: &ResourceType, former: &Value) -> Result<(), Status> {
     let namespace = Name::new(former.text("metadata.namespace")).map_err(Status::internal)?;
     let state = write.state().clone();
@@ -64,20 +74,10 @@ pub(super) fn apply(write: &mut Write<'_>, resource: &ResourceType, former: &Val
     settings.quota.replicas = lowest("pods", before.replicas);
     settings.quota.cpu = lowest("limits.cpu", before.cpu.map(|cpu| cpu.0)).map(MilliCpu);
     settings.quota.memory = lowest("limits.memory", before.memory.map(|memory| memory.0)).map(ByteSize);
-    // The garbage collector would lift the limits on behalf of the user who has set the owner.
-    let is_written = |quota: &&Value| quota.at("metadata.name") == former.at("metadata.name");
-    let mut owned = quotas
-        .iter()
-        .filter(is_written)
-        .filter(|quota| quota.has("metadata.ownerReferences"));
-    if settings.quota == before && !owned.any(|quota| NATIVE_KEYS.iter().any(|name| limit(quota, name).is_some())) {
+    if settings.quota == before {
         return Ok(());
     }
     let failed = |error| status_of(resource, former.text("metadata.name"), &error);
-    let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(namespace.as_str());
-    Authorizer::new(state.rbac())
-        .authorize(write.principal, &update)
-        .map_err(failed)?;
     let spec = Spec::Namespace(settings);
     let admitted = match state.resource(&ResourceKey::new(Kind::Namespace, "", namespace.as_str())) {
         Some(stored) => {

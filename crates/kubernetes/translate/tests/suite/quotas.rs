@@ -132,12 +132,15 @@ fn a_quota_that_is_deleted_with_its_owner_is_lifted() {
 }
 
 #[test]
-fn only_a_user_who_may_change_the_native_quota_can_give_a_quota_an_owner() {
+fn every_quota_and_limit_range_needs_the_permission_to_update_the_namespace() {
     let mut cluster = limited(QUOTA, "spec: {hard: {pods: 1}}");
     let owned = cluster.create_owner();
+    let limits = ["ResourceQuota/requests", RANGE];
+    cluster.apply(limits[0], "spec: {hard: {requests.cpu: 1}}");
+    cluster.apply(RANGE, "spec: {limits: [{type: Container, max: {cpu: 500m}}]}");
     cluster.apply(
         "Role/quotas",
-        "rules: [{apiGroups: [''], resources: [resourcequotas], verbs: ['*']}]",
+        "rules: [{apiGroups: ['*'], resources: ['*'], verbs: ['*']}]",
     );
     cluster.apply(
         "RoleBinding/quotas",
@@ -149,7 +152,16 @@ fn only_a_user_who_may_change_the_native_quota_can_give_a_quota_an_owner() {
     };
     assert_refused(cluster.try_apply(QUOTA, &owned), 403, "namespace");
     assert_refused(cluster.try_apply(QUOTA, "spec: {hard: {pods: 2}}"), 403, "namespace");
-    cluster.apply(QUOTA, "metadata: {labels: {team: a}}");
+    for object in limits {
+        assert_refused(cluster.try_apply(object, &owned), 403, "cannot update namespaces");
+        let deleted = cluster.try_delete(object, Default::default());
+        assert_refused(deleted, 403, "cannot update namespaces");
+    }
+    cluster.principal = Principal::admin("test");
+    for object in limits {
+        cluster.delete(object);
+        assert_eq!(cluster.find(object), None);
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use gantry_model::volume_move::MovePhase;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use super::{CLASS, PROVISIONER, entry, policies, reclaim, records};
+use super::{CLASS, PROVISIONER, entry, policies, reclaim, records, stateful_sets};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, pod, policy};
 
 /// Keeps a deleted claim while it is in use.
@@ -125,6 +125,12 @@ pub(crate) fn check_templates(write: &mut Write<'_>, input: &pod::Input<'_>) -> 
         return Err(Status::invalid(input.resource, input.name, &[error]));
     }
     for (index, template) in input.claim_templates.iter().enumerate() {
+        if let Some(owner) = stateful_sets::other_owner(write.state(), &key, template) {
+            let path = format!("spec.volumeClaimTemplates[{index}].metadata.name");
+            let why = format!("its claims would have the names of those of StatefulSet {owner:?}: rename the template");
+            let error = FieldError::invalid(path, template.at("metadata.name"), why);
+            return Err(Status::invalid(input.resource, input.name, &[error]));
+        }
         policies::check_template(write.state(), index, template)
             .map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
         check(

@@ -1,7 +1,7 @@
 //! Carries the size limit, backups and standby copy of a claim to the services that mount it.
 //!
-//! **Invariant:** the author of a setting is authorized when it is stored. A workload that a more privileged user applies later, or a
-//! claim that the server creates from a template, therefore grants nothing.
+//! **Invariant:** the author of a setting is authorized when it is stored, for every pod that it can reach: those of its namespace, or
+//! for a class all pods. A workload that another user applies later therefore grants nothing.
 
 use std::collections::BTreeSet;
 
@@ -60,7 +60,7 @@ pub(super) fn check_class(class: &Value) -> Result<(), FieldError> {
     policy.map(drop)
 }
 
-/// Checks that the caller may set the backups of a claim, or of the claim templates of a StatefulSet.
+/// Checks that the caller may set the backups of a claim, of a class, or of the claim templates of a StatefulSet.
 pub(crate) fn authorize(
     write: &Write<'_>,
     resource: &ResourceType,
@@ -71,6 +71,7 @@ pub(crate) fn authorize(
         let claims = match resource.built_in_kind() {
             "PersistentVolumeClaim" => std::slice::from_ref(object),
             "StatefulSet" => object.items("spec.volumeClaimTemplates"),
+            "StorageClass" => return vec![Settings::at(object, "parameters")],
             _ => &[],
         };
         claims.iter().map(|one| Settings::at(one, ANNOTATIONS)).collect()
@@ -84,25 +85,36 @@ pub(crate) fn authorize(
         let key = ObjectKey::of(new);
         let effective = match (old, resource.built_in_kind()) {
             (_, "StatefulSet") => initial_settings(write.state(), &new.items("spec.volumeClaimTemplates")[index]),
-            (None, _) => initial_settings(write.state(), new),
-            (Some(_), _) => settings,
+            (None, "PersistentVolumeClaim") => initial_settings(write.state(), new),
+            _ => settings,
         };
         check_backup(write, &key.namespace, &effective).map_err(|why| Status::forbidden(resource, &key.name, why))?;
     }
     Ok(())
 }
 
-/// A backup reads the data, runs commands in the pods that mount it, and sends credentials to its repository.
+/// A backup reads the data, runs commands in the pods that mount it, and sends credentials to its repository. An empty `namespace`
+/// stands for all.
 fn check_backup(write: &Write<'_>, namespace: &str, settings: &Settings) -> Result<(), String> {
+    let user = &write.principal.name;
+    let authorizer = Authorizer::new(write.state().rbac());
+    let may_create = |resource: &str| {
+        let create = Attributes {
+            api_group: String::new(),
+            ..Attributes::new(verb::CREATE, resource, Scope::of(namespace))
+        };
+        authorizer.allows(write.principal, &create)
+    };
+    let has_hook = settings.get("backup-before").is_some() || settings.get("backup-after").is_some();
+    if has_hook && !may_create("pods/exec") {
+        return Err(format!(
+            "User {user:?} cannot create pods/exec, and therefore cannot configure the hooks of a backup"
+        ));
+    }
     let Some(to) = settings.get("backup-to") else {
         return Ok(());
     };
-    let (user, authorizer) = (&write.principal.name, Authorizer::new(write.state().rbac()));
-    let create_pods = Attributes {
-        api_group: String::new(),
-        ..Attributes::new(verb::CREATE, "pods", Scope::of(namespace))
-    };
-    if !authorizer.allows(write.principal, &create_pods) {
+    if !may_create("pods") {
         return Err(format!(
             "User {user:?} cannot create pods, and therefore cannot configure a backup"
         ));

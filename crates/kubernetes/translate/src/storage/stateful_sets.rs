@@ -1,6 +1,7 @@
 //! The claims of a StatefulSet: their creation from its templates, and its `persistentVolumeClaimRetentionPolicy`.
 //!
 //! **Invariant:** as in Kubernetes, a policy deletes only claims that have had a pod while it applied.
+//! **Invariant:** the name of a claim belongs to one set, also if those of several sets and their templates yield it.
 
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{Json, ResourceType, Status};
@@ -15,6 +16,7 @@ use crate::{DeleteOptions, ObjectKey, Write, document, operations, uid};
 
 const CLAIM: &str = "PersistentVolumeClaim";
 const OWNERS: &str = "metadata.ownerReferences";
+const TEMPLATES: &str = "spec.volumeClaimTemplates";
 const WHEN_DELETED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenDeleted";
 const WHEN_SCALED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenScaled";
 
@@ -107,9 +109,38 @@ fn prefix(set: &Value, template: &Value) -> String {
     format!("{}-{}-", template.text("metadata.name"), set.text("metadata.name"))
 }
 
+/// Returns the name of an older set whose claims have the same names as those of a template: `data` of `node-tool` and `data-node`
+/// of `tool` both yield `data-node-tool-0`.
+pub(super) fn other_owner(state: &State, set: &ObjectKey, template: &Value) -> Option<String> {
+    let resource = ResourceType::named("StatefulSet");
+    let created_at = document::stored(state, resource, set).map(|stored| stored.metadata.created_at);
+    let stem = format!("{}-{}", template.text("metadata.name"), set.name);
+    let mut splits = stem.match_indices('-').map(|(at, _)| (&stem[..at], &stem[at + 1..]));
+    let (_, owner) = splits.find(|&(other_template, other_set)| {
+        let key = ObjectKey::new(set.namespace.as_str(), other_set);
+        let Some(stored) = document::stored(state, resource, &key).filter(|_| other_set != set.name) else {
+            return false;
+        };
+        let is_older = created_at.is_none_or(|own| (stored.metadata.created_at, other_set) < (own, set.name.as_str()));
+        let other = document::value_of(resource, stored);
+        let mut templates = other.items(TEMPLATES).iter();
+        is_older && templates.any(|template| template.text("metadata.name") == other_template)
+    })?;
+    Some(owner.to_string())
+}
+
+/// Returns the templates whose claims belong to the set. That is all of them, unless two sets were created concurrently.
+fn own_templates<'a>(state: &State, set: &'a Value) -> Vec<&'a Value> {
+    let key = ObjectKey::of(set);
+    let templates = set.items(TEMPLATES).iter();
+    templates
+        .filter(|template| other_owner(state, &key, template).is_none())
+        .collect()
+}
+
 fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
     let (resource, mut members) = (ResourceType::named(CLAIM), Vec::new());
-    for template in set.items("spec.volumeClaimTemplates") {
+    for template in own_templates(state, set) {
         let prefix = prefix(set, template);
         let first = document::key_of(
             resource,
@@ -134,7 +165,7 @@ fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
 
 fn create_missing(state: &State, set: &Value, replicas: u32, batch: &mut Batch<'_>) {
     let (resource, namespace) = (ResourceType::named(CLAIM), set.text("metadata.namespace"));
-    for template in set.items("spec.volumeClaimTemplates") {
+    for template in own_templates(state, set) {
         let prefix = prefix(set, template);
         let keys = (0..replicas).map(|ordinal| ObjectKey::new(namespace, format!("{prefix}{ordinal}")));
         for key in keys.filter(|key| document::stored(state, resource, key).is_none()) {

@@ -8,7 +8,7 @@ use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State};
 use gantry_telemetry::SPAN_TARGET;
 use tracing::Instrument;
 
-use super::{Context, Cost};
+use super::{Context, Cost, editors};
 use crate::call::Call;
 
 /// Maximum number of attempts. Each failed precondition means that another write succeeded, so the cluster makes
@@ -43,13 +43,9 @@ impl Context {
 
     async fn commit_checked(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
         let call = Call::current();
-        let has_host_access = call.as_ref().is_some_and(|call| call.has_host_access);
         let mut admit = |state: &State| -> Result<Decision, ApiError> {
             let mut decision = decide(state)?;
-            pulls::keep_tags(state, &mut decision, || {
-                call.as_ref().is_some_and(|call| call.may_move_tags(state))
-            });
-            policy::check_write(state, &mut decision.transaction, has_host_access)?;
+            self.check_policy(state, &mut decision)?;
             if let Some(call) = &call {
                 call.attach_record(&mut decision.transaction);
             }
@@ -98,11 +94,7 @@ impl Context {
         let state = self.raft.linearizable().await?;
         let admit = || -> Result<Decision, ApiError> {
             let mut decision = decide(&state)?;
-            pulls::keep_tags(&state, &mut decision, || {
-                Call::current().is_some_and(|call| call.may_move_tags(&state))
-            });
-            let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
-            policy::check_write(&state, &mut decision.transaction, has_host_access)?;
+            self.check_policy(&state, &mut decision)?;
             Ok(decision)
         };
         let decision = self.isolation.run(cost, admit).await?;
@@ -110,8 +102,25 @@ impl Context {
         Ok(Committed { decision, revision })
     }
 
-    /// Like [`Self::commit`], without Pod Security, quotas and audit. Only for the leader's own writes to services, which must
-    /// also succeed for protected ones.
+    /// Subjects a decision to Pod Security and quotas, with the rights of the current [`Call`].
+    ///
+    /// # Errors
+    /// Fails if one of them forbids the decision.
+    pub(crate) fn check_policy(&self, state: &State, decision: &mut Decision) -> Result<(), ApiError> {
+        let call = Call::current();
+        let has_host_access = call.as_ref().is_some_and(|call| call.has_host_access);
+        pulls::keep_tags(state, decision, || {
+            call.as_ref().is_some_and(|call| call.may_move_tags(state))
+        });
+        if has_host_access {
+            policy::raise_levels(state, self.env.as_ref(), decision)?;
+        }
+        policy::check_write(state, &mut decision.transaction, has_host_access)?;
+        editors::check(state, decision)
+    }
+
+    /// Like [`Self::commit`], without Pod Security, quotas and audit. Only for the leader's tasks that check each of their steps
+    /// themselves, or that record the progress of a write that was checked.
     pub(crate) async fn commit_unchecked<F>(&self, mut decide: F) -> Result<Committed, ApiError>
     where
         F: FnMut(&State) -> Result<Decision, ApiError> + Send,

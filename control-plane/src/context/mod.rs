@@ -5,6 +5,7 @@
 mod audit;
 mod commit;
 mod dialer;
+mod editors;
 mod instruments;
 mod isolation;
 mod peer_addresses;

@@ -58,10 +58,7 @@ impl ClusterService {
             let application = applications::decode(&self.context, request.application)?;
             let mut decision = applications::admit(&self.context, state, &application, request.prune)?;
             admission::suspend::start_applied(state, &application, &mut decision);
-            let may_move_tags = || Call::current().is_some_and(|call| call.may_move_tags(state));
-            admission::pulls::keep_tags(state, &mut decision, may_move_tags);
-            let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
-            admission::policy::check_write(state, &mut decision.transaction, has_host_access)?;
+            self.context.check_policy(state, &mut decision)?;
             dry_run.apply(env, &decision, &application.namespace);
             if request.headroom {
                 dry_run.compute_headroom(&application.namespace);

@@ -95,6 +95,9 @@ impl Commit<'_> {
             Err(declined.clone())
         };
         let committed = context.commit_at_cost(self.cost, self.is_dry_run, decide).await;
+        if let (Ok(committed), Decided::Accepted(_, _, warnings)) = (&committed, &mut decided) {
+            warnings.extend(committed.decision.warnings());
+        }
         match (committed, &mut decided) {
             (Ok(committed), Decided::Accepted(Some(object), decided_at, _)) if object.version > *decided_at => {
                 let previous = self.old.map_or(0, |old| old.version);

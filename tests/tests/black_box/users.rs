@@ -297,14 +297,15 @@ fn host_access_requires_a_grant_for_the_namespace() {
         "privileged: true",
         "network_mode: host",
         "pid: host",
-        "pids_limit: -1",
-        "pids_limit: 16385",
         "cap_add: [SYS_ADMIN]",
         "devices: ['/dev/null:/dev/other']",
         "volumes: ['/etc:/host']",
         "security_opt: ['seccomp=unconfined']",
     ] {
         assert_fails(alice.apply("team", keys), "baseline");
+    }
+    for keys in ["pids_limit: -1", "pids_limit: 16385"] {
+        assert_fails(alice.apply("team", keys), "more than 16384 processes");
     }
     // The error must not reveal that the volume does not exist.
     let text = "services: { web: { image: 'busybox:1', volumes: ['data:/data'] } }\n\
@@ -318,27 +319,78 @@ fn host_access_requires_a_grant_for_the_namespace() {
     let _ = admin(&cluster, grant).ok();
     let _ = alice.apply("team", "cap_add: [NET_ADMIN]").ok();
 
-    let _ = admin(&cluster, "namespace update team --pod-security restricted").ok();
+    let restrict = "namespace update team --pod-security restricted";
+    assert_fails(admin(&cluster, restrict), "while service team/web has host access");
     let _ = alice.run("delete -f /srv/team/compose.yaml --wait").ok();
+    let _ = admin(&cluster, restrict).ok();
     assert_fails(alice.apply("team", ""), "restricted");
     let hardened = "pids_limit: 16384, user: '1000', cap_drop: [ALL], security_opt: ['no-new-privileges:true']";
     let _ = alice.apply("team", hardened).ok();
 }
 
 #[test]
-fn editor_cannot_take_over_a_service_with_host_access() {
+fn no_editor_gets_the_host_access_of_an_admin_unnoticed() {
+    const HOST_ACCESS: &str = "cap_add: [NET_ADMIN]";
     let cluster = start(1);
-    deploy(&cluster, "team", "cap_add: [NET_ADMIN]");
+    let apply = |namespace: &str, keys: &str| {
+        let path = manifest(&cluster, namespace, keys);
+        admin(&cluster, &format!("apply -f {path}"))
+    };
+    let level = |namespace: &str| {
+        parse(admin(&cluster, &format!("namespace inspect {namespace} -o json")))["pod_security"].take()
+    };
+    let assert_warns = |output: CommandOutput, text: &str| {
+        let is_warned = output.out.contains(text) || output.err.contains(text);
+        assert!(output.code == 0 && is_warned, "expected '{text}': {output:?}");
+    };
+
+    // A namespace with an editor does not become privileged, but it can have a low port.
     let alice = User::add(&cluster, "alice", "--role edit -n team");
+    assert_fails(apply("team", HOST_ACCESS), "root on every node: user alice");
+    assert_eq!(alice.json("service ls -n team"), json!([]));
+    let _ = apply("team", "ports: ['80:80']").ok();
+    let _ = alice.run("service scale team/web=2").ok();
+    assert_eq!(level("team"), Value::Null);
+
+    // One without editors does, and gets none later.
+    assert_warns(apply("tools", HOST_ACCESS), "Pod Security level privileged");
+    assert_eq!(level("tools"), "privileged");
+    let _ = admin(&cluster, "role create later --verb get --resource services").ok();
+    let _ = admin(&cluster, "role bind later --user alice").ok();
+    let _ = admin(&cluster, "role rm later").ok();
     for line in [
-        "exec -n team web -- true",
-        "service scale team/web=2",
-        "service restart team/web",
+        "role bind edit -n tools --user alice",
+        "role bind edit --group developers",
+        "user add bob --role admin",
+        "role create later --verb update --resource services",
     ] {
-        assert_fails(alice.run(line), "baseline");
+        assert_fails(admin(&cluster, line), "host access of service tools/web");
     }
-    let _ = admin(&cluster, "exec -n team web -- true").ok();
-    let _ = alice.run("delete -f /srv/team/compose.yaml").ok();
+    assert_denied(alice.run("service scale tools/web=2"));
+    let _ = apply("probes", HOST_ACCESS).ok();
+    assert_fails(admin(&cluster, "user add bob --role edit"), "namespaces probes, tools");
+    let _ = admin(&cluster, "namespace update probes --pod-security privileged").ok();
+
+    // A rollback cannot restore host access once the namespace has an editor.
+    let _ = apply("tools", "deploy: { update_config: { monitor: 200ms } }").ok();
+    until("the level is reset", || match level("tools") {
+        Value::Null => Ok(()),
+        other => Err(other.to_string()),
+    });
+    let _ = admin(&cluster, "role bind edit -n tools --user alice").ok();
+    assert_fails(alice.run("service rollback tools/web"), "baseline");
+    assert_fails(admin(&cluster, "service rollback tools/web"), "user alice");
+
+    // An admin can accept the consequence, and is reminded of it.
+    let accepted = admin(&cluster, "namespace update tools --pod-security privileged");
+    assert_warns(accepted, "root on every node");
+    let _ = alice.run("service rollback tools/web").ok();
+    assert_warns(
+        admin(&cluster, "user add bob --role edit"),
+        "namespace tools is privileged",
+    );
+    let events = admin(&cluster, "events").ok();
+    assert!(events.contains("root on every node: user bob"), "{events}");
 }
 
 #[test]

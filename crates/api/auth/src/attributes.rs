@@ -110,7 +110,7 @@ pub mod resource {
     pub const CLUSTER_ROLE_BINDINGS: &str = "clusterrolebindings";
     /// The audit log.
     pub const AUDIT: &str = "audit";
-    /// The exemption from the default Pod Security level.
+    /// Making a namespace privileged by deploying host access, and assigning what namespaces share, such as low ports.
     pub const HOST_ACCESS: &str = "hostaccess";
 
     /// All resources of this module.

@@ -7,7 +7,7 @@ use gantry_model::{ApiError, ErrorCode, Name};
 
 use crate::built_in::aggregation_labels;
 use crate::principal::GROUP_TASKS;
-use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, resource};
+use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, resource, verb};
 
 /// The resources whose commands take a namespace.
 const NAMESPACED: [&str; 10] = [
@@ -150,6 +150,9 @@ fn hint(attributes: &Attributes, allowed_in: Option<&Name>) -> String {
         (resource::NODES_PROXY, _) => {
             "this command requires access to nodes; for replicas, use `gantry ps`, `logs`, `exec` or `explain`"
                 .to_string()
+        }
+        (plural, _) if plural == Kind::Volume.plural() && attributes.verb == verb::UPDATE => {
+            "ask a cluster admin to restore, move or adopt the volume".to_string()
         }
         (resource::BUILDS, Some(namespace)) => format!("name the image {NAMESPACE_IMAGE_PREFIX}{namespace}/NAME"),
         (_, Some(namespace)) if NAMESPACED.contains(&parent) => format!("try `-n {namespace}`"),

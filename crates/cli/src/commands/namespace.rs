@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use gantry_auth::verb;
 use gantry_client::Client;
-use gantry_model::resource::{Kind, NamespaceSpec, PodSecurityLevel, Resource, Spec};
+use gantry_model::resource::{ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, PodSecurityLevel, Resource, Spec};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name};
 use gantry_proto::api::NamespaceSummary;
 
@@ -52,7 +52,7 @@ pub struct UpdateArgs {
     unset: Vec<Setting>,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Setting {
     PodSecurity,
     MaxServices,
@@ -111,9 +111,45 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         if let Spec::Namespace(spec) = &mut resource.spec {
             args.apply(spec);
         }
+        if args.pod_security.is_some() || args.unset.contains(&Setting::PodSecurity) {
+            resource.metadata.annotations.remove(ANNOTATION_PRIVILEGED_FOR);
+        }
     };
     let resource = client.upsert_resource(&defaults(&args.name), change).await?;
+    if args.pod_security == Some(PodSecurityLevel::Privileged) {
+        warn_of_host_access(&args.name);
+    }
     show(global, &resource)
+}
+
+/// Warns of the privileged namespaces in which a new binding may let its subjects change workloads.
+pub(super) async fn warn_of_binding(client: &Client, binding: &Resource) {
+    let Spec::RoleBinding(spec) = &binding.spec else { return };
+    // Without the permission, the list would be audited as denied.
+    let may_list = client.is_allowed(verb::LIST, Kind::Namespace.plural()).await;
+    if spec.role.name().as_str() == "view" || !may_list.unwrap_or(false) {
+        return;
+    }
+    // The server refuses an editor of a namespace that became privileged by itself, and records an event for any other.
+    for Resource { metadata, spec } in client.list_resources(Kind::Namespace, "").await.unwrap_or_default() {
+        if let Spec::Namespace(settings) = spec
+            && settings.pod_security == Some(PodSecurityLevel::Privileged)
+            && !metadata.annotations.contains_key(ANNOTATION_PRIVILEGED_FOR)
+            && binding
+                .metadata
+                .namespace
+                .as_ref()
+                .is_none_or(|own| *own == metadata.name)
+        {
+            warn_of_host_access(&metadata.name);
+        }
+    }
+}
+
+fn warn_of_host_access(namespace: &Name) {
+    output::note(&format!(
+        "warning: namespace {namespace} is privileged: every user who may change or enter its workloads is root on every node"
+    ));
 }
 
 fn show(global: &Global, resource: &Resource) -> Outcome {
@@ -126,9 +162,15 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
         return Err(ApiError::new(ErrorCode::Internal, resource.key().to_string(), "is not a namespace").into());
     };
     let name = resource.metadata.name.as_str();
+    let cause = resource.metadata.annotations.get(ANNOTATION_PRIVILEGED_FOR);
+    let describe_level = |level: PodSecurityLevel| match cause {
+        Some(cause) => format!("{level}, because of {cause}"),
+        None => level.to_string(),
+    };
     let json = serde_json::json!({
         "name": name,
         "pod_security": pod_security,
+        "privileged_for": cause,
         "allows_link_local": allows_link_local,
         "quota": {
             "services": quota.services, "replicas": quota.replicas,
@@ -136,7 +178,7 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
         },
     });
     let settings = [
-        ("pod-security", pod_security.map(|level| level.to_string())),
+        ("pod-security", pod_security.map(describe_level)),
         ("max-services", quota.services.map(|count| count.to_string())),
         ("max-replicas", quota.replicas.map(|count| count.to_string())),
         ("max-cpus", quota.cpu.map(|cpu| cpu.to_string())),

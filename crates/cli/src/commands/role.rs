@@ -131,6 +131,7 @@ async fn bind(global: &Global, client: &Client, args: BindArgs) -> Outcome {
     };
     let binding = new_binding(global, client, name, args.role, subjects).await?;
     create_and_show(global, client, &binding).await?;
+    super::namespace::warn_of_binding(client, &binding).await;
     // Only a caller who may read users gets the warning. For the others, each lookup would be audited as denied.
     if client.is_allowed(verb::GET, Kind::User.plural()).await.unwrap_or(false) {
         for user in &args.users {

@@ -105,7 +105,9 @@ async fn add(global: &Global, client: &Client, args: AddArgs) -> Outcome {
     {
         output::note(&format!("warning: failed to remove the incomplete user: {error}"));
     }
-    show_token(global, &token, &created?)
+    let created = created?;
+    super::namespace::warn_of_binding(client, &binding).await;
+    show_token(global, &token, &created)
 }
 
 async fn create_token(client: &Client, args: &TokenArgs) -> Result<CreateTokenResponse, ApiError> {

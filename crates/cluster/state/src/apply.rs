@@ -9,6 +9,7 @@ use gantry_model::id_map::IdMap;
 use gantry_model::object::{ImageRecord, NODE_CONDITIONS_MAX, Node, NodeStatus, Relocation, Replica, StopReason};
 use gantry_model::panic::contain;
 use gantry_model::phase::{Desired, Observed, Phase};
+use gantry_model::resource::ResourceKey;
 use gantry_model::{NodeId, ReplicaId, Timestamp};
 
 use crate::history::Entry;
@@ -114,6 +115,10 @@ impl State {
             Precondition::Unused(key) => self
                 .is_used(key)
                 .then(|| PreconditionFailure::Changed(Key::Resource(key.clone()))),
+            Precondition::NoneWritten { kind, since } => self
+                .resources_from(ResourceKey::new(*kind, "", ""))
+                .find(|(_, stored)| stored.modified > *since)
+                .map(|(key, _)| PreconditionFailure::Changed(Key::Resource(key.clone()))),
             Precondition::Unclaimed { claim, since } => {
                 let mut claimants = self.claimants(claim).into_iter();
                 let is_taken = claimants.any(|one| self.modified(&one.key()) > *since);

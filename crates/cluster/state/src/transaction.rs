@@ -49,6 +49,13 @@ pub enum Precondition {
     },
     /// No service or stored route uses the config or secret, and no service or stored frontend is attached to the network.
     Unused(gantry_model::resource::ResourceKey),
+    /// No stored resource of the kind was written after the given revision, so the proposer has seen all of them.
+    NoneWritten {
+        /// The kind.
+        kind: gantry_model::resource::Kind,
+        /// [`crate::State::revision`] of the view that the proposer decided on.
+        since: u64,
+    },
 }
 
 /// One operation.

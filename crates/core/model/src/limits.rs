@@ -52,7 +52,7 @@ pub const MOUNTED_BYTES_MAX: usize = 16 << 20;
 /// Processes and threads of a container that sets no limit, unless its agent has another default. As in OpenShift, and an eighth of
 /// the kernel's default `pid_max`.
 pub const PIDS_DEFAULT: u32 = 4096;
-/// The highest limit on processes and threads below the Pod Security level `privileged`: half of the kernel's default `pid_max`.
+/// The highest limit on processes and threads that an editor can set below the Pod Security level `privileged`: half of the kernel's default `pid_max`.
 pub const PIDS_UNPRIVILEGED_MAX: u32 = 16_384;
 /// The limit that stands for `-1`, which lifts the default.
 pub const PIDS_UNLIMITED: u32 = u32::MAX;

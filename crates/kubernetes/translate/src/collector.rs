@@ -1,9 +1,11 @@
 //! Completes the deletions that wait for other objects: of namespaces, of CustomResourceDefinitions, of claims, and in the foreground.
 //! It also creates and deletes the claims of StatefulSets, which can be scaled without a write through this API.
+//! It resets the level of a namespace that no longer needs to be privileged.
 //!
+//! **Invariant:** each step has the permissions of an editor, and passes Pod Security and quotas as an editor's write does.
 //! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes, unless they have native settings.
 
-use gantry_auth::{GROUP_MASTERS, Principal};
+use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::{ResourceType, Status};
 use gantry_leader::admission::{self, DeleteScope, owners, policy, resources};
@@ -37,15 +39,15 @@ impl Batch<'_> {
         if self.is_full() || step(&mut trial).is_none() || trial.is_empty() {
             return false;
         }
-        let step = trial.finish().0;
-        policy::check_collection(state, &step).is_ok() && self.size.add(&step) && self.write.add(step).is_ok()
+        let mut step = trial.finish().0;
+        policy::check_write(state, &mut step, false).is_ok() && self.size.add(&step) && self.write.add(step).is_ok()
     }
 }
 
 /// Returns the next step of the deletions in progress; without operations if none can proceed. It visits every stored object.
 #[must_use]
 pub fn collect(state: &State, env: &dyn Env) -> Transaction {
-    let principal = system("garbage-collector");
+    let principal = Principal::task("garbage-collector");
     let mut batch = Batch {
         write: Write::new(state, env, &principal, &[]),
         size: owners::BatchSize::default(),
@@ -71,16 +73,18 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
     for key in ownerless_settings(state) {
         batch.add(|write| delete(write, key));
     }
+    for namespace in state
+        .resources(Kind::Namespace)
+        .filter(|stored| policy::raised_for(stored).is_some())
+    {
+        batch.add(|write| {
+            let current = write.state().resource(&namespace.key())?;
+            let step = policy::reset_level(write.state(), write.env, current)?;
+            write.add(step).ok()
+        });
+    }
     storage::manage_claims(state, &mut batch);
     batch.write.finish().0
-}
-
-/// Returns the identity of a task of the leader.
-pub(crate) fn system(task: &str) -> Principal {
-    Principal {
-        name: format!("system:{task}"),
-        groups: vec![GROUP_MASTERS.to_string()],
-    }
 }
 
 /// Iterates over the autoscalers, budgets and quotas whose owners are all gone.

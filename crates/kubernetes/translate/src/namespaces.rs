@@ -1,14 +1,17 @@
 //! Namespaces. A native namespace exists implicitly, so one is listed if it was created, is built in, or contains something.
 //!
-//! Deleting one deletes its services at once, with the caller's Pod Security exemption. The collector deletes the rest.
+//! Deleting one deletes its services at once. The collector deletes the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_auth::verb::UPDATE;
 use gantry_auth::{Attributes, Authorizer, Scope};
+use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_leader::admission::{self, DeleteScope};
-use gantry_model::resource::{Kind, NamespaceSpec, ObjectMeta, PodSecurityLevel, Resource, ResourceKey, Spec};
+use gantry_leader::admission::{self, DeleteScope, policy};
+use gantry_model::resource::{
+    ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, ObjectMeta, PodSecurityLevel, Resource, ResourceKey, Spec,
+};
 use gantry_model::{NAME_LENGTH_MAX, Name, Timestamp, Uid};
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
@@ -73,10 +76,7 @@ impl Handler for Namespaces {
         let mut finalizers = value.strings("metadata.finalizers");
         finalizers.retain(|one| one != FINALIZER);
         value.set_or_omit("metadata.finalizers", finalizers);
-        value.set(
-            "metadata.labels",
-            gantry_kube_objects::json::from_string_map(&labels(state, name)),
-        );
+        value.set("metadata.labels", from_string_map(&labels(state, name)));
         value.set("spec", json!({"finalizers": [FINALIZER]}));
         let is_deleted = value.has("metadata.deletionTimestamp");
         value.set(
@@ -119,8 +119,18 @@ impl Handler for Namespaces {
             Some(Spec::Namespace(spec)) => spec.clone(),
             _ => NamespaceSpec::default(),
         };
-        spec.pod_security = level(write, resource, new, spec.pod_security)?;
+        let requested = level(write, resource, new, spec.pod_security)?;
         let mut rest = new.clone();
+        if stored.as_ref().and_then(policy::raised_for).is_some() {
+            if requested != spec.pod_security {
+                let mut annotations = new.string_map("metadata.annotations");
+                annotations.remove(ANNOTATION_PRIVILEGED_FOR);
+                rest.set_or_omit("metadata.annotations", from_string_map(&annotations));
+            } else if new.at("metadata.annotations").get(ANNOTATION_PRIVILEGED_FOR).is_none() {
+                authorize_relaxing(write, resource, name)?;
+            }
+        }
+        spec.pod_security = requested;
         rest.remove_at("spec");
         rest.remove_at("status");
         let mut finalizers = rest.strings("metadata.finalizers");
@@ -234,7 +244,14 @@ pub(crate) fn check_active(write: &mut Write<'_>, resource: &ResourceType, objec
     Ok(())
 }
 
-/// Returns the requested Pod Security level. Relaxing it amounts to root on every node, so it needs the native permission.
+/// Relaxing a level, or keeping one that was temporary, amounts to root on every node, so it needs the native permission.
+fn authorize_relaxing(write: &Write<'_>, resource: &ResourceType, name: &str) -> Result<(), Status> {
+    let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(name);
+    let allowed = Authorizer::new(write.state().rbac()).authorize(write.principal, &update);
+    allowed.map_err(|error| status_of(resource, name, &error))
+}
+
+/// Returns the requested Pod Security level.
 fn level(
     write: &mut Write<'_>,
     resource: &ResourceType,
@@ -253,9 +270,7 @@ fn level(
     let requested = parse(LABEL_ENFORCE)?;
     let effective = |level: Option<PodSecurityLevel>| level.unwrap_or(PodSecurityLevel::Baseline);
     if effective(requested) < effective(current) {
-        let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(name);
-        let allowed = Authorizer::new(write.state().rbac()).authorize(write.principal, &update);
-        allowed.map_err(|error| status_of(resource, name, &error))?;
+        authorize_relaxing(write, resource, name)?;
     }
     for mode in ["audit", "warn"] {
         let label = format!("pod-security.kubernetes.io/{mode}");

@@ -96,10 +96,19 @@ impl<'a> Write<'a> {
     ) -> Result<(), Status> {
         let mut trial = Write::new(&self.state, self.env, self.principal, self.server_ports);
         step(&mut trial)?;
-        let (mut transaction, warnings) = trial.finish();
+        let (transaction, warnings) = trial.finish();
+        let changes = Vec::new();
+        let mut decision = Decision { transaction, changes };
         let host_access = Attributes::new(verb::USE, resource::HOST_ACCESS, Scope::Cluster);
         let has_host_access = Authorizer::new(self.state.rbac()).allows(self.principal, &host_access);
-        policy::check_write(&self.state, &mut transaction, has_host_access).map_err(|error| denied(&error))?;
+        let raised = if has_host_access {
+            policy::raise_levels(&self.state, self.env, &mut decision)
+        } else {
+            Ok(())
+        };
+        let checked =
+            raised.and_then(|()| policy::check_write(&self.state, &mut decision.transaction, has_host_access));
+        checked.map_err(|error| denied(&error))?;
         for warning in warnings {
             self.warn(warning);
         }

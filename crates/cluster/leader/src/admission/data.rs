@@ -214,7 +214,7 @@ pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
     let versions = state.versions_of(kind, namespace, &resource.metadata.name);
     let ids: BTreeSet<DataId> = versions.map(|record| record.id).collect();
     let is_user = |service: &&Service| {
-        let specs = policy::live_specs(state, service, None);
+        let specs = policy::live_specs(state, service);
         let uses = |spec: &ServiceSpec| {
             let mut of_backups = volume_policies::secrets(spec).filter(|_| kind == DataKind::Secret);
             referred_to(spec).any(|id| ids.contains(&id)) || of_backups.any(|name| *name == resource.metadata.name)

@@ -54,7 +54,7 @@ pub use single::{application_of, data_references};
 pub struct Change {
     /// Created, updated, deleted or unchanged.
     pub action: Action,
-    /// `service`, `config`, `secret`, `frontend` or `route`.
+    /// `service`, `config`, `secret`, `frontend`, `route` or `namespace`.
     pub kind: &'static str,
     /// Its name.
     pub name: String,
@@ -100,6 +100,17 @@ impl Decision {
             .filter_map(|line| line.strip_prefix(WARNING))
             .map(str::to_string)
             .collect()
+    }
+
+    /// Adds a warning about a namespace.
+    pub fn warn_of_namespace(&mut self, namespace: &Name, warning: &str) {
+        self.changes.push(Change {
+            action: Action::Unchanged,
+            kind: "namespace",
+            name: namespace.to_string(),
+            details: vec![format!("{WARNING}{warning}")],
+            rollout: false,
+        });
     }
 
     /// Adds a warning about an updated service.

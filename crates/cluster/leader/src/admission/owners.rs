@@ -211,7 +211,7 @@ pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor) -> (Transa
         .map(|(_, key)| key)
         .filter(|key| seen.insert(*key))
         .filter_map(|key| collect(state, env, key))
-        .filter(|step| policy::check_collection(state, step).is_ok());
+        .filter_map(|mut step| policy::check_write(state, &mut step, false).is_ok().then_some(step));
     let (mut transaction, mut size) = (Transaction::new(env.now(), Vec::new()), BatchSize::default());
     for step in steps {
         if size.add(&step) {

@@ -267,7 +267,7 @@ fn claims_are_exclusive_across_services_frontends_and_routes() {
 }
 
 #[test]
-fn editor_cannot_capture_hosts_low_ports_or_protected_frontends() {
+fn editor_cannot_capture_hosts_or_low_ports() {
     let mut cluster = Cluster::with_two_colors();
     let (blue, green) = (("color", "blue"), ("color", "green"));
     let mut bank = route("bank/site", "bank.test", "teller");
@@ -280,24 +280,8 @@ fn editor_cannot_capture_hosts_low_ports_or_protected_frontends() {
     cluster.assert_refused(&frontend("shop/web", blue, Some(25)), EDITOR, "below 1024");
 
     assert!(cluster.store(&frontend("shop/web", blue, Some(25)), ADMIN).is_ok());
-    cluster.assert_refused(&frontend("shop/web", green, None), EDITOR, "is protected");
-    let intruder = application(&[("intruder", workload("blue"))]);
-    let mut decision = admission::apply(&cluster.state, &cluster.env, &intruder, false).expect("it is valid");
-    assert!(check_write(&cluster.state, &mut decision.transaction, EDITOR).is_err());
-
-    for (replicas, is_allowed) in [(0, true), (9, false)] {
-        let scaled = admission::scale(&cluster.state, &cluster.env, &cluster.service("blue"), replicas);
-        let mut transaction = scaled.expect("it is valid").transaction;
-        assert_eq!(
-            check_write(&cluster.state, &mut transaction, EDITOR).is_ok(),
-            is_allowed
-        );
-    }
-
-    let mut privileged = workload("red");
-    privileged.template.containers[0].spec.privileged = true;
-    cluster.apply(&application(&[("red", privileged)]));
-    cluster.assert_refused(&frontend("shop/red", ("color", "red"), None), EDITOR, "is protected");
+    assert!(cluster.store(&frontend("shop/web", green, Some(25)), EDITOR).is_ok());
+    cluster.assert_refused(&frontend("shop/web", green, Some(22)), EDITOR, "below 1024");
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! Pod Security levels, protected services and quotas.
+//! Pod Security levels, reserved settings and quotas.
 
-use gantry_leader::admission::policy::check_write;
+use gantry_leader::admission::policy::{check_write, raise_levels, reset_level};
 use gantry_model::object::{Replica, Slot};
-use gantry_model::resource::{NamespaceSpec, PodSecurityLevel, Quota, Resource, Spec};
+use gantry_model::resource::{Kind, NamespaceSpec, PodSecurityLevel, Quota, Resource, ResourceKey, Spec};
 use gantry_model::spec::{
     Container, Delivery, ExecHook, Hook, Join, JoinKind, JoinSource, NamespaceMode, ProjectMount, Ulimit, User,
     UserNamespace,
@@ -29,8 +29,32 @@ impl Cluster {
 
     fn checked(&self, application: &Application, has_host_access: bool) -> Result<Transaction, ApiError> {
         let decision = admission::apply(&self.state, &self.env, application, false);
-        let mut transaction = decision.expect("it is valid").transaction;
-        check_write(&self.state, &mut transaction, has_host_access).map(|()| transaction)
+        let mut decision = decision.expect("it is valid");
+        if has_host_access {
+            raise_levels(&self.state, &self.env, &mut decision)?;
+        }
+        check_write(&self.state, &mut decision.transaction, has_host_access).map(|()| decision.transaction)
+    }
+
+    fn level(&self) -> Option<PodSecurityLevel> {
+        self.state.namespace(&name("shop"))?.pod_security
+    }
+
+    /// Returns the checked transaction that changes the level of a namespace that has settings.
+    fn level_change(&self, pod_security: Option<PodSecurityLevel>) -> Result<Transaction, ApiError> {
+        let settings = NamespaceSpec {
+            pod_security,
+            ..NamespaceSpec::default()
+        };
+        let resource = Resource::new(None, name("shop"), Spec::Namespace(settings));
+        let mut transaction = admission::resources::update(&self.state, &self.env, &resource, 0)?.transaction;
+        check_write(&self.state, &mut transaction, ADMIN).map(|()| transaction)
+    }
+
+    fn complete_rollout(&mut self, service: &str) {
+        self.edit(service, |stored| {
+            stored.rollout.as_mut().expect("an update").state = RolloutState::Completed
+        });
     }
 
     fn write(&mut self, service: &str, spec: ServiceSpec, has_host_access: bool) -> Result<(), ApiError> {
@@ -78,7 +102,7 @@ fn assert_fails(result: Result<(), ApiError>, code: ErrorCode, text: &str) {
 }
 
 #[test]
-fn baseline_rejects_host_access_unless_the_caller_is_exempt() {
+fn host_access_exists_only_in_a_privileged_namespace() {
     let sidecar = Container {
         name: name("proxy"),
         sidecar: true,
@@ -117,13 +141,17 @@ fn baseline_rejects_host_access_unless_the_caller_is_exempt() {
             }),
             "capability SYS_ADMIN",
         ),
-        (with(|spec| spec.placement.priority = 1), "priority 1"),
         (mounting("bank_data"), "outside the namespace"),
         (mounting("shop_{{.Service.Name}}"), "template"),
     ] {
         let mut cluster = Cluster::new();
         assert_fails(cluster.write("web", spec.clone(), EDITOR), ErrorCode::Denied, text);
-        cluster.write("web", spec, ADMIN).expect("admins are exempt");
+        cluster.write("web", spec.clone(), ADMIN).expect("no level is set");
+        assert_eq!(cluster.level(), Some(PodSecurityLevel::Privileged), "{text}");
+
+        let mut cluster = Cluster::new();
+        cluster.configure(Some(PodSecurityLevel::Baseline), Quota::default());
+        assert_fails(cluster.write("web", spec, ADMIN), ErrorCode::Denied, text);
     }
 }
 
@@ -164,6 +192,11 @@ fn configured_level_applies_to_admins() {
     cluster.configure(Some(PodSecurityLevel::Restricted), Quota::default());
     assert_fails(cluster.write("web", spec(), ADMIN), ErrorCode::Denied, "non-root");
     cluster.write("old", scaled(0), ADMIN).expect("it adds no violation");
+    cluster
+        .write("old", scaled(2), EDITOR)
+        .expect("its template is unchanged");
+    let changed = with(|spec| spec.template.containers[0].spec.read_only = true);
+    assert_fails(cluster.write("old", changed, EDITOR), ErrorCode::Denied, "non-root");
     let confined = with(|spec| {
         spec.template.containers[0].spec.user = Some(Box::new(User {
             user: "1000".to_string(),
@@ -176,91 +209,155 @@ fn configured_level_applies_to_admins() {
 }
 
 #[test]
-fn editor_can_only_delete_a_protected_service_without_volumes() {
+fn a_namespace_stays_privileged_until_no_revision_with_host_access_can_run() {
     let mut cluster = Cluster::new();
-    let mut agent = mounting("shop_data");
-    agent.template.containers[0].spec.privileged = true;
-    cluster.write("agent", agent, ADMIN).expect("admins are exempt");
+    cluster.write("agent", privileged(), ADMIN).expect("no level is set");
+    let key = ResourceKey::new(Kind::Namespace, "", "shop");
+    let reset = |cluster: &Cluster| reset_level(&cluster.state, &cluster.env, cluster.state.resource(&key)?);
+    let assert_privileged = |cluster: &Cluster| {
+        assert_eq!(reset(cluster), None);
+        for level in [
+            None,
+            Some(PodSecurityLevel::Baseline),
+            Some(PodSecurityLevel::Restricted),
+        ] {
+            let changed = cluster.level_change(level).map(drop);
+            assert_fails(changed, ErrorCode::Denied, "while service shop/agent has host access");
+        }
+        let mut deletion = admission::resources::delete(&cluster.state, &cluster.env, &key, 0).expect("it is stored");
+        let deleted = check_write(&cluster.state, &mut deletion.transaction, ADMIN);
+        assert_fails(deleted, ErrorCode::Denied, "must remain privileged");
+    };
+    assert_privileged(&cluster);
+    cluster.write("agent", spec(), ADMIN).expect("it is valid");
+    // A failed update would roll back to the first revision.
+    assert_privileged(&cluster);
+
+    cluster.complete_rollout("agent");
+    let transaction = reset(&cluster).expect("nothing has host access");
+    cluster.commit(&transaction);
+    assert_eq!(cluster.state.resource(&key), None);
     assert_fails(
-        cluster.write("agent", spec(), EDITOR),
+        cluster.write("agent", privileged(), EDITOR),
         ErrorCode::Denied,
-        "is protected",
+        "baseline",
+    );
+}
+
+#[test]
+fn a_stricter_level_conflicts_with_concurrent_host_access() {
+    for is_level_first in [true, false] {
+        let mut cluster = Cluster::new();
+        cluster.configure(Some(PodSecurityLevel::Privileged), Quota::default());
+        let level = cluster.level_change(Some(PodSecurityLevel::Baseline));
+        let service = cluster.checked(&application(&[("agent", privileged())]), EDITOR);
+        let mut transactions = [service.expect("it is privileged"), level.expect("it is empty")];
+        if is_level_first {
+            transactions.reverse();
+        }
+        cluster.commit(&transactions[0]);
+        let (outcome, _) = cluster.state.apply(cluster.state.revision() + 1, 1, &transactions[1]);
+        assert!(matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
+    }
+}
+
+#[test]
+fn an_editor_keeps_a_reserved_setting_but_cannot_add_one() {
+    let publishing = |port: u16, read_only: bool| {
+        let ports = serde_json::json!([{ "target": 80, "published": port, "protocol": "tcp", "mode": "ingress" }]);
+        with(|spec| {
+            spec.ports = serde_json::from_value(ports).expect("valid ports");
+            spec.template.containers[0].spec.read_only = read_only;
+        })
+    };
+    let mut cluster = Cluster::new();
+    let preempting = with(|spec| spec.placement.priority = 1);
+    assert_fails(
+        cluster.write("web", preempting, EDITOR),
+        ErrorCode::Denied,
+        "priority 1",
     );
     assert_fails(
-        cluster.write("web", mounting("shop_data"), EDITOR),
+        cluster.write("web", publishing(80, false), EDITOR),
         ErrorCode::Denied,
-        "used by protected",
+        "below 1024",
     );
     cluster
-        .write("web", mounting("shop_other"), EDITOR)
-        .expect("another volume");
-    cluster.write("probe", privileged(), ADMIN).expect("admins are exempt");
-    let delete = |service: &str, has_host_access: bool| {
-        let scope = DeleteScope::Named(vec![name(service)]);
-        let mut deletion = admission::delete(&cluster.state, &cluster.env, &name("shop"), &scope).expect("it exists");
-        check_write(&cluster.state, &mut deletion.transaction, has_host_access)
-    };
-    delete("probe", EDITOR).expect("it has no volume");
-    delete("web", EDITOR).expect("it is not protected");
-    assert_fails(delete("agent", EDITOR), ErrorCode::Denied, "expose volume shop_data");
-    delete("agent", ADMIN).expect("admins are exempt");
-}
-
-#[test]
-fn editor_cannot_create_or_delete_a_secret_that_a_protected_pod_refers_to() {
-    let mut cluster = Cluster::new();
-    let mut agent = privileged();
-    let variables = serde_json::json!({"env_from": [{"source": {"kind": "secret", "name": "used"}}]});
-    let pod = serde_json::json!({"containers": {"main": variables}});
-    agent.template.pod = serde_json::from_value(pod).expect("valid settings");
-    cluster.write("agent", agent, ADMIN).expect("the secret need not exist");
-    let secret = |text: &str, id| {
-        let data = gantry_model::resource::DataObject {
-            version: Some(gantry_model::DataId(id)),
-            ..Default::default()
-        };
-        Resource::new(Some(name("shop")), name(text), Spec::Secret(data))
-    };
-    let as_editor = |state: &State, op| check_write(state, &mut Transaction::new(Timestamp(1), vec![op]), EDITOR);
-    as_editor(&cluster.state, Op::put(secret("other", 1))).expect("no pod refers to it");
-    let created = as_editor(&cluster.state, Op::put(secret("used", 2)));
-    assert_fails(created, ErrorCode::Denied, "used by protected");
-    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(secret("used", 2))]));
-    let deletion = Op::Delete(gantry_state::Key::Resource(secret("used", 2).key()));
+        .write("web", publishing(80, false), ADMIN)
+        .expect("an admin assigns it");
+    assert_eq!(cluster.level(), None);
+    cluster
+        .write("web", publishing(80, true), EDITOR)
+        .expect("it has the port");
     assert_fails(
-        as_editor(&cluster.state, deletion),
+        cluster.write("web", publishing(22, true), EDITOR),
         ErrorCode::Denied,
-        "used by protected",
+        "port 22",
     );
 }
 
 #[test]
-fn editor_cannot_run_a_one_off_command_as_a_protected_service() {
+fn an_admin_assigns_a_file_share_without_making_the_namespace_privileged() {
+    let sharing = |source: &str, options: &str, replicas: u32| {
+        let mut spec = mounting("shop_data");
+        spec.mode = Mode::Replicated { replicas };
+        if let MountKind::Volume { device, .. } = &mut spec.template.containers[0].spec.mounts[0].kind {
+            let share = serde_json::json!({"type": "nfs", "device": source, "o": options});
+            *device = serde_json::from_value(share).expect("a valid device");
+        }
+        spec
+    };
+    let server = "addr=192.0.2.1";
     let mut cluster = Cluster::new();
-    cluster.write("agent", privileged(), ADMIN).expect("admins are exempt");
-    cluster.write("web", spec(), EDITOR).expect("it is not privileged");
-    let denied = cluster.write("once", one_off("agent", spec()), EDITOR);
-    assert_fails(denied, ErrorCode::Denied, "is protected");
-    let allowed = cluster.write("once", one_off("web", spec()), EDITOR);
-    allowed.expect("its service is not protected");
+    assert_fails(
+        cluster.write("web", sharing(":/shop", server, 1), EDITOR),
+        ErrorCode::Denied,
+        "nfs share",
+    );
+    cluster
+        .write("web", sharing(":/shop", server, 1), ADMIN)
+        .expect("an admin assigns it");
+    assert_eq!(cluster.level(), None);
+    cluster
+        .write("web", sharing(":/shop", server, 2), EDITOR)
+        .expect("it has the share");
+    for (source, options, text) in [
+        (":/bank", server, "nfs share"),
+        (":/shop", "addr=192.0.2.2", "nfs share"),
+        ("/srv", "bind", "level baseline"),
+    ] {
+        assert_fails(
+            cluster.write("web", sharing(source, options, 2), EDITOR),
+            ErrorCode::Denied,
+            text,
+        );
+    }
+
+    let mut confined = sharing(":/shop", server, 2);
+    if let MountKind::Volume { subpath, .. } = &mut confined.template.containers[0].spec.mounts[0].kind {
+        *subpath = Some("uploads".to_string());
+    }
+    cluster.write("web", confined, ADMIN).expect("an admin assigns it");
+    let widened = cluster.write("web", sharing(":/shop", server, 2), EDITOR);
+    assert_fails(widened, ErrorCode::Denied, "nfs share");
 }
 
 #[test]
-fn stop_timeout_is_bounded_and_only_admins_set_that_of_a_protected_service() {
+fn stop_timeout_is_bounded() {
     let mut cluster = Cluster::new();
-    cluster.write("agent", privileged(), ADMIN).expect("admins are exempt");
-    let (shop, names) = (name("shop"), [name("agent")]);
+    cluster.write("web", spec(), EDITOR).expect("it is valid");
+    let shop = name("shop");
+    let names = [name("web")];
     let scope = DeleteScope::Named(names.to_vec());
     let deletion = admission::delete(&cluster.state, &cluster.env, &shop, &scope).expect("it exists");
     cluster.commit(&deletion.transaction);
-    let set = |seconds: u32, has_host_access: bool| {
+    let set = |seconds: u32| {
         let mut decision = admission::suspend::stop(&cluster.state, &cluster.env, &shop, &[]).expect("it is empty");
         admission::suspend::set_stop_timeout(&cluster.state, &mut decision, &shop, &names, Some(seconds));
-        check_write(&cluster.state, &mut decision.transaction, has_host_access)
+        check_write(&cluster.state, &mut decision.transaction, ADMIN)
     };
-    assert_fails(set(0, EDITOR), ErrorCode::Denied, "is protected");
-    assert_fails(set(u32::MAX, ADMIN), ErrorCode::Invalid, "must be at most");
-    set(0, ADMIN).expect("admins are exempt");
+    assert_fails(set(u32::MAX), ErrorCode::Invalid, "must be at most");
+    set(0).expect("it is within the limit");
 }
 
 pub(super) fn joining(service: &str, kind: JoinKind) -> ServiceSpec {
@@ -280,39 +377,15 @@ pub(super) fn joining(service: &str, kind: JoinKind) -> ServiceSpec {
 }
 
 #[test]
-fn editor_shares_only_volumes_and_only_with_unprotected_services() {
+fn baseline_shares_only_volumes_with_another_service() {
     let mut cluster = Cluster::new();
-    cluster.write("agent", privileged(), ADMIN).expect("admins are exempt");
     cluster.write("app", spec(), EDITOR).expect("it is not privileged");
+    let volumes = joining("app", JoinKind::Volumes);
     cluster
-        .write("web", joining("app", JoinKind::Volumes), EDITOR)
-        .expect("neither is protected");
+        .write("web", volumes, EDITOR)
+        .expect("they are data of the namespace");
     let denied = cluster.write("web", joining("app", JoinKind::Pid), EDITOR);
     assert_fails(denied, ErrorCode::Denied, "PID namespace of service 'app'");
-    let denied = cluster.write("web", joining("agent", JoinKind::ReadOnlyVolumes), EDITOR);
-    assert_fails(denied, ErrorCode::Denied, "with protected service shop/agent");
-
-    cluster
-        .write("debug", joining("app", JoinKind::Pid), ADMIN)
-        .expect("admins are exempt");
-    for (service, spec) in [("app", scaled(2)), ("other", joining("app", JoinKind::Volumes))] {
-        assert_fails(
-            cluster.write(service, spec, EDITOR),
-            ErrorCode::Denied,
-            "with protected service shop/debug",
-        );
-    }
-}
-
-#[test]
-fn join_without_a_dependency_protects_the_joined_service() {
-    let mut cluster = Cluster::new();
-    cluster.write("app", spec(), EDITOR).expect("it is not privileged");
-    let mut debug = joining("app", JoinKind::Pid);
-    debug.depends_on = spec().depends_on;
-    cluster.write("debug", debug, ADMIN).expect("admins are exempt");
-    let denied = cluster.write("app", scaled(2), EDITOR);
-    assert_fails(denied, ErrorCode::Denied, "with protected service shop/debug");
 }
 
 #[test]
@@ -629,9 +702,7 @@ fn quota_covers_the_revision_that_an_update_replaces() {
         ErrorCode::Exhausted,
         "quota for memory",
     );
-    cluster.edit("web", |web| {
-        web.rollout.as_mut().expect("an update").state = RolloutState::Completed
-    });
+    cluster.complete_rollout("web");
     cluster
         .write("db", sized(1, 64), EDITOR)
         .expect("the earlier revision is unused");
@@ -683,7 +754,9 @@ fn a_backup_to_a_directory_needs_host_access() {
     let (cluster, local) = (Cluster::new(), backed_up(&[("db", "/backups")]));
     let denied = cluster.checked(&local, EDITOR).map(drop);
     assert_fails(denied, ErrorCode::Denied, "backup to host path /backups");
-    cluster.checked(&local, ADMIN).expect("an administrator is exempt");
+    cluster
+        .checked(&local, ADMIN)
+        .expect("the namespace becomes privileged");
     let remote = backed_up(&[("db", "s3:https://s3.test/bucket")]);
     cluster.checked(&remote, EDITOR).expect("no host access");
 }

@@ -491,6 +491,10 @@ fn preconditions(objects: &[Object]) -> Vec<Precondition> {
             since: 1,
         },
         Precondition::Unused(resources()[0].key()),
+        Precondition::NoneWritten {
+            kind: resources()[0].kind(),
+            since: 1,
+        },
     ]);
     all
 }

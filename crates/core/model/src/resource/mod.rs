@@ -23,7 +23,9 @@ pub use data::{DEFAULT_DATA_KEY, DataEntries, DataObject, entries_size, single_e
 pub use frontend::{FrontendNetwork, FrontendSpec, FrontendStatus, LABEL_SERVICE, RouteRule, RouteSpec, selects};
 pub use generic::{GenericObject, GenericType};
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
-pub use namespace::{NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota, image_namespace};
+pub use namespace::{
+    ANNOTATION_PRIVILEGED_FOR, NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota, image_namespace,
+};
 pub use network::{ClusterNetwork, NetworkStatus};
 pub use network_policy::{
     IpBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule, PodSelector, PortReference,

@@ -10,6 +10,10 @@ use crate::{ByteSize, MilliCpu};
 /// The start of the image references that belong to a namespace, as in `gantry.local/team/web:v1`.
 pub const NAMESPACE_IMAGE_PREFIX: &str = "gantry.local/";
 
+/// The annotation of a namespace that became privileged by itself, with the service that caused it. Such a namespace has no editors,
+/// and loses the level with its last service that has host access.
+pub const ANNOTATION_PRIVILEGED_FOR: &str = "gantry.io/privileged-for";
+
 /// Returns the namespace that owns a normalized image reference, if any.
 #[must_use]
 pub fn image_namespace(reference: &str) -> Option<&str> {
@@ -21,7 +25,7 @@ pub fn image_namespace(reference: &str) -> Option<&str> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NamespaceSpec {
-    /// The level enforced for every caller. `None` means baseline, except for callers who may use host access.
+    /// The level enforced for every caller. `None` means baseline; see [`ANNOTATION_PRIVILEGED_FOR`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_security: Option<PodSecurityLevel>,
     /// Limits on the namespace's total usage.

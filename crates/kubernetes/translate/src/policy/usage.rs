@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{Json, ResourceType};
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::active;
 use super::autoscaler::{KIND, requested, service_of};
-use crate::{ObjectKey, Write, collector, document};
+use crate::{ObjectKey, Write, document};
 
 /// Maximum number of autoscalers that one transaction changes.
 const BATCH_MAX: usize = 64;
@@ -22,7 +23,7 @@ const BATCH_MAX: usize = 64;
 /// Returns a transaction that stores the average usage of the pods of autoscaled services; without operations once all are current.
 #[must_use]
 pub fn record_usage(state: &State, env: &dyn Env, measured: &[(ServiceId, Option<Usage>)]) -> Transaction {
-    let principal = collector::system("autoscaler");
+    let principal = Principal::task("autoscaler");
     let mut write = Write::new(state, env, &principal, &[]);
     let measured: BTreeMap<ServiceId, Option<Usage>> = measured.iter().copied().collect();
     let namespaces: BTreeSet<&str> = measured

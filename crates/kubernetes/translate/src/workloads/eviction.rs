@@ -79,7 +79,7 @@ pub(super) fn stop(
             .into(),
         }
     };
-    // Writing the service makes concurrent evictions conflict, and subjects this to the rules for protected services.
+    // Writing the service makes concurrent evictions conflict.
     write.depend_on(Key::Service(service.id));
     write.depend_on(Key::Replica(replica.id));
     write.add_ops(vec![op, Op::put(service.clone())])

@@ -1,9 +1,8 @@
 //! What a user without host access cannot do, and inputs that must not affect other users.
 
-use gantry_auth::Principal;
+use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::Json;
-use gantry_kube_translate::{DeleteOptions, Propagation};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, assert_refused};
 
@@ -12,52 +11,109 @@ const HOST_PID: &str = "spec: {template: {spec: {hostPID: true}}}";
 fn editor() -> Principal {
     Principal {
         name: "editor".to_string(),
-        groups: Vec::new(),
+        groups: vec![GROUP_AUTHENTICATED.to_string()],
     }
+}
+
+/// Returns a StatefulSet with one claim template, which has these annotations and is mounted.
+fn stateful_set(template: &str, annotations: &Value) -> String {
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim = json!({"metadata": {"name": template, "annotations": annotations}, "spec": spec});
+    let mut set = json!({"spec": {"volumeClaimTemplates": [claim]}});
+    let containers = json!([{"name": "main", "volumeMounts": [{"name": template, "mountPath": "/data"}]}]);
+    set.set("spec.template.spec.containers", containers);
+    set.to_string()
 }
 
 #[test]
 fn pod_security_applies_to_the_template_of_a_paused_deployment() {
     let mut cluster = Cluster::new();
-    cluster.apply("Deployment/agent", HOST_PID);
-    cluster.apply("Deployment/agent", "spec: {paused: true}");
     cluster.apply("Deployment/web", "{}");
     cluster.apply("Deployment/web", "spec: {paused: true}");
     cluster.principal = editor();
-    let harmless = "spec: {template: {spec: {hostPID: false}}}";
-    assert_refused(cluster.try_apply("Deployment/agent", harmless), 403, "is protected");
     assert_refused(cluster.try_apply("Deployment/web", HOST_PID), 403, "Pod Security");
     let new = "spec: {paused: true, template: {spec: {hostPID: true}}}";
     assert_refused(cluster.try_apply("Deployment/new", new), 403, "Pod Security");
     cluster.set_image("Deployment/web", "v2");
-    assert_eq!(cluster.pods(), "2 v1 Ready");
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    cluster.principal = Principal::admin("test");
+    cluster.apply("Deployment/new", new);
 }
 
 #[test]
-fn collectors_keep_the_config_map_of_a_protected_pod() {
-    let mut cluster = Cluster::new();
-    let owned = cluster.create_owner();
-    cluster.apply("ConfigMap/settings", &owned);
-    cluster.apply("ConfigMap/unused", &owned);
-    let pod = "spec: {hostPID: true, containers: [{name: main, envFrom: [{configMapRef: {name: settings}}]}]}";
-    cluster.apply("Pod/agent", pod);
-    cluster.delete("ConfigMap/owner");
-    assert_eq!(cluster.names("ConfigMap"), ["kube-root-ca.crt", "settings"]);
-    let options = DeleteOptions {
-        propagation: Some(Propagation::Foreground),
-        ..DeleteOptions::default()
+fn a_namespace_is_privileged_while_it_needs_to_be_or_once_an_admin_has_confirmed_it() {
+    const NAMESPACE: &str = "Namespace/default";
+    const CONFIRM: &str = "metadata: {annotations: {gantry.io/privileged-for: null}}";
+    let level = |cluster: &Cluster| {
+        let labels = cluster.get(NAMESPACE).string_map("metadata.labels");
+        labels.get("pod-security.kubernetes.io/enforce").cloned()
     };
-    cluster.apply("Secret/owner", "{}");
-    let uid = cluster.get("Secret/owner")["metadata"]["uid"].take();
-    let owners = json!([{"apiVersion": "v1", "kind": "Secret", "name": "owner", "uid": uid}]);
-    cluster.apply(
-        "ConfigMap/settings",
-        &json!({"metadata": {"ownerReferences": owners}}).to_string(),
+    let mut cluster = Cluster::new();
+    cluster.apply("Deployment/agent", HOST_PID);
+    assert_eq!(level(&cluster).as_deref(), Some("privileged"));
+    let baseline = "metadata: {labels: {pod-security.kubernetes.io/enforce: baseline}}";
+    assert_refused(cluster.try_apply(NAMESPACE, baseline), 403, "must remain privileged");
+    cluster.delete("Deployment/agent");
+    assert_eq!(level(&cluster), None);
+
+    cluster.apply("Deployment/agent", HOST_PID);
+    cluster.principal = editor();
+    assert_refused(cluster.try_apply(NAMESPACE, CONFIRM), 403, "cannot update namespaces");
+    cluster.principal = Principal::admin("test");
+    cluster.apply(NAMESPACE, CONFIRM);
+    cluster.delete("Deployment/agent");
+    assert_eq!(level(&cluster).as_deref(), Some("privileged"));
+}
+
+#[test]
+fn a_backup_hook_needs_the_permission_to_exec_wherever_it_can_run() {
+    let grant = |cluster: &mut Cluster, resources: &str| {
+        cluster.principal = Principal::admin("test");
+        let rules = format!("rules: [{{apiGroups: [''], resources: [{resources}], verbs: [create, get]}}]");
+        cluster.apply("Role/backups", &rules);
+        let binding = "{roleRef: {kind: Role, name: backups}, subjects: [{kind: User, name: editor}]}";
+        cluster.apply("RoleBinding/backups", binding);
+        cluster.principal = editor();
+    };
+    let plain = json!({"gantry.io/backup-to": "s3:s3.test/bucket", "gantry.io/backup-secret": "restic"});
+    let mut hooked = plain.clone();
+    hooked["gantry.io/backup-before"] = json!("touch /marker");
+    let claim = |annotations: &Value| json!({"metadata": {"annotations": annotations}}).to_string();
+    let objects = [
+        ("PersistentVolumeClaim/state", claim(&hooked)),
+        ("StatefulSet/db", stateful_set("data", &hooked)),
+    ];
+    let mut cluster = Cluster::new();
+    cluster.apply("Secret/restic", "stringData: {RESTIC_PASSWORD: x}");
+    grant(&mut cluster, "pods, secrets");
+    cluster.apply("PersistentVolumeClaim/state", &claim(&plain));
+    for (object, yaml) in &objects {
+        assert_refused(cluster.try_apply(object, yaml), 403, "cannot create pods/exec");
+    }
+
+    grant(&mut cluster, "pods, secrets, pods/exec");
+    for (object, yaml) in &objects {
+        cluster.apply(object, yaml);
+    }
+    assert_eq!(cluster.names("PersistentVolumeClaim"), ["data-db-0", "state"]);
+    let class = json!({"provisioner": "gantry.io/local", "parameters": hooked}).to_string();
+    assert_refused(
+        cluster.try_apply("StorageClass/hooked", &class),
+        403,
+        "cannot create pods/exec",
     );
-    assert_eq!(cluster.try_delete("Secret/owner", options), Ok(()));
-    assert!(cluster.find("ConfigMap/settings").is_some());
-    cluster.delete("Pod/agent");
-    assert_eq!(cluster.names("ConfigMap"), ["kube-root-ca.crt"]);
+}
+
+#[test]
+fn a_stateful_set_cannot_take_the_claim_names_of_another() {
+    let mut cluster = Cluster::new();
+    cluster.apply("StatefulSet/node-tool", &stateful_set("data", &json!({})));
+    let taken = cluster.try_apply("StatefulSet/tool", &stateful_set("data-node", &json!({})));
+    assert_refused(taken, 422, "those of StatefulSet \"node-tool\"");
+    cluster.apply("StatefulSet/tool", &stateful_set("data", &json!({})));
+    cluster.scale("StatefulSet/node-tool", 2);
+    let expected = ["data-node-tool-0", "data-node-tool-1", "data-tool-0"];
+    assert_eq!(cluster.names("PersistentVolumeClaim"), expected);
 }
 
 #[test]

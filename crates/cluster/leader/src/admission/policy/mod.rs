@@ -1,29 +1,31 @@
-//! Pod Security levels, protected services and quotas; see `docs/design/access-control.md`.
+//! Pod Security levels, reserved settings and quotas; see `docs/design/access-control.md`.
 //!
 //! **Invariant:** the checks read the transaction, not the request, so they cover every method that writes a service.
+//! **Invariant:** a namespace is the unit of trust. Nothing in it is shielded from its editors.
 
-mod exposure;
+mod level;
 mod loopback;
 mod ownership;
 mod pod_security;
-mod protected;
 mod quota;
+mod reserved;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::limits::DURATION_MAX;
-use gantry_model::object::{Replica, Service};
-use gantry_model::resource::{Kind, PodSecurityLevel, Resource, ResourceKey, image_namespace};
-use gantry_model::spec::Application;
+use gantry_model::object::{Replica, RolloutKind, RolloutState, Service};
+use gantry_model::resource::{PodSecurityLevel, Resource, image_namespace};
+use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name};
 use gantry_state::{Claimant, Key, Object, Op, State, Transaction};
 
 use super::unchanged;
-use pod_security::{exposure_violations, violations};
-pub(super) use protected::live_specs;
+use level::{configured_level, namespace_key};
+pub use level::{is_privileged, raise_levels, raised_for, reset_level};
+use pod_security::violations;
 pub use quota::{RESERVATION_FIELDS, quota_usage, reservation_usage};
 
-/// Maximum number of violations that an error lists.
+/// Maximum number of items that a message lists.
 const LISTED_MAX: usize = 8;
 
 /// The options of an exec that Pod Security restricts.
@@ -45,50 +47,54 @@ struct Writes<'a> {
     exposed: Vec<Claimant<'a>>,
 }
 
-/// Checks the services, configs and secrets that a transaction stores, and makes it conflict with concurrent writes that would
-/// invalidate a quota check or change a namespace's settings.
+impl Writes<'_> {
+    /// Iterates over the services that are not being deleted.
+    fn active_services(&self) -> impl Iterator<Item = &Service> {
+        self.services.iter().copied().filter(|service| !service.deleting)
+    }
+}
+
+/// Checks what a transaction stores, and makes it conflict with concurrent writes that would invalidate a check or change a namespace's
+/// settings.
 ///
 /// # Errors
-/// [`ErrorCode::Denied`] for a Pod Security violation or a protected service, and [`ErrorCode::Exhausted`] for a quota.
+/// [`ErrorCode::Denied`] for a Pod Security violation or a reserved setting, and [`ErrorCode::Exhausted`] for a quota.
 pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access: bool) -> Result<(), ApiError> {
-    if !has_host_access {
-        let mut ops = transaction.ops.iter();
-        ops.try_for_each(|op| protected::check_data_deletion(state, op))?;
+    let written_levels = level::written_levels(&transaction.ops);
+    for (namespace, written) in &written_levels {
+        level::check_change(state, namespace, *written)?;
     }
     let mut rewritten = Vec::new();
     for (namespace, writes) in writes_by_namespace(state, &transaction.ops) {
         let settings = state.namespace(namespace);
-        let level = enforced_level(state, namespace, has_host_access);
+        let written_level = written_levels.get(namespace.as_str()).copied();
+        let level = written_level.or_else(|| configured_level(state, namespace));
+        let level = level.unwrap_or(PodSecurityLevel::Baseline);
         for service in &writes.services {
-            check_stop_timeout(state, service, level, has_host_access)?;
+            check_stop_timeout(state, service)?;
         }
-        for service in writes.services.iter().filter(|service| !service.deleting) {
+        for service in writes.active_services() {
             check_service(state, service, level, has_host_access)?;
-            if !has_host_access {
-                exposure::check_service(state, service, level)?;
-            }
         }
-        for claimant in &writes.exposed {
-            let found = exposure_violations(state, *claimant, level);
-            if !found.is_empty() {
-                return Err(denied(claimant.object(), level, &found));
-            }
-            if !has_host_access {
-                exposure::check_claimant(state, *claimant, level)?;
-            }
-            if let Some(settings) = settings {
-                quota::check_frontends(state, *claimant, &settings.quota)?;
-            }
+        if !has_host_access && level != PodSecurityLevel::Privileged {
+            check_reserved(state, &writes)?;
         }
         if !has_host_access {
-            protected::check_deletions(state, level, &writes)?;
-            protected::check_dependencies(state, namespace, level, &writes)?;
             quota::check_data(state, namespace, &writes.data, &transaction.ops)?;
         }
-        let key = ResourceKey::new(Kind::Namespace, "", namespace.as_str());
-        if let Some(settings) = settings
-            && quota::check(state, namespace, &settings.quota, &writes.services)?
-        {
+        // A rewrite of the settings makes a concurrent quota check or change of the level start again.
+        let mut rewrites_settings = level == PodSecurityLevel::Privileged
+            && writes
+                .active_services()
+                .any(|service| level::gains_host_access(state, service));
+        if let Some(settings) = settings {
+            for claimant in &writes.exposed {
+                quota::check_frontends(state, *claimant, &settings.quota)?;
+            }
+            rewrites_settings |= quota::check(state, namespace, &settings.quota, &writes.services)?;
+        }
+        let key = namespace_key(namespace);
+        if rewrites_settings && written_level.is_none() {
             rewritten.extend(state.resource(&key).cloned().map(Op::put));
         }
         for increased in quota::check_reservations(state, namespace, &writes.services)? {
@@ -106,26 +112,12 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
     Ok(())
 }
 
-/// Checks the deletions of a garbage collector. An editor may have caused them, so they must be ones that an editor may make.
-///
-/// # Errors
-/// [`ErrorCode::Denied`] if they would expose the volume of a protected service, or remove a config or secret that it refers to.
-pub fn check_collection(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
-    for op in &transaction.ops {
-        protected::check_data_deletion(state, op)?;
-    }
-    let mut writes = writes_by_namespace(state, &transaction.ops).into_iter();
-    writes.try_for_each(|(namespace, writes)| {
-        protected::check_deletions(state, enforced_level(state, namespace, false), &writes)
-    })
-}
-
 /// Returns the denial of an application that mounts another namespace's volume. It replaces an admission error, which could reveal
 /// whether that volume exists, where it is and what else its users mount.
 #[must_use]
 pub fn foreign_volume_denial(state: &State, application: &Application, has_host_access: bool) -> Option<ApiError> {
     let namespace = &application.namespace;
-    let level = enforced_level(state, namespace, has_host_access);
+    let level = configured_level(state, namespace).unwrap_or(PodSecurityLevel::Baseline);
     if has_host_access || level == PodSecurityLevel::Privileged {
         return None;
     }
@@ -140,7 +132,8 @@ pub fn foreign_volume_denial(state: &State, application: &Application, has_host_
 /// Checks that the caller may run a process in a replica.
 ///
 /// # Errors
-/// [`ErrorCode::Denied`] if the namespace's level forbids an option, or the service is protected or shares a volume with one that is.
+/// [`ErrorCode::Denied`] if the namespace's level forbids an option. Without a level, a caller who may use host access has
+/// all options, as it does through the node's engine.
 pub fn check_exec(
     state: &State,
     replica: &Replica,
@@ -148,7 +141,11 @@ pub fn check_exec(
     has_host_access: bool,
 ) -> Result<(), ApiError> {
     let ExecOptions { privileged, sets_user } = options;
-    let level = enforced_level(state, &replica.namespace, has_host_access);
+    let level = match configured_level(state, &replica.namespace) {
+        Some(level) => level,
+        None if has_host_access => PodSecurityLevel::Privileged,
+        None => PodSecurityLevel::Baseline,
+    };
     if level == PodSecurityLevel::Privileged {
         return Ok(());
     }
@@ -158,18 +155,26 @@ pub fn check_exec(
     if sets_user && level == PodSecurityLevel::Restricted {
         return Err(denied(replica.object(), level, &["exec --user or cp".to_string()]));
     }
-    if has_host_access {
-        return Ok(());
-    }
-    let service = state.service(replica.service);
-    let service = service.ok_or_else(|| ApiError::new(ErrorCode::NotFound, replica.object(), "not found"))?;
-    protected::check(state, service, level, Some(replica.revision))?;
-    // The process can write to the volumes of its service.
-    let writes = Writes {
-        services: vec![service],
-        ..Writes::default()
-    };
-    protected::check_dependencies(state, &replica.namespace, level, &writes)
+    Ok(())
+}
+
+/// Returns the specs that the service runs or that an automatic rollback can return to.
+pub(super) fn live_specs<'a>(state: &'a State, service: &'a Service) -> Vec<&'a ServiceSpec> {
+    let live = state
+        .replicas_of(service.id)
+        .filter(|replica| replica.is_active() || replica.holds_resources());
+    let update = service.rollout.as_deref().filter(|rollout| {
+        rollout.kind == RolloutKind::Update && matches!(rollout.state, RolloutState::Running | RolloutState::Paused)
+    });
+    let mut numbers: BTreeSet<u32> = live.map(|replica| replica.revision).collect();
+    numbers.extend(update.map(|rollout| rollout.from));
+    numbers.remove(&service.revision);
+    let earlier = numbers
+        .into_iter()
+        .filter_map(|number| state.revision_of(service.id, number));
+    std::iter::once(&*service.spec)
+        .chain(earlier.map(|record| &*record.spec))
+        .collect()
 }
 
 fn writes_by_namespace<'a>(state: &State, ops: &'a [Op]) -> BTreeMap<&'a Name, Writes<'a>> {
@@ -191,36 +196,13 @@ fn writes_by_namespace<'a>(state: &State, ops: &'a [Op]) -> BTreeMap<&'a Name, W
     all
 }
 
-fn configured_level(state: &State, namespace: &Name) -> Option<PodSecurityLevel> {
-    state.namespace(namespace)?.pod_security
-}
-
-fn enforced_level(state: &State, namespace: &Name, has_host_access: bool) -> PodSecurityLevel {
-    configured_level(state, namespace).unwrap_or(if has_host_access {
-        PodSecurityLevel::Privileged
-    } else {
-        PodSecurityLevel::Baseline
-    })
-}
-
 fn check_service(
     state: &State,
     service: &Service,
     level: PodSecurityLevel,
     has_host_access: bool,
 ) -> Result<(), ApiError> {
-    let mut found = violations(state, &service.namespace, &service.spec, level);
-    // A new run of a cron job is treated as an update of the cron job.
-    let existing = state.service(service.id).or_else(|| state.service(service.owner?));
-    if let Some(existing) = existing {
-        if !has_host_access {
-            protected::check(state, existing, level, None)?;
-        } else if !found.is_empty() {
-            // A service that predates the level must remain operable.
-            let known = violations(state, &service.namespace, &existing.spec, level);
-            found.retain(|violation| !known.contains(violation));
-        }
-    }
+    let found = new_violations(state, service, level, has_host_access);
     if !found.is_empty() {
         return Err(denied(service.object(), level, &found));
     }
@@ -228,30 +210,68 @@ fn check_service(
     check_images(state, service)
 }
 
-/// Checks a new stop timeout. Unlike a spec, it can also change while the service is being deleted.
-fn check_stop_timeout(
-    state: &State,
-    service: &Service,
-    level: PodSecurityLevel,
-    has_host_access: bool,
+/// Returns the violations that forbid a write. A service that predates the level `restricted` must remain operable, so it keeps its
+/// violations while its template is unchanged, or if the caller has host access.
+fn new_violations(state: &State, service: &Service, level: PodSecurityLevel, has_host_access: bool) -> Vec<String> {
+    let mut found = violations(state, &service.namespace, &service.spec, level);
+    if let Some(stored) = predecessor(state, service).filter(|_| !found.is_empty())
+        && (has_host_access || stored.spec.template == service.spec.template)
+    {
+        let known = violations(state, &service.namespace, &stored.spec, level);
+        found.retain(|violation| !known.contains(violation));
+    }
+    found
+}
+
+/// Returns the stored service that a write updates. A new run of a cron job counts as an update of the cron job.
+fn predecessor<'a>(state: &'a State, written: &Service) -> Option<&'a Service> {
+    state.service(written.id).or_else(|| state.service(written.owner?))
+}
+
+/// Checks that the writes add no reserved setting to a service, frontend or route.
+fn check_reserved(state: &State, writes: &Writes<'_>) -> Result<(), ApiError> {
+    for service in writes.active_services() {
+        let settings = |service: &Service| reserved::of_service(state, &service.namespace, &service.spec);
+        let known = || predecessor(state, service).map(settings);
+        check_assigned(service.object(), settings(service), known)?;
+    }
+    for claimant in &writes.exposed {
+        let known = || Some(reserved::of_claimant(state, state.claimant(claimant.id)?));
+        check_assigned(claimant.object(), reserved::of_claimant(state, *claimant), known)?;
+    }
+    Ok(())
+}
+
+/// Checks that the stored object has each of the `requested` settings.
+fn check_assigned(
+    object: String,
+    mut requested: Vec<String>,
+    known: impl FnOnce() -> Option<Vec<String>>,
 ) -> Result<(), ApiError> {
-    let (Some(timeout), Some(stored)) = (service.metadata.stop_timeout, state.service(service.id)) else {
-        return Ok(());
-    };
-    if stored.metadata.stop_timeout == Some(timeout) {
+    if !requested.is_empty() {
+        let known = known().unwrap_or_default();
+        requested.retain(|setting| !known.contains(setting));
+    }
+    if requested.is_empty() {
         return Ok(());
     }
-    if timeout > DURATION_MAX {
+    let reason = format!("has settings that only an administrator can add: {}", list(&requested));
+    Err(ApiError::new(ErrorCode::Denied, object, reason)
+        .hint("change these settings, or ask a user with the permission 'use hostaccess' to apply them once"))
+}
+
+/// Checks a new stop timeout. Unlike a spec, it can also change while the service is being deleted.
+fn check_stop_timeout(state: &State, service: &Service) -> Result<(), ApiError> {
+    let timeout = service.metadata.stop_timeout;
+    let is_changed = |stored: &Service| stored.metadata.stop_timeout != timeout;
+    if timeout.is_some_and(|timeout| timeout > DURATION_MAX) && state.service(service.id).is_some_and(is_changed) {
         let reason = format!("the stop timeout must be at most {DURATION_MAX}");
         return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason));
     }
-    if has_host_access {
-        return Ok(());
-    }
-    protected::check(state, stored, level, None)
+    Ok(())
 }
 
-/// Keeps a caller who is exempt from Pod Security from unknowingly sharing a volume or a network with another namespace.
+/// Keeps a privileged namespace or an administrator from unknowingly sharing a volume or a network with another namespace.
 fn check_occupied_names(state: &State, service: &Service) -> Result<(), ApiError> {
     let (reason, hint) = if let Some((volume, other)) = ownership::occupied_volume(state, service) {
         let reason = format!("volume '{volume}' is in use by namespace {other}");
@@ -268,32 +288,38 @@ fn check_occupied_names(state: &State, service: &Service) -> Result<(), ApiError
     Err(ApiError::new(ErrorCode::Denied, service.object(), reason).hint(hint))
 }
 
-/// Keeps images whose tags the editors of a namespace can move out of services with host access.
+/// Keeps images whose tags the editors of another namespace can move out of services with host access.
 fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
-    let has_namespace_tag = |image: &&String| {
+    let has_foreign_tag = |image: &&String| {
         let reference = image.parse::<ImageReference>();
-        reference.is_ok_and(|parsed| parsed.digest().is_none() && image_namespace(&parsed.to_string()).is_some())
+        reference.is_ok_and(|parsed| {
+            let is_foreign = |owner: &str| owner != service.namespace.as_str();
+            parsed.digest().is_none() && image_namespace(&parsed.to_string()).is_some_and(is_foreign)
+        })
     };
-    let Some(image) = service.spec.images().map(|(image, _)| image).find(has_namespace_tag) else {
+    let Some(image) = service.spec.images().map(|(image, _)| image).find(has_foreign_tag) else {
         return Ok(());
     };
-    if configured_level(state, &service.namespace) == Some(PodSecurityLevel::Privileged)
-        || violations(state, &service.namespace, &service.spec, PodSecurityLevel::Baseline).is_empty()
-    {
+    if level::host_access_of(state, &service.namespace, &service.spec).is_none() {
         return Ok(());
     }
-    let reason =
-        format!("violates Pod Security level baseline, so it cannot use image '{image}', which editors can replace");
+    let reason = format!("has host access, so it cannot use image '{image}', which another namespace can replace");
     Err(ApiError::new(ErrorCode::Denied, service.object(), reason)
         .hint("refer to the image by digest, or tag it outside gantry.local/"))
 }
 
 fn denied(object: String, level: PodSecurityLevel, violations: &[String]) -> ApiError {
-    let mut listed = violations[..violations.len().min(LISTED_MAX)].join(", ");
-    if violations.len() > LISTED_MAX {
-        listed = format!("{listed} and {} more", violations.len() - LISTED_MAX);
-    }
-    let reason = format!("violates Pod Security level {level}: {listed}");
+    let reason = format!("violates Pod Security level {level}: {}", list(violations));
     ApiError::new(ErrorCode::Denied, object, reason)
         .hint("change these settings, or ask an administrator to change the level of the namespace")
+}
+
+/// Joins the first items for a message, and counts the others.
+#[must_use]
+pub fn list(items: &[String]) -> String {
+    let listed = items[..items.len().min(LISTED_MAX)].join(", ");
+    match items.len().saturating_sub(LISTED_MAX) {
+        0 => listed,
+        omitted => format!("{listed} and {omitted} more"),
+    }
 }

@@ -30,7 +30,7 @@ pub(super) fn volumes(namespace: &Name, spec: &ServiceSpec) -> Vec<String> {
 }
 
 /// Returns whether two volume names can be equal once their templates are expanded.
-pub(super) fn may_be_same_volume(left: &str, right: &str) -> bool {
+fn may_be_same_volume(left: &str, right: &str) -> bool {
     let covers = |template: &str, name: &str| {
         template
             .split_once("{{")
@@ -71,7 +71,7 @@ pub(super) fn occupied_volume(state: &State, service: &Service) -> Option<(Strin
 fn uses_volume(state: &State, namespace: &Name, volume: &str) -> bool {
     let specs = state
         .services_in(namespace)
-        .flat_map(|service| live_specs(state, service, None));
+        .flat_map(|service| live_specs(state, service));
     let mut mounted = specs.flat_map(|spec| volumes(namespace, spec));
     // The data outlives its service.
     let mut stored = state.volumes(volume.split_once("{{").map_or(volume, |(stem, _)| stem));

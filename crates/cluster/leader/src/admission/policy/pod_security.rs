@@ -1,21 +1,20 @@
 //! Finds the settings of a service that a Pod Security level forbids.
 //!
 //! **Invariant:** spec structs are destructured without `..` and enums are matched without a wildcard, so a new field or variant does
-//! not compile until it is handled here. Bind a field to `_` only if no value of it gives access to the host or to another namespace.
+//! not compile until it is handled here. Bind a field to `_` only if no value of it gives access to the host or to another namespace's data.
+//! Out of scope: ports, networks, ingress hosts, file shares, priorities and process limits (`reserved`).
 
 use gantry_model::Name;
-use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
-use gantry_model::resource::{FrontendSpec, PodSecurityLevel};
+use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{
-    Acme, BackupPolicy, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks,
-    HostPattern, HttpGet, IngressRule, IngressTls, Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode,
-    NetworkAttachment, Placement, PodContainer, PodSettings, PortMode, PortSpec, Probe, ProbeAction, ProjectMount,
-    ReplicaTemplate, Resources, SecretRef, ServiceSpec, SharedMount, SharedVolume, Ulimit, User, UserNamespace,
-    VOLUME_SLOT, VolumePolicy,
+    BackupPolicy, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks, HttpGet,
+    Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode, Placement, PodContainer, PodSettings, PortMode,
+    Probe, ProbeAction, ProjectMount, ReplicaTemplate, Resources, ServiceSpec, SharedMount, SharedVolume, Ulimit, User,
+    UserNamespace, VOLUME_SLOT, VolumePolicy,
 };
-use gantry_state::{Claimant, Source, State};
+use gantry_state::State;
 
-use super::ownership;
+use super::{ownership, reserved};
 
 /// The capabilities that the Kubernetes baseline level lets a container add.
 const BASELINE_CAPABILITIES: &[&str] = &[
@@ -50,9 +49,6 @@ const SAFE_SYSCTLS: &[&str] = &[
     "net.ipv4.tcp_wmem",
 ];
 
-/// The first port that a process can bind without privileges.
-const UNPRIVILEGED_PORT_MIN: u16 = 1024;
-
 /// Describes each setting of `spec` that `level` forbids in `namespace`.
 pub(super) fn violations(state: &State, namespace: &Name, spec: &ServiceSpec, level: PodSecurityLevel) -> Vec<String> {
     let is_restricted = match level {
@@ -68,42 +64,6 @@ pub(super) fn violations(state: &State, namespace: &Name, spec: &ServiceSpec, le
         found: Vec::new(),
     };
     checker.service(spec);
-    checker.found
-}
-
-/// Describes each setting of a stored frontend or route that `level` forbids.
-pub(super) fn exposure_violations(state: &State, claimant: Claimant<'_>, level: PodSecurityLevel) -> Vec<String> {
-    if level == PodSecurityLevel::Privileged {
-        return Vec::new();
-    }
-    let mut checker = Checker {
-        state,
-        namespace: claimant.namespace,
-        is_restricted: false,
-        container: None,
-        found: Vec::new(),
-    };
-    if let Source::Frontend(FrontendSpec {
-        networks,
-        published,
-        // These affect only connections to replicas of the namespace.
-        selector: _,
-        endpoint_mode: _,
-        balance: _,
-        ports: _,
-        includes_unready: _,
-        // It applies to the frontend's own name.
-        external_name: _,
-        // Derived from the other fields.
-        status: _,
-    }) = claimant.source
-    {
-        published.iter().for_each(|port| checker.port(port));
-        for network in networks {
-            checker.network(claimant.name, &network.attachment());
-        }
-    }
-    claimant.rules().for_each(|rule| checker.ingress(rule));
     checker.found
 }
 
@@ -171,9 +131,10 @@ impl<'a> Checker<'a> {
             ports,
             external_volumes,
             volume_policies,
-            networks,
             host_network,
-            ingress,
+            // `reserved` checks these.
+            networks: _,
+            ingress: _,
             // These decide when and how many replicas run, which quotas limit.
             mode: _,
             restart: _,
@@ -196,21 +157,18 @@ impl<'a> Checker<'a> {
             labels: _,
         } = spec;
         self.reject_if(*host_network, "host network");
-        self.placement(placement);
+        Self::placement(placement);
         for port in ports {
-            self.port(port);
+            match port.mode {
+                PortMode::Host => self.reject(format!("host-mode port {port}")),
+                PortMode::Ingress => {}
+            }
         }
         for volume in external_volumes.iter() {
             self.reject(format!("external volume '{volume}'"));
         }
         for policy in volume_policies.iter() {
             self.volume_policy(policy);
-        }
-        for (key, attachment) in networks.iter() {
-            self.network(key, attachment);
-        }
-        for rule in ingress {
-            self.ingress(rule);
         }
         self.template(template);
     }
@@ -349,9 +307,10 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn placement(&mut self, placement: &Placement) {
+    fn placement(placement: &Placement) {
         let Placement {
-            priority,
+            // `reserved` checks it.
+            priority: _,
             // These choose among nodes and preempt nothing.
             constraints: _,
             preferences: _,
@@ -367,95 +326,6 @@ impl<'a> Checker<'a> {
             alternatives: _,
             label_affinity: _,
         } = placement;
-        if *priority > 0 {
-            self.reject(format!("priority {priority}"));
-        }
-    }
-
-    fn port(&mut self, port: &PortSpec) {
-        let PortSpec {
-            published,
-            mode,
-            host_ip,
-            interface,
-            target: _,
-            published_last: _,
-            protocol: _,
-            name: _,
-        } = port;
-        match mode {
-            PortMode::Host => self.reject(format!("host-mode port {port}")),
-            PortMode::Ingress => {}
-        }
-        if published.is_some_and(|number| number < UNPRIVILEGED_PORT_MIN) {
-            self.reject(format!("published port {port} below {UNPRIVILEGED_PORT_MIN}"));
-        }
-        if interface.is_some() || host_ip.is_some_and(|address| !address.is_unspecified()) {
-            self.reject(format!("port {port} on a host address or interface"));
-        }
-    }
-
-    fn network(&mut self, key: &Name, attachment: &NetworkAttachment) {
-        let NetworkAttachment {
-            ipv4_address,
-            ipv6_address,
-            subnet,
-            // Checked through `name_in`.
-            network: _,
-            // These affect only the members of the network.
-            aliases: _,
-            links: _,
-            internal: _,
-            ipv6: _,
-            attachable: _,
-            policy: _,
-        } = attachment;
-        let name = attachment.name_in(self.namespace, key);
-        // All namespaces share the pod network. Validation denies it the options that would affect other members.
-        let is_shared = name == gantry_model::cluster_network::POD_NETWORK;
-        if !is_shared && !ownership::owns_network(self.state, self.namespace, &name) {
-            self.reject(format!("network '{name}' outside the namespace"));
-        }
-        // A static virtual IP could capture traffic to an address outside the cluster.
-        let pool = self.state.cluster().map(|cluster| cluster.config.service_pool);
-        let is_harmless = |address| is_shared && pool.is_some_and(|pool| pool.contains(address));
-        if !ipv4_address.is_none_or(is_harmless) || ipv6_address.is_some() || subnet.is_some() {
-            self.reject(format!("static address on network '{name}'"));
-        }
-    }
-
-    fn ingress(&mut self, rule: &IngressRule) {
-        let IngressRule {
-            host,
-            tls,
-            // These affect only requests for the host.
-            path: _,
-            port: _,
-            protocol: _,
-            sticky: _,
-            timeout: _,
-            retries: _,
-            redirect: _,
-            body_max: _,
-        } = rule;
-        match host {
-            HostPattern::Any => self.reject("ingress rule without a host".to_string()),
-            HostPattern::Wildcard(_) => self.reject(format!("wildcard ingress host '{host}'")),
-            HostPattern::Exact(name) => {
-                if ownership::is_routed_elsewhere(self.state, self.namespace, name) {
-                    self.reject(format!("ingress host '{name}' of another namespace"));
-                }
-            }
-        }
-        // Admission resolves secrets within the namespace.
-        if let Some(IngressTls {
-            secret: SecretRef { source: _, id: _ },
-            key: _,
-            acme,
-        }) = tls
-        {
-            let (None | Some(Acme { directory: _, email: _ })) = acme;
-        }
     }
 
     fn container(&mut self, container: &ContainerSpec, node_rejects_root: bool) {
@@ -622,7 +492,10 @@ impl<'a> Checker<'a> {
                 device,
                 no_copy: _,
             } => {
-                if let Some(device) = device {
+                // As in Kubernetes, only `restricted` forbids the share of a file server.
+                if let Some(device) = device
+                    && (self.is_restricted || !reserved::is_file_share(device))
+                {
                     self.reject(format!("volume with device '{}'", device.device));
                 }
                 self.volume(name.as_ref(), node_name.as_deref());
@@ -671,8 +544,9 @@ impl<'a> Checker<'a> {
             cpu_rt_runtime_us,
             cpu_rt_period_us,
             oom_kill_disable,
-            pids_limit,
             block_io,
+            // `reserved` checks it.
+            pids_limit: _,
             // These limit the container, or reserve what nodes offer to every service.
             cpu_limit: _,
             memory_limit: _,
@@ -692,9 +566,6 @@ impl<'a> Checker<'a> {
             "real-time CPU",
         );
         self.reject_if(*oom_kill_disable, "disabled OOM killer");
-        if pids_limit.is_some_and(|limit| limit > PIDS_UNPRIVILEGED_MAX) {
-            self.reject(format!("more than {PIDS_UNPRIVILEGED_MAX} processes"));
-        }
         // Throttling a device gives no access to it.
         let BlockIo {
             weight: _,

@@ -383,11 +383,7 @@ fn peak(state: &State, service: &Service, per_replica: impl Fn(&ServiceSpec) -> 
         return current.saturating_mul(per_replica(&service.spec));
     }
     let total = |spec: &ServiceSpec| current.max(autoscale_max(spec)).saturating_mul(per_replica(spec));
-    live_specs(state, service, None)
-        .into_iter()
-        .map(total)
-        .max()
-        .unwrap_or(0)
+    live_specs(state, service).into_iter().map(total).max().unwrap_or(0)
 }
 
 /// Returns the largest number of replicas that the service may want at once.

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use gantry_auth::GROUP_MASTERS;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::{Json, ResourceType, Status, decode, defaults, patch, strategy, validate};
 use gantry_kube_translate::{DeleteOptions, ObjectKey, Propagation, Write, operations, status_of, uid};
-use gantry_leader::admission::policy;
+use gantry_leader::admission::{Decision, policy};
 use serde_json::{Value, json};
 
 use super::Cluster;
@@ -89,11 +90,17 @@ impl Cluster {
         self.env.advance(gantry_model::DurationMs(1));
         let mut write = Write::new(&self.state, &self.env, &self.principal, &[]);
         step(&mut write)?;
-        let (mut transaction, warnings) = write.finish();
-        policy::check_write(&self.state, &mut transaction, true)
-            .map_err(|error| status_of(resource, &key.name, &error))?;
+        let (transaction, warnings) = write.finish();
+        let changes = Vec::new();
+        let mut decision = Decision { transaction, changes };
+        let has_host_access = self.principal.is_in(GROUP_MASTERS);
+        let denied = |error| status_of(resource, &key.name, &error);
+        if has_host_access {
+            policy::raise_levels(&self.state, &self.env, &mut decision).map_err(denied)?;
+        }
+        policy::check_write(&self.state, &mut decision.transaction, has_host_access).map_err(denied)?;
         self.warnings = warnings;
-        self.commit(&transaction);
+        self.commit(&decision.transaction);
         self.settle();
         Ok(())
     }

@@ -1,0 +1,193 @@
+//! The Pod Security level of a namespace, and its changes.
+//!
+//! **Invariant:** only a privileged namespace has services with host access. It stays privileged for as long as it has one.
+//! Out of scope: who its editors are (`gantry-auth`).
+
+use std::collections::BTreeMap;
+
+use gantry_env::Env;
+use gantry_model::limits::truncate;
+use gantry_model::object::Service;
+use gantry_model::resource::{
+    ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, PodSecurityLevel, Resource, ResourceKey, Spec,
+};
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
+
+use super::pod_security::violations;
+use super::{live_specs, new_violations, writes_by_namespace};
+use crate::admission::{Decision, resources};
+
+/// Maximum length of the value of [`ANNOTATION_PRIVILEGED_FOR`], which can contain a path.
+const CAUSE_BYTES_MAX: usize = 256;
+
+/// Makes each namespace without a level privileged if the decision gives one of its services host access, and adds a warning. Call it
+/// before [`super::check_write`], and only for a caller who may use host access.
+///
+/// # Errors
+/// Fails if the settings of a namespace cannot be stored.
+pub fn raise_levels(state: &State, env: &dyn Env, decision: &mut Decision) -> Result<(), ApiError> {
+    let mut raised = Vec::new();
+    let written = written_levels(&decision.transaction.ops);
+    for (namespace, writes) in writes_by_namespace(state, &decision.transaction.ops) {
+        if configured_level(state, namespace).is_some() || written.contains_key(namespace.as_str()) {
+            continue;
+        }
+        raised.extend(writes.active_services().find_map(|service| {
+            let found = new_violations(state, service, PodSecurityLevel::Baseline, true);
+            Some((namespace.clone(), service.name.clone(), found.into_iter().next()?))
+        }));
+    }
+    for (namespace, service, setting) in raised {
+        let cause = format!("service {namespace}/{service} ({setting})");
+        let step = raise(state, env, &namespace, truncate(&cause, CAUSE_BYTES_MAX))?;
+        decision.transaction.require.extend(step.require);
+        decision.transaction.ops.extend(step.ops);
+        let warning = format!(
+            "namespace {namespace} has the Pod Security level privileged for as long as a service has host access ({setting})"
+        );
+        decision.warn(&service, &warning);
+    }
+    Ok(())
+}
+
+fn raise(state: &State, env: &dyn Env, namespace: &Name, cause: &str) -> Result<Transaction, ApiError> {
+    let stored = state.resource(&namespace_key(namespace));
+    let implicit = || Resource::new(None, namespace.clone(), Spec::Namespace(NamespaceSpec::default()));
+    let mut resource = stored.cloned().unwrap_or_else(implicit);
+    set_level(&mut resource, Some(PodSecurityLevel::Privileged));
+    let annotations = &mut resource.metadata.annotations;
+    annotations.insert(ANNOTATION_PRIVILEGED_FOR.to_string(), cause.to_string());
+    let admitted = match stored {
+        Some(_) => resources::update(state, env, &resource, 0)?,
+        None => resources::create(state, env, &resource)?,
+    };
+    let message = format!("has the Pod Security level privileged because of {cause}");
+    Ok(with_event(admitted.transaction, namespace, message))
+}
+
+/// Returns the transaction that undoes [`raise_levels`] for a namespace; `None` unless its last service with host access is gone.
+#[must_use]
+pub fn reset_level(state: &State, env: &dyn Env, stored: &Resource) -> Option<Transaction> {
+    let namespace = &stored.metadata.name;
+    if raised_for(stored).is_none()
+        || stored.metadata.deleted_at.is_some()
+        || host_access_in(state, namespace).is_some()
+    {
+        return None;
+    }
+    let mut resource = stored.clone();
+    set_level(&mut resource, None);
+    resource.metadata.annotations.remove(ANNOTATION_PRIVILEGED_FOR);
+    let metadata = &resource.metadata;
+    let was_implicit = resource.spec == Spec::Namespace(NamespaceSpec::default())
+        && metadata.document.is_empty()
+        && metadata.labels.is_empty()
+        && metadata.annotations.is_empty()
+        && metadata.finalizers.is_empty()
+        && state.owned_by(metadata.uid).next().is_none();
+    let admitted = if was_implicit {
+        resources::delete(state, env, &resource.key(), 0)
+    } else {
+        resources::update(state, env, &resource, 0)
+    };
+    let message = "is no longer privileged, because none of its services has host access".to_string();
+    Some(with_event(admitted.ok()?.transaction, namespace, message))
+}
+
+/// Returns the cause if [`raise_levels`], and no user, has made the namespace privileged.
+#[must_use]
+pub fn raised_for(namespace: &Resource) -> Option<&str> {
+    let cause = namespace.metadata.annotations.get(ANNOTATION_PRIVILEGED_FOR)?;
+    is_privileged(namespace).then_some(cause.as_str())
+}
+
+/// Returns whether a resource is a namespace with the level privileged.
+#[must_use]
+pub fn is_privileged(resource: &Resource) -> bool {
+    matches!(&resource.spec, Spec::Namespace(spec) if spec.pod_security == Some(PodSecurityLevel::Privileged))
+}
+
+/// Checks that a namespace can have `level` from now on. Its editors would otherwise reach the nodes although the level denies it.
+pub(super) fn check_change(state: &State, namespace: &str, level: PodSecurityLevel) -> Result<(), ApiError> {
+    let Ok(namespace) = Name::new(namespace) else {
+        return Ok(());
+    };
+    if level == PodSecurityLevel::Privileged
+        || configured_level(state, &namespace) != Some(PodSecurityLevel::Privileged)
+    {
+        return Ok(());
+    }
+    let Some((service, setting)) = host_access_in(state, &namespace) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "must remain privileged while {} has host access ({setting})",
+        service.object()
+    );
+    Err(
+        ApiError::new(ErrorCode::Denied, format!("namespace {namespace}"), reason)
+            .hint("delete such services or remove their host access, and wait until their replicas have stopped"),
+    )
+}
+
+/// Returns the levels of the namespaces whose settings the operations store or delete.
+pub(super) fn written_levels(ops: &[Op]) -> BTreeMap<&str, PodSecurityLevel> {
+    let mut levels = BTreeMap::new();
+    for op in ops {
+        if let Op::Put(object) = op
+            && let Object::Resource(resource) = object.as_ref()
+            && let Spec::Namespace(spec) = &resource.spec
+        {
+            let level = spec.pod_security.unwrap_or(PodSecurityLevel::Baseline);
+            levels.insert(resource.metadata.name.as_str(), level);
+        } else if let Op::Delete(Key::Resource(key)) = op
+            && key.kind == Kind::Namespace
+        {
+            levels.insert(key.name.as_str(), PodSecurityLevel::Baseline);
+        }
+    }
+    levels
+}
+
+pub(super) fn configured_level(state: &State, namespace: &Name) -> Option<PodSecurityLevel> {
+    state.namespace(namespace)?.pod_security
+}
+
+pub(super) fn namespace_key(namespace: &Name) -> ResourceKey {
+    ResourceKey::new(Kind::Namespace, "", namespace.as_str())
+}
+
+/// Returns whether the write gives a service host access that its stored spec lacks.
+pub(super) fn gains_host_access(state: &State, written: &Service) -> bool {
+    let has_access = |service: &Service| host_access_of(state, &service.namespace, &service.spec).is_some();
+    has_access(written) && !state.service(written.id).is_some_and(has_access)
+}
+
+/// Describes the first setting of a spec that gives access to the host.
+pub(super) fn host_access_of(state: &State, namespace: &Name, spec: &ServiceSpec) -> Option<String> {
+    violations(state, namespace, spec, PodSecurityLevel::Baseline)
+        .into_iter()
+        .next()
+}
+
+/// Returns a service that has host access, if only in a revision that still runs or that it can roll back to by itself.
+fn host_access_in<'a>(state: &'a State, namespace: &'a Name) -> Option<(&'a Service, String)> {
+    state.services_in(namespace).find_map(|service| {
+        let mut specs = live_specs(state, service).into_iter();
+        Some((service, specs.find_map(|spec| host_access_of(state, namespace, spec))?))
+    })
+}
+
+fn set_level(namespace: &mut Resource, level: Option<PodSecurityLevel>) {
+    if let Spec::Namespace(spec) = &mut namespace.spec {
+        spec.pod_security = level;
+    }
+}
+
+fn with_event(mut transaction: Transaction, namespace: &Name, message: String) -> Transaction {
+    let event = NewEvent::new(format!("namespace {namespace}"), "updated", message);
+    transaction.ops.push(Op::Record(event));
+    transaction
+}

@@ -1,0 +1,233 @@
+//! Finds the ports, networks, ingress hosts, file shares, priorities and process limits that affect other namespaces, which only an administrator assigns.
+//!
+//! They give no access to a node, so as in Kubernetes no Pod Security level forbids them, and an editor keeps what an object has.
+//!
+//! **Invariant:** a description has every value that the assignment covers, because a write may keep those that are described alike.
+//! **Invariant:** as in `pod_security`, structs are destructured without `..`.
+
+use gantry_model::Name;
+use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
+use gantry_model::resource::FrontendSpec;
+use gantry_model::spec::{
+    Acme, HostPattern, IngressRule, IngressTls, Mount, MountKind, NetworkAttachment, PortMode, PortSpec, SecretRef,
+    ServiceSpec, VolumeDevice,
+};
+use gantry_state::{Claimant, Source, State};
+
+use super::ownership;
+
+/// The first port that a process can bind without privileges.
+const UNPRIVILEGED_PORT_MIN: u16 = 1024;
+
+/// The file systems that the kernel mounts from a file server, whatever the source is.
+const SHARE_FILE_SYSTEMS: [&str; 4] = ["cifs", "nfs", "nfs4", "smb3"];
+
+/// Returns whether a volume is the share of a file server. The option `bind` makes any type a directory of the node.
+pub(super) fn is_file_share(device: &VolumeDevice) -> bool {
+    SHARE_FILE_SYSTEMS.contains(&device.kind.as_str()) && !device.is_bind()
+}
+
+/// Describes each reserved setting of a service.
+pub(super) fn of_service(state: &State, namespace: &Name, spec: &ServiceSpec) -> Vec<String> {
+    let mut finder = Finder::new(state, namespace);
+    if spec.placement.priority > 0 {
+        finder.found.push(format!("priority {}", spec.placement.priority));
+    }
+    for container in spec.template.all() {
+        let pod = spec.template.pod.as_deref();
+        let settings = pod.and_then(|pod| pod.containers.get(&container.name));
+        for mount in &container.spec.mounts {
+            let pod_subpath = settings.and_then(|settings| settings.sub_paths.get(&mount.target));
+            finder.mount(mount, pod_subpath.map(|subpath| subpath.path.as_str()));
+        }
+        if let Some(limit) = container
+            .resources
+            .pids_limit
+            .filter(|limit| *limit > PIDS_UNPRIVILEGED_MAX)
+        {
+            let name = &container.name;
+            finder.found.push(format!(
+                "more than {PIDS_UNPRIVILEGED_MAX} processes ({limit}) in container {name}"
+            ));
+        }
+    }
+    for port in &spec.ports {
+        finder.port(port);
+    }
+    for (key, attachment) in spec.networks.iter() {
+        finder.network(key, attachment);
+    }
+    for rule in &spec.ingress {
+        finder.ingress(rule);
+    }
+    finder.found
+}
+
+/// Describes each reserved setting of a stored frontend or route.
+pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> {
+    let mut finder = Finder::new(state, claimant.namespace);
+    if let Source::Frontend(FrontendSpec {
+        networks,
+        published,
+        // These affect only connections to replicas of the namespace.
+        selector: _,
+        endpoint_mode: _,
+        balance: _,
+        ports: _,
+        includes_unready: _,
+        // It applies to the frontend's own name.
+        external_name: _,
+        // Derived from the other fields.
+        status: _,
+    }) = claimant.source
+    {
+        published.iter().for_each(|port| finder.port(port));
+        for network in networks {
+            finder.network(claimant.name, &network.attachment());
+        }
+    }
+    claimant.rules().for_each(|rule| finder.ingress(rule));
+    finder.found
+}
+
+struct Finder<'a> {
+    state: &'a State,
+    namespace: &'a Name,
+    found: Vec<String>,
+}
+
+impl<'a> Finder<'a> {
+    const fn new(state: &'a State, namespace: &'a Name) -> Self {
+        Self {
+            state,
+            namespace,
+            found: Vec::new(),
+        }
+    }
+
+    /// The node mounts a share from its own address, which the file server may trust.
+    fn mount(&mut self, mount: &Mount, pod_subpath: Option<&str>) {
+        let MountKind::Volume {
+            name,
+            node_name,
+            device: Some(device),
+            subpath,
+            no_copy: _,
+        } = &mount.kind
+        else {
+            return;
+        };
+        if !is_file_share(device) {
+            return;
+        }
+        let VolumeDevice {
+            kind,
+            device: source,
+            options,
+        } = &**device;
+        let volume = ownership::volume_name(self.namespace, name.as_ref(), node_name.as_deref()).unwrap_or_default();
+        let access = if mount.read_only { "read-only" } else { "writable" };
+        let mut setting = format!("{access} {kind} share {source:?} with options {options:?} as volume {volume:?}");
+        for path in [subpath.as_deref(), pod_subpath].into_iter().flatten() {
+            setting = format!("{setting} at subpath {path:?}");
+        }
+        self.found.push(setting);
+    }
+
+    fn port(&mut self, port: &PortSpec) {
+        let PortSpec {
+            published,
+            mode,
+            host_ip,
+            interface,
+            target: _,
+            published_last: _,
+            protocol: _,
+            name: _,
+        } = port;
+        match mode {
+            PortMode::Host => self.found.push(format!("host-mode port {port}")),
+            PortMode::Ingress => {}
+        }
+        let address = host_ip.filter(|address| !address.is_unspecified());
+        let mut place = address.map_or_else(String::new, |address| format!(" on host address {address}"));
+        if let Some(interface) = interface {
+            place = format!("{place} on interface {interface}");
+        }
+        if published.is_some_and(|number| number < UNPRIVILEGED_PORT_MIN) {
+            self.found
+                .push(format!("published port {port} below {UNPRIVILEGED_PORT_MIN}{place}"));
+        } else if !place.is_empty() {
+            self.found.push(format!("port {port}{place}"));
+        }
+    }
+
+    fn network(&mut self, key: &Name, attachment: &NetworkAttachment) {
+        let NetworkAttachment {
+            ipv4_address,
+            ipv6_address,
+            subnet,
+            // Checked through `name_in`.
+            network: _,
+            // These affect only the members of the network.
+            aliases: _,
+            links: _,
+            internal: _,
+            ipv6: _,
+            attachable: _,
+            policy: _,
+        } = attachment;
+        let name = attachment.name_in(self.namespace, key);
+        // All namespaces share the pod network. Validation denies it the options that would affect other members.
+        let is_shared = name == POD_NETWORK;
+        if !is_shared && !ownership::owns_network(self.state, self.namespace, &name) {
+            self.found.push(format!("network '{name}' outside the namespace"));
+        }
+        // A static virtual IP could capture traffic to an address outside the cluster.
+        let pool = self.state.cluster().map(|cluster| cluster.config.service_pool);
+        let is_harmless = |address| is_shared && pool.is_some_and(|pool| pool.contains(address));
+        let ipv4_address = ipv4_address.filter(|address| !is_harmless(*address));
+        let addresses = [
+            ipv4_address.as_ref().map(ToString::to_string),
+            ipv6_address.as_ref().map(ToString::to_string),
+            subnet.as_ref().map(ToString::to_string),
+        ];
+        for address in addresses.into_iter().flatten() {
+            self.found.push(format!("static address {address} on network '{name}'"));
+        }
+    }
+
+    fn ingress(&mut self, rule: &IngressRule) {
+        let IngressRule {
+            host,
+            path,
+            tls,
+            // These affect only requests for the host and path.
+            port: _,
+            protocol: _,
+            sticky: _,
+            timeout: _,
+            retries: _,
+            redirect: _,
+            body_max: _,
+        } = rule;
+        let setting = match host {
+            HostPattern::Any => Some("ingress rule without a host".to_string()),
+            HostPattern::Wildcard(_) => Some(format!("wildcard ingress host '{host}'")),
+            HostPattern::Exact(name) => ownership::is_routed_elsewhere(self.state, self.namespace, name)
+                .then(|| format!("ingress host '{name}' of another namespace")),
+        };
+        self.found
+            .extend(setting.map(|setting| format!("{setting} for path {path}")));
+        // Admission resolves secrets within the namespace.
+        if let Some(IngressTls {
+            secret: SecretRef { source: _, id: _ },
+            key: _,
+            acme,
+        }) = tls
+        {
+            let (None | Some(Acme { directory: _, email: _ })) = acme;
+        }
+    }
+}

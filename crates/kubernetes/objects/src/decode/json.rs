@@ -5,24 +5,24 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::{DEPTH_MAX, DUPLICATES_MAX, Decoded};
+use super::{DEPTH_MAX, DUPLICATES_MAX, Decoded, Level, limited};
 use crate::Status;
 
 /// Decodes JSON.
 ///
 /// # Errors
-/// 400 if it is malformed or nested too deeply.
+/// 400 if it is malformed or nested too deeply, 413 if it has too many values.
 pub fn json(bytes: &[u8]) -> Result<Decoded, Status> {
-    nested(bytes, 0)
+    limited(|level| nested(bytes, level))
 }
 
-/// Decodes JSON that becomes part of another value, `depth` levels down.
-pub(super) fn nested(bytes: &[u8], depth: usize) -> Result<Decoded, Status> {
+/// Decodes JSON that becomes part of another value.
+pub(super) fn nested(bytes: &[u8], level: Level<'_>) -> Result<Decoded, Status> {
     let mut duplicates = Vec::new();
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let seed = Seed {
         path: &Path::Root,
-        depth,
+        level,
         duplicates: &mut duplicates,
     };
     match seed
@@ -53,7 +53,7 @@ impl fmt::Display for Path<'_> {
 
 struct Seed<'a> {
     path: &'a Path<'a>,
-    depth: usize,
+    level: Level<'a>,
     duplicates: &'a mut Vec<String>,
 }
 
@@ -61,7 +61,7 @@ impl Seed<'_> {
     fn child<'b>(&'b mut self, path: &'b Path<'b>) -> Seed<'b> {
         Seed {
             path,
-            depth: self.depth + 1,
+            level: self.level.deeper(),
             duplicates: self.duplicates,
         }
     }
@@ -71,8 +71,11 @@ impl<'de> DeserializeSeed<'de> for Seed<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
-        if self.depth > DEPTH_MAX {
+        if self.level.depth > DEPTH_MAX {
             return Err(Error::custom(format_args!("exceeded max depth of {DEPTH_MAX}")));
+        }
+        if !self.level.count() {
+            return Err(Error::custom("too many values"));
         }
         deserializer.deserialize_any(self)
     }

@@ -6,6 +6,8 @@ mod json;
 mod protobuf;
 mod yaml;
 
+use std::cell::Cell;
+
 use serde_json::Value;
 
 pub use json::json;
@@ -15,6 +17,8 @@ use crate::Status;
 
 /// Maximum nesting of lists and objects. It leaves room for `managedFields` and a list within the 128 levels of `serde_json`.
 pub const DEPTH_MAX: usize = 100;
+/// Maximum number of values in a body. Two bytes can decode to 200, and the largest custom resource definitions have about half as many.
+pub const VALUES_MAX: usize = 120_000;
 /// Maximum number of duplicate fields that are reported, as in kube-apiserver.
 const DUPLICATES_MAX: usize = 100;
 
@@ -27,16 +31,54 @@ pub struct Decoded {
     pub duplicates: Vec<String>,
 }
 
+/// Where a decoder is within the limits.
+#[derive(Clone, Copy)]
+struct Level<'a> {
+    depth: usize,
+    /// The number of values that the whole body has so far.
+    values: &'a Cell<usize>,
+}
+
+impl Level<'_> {
+    const fn deeper(self) -> Self {
+        Self {
+            depth: self.depth + 1,
+            ..self
+        }
+    }
+
+    /// Counts a value, and returns whether it is allowed.
+    fn count(self) -> bool {
+        self.values.set(self.values.get() + 1);
+        self.values.get() <= VALUES_MAX
+    }
+}
+
+/// Runs a decoder from the top level, and reports too many values in place of its error.
+fn limited(decode: impl FnOnce(Level<'_>) -> Result<Decoded, Status>) -> Result<Decoded, Status> {
+    let values = &Cell::new(0);
+    let decoded = decode(Level { depth: 0, values });
+    if values.get() > VALUES_MAX {
+        return Err(too_many_values());
+    }
+    decoded
+}
+
+fn too_many_values() -> Status {
+    let message = format!("Request entity too large: limit is {VALUES_MAX} values");
+    Status::new(413, "RequestEntityTooLarge", message)
+}
+
 /// Decodes a body according to its `Content-Type` header; JSON if that is empty.
 ///
 /// # Errors
-/// 415 for an unsupported media type, 400 for a malformed body.
+/// 415 for an unsupported media type, 400 for a malformed body, 413 for too many values.
 pub fn body(content_type: &str, bytes: &[u8]) -> Result<Decoded, Status> {
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
     match media_type.to_ascii_lowercase().as_str() {
         "" | "application/json" => json(bytes),
         "application/yaml" => yaml(bytes),
-        "application/vnd.kubernetes.protobuf" => protobuf::decode(bytes),
+        "application/vnd.kubernetes.protobuf" => limited(|level| protobuf::decode(bytes, level)),
         _ => Err(Status::new(
             415,
             "UnsupportedMediaType",

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value};
 
-use super::{DEPTH_MAX, Decoded};
+use super::{DEPTH_MAX, Decoded, Level, VALUES_MAX};
 use crate::json::is_empty;
 use crate::normalize::format_time;
 use crate::schema::{Kind, Node, table};
@@ -21,7 +21,7 @@ enum Wire<'a> {
 }
 
 /// Decodes `k8s\0` followed by a `runtime.Unknown` message.
-pub(super) fn decode(body: &[u8]) -> Result<Decoded, Status> {
+pub(super) fn decode(body: &[u8], level: Level<'_>) -> Result<Decoded, Status> {
     let malformed = || Status::bad_request("the body is not a valid protobuf message");
     let envelope = body.strip_prefix(b"k8s\0").ok_or_else(malformed)?;
     let name = |number| str::from_utf8(bytes_of(bytes_of(envelope, 1)?, number)?).ok();
@@ -30,7 +30,7 @@ pub(super) fn decode(body: &[u8]) -> Result<Decoded, Status> {
         let message = format!("kind \"{kind:.64}\" of version \"{api_version:.64}\" has no protobuf encoding");
         return Err(Status::new(415, "UnsupportedMediaType", message));
     };
-    let decoded = bytes_of(envelope, 2).and_then(|raw| value(&named.node(), Wire::Bytes(raw), 0));
+    let decoded = bytes_of(envelope, 2).and_then(|raw| value(&named.node(), Wire::Bytes(raw), level));
     let mut value = decoded.ok_or_else(malformed)?;
     value.set("apiVersion", api_version);
     value.set("kind", kind);
@@ -70,7 +70,7 @@ fn all_of(message: &[u8], wanted: u64) -> Option<Vec<Wire<'_>>> {
     let mut found = Vec::new();
     each_field(message, |number, wire| {
         found.extend((number == wanted).then_some(wire));
-        Some(())
+        (found.len() <= VALUES_MAX).then_some(())
     })?;
     Some(found)
 }
@@ -91,29 +91,29 @@ fn integer_of(message: &[u8], number: u64) -> Option<i64> {
     }
 }
 
-fn value(node: &Node, wire: Wire<'_>, depth: usize) -> Option<Value> {
+fn value(node: &Node, wire: Wire<'_>, level: Level<'_>) -> Option<Value> {
     match (&node.kind, wire) {
-        _ if depth >= DEPTH_MAX => None,
+        _ if level.depth >= DEPTH_MAX || !level.count() => None,
         (Kind::BuiltIn(_), Wire::Bytes(message)) => {
             let mut fields = Map::new();
-            read_struct(node, &[], message, &mut fields, depth + 1)?;
+            read_struct(node, &[], message, &mut fields, level.deeper())?;
             Some(Value::Object(fields))
         }
         // A list that is the value of a map is a message with one repeated field.
-        (Kind::List(items), Wire::Bytes(message)) => list(items, message, 1, depth),
+        (Kind::List(items), Wire::Bytes(message)) => list(items, message, 1, level),
         (Kind::Leaf("bool"), Wire::Bits(bits)) => Some((bits != 0).into()),
         (Kind::Leaf("int32"), Wire::Bits(bits)) => Some((bits as i32).into()),
         (Kind::Leaf("int64"), Wire::Bits(bits)) => Some(bits.cast_signed().into()),
         (Kind::Leaf("double"), Wire::Bits(bits)) => Some(f64::from_bits(bits).into()),
-        (Kind::Leaf(name), Wire::Bytes(bytes)) => leaf(name, bytes, depth),
+        (Kind::Leaf(name), Wire::Bytes(bytes)) => leaf(name, bytes, level),
         _ => None,
     }
 }
 
-fn list(items: &Node, message: &[u8], number: u64, depth: usize) -> Option<Value> {
+fn list(items: &Node, message: &[u8], number: u64, level: Level<'_>) -> Option<Value> {
     all_of(message, number)?
         .into_iter()
-        .map(|wire| value(items, wire, depth + 1))
+        .map(|wire| value(items, wire, level.deeper()))
         .collect()
 }
 
@@ -123,7 +123,7 @@ fn read_struct(
     prefix: &[u64],
     message: &[u8],
     fields: &mut Map<String, Value>,
-    depth: usize,
+    level: Level<'_>,
 ) -> Option<()> {
     each_field(message, |number, wire| {
         let mut candidates = node.fields().iter();
@@ -131,22 +131,23 @@ fn read_struct(
             candidates.find(|one| one.numbers.starts_with(prefix) && one.numbers.get(prefix.len()) == Some(&number));
         match (found, wire) {
             (None, Wire::Bits(0) | Wire::Bytes([])) => {}
+            (None, _) if !level.count() => return None,
             (None, _) => drop(fields.insert(format!("#{number}"), true.into())),
             (Some(field), Wire::Bytes(inlined)) if field.numbers.len() > prefix.len() + 1 => {
-                read_struct(node, &field.numbers[..=prefix.len()], inlined, fields, depth)?;
+                read_struct(node, &field.numbers[..=prefix.len()], inlined, fields, level)?;
             }
             (Some(field), _) => read_field(
                 &field.node,
                 wire,
                 fields.entry(&field.name).or_insert(Value::Null),
-                depth,
+                level,
             )?,
         }
         Some(())
     })
 }
 
-fn read_field(node: &Node, wire: Wire<'_>, target: &mut Value, depth: usize) -> Option<()> {
+fn read_field(node: &Node, wire: Wire<'_>, target: &mut Value, level: Level<'_>) -> Option<()> {
     match (&node.kind, wire) {
         (Kind::List(items), _) => {
             let mut list = if let Value::Array(list) = target.take() {
@@ -157,23 +158,23 @@ fn read_field(node: &Node, wire: Wire<'_>, target: &mut Value, depth: usize) -> 
             match (&items.kind, wire) {
                 (Kind::Leaf("int32" | "int64"), Wire::Bytes(mut packed)) => {
                     while !packed.is_empty() {
-                        list.push(value(items, Wire::Bits(varint(&mut packed)?), depth + 1)?);
+                        list.push(value(items, Wire::Bits(varint(&mut packed)?), level.deeper())?);
                     }
                 }
-                _ => list.push(value(items, wire, depth + 1)?),
+                _ => list.push(value(items, wire, level.deeper())?),
             }
             *target = Value::Array(list);
         }
         (Kind::Map(values), Wire::Bytes(entry)) => {
             let key = String::from_utf8_lossy(bytes_of(entry, 1)?);
-            target[&*key] = value(values, Wire::Bytes(bytes_of(entry, 2)?), depth + 1)?;
+            target[&*key] = value(values, Wire::Bytes(bytes_of(entry, 2)?), level.deeper())?;
         }
-        _ => *target = value(node, wire, depth)?,
+        _ => *target = value(node, wire, level)?,
     }
     Some(())
 }
 
-fn leaf(name: &str, bytes: &[u8], depth: usize) -> Option<Value> {
+fn leaf(name: &str, bytes: &[u8], level: Level<'_>) -> Option<Value> {
     let text = |bytes| Value::from(String::from_utf8_lossy(bytes));
     Some(match name {
         "string" => text(bytes),
@@ -188,23 +189,23 @@ fn leaf(name: &str, bytes: &[u8], depth: usize) -> Option<Value> {
         }
         "RawExtension" | "FieldsV1" | "JSON" => match bytes_of(bytes, 1)? {
             [] => Value::Null,
-            raw => super::json::nested(raw, depth).ok()?.value,
+            raw => super::json::nested(raw, level).ok()?.value,
         },
-        _ => return schema_union(name, bytes, depth),
+        _ => return schema_union(name, bytes, level),
     })
 }
 
 /// Decodes the types of a CustomResourceDefinition that are either a schema or something else.
-fn schema_union(name: &str, message: &[u8], depth: usize) -> Option<Value> {
+fn schema_union(name: &str, message: &[u8], level: Level<'_>) -> Option<Value> {
     let schema = table::named("apiextensions.v1.JSONSchemaProps")?.node();
     let (number, other) = match name {
         "JSONSchemaPropsOrBool" => (2, (integer_of(message, 1)? != 0).into()),
-        "JSONSchemaPropsOrArray" => (1, list(&schema, message, 2, depth)?),
-        "JSONSchemaPropsOrStringArray" => (1, list(&Node::of(Kind::Leaf("string")), message, 2, depth)?),
+        "JSONSchemaPropsOrArray" => (1, list(&schema, message, 2, level)?),
+        "JSONSchemaPropsOrStringArray" => (1, list(&Node::of(Kind::Leaf("string")), message, 2, level)?),
         _ => return None,
     };
     match all_of(message, number)?.pop() {
-        Some(wire) if other.is_boolean() || is_empty(&other) => value(&schema, wire, depth),
+        Some(wire) if other.is_boolean() || is_empty(&other) => value(&schema, wire, level),
         _ => Some(other),
     }
 }

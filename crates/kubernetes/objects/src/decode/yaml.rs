@@ -9,7 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use granit_parser::{Event, Marker, Parser, ScalarStyle, Tag};
 use serde_json::{Map, Value};
 
-use super::{DEPTH_MAX, DUPLICATES_MAX, Decoded};
+use super::{DEPTH_MAX, DUPLICATES_MAX, Decoded, VALUES_MAX};
 use crate::Status;
 use crate::normalize::size;
 
@@ -71,8 +71,9 @@ impl Document {
 /// 400 if it is malformed, exceeds a limit or has several documents.
 pub fn yaml(bytes: &[u8]) -> Result<Decoded, Status> {
     // Clients send JSON for server-side apply.
-    if let Ok(decoded) = super::json(bytes) {
-        return Ok(decoded);
+    match super::json(bytes) {
+        Err(status) if status.code == 400 => {}
+        decoded => return decoded,
     }
     let invalid = |why: &dyn std::fmt::Display| Status::bad_request(format!("error decoding YAML: {why}"));
     let text = str::from_utf8(bytes).map_err(|error| invalid(&error))?;
@@ -102,6 +103,8 @@ struct Builder {
     stack: Vec<Frame>,
     anchors: BTreeMap<usize, Value>,
     copies: usize,
+    /// The number of values in the current document.
+    values: usize,
     paths_bytes: usize,
     current: Document,
     documents: Vec<Document>,
@@ -189,6 +192,15 @@ impl Builder {
 
     /// Adds a complete value to the open collection.
     fn add(&mut self, value: Value, anchor: usize, at: Marker) -> Result<(), String> {
+        let is_key = self.stack.last().is_some_and(Frame::expects_key);
+        self.values = if self.stack.is_empty() {
+            0
+        } else {
+            self.values + usize::from(!is_key)
+        };
+        if self.values > VALUES_MAX {
+            return Err(format!("a document has more than {VALUES_MAX} values"));
+        }
         if anchor != 0 {
             self.anchors.insert(anchor, copy(&value, &mut self.copies)?);
         }
